@@ -13,7 +13,7 @@ RUN python3 -m pip install --no-cache-dir ${PIP_FLAGS} /src \
 USER 10001:10001
 ENV PYTHONUNBUFFERED=1 TIERCLUSTER_DATA=/data
 VOLUME ["/data"]
-EXPOSE 7701 7801 7901
+EXPOSE 7601 7701 7801 7901
 # Without urllib: it takes four times the CPU, and this runs every two seconds.
 HEALTHCHECK --interval=2s --timeout=5s --start-period=30s --retries=5 \
     CMD ["python3", "-IS", "-c", "import os, socket; s = socket.create_connection(('127.0.0.1', os.environ['TIERCLUSTER_HTTP'].rpartition(':')[2]), 4); s.sendall(b'GET /readyz HTTP/1.0\\r\\n\\r\\n'); assert b' 200 ' in s.recv(99)"]

@@ -7,6 +7,7 @@ name: tiercluster
 
 x-settings: &settings
   TIERCLUSTER_LISTEN: 0.0.0.0:7701
+  TIERCLUSTER_DIRECT: 0.0.0.0:7601
   TIERCLUSTER_HTTP: 0.0.0.0:7901
   TIERCLUSTER_KEYS: /keys
   TIERCLUSTER_JOIN: cluster:7701

@@ -10,5 +10,6 @@ spec:
   selector: {app: tiercluster}
   ports:
     - {name: cache, port: 7701}
+    - {name: direct, port: 7601}
     - {name: raft, port: 7801}
     - {name: http, port: 7901}

@@ -72,6 +72,7 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - {name: TIERCLUSTER_LISTEN, value: "0.0.0.0:7701"}
             - {name: TIERCLUSTER_ADVERTISE, value: "$(TIERCLUSTER_ID).tiercluster.$(NAMESPACE).svc:7701"}
+            - {name: TIERCLUSTER_DIRECT, value: "0.0.0.0:7601"}
             - {name: TIERCLUSTER_HTTP, value: "0.0.0.0:7901"}
             - name: TIERCLUSTER_PEERS
               value: "tiercluster-0=tiercluster-0.tiercluster:7801,\
@@ -84,6 +85,7 @@ spec:
             - {name: TIERCLUSTER_COLD_SIZE, value: 15GiB}
           ports:
             - {name: cache, containerPort: 7701}
+            - {name: direct, containerPort: 7601}
             - {name: raft, containerPort: 7801}
             - {name: http, containerPort: 7901}
           # Fails only if the node's workers hang, not without a quorum: a restart would not help.

@@ -60,7 +60,9 @@ def test_each_pod_is_a_voter_that_the_others_find_by_its_name(number: int) -> No
     domain = service["metadata"]["name"]
     assert settings.peers == tuple((v, f"{v}.{domain}:7801") for v in voters if v != name)
     assert settings.advertise == f"{name}.{domain}.caches.svc:7701"
-    assert settings.raft == "0.0.0.0:7801"
+    assert (settings.raft, settings.direct) == ("0.0.0.0:7801", "0.0.0.0:7601")
+    assert {"name": "direct", "containerPort": 7601} in node["ports"]
+    assert {"name": "direct", "port": 7601} in service["spec"]["ports"]
 
 
 def test_kubernetes_knows_every_field() -> None:

@@ -14,7 +14,7 @@ from typing import cast
 from tiercluster.cluster.client.session.attempt import Attempt
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.client.session.session import Session
-from tiercluster.cluster.net.link import ConnectDirect, connect_direct
+from tiercluster.cluster.net.direct import ConnectDirect, connect_direct
 from tiercluster.cluster.net.sockets import Context
 
 from .checkers import Call, Checkers

@@ -33,11 +33,13 @@ class FakeStream:
         self._context.wake()
 
     def send(self, data: bytes, flags: int = 0) -> int:
+        """Takes nothing while the network would not take a message."""
         if self._is_over or self._connection is None:
             raise ConnectionResetError
-        frames = self._reader.feed(data)
-        if not self._connection.send(*frames):
+        if not self._connection.has_room:
             raise _AGAIN.with_traceback(None)
+        for frames in self._reader.feed(bytes(data)):
+            assert self._connection.send(frames)
         return len(data)
 
     def recv(self, size: int, flags: int = 0) -> bytes:
@@ -46,6 +48,11 @@ class FakeStream:
         data = bytes(self._arrived[:size])
         del self._arrived[:size]
         return data
+
+    def recv_into(self, buffer: memoryview, size: int = 0, flags: int = 0) -> int:
+        data = self.recv(len(buffer))
+        buffer[: len(data)] = data
+        return len(data)
 
     def close(self) -> None:
         connection, self._connection = self._connection, None

@@ -97,9 +97,13 @@ class Connection:
     def is_up(self) -> bool:
         return self.wire is not None
 
+    @property
+    def has_room(self) -> bool:
+        return self.wire is not None and len(self.wire.up.held) < MAX_HELD
+
     def send(self, message: Any) -> bool:
         wire = self.wire
-        if wire is None or len(wire.up.held) >= MAX_HELD:
+        if wire is None or not self.has_room:
             return False
         self._network.carry(wire, wire.up, message)
         return True

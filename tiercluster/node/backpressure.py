@@ -11,14 +11,23 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Generic, Protocol, TypeVar
 
+from tiercluster.cluster.protocol.framing import LARGE_BYTES, Body
+
 SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
 
-# --- plain TCP: the direct port and the Redis port ------------------------------------------------
+# --- TCP: the direct port and the Redis port ------------------------------------------------------
 
 PORT_TURN_S = 0.004  # after this much of a turn, a port begins no more work
 MAX_OUTPUT_BYTES = 2**20  # above it, no more requests of the connection begin
 MAX_HELD_BYTES = 256 * 2**20  # of requests, batches and unsent answers, of all clients of a port
 FAIR_BYTES = 2**18  # a client that holds less is never dropped for the others
+
+# A stranger has connected with TLS, and has not identified itself yet.
+STRANGER_READ_BYTES = 2048  # at once
+MAX_STRANGERS = 256  # at the direct port, like all below; one more takes the place of the oldest
+MAX_STRANGER_READS = 16  # of one connection; a client needs two or three
+STRANGER_SHARE = 0.1  # of the shard's time, for all of them together
+LEAST_STEP_S = 0.0002  # counted for any step, so that a flood cannot replace all strangers at once
 
 
 class TimeSlice:
@@ -56,20 +65,27 @@ class Output:
     def take(self) -> bytes:
         """The oldest bytes: at most MAX_OUTPUT_BYTES."""
         if self.is_full:
-            taken = b"".join(self._take_some())
-            self.size_bytes -= len(taken)
-            self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
-        else:
-            taken, self._pieces, self.size_bytes = b"".join(self._pieces), [], 0
+            return b"".join(self._take_some(MAX_OUTPUT_BYTES))
+        taken, self._pieces, self.size_bytes = b"".join(self._pieces), [], 0
         return taken
 
-    def _take_some(self) -> list[bytes | memoryview]:
-        pieces, room, count = self._pieces, MAX_OUTPUT_BYTES, 0
-        while len(pieces[count]) <= room:
+    def take_view(self) -> bytes | memoryview:
+        """Like `take`, but of a large piece only the beginning is copied."""
+        if self.size_bytes <= LARGE_BYTES:
+            return self.take()
+        some = self._take_some(min(max(len(self._pieces[0]), LARGE_BYTES), MAX_OUTPUT_BYTES))
+        return some[0] if len(some) == 1 else b"".join(some)
+
+    def _take_some(self, size: int) -> list[bytes | memoryview]:
+        """The oldest ``size`` bytes, which must be there."""
+        pieces, room, count = self._pieces, size, 0
+        while len(pieces[count]) < room:
             room -= len(pieces[count])
             count += 1
         cut = memoryview(pieces[count])
-        some, pieces[: count + 1] = pieces[:count], [cut[room:]]
+        some, pieces[: count + 1] = pieces[:count], [cut[room:]] if len(cut) > room else []
+        self.size_bytes -= size
+        self.is_full = self.size_bytes > MAX_OUTPUT_BYTES
         return [*some, cut[:room]]
 
 
@@ -77,6 +93,10 @@ class ConnectionProtocol(Protocol):
     """The node's side of one connection, without its socket; named after `asyncio.Protocol`."""
 
     output: Output
+
+    @property
+    def body(self) -> Body | None:
+        """Where the next bytes belong, if anywhere; `data_received` gets only those beyond it."""
 
     @property
     def held_bytes(self) -> int:
@@ -107,7 +127,7 @@ class ConnectionProtocol(Protocol):
     def resume(self) -> None:
         """Start as many waiting requests as possible."""
 
-    def take_output(self) -> bytes:
+    def take_output(self) -> bytes | memoryview:
         """The next bytes of the output."""
 
     def connection_lost(self) -> None:
@@ -185,6 +205,39 @@ class ConnectionLimits(Generic[C]):
                 connection.progress_at = now
             elif now > connection.progress_at + SLOW_S:
                 self._drop(connection, "not_reading" if is_identified else "unknown")
+
+
+class Strangers(Generic[C]):
+    """The connections of a port that have not identified themselves. Nothing more may be done for
+    them, and none accepted, before ``due``."""
+
+    def __init__(self) -> None:
+        self._reads: dict[C, int] = {}  # oldest first
+        self.due = 0.0
+
+    @property
+    def is_full(self) -> bool:
+        return len(self._reads) >= MAX_STRANGERS
+
+    @property
+    def oldest(self) -> C | None:
+        return next(iter(self._reads), None)
+
+    def add(self, connection: C) -> None:
+        self._reads[connection] = 0
+
+    def remove(self, connection: C) -> None:
+        self._reads.pop(connection, None)
+
+    def may_read(self, connection: C) -> bool:
+        """Count a read; False if it has had enough."""
+        self._reads[connection] += 1
+        return self._reads[connection] <= MAX_STRANGER_READS
+
+    def spend(self, seconds: float, now: float) -> None:
+        """Count the time of one step. What was not used is saved, up to that of one turn."""
+        earliest = now - PORT_TURN_S / STRANGER_SHARE
+        self.due = max(self.due, earliest) + max(seconds, LEAST_STEP_S) / STRANGER_SHARE
 
 
 # --- ZeroMQ: the client port ----------------------------------------------------------------------

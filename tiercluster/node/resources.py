@@ -23,14 +23,14 @@ def raise_limit() -> None:
 
 
 def client_places(tcp_ports: int = 0) -> Places:
-    """The connection limit of the client port. ``tcp_ports``: the number of plain TCP ports that
+    """The connection limit of the client port. ``tcp_ports``: the number of other ports that
     share the descriptors."""
     limit = _limit() - tcp_ports * tcp_places()
     return Places(max(limit - SPARE_DESCRIPTORS, limit // 2), SURPLUS)
 
 
 def tcp_places() -> int:
-    """The connection limit of a plain TCP port."""
+    """The connection limit of the direct port, and of the Redis port."""
     return _limit() // 4
 
 

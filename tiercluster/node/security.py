@@ -1,4 +1,4 @@
-"""Reads a node's secrets: its CURVE keys, and the password and certificate of its Redis port.
+"""A node's secrets: its CURVE keys, the tokens that stand for them, and those of its Redis port.
 
 The directory of keys, which `tiercluster keygen` makes:
 
@@ -19,14 +19,17 @@ The directory of the Redis port, with the names that Kubernetes gives to the fil
 
 from __future__ import annotations
 
+import hmac
+import os
 import ssl
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from tiercluster.cluster.net.curve_keys import (
     CLIENT,
     GENERATIONS,
+    KEY_CHARACTERS,
     SERVER,
     CurveKeys,
     check_directory,
@@ -34,6 +37,7 @@ from tiercluster.cluster.net.curve_keys import (
     read_public,
     server_keys,
 )
+from tiercluster.cluster.protocol.messages import Role
 
 NODES, CLIENTS = "nodes", "clients"
 PUBLIC, SECRET = ".key", ".key_secret"
@@ -68,6 +72,12 @@ class NodeKeys:
     def known(self) -> frozenset[bytes]:
         """Every public key that is accepted."""
         return self.clients | self.admins | {public for _, public in self.nodes}
+
+    @property
+    def roles(self) -> Mapping[bytes, Role]:
+        """The role of each public key."""
+        roles = dict.fromkeys(self.clients, Role.CLIENT) | dict.fromkeys(self.admins, Role.ADMIN)
+        return roles | {public: Role.NODE for _, public in self.nodes}
 
     @property
     def for_links(self) -> CurveKeys:
@@ -110,6 +120,25 @@ def _at_most(files: list[Path]) -> list[Path]:
     if len(files) > MAX_KEYS:
         raise ValueError(f"{files[0].parent} has more than {MAX_KEYS} keys")
     return files
+
+
+# --- the direct port ------------------------------------------------------------------------------
+
+
+class Tokens:
+    """A token proves that its bearer has shown a key to this process. It is that public key with a
+    signature, so none has to be stored, and it is worth exactly what the key is worth now."""
+
+    def __init__(self) -> None:
+        self._secret = os.urandom(32)
+
+    def issue(self, public: bytes) -> bytes:
+        return public + hmac.digest(self._secret, public, "sha256")
+
+    def key_of(self, token: bytes) -> bytes:
+        """The public key that it stands for; empty if it was not issued here."""
+        public = token[:KEY_CHARACTERS]
+        return public if hmac.compare_digest(token, self.issue(public)) else b""
 
 
 # --- the Redis port -------------------------------------------------------------------------------

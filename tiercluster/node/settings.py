@@ -103,6 +103,7 @@ class NodeSettings:
     id: str = "n1"
     listen: str = "127.0.0.1:7701"
     advertise: str = ""  # where others reach this node, if not at `listen`
+    direct: str = ""  # host:port for direct connections; empty: a free port beside `listen`
     raft: str = "127.0.0.1:7801"
     http: str = ""  # host:port; empty: no HTTP
     redis: str = ""  # host:port for Redis clients; empty: off

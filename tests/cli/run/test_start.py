@@ -111,6 +111,25 @@ def test_an_open_address_without_keys_needs_insecure(run: Run, started: list[Nod
     assert len(started) == 1
 
 
+def test_an_open_direct_port_needs_keys_too(run: Run, started: list[NodeSettings]) -> None:
+    refused = run("start", "--direct", "0.0.0.0:7601")
+    assert refused.code == 6
+    assert "direct 0.0.0.0:7601" in refused.err
+    assert run("start", "--direct", "127.0.0.1:7601").code == 0
+    assert [settings.direct for settings in started] == ["127.0.0.1:7601"]
+
+
+@pytest.mark.parametrize(
+    ("direct", "why"), [("127.0.0.2:7601", "the same host"), ("127.0.0.1:7701", "are both")]
+)
+def test_a_direct_port_that_no_client_could_use_is_refused(
+    run: Run, started: list[NodeSettings], direct: str, why: str
+) -> None:
+    refused = run("start", "--direct", direct)
+    assert refused.code == 2
+    assert why in refused.err
+
+
 def test_a_node_that_listens_on_all_interfaces_says_where_others_connect_to(
     run: Run, started: list[NodeSettings]
 ) -> None:

@@ -204,6 +204,7 @@ _READERS: dict[Any, Callable[[Any], Any]] = {
 _READ_BY_NAME: dict[str, Callable[[Any], Any]] = {
     "listen": read_address,
     "advertise": read_address_or_none,
+    "direct": read_address_or_none,
     "raft": read_address_or_none,
     "http": read_address_or_none,
     "redis": read_address_or_none,
@@ -380,6 +381,7 @@ def _made(values: Mapping[str, Any]) -> NodeSettings:
 def _conflicts(settings: NodeSettings) -> Iterable[str]:
     ports = {
         "listen": settings.listen,
+        "direct": settings.direct,
         "raft": settings.raft,
         "http": settings.http,
         "redis": settings.redis,
@@ -394,6 +396,11 @@ def _conflicts(settings: NodeSettings) -> Iterable[str]:
             f"{settings.address} is a wildcard address, which others cannot connect to: add "
             "--advertise HOST:PORT, the name or address at which they reach this node"
         )
+    if settings.direct and not _is_beside(settings.direct, settings):
+        yield (
+            f"direct {settings.direct}: clients look for this port on the host of listen "
+            f"{settings.listen}: give both the same host"
+        )
     if not settings.raft and settings.has_vote:
         yield "raft: an address is needed: HOST:PORT"
     ids = [node for node, _ in settings.peers]
@@ -401,13 +408,20 @@ def _conflicts(settings: NodeSettings) -> Iterable[str]:
         yield "peers name a node twice"
 
 
+def _is_beside(direct: str, settings: NodeSettings) -> bool:
+    """Whether a client that reaches the client port may reach this one at the same host."""
+    host, listening = addresses.split(direct)[0], addresses.split(settings.listen)[0]
+    return host == listening or addresses.is_wildcard(host) or addresses.is_wildcard(listening)
+
+
 def exposed(settings: NodeSettings) -> list[str]:
     """The addresses that other machines can reach without authentication."""
     if settings.insecure or settings.keys is not None:
         return []
+    ports = ("listen", settings.listen), ("direct", settings.direct), ("raft", settings.raft)
     return [
         f"{name} {where}"
-        for name, where in (("listen", settings.listen), ("raft", settings.raft))
+        for name, where in ports
         if where and not addresses.is_loopback(addresses.split(where)[0])
     ]
 

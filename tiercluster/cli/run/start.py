@@ -56,6 +56,11 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     metavar="HOST:PORT",
     help="Address that others should connect to. [default: as --listen]",
 )
+@click.option(
+    "--direct",
+    metavar="HOST:PORT",
+    help="Clients' faster connection; fix it for a firewall. [default: a free port]",
+)
 @click.option("--raft", metavar="HOST:PORT", help="Consensus. [default: the --listen port + 100]")
 @click.option(
     "--peer",
@@ -184,6 +189,7 @@ def _refuse_open_redis(settings: NodeSettings) -> None:
 
 def _check_ports(settings: NodeSettings) -> None:
     wanted = {"--listen": settings.listen, "--http": settings.http, "--redis": settings.redis}
+    wanted["--direct"] = settings.direct
     if settings.has_vote:
         wanted["--raft"] = settings.raft
     for flag, where in wanted.items():

@@ -1,5 +1,5 @@
-"""The link to one member: a DEALER socket, its monitor, the member's clock, and a direct TCP
-connection if the member offers one.
+"""The link to one member: a DEALER socket, its monitor, the member's clock, and a direct
+connection (`direct`) if the member offers one.
 
     DOWN --connected--> UP --answered the greeting--> READY
       ^------------------+-------lost-------------------+
@@ -10,38 +10,24 @@ ZeroMQ queues what it cannot send and delivers it late. So nothing is sent unles
 
 from __future__ import annotations
 
-import _socket  # gevent replaces `socket.socket` by one that never waits in the kernel
 import contextlib
 import errno
 import math
 import os
 import select
-import socket
-import struct
 import time
-import weakref
-from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from types import BuiltinFunctionType
 
 import zmq
 
 from tiercluster.cluster.errors import TierclusterError, Unauthorized
-from tiercluster.cluster.protocol.codec import decode_reply, encode_request
-from tiercluster.cluster.protocol.framing import FrameReader, joined
-from tiercluster.cluster.protocol.messages import (
-    MAX_BODY_BYTES,
-    Hello,
-    Kind,
-    Reply,
-    Request,
-    Welcome,
-    WireError,
-)
+from tiercluster.cluster.protocol.codec import decode_reply
+from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Reply
 from tiercluster.names import NAMES
-from tiercluster.tiermap import process_of
 
 from .curve_keys import CurveKeys
+from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, Offer
 from .sockets import (
     NOBLOCK,
     Context,
@@ -55,6 +41,7 @@ from .sockets import (
 
 SWITCH_S = 0.5  # how long one IP address of a host name is tried, if it does not answer
 RETRY_S = 1.0
+DIRECT_AGAIN_S = 10.0  # between two attempts to open a direct connection
 EVENTS_LOST_S = 0.5  # the longest wait for links, whatever their session says
 _DAY_S = 86_400.0
 
@@ -67,7 +54,6 @@ HANDSHAKE_MS = 300
 CONNECT_TIMEOUT_MS = 1000
 RECONNECT_MS = 20
 MAX_RECONNECT_MS = 600_000  # if nobody reads the monitor; otherwise we retry every RETRY_S
-QUICK_WAIT_MS = 5  # how long the fast path waits on one socket before the session polls all
 
 # The events of its monitor.
 # These two are caused by a wrong server key, but also by a member that dies during the handshake.
@@ -84,19 +70,6 @@ WATCHED = (
     | zmq.EVENT_HANDSHAKE_FAILED_AUTH
 )
 _CLOSED = {errno.EPIPE, errno.ECONNRESET}  # by the other side
-
-# The direct connection.
-READ_BYTES = 127 * 1024  # glibc maps and unmaps a buffer of 128 KiB, which takes 25 us
-MAX_SEND_BYTES = 256 * 1024  # a larger message could block the sender
-GREETING_S = 3.0  # for the member to be reached and to answer
-DIRECT_AGAIN_S = 10.0  # between two attempts to connect
-
-_WAIT = struct.pack("@ll", 0, QUICK_WAIT_MS * 1000)  # struct timeval
-_QUIET = int(getattr(socket, "MSG_NOSIGNAL", 0))
-_AT_ONCE = int(socket.MSG_DONTWAIT)  # a plain int: combining enums is slower than a send
-_LATER = {errno.EAGAIN, errno.ENOTCONN}
-
-ConnectDirect = Callable[[str, int], _socket.socket]
 
 
 class Link:
@@ -155,7 +128,7 @@ class Link:
         self.greeted_at = 0.0  # 0: not since it came up
         self.offset_ms: float | None = None  # the member's clock minus ours, None: unknown
         self.silent_since = 0.0  # time of the first unanswered request, 0: none
-        self.offer = "", 0  # the member's process, and its port for a direct connection; 0: none
+        self.offer: Offer | None = None  # ends with the connection that brought it
         self.direct: Direct | None = None
         self._direct_at = 0.0  # when one may be opened
         self.has_sent = False  # over ZeroMQ, since `is_readable` was last checked
@@ -317,35 +290,28 @@ class Link:
 
     def _lost(self) -> None:
         self.is_up, self.offset_ms, self.greeted_at = False, None, 0.0
-        self.cluster, self.offer = None, ("", 0)
+        self.cluster, self.offer = None, None
         self.silent_since = 0.0
 
     # --- the direct connection --------------------------------------------------------------------
 
     def open_direct(self, connect: ConnectDirect, client: bytes, now: float) -> bool:
         """Begin to open one, if the member offers it and it is time to try; True if so."""
-        process, port = self.offer
-        if not port or now < self._direct_at:
+        if self.offer is None or now < self._direct_at:
             return False
         self._direct_at = now + DIRECT_AGAIN_S
         try:
-            self.direct = Direct(connect(self.endpoint, port), process, client, now)
-        except OSError:  # out of file descriptors
+            self.direct = Direct(connect(self.endpoint, self.offer.port), self.offer, client, now)
+        except (OSError, ImportError):  # out of file descriptors, or a Python without `ssl`
             return False
-        self.direct.greet(now)
         return True
 
     def close_direct(self) -> None:
-        """Pending requests are resent, as after any lost connection."""
+        """If it was in use, pending requests are resent, as after any lost connection."""
         direct, self.direct = self.direct, None
         if direct is not None:
-            self.epoch += 1
+            self.epoch += direct.is_used
             direct.socket.close()
-
-    @property
-    def is_direct_pending(self) -> bool:
-        """Whether the direct connection is being opened, or is broken."""
-        return self.direct is not None and not self.direct.is_ready
 
     # --- messages ---------------------------------------------------------------------------------
 
@@ -409,6 +375,11 @@ class Link:
         direct = [self.direct.socket.fileno()] if self.direct is not None else []
         return [int(self.socket.get(zmq.FD)), int(self.monitor.get(zmq.FD)), *direct]
 
+    def writers(self) -> list[int]:
+        """Those of the descriptors that also wait for room to write."""
+        direct = self.direct
+        return [direct.socket.fileno()] if direct is not None and direct.is_watched else []
+
     @property
     def is_readable(self) -> bool:
         """Whether a message or an event waits in ZeroMQ's queues."""
@@ -455,118 +426,6 @@ def _events(monitor: Socket) -> Iterator[int]:
         yield SLOW if is_slow else event
 
 
-class Direct:
-    """Plain TCP to a member, alongside the ZeroMQ connection, for the same messages.
-
-        greeting --the expected process answers--> ready --error or EOF--> broken
-
-    No other thread is involved in a direct call, which halves its cost. The ZeroMQ connection is
-    still required: it detects a silent peer, carries pushed messages, and takes any request that
-    fails here (with the same id, so that it is applied once).
-
-    ``process``: the process expected at the other end; ``client``: our id."""
-
-    __slots__ = (
-        "__weakref__",
-        "_arrived",
-        "_greeting",
-        "_process",
-        "_reader",
-        "began",
-        "is_broken",
-        "is_ready",
-        "socket",
-    )
-
-    def __init__(self, connecting: _socket.socket, process: str, client: bytes, now: float) -> None:
-        self.socket = connecting
-        weakref.finalize(self, connecting.close).atexit = False
-        self.began = now
-        self.is_ready = self.is_broken = False
-        self._process = process
-        self._reader = FrameReader()
-        self._arrived: deque[list[bytes]] = deque()
-        hello = Request(Kind.HELLO, 0, 0, 0, client, False, Hello())
-        self._greeting = encode_request(hello)
-
-    def greet(self, now: float) -> None:
-        """Advance the handshake."""
-        if self._greeting:
-            if self.send(self._greeting):
-                self._greeting = []
-        elif frames := self.frames(waits=False):
-            self.is_ready = self._is_expected_process(frames)
-            self.is_broken = not self.is_ready
-        if not self.is_ready and now > self.began + GREETING_S:
-            self.is_broken = True
-
-    def _is_expected_process(self, frames: list[bytes]) -> bool:
-        """Whether the reply comes from the process that offered this port, not some other one."""
-        try:
-            fields = decode_reply(frames).fields
-        except WireError:
-            return False
-        return isinstance(fields, Welcome) and process_of(fields.incarnation) == self._process
-
-    def send(self, frames: list[bytes]) -> bool:
-        """False if the message must be sent over ZeroMQ instead."""
-        data = joined(frames)
-        if len(data) > MAX_SEND_BYTES:
-            return False
-        try:
-            sent = self.socket.send(data, _AT_ONCE | _QUIET)
-        except OSError as error:
-            if error.errno not in _LATER:
-                self._break()
-            return False
-        return sent == len(data) or self._send_rest(memoryview(data)[sent:])
-
-    def _send_rest(self, rest: memoryview) -> bool:
-        """Block until the rest is sent: a partial message cannot be withdrawn."""
-        try:
-            while rest:
-                rest = rest[self.socket.send(rest, _QUIET) :]
-        except OSError:
-            self._break()
-        return not self.is_broken
-
-    def _break(self) -> None:
-        self.is_ready, self.is_broken = False, True
-
-    def frames(self, waits: bool = True) -> list[bytes] | None:
-        """The next message; None if there is none, or none comes within QUICK_WAIT_MS."""
-        arrived, flags = self._arrived, 0 if waits else _AT_ONCE
-        while not arrived:
-            try:
-                data = self.socket.recv(READ_BYTES, flags)
-                if not data:
-                    raise ConnectionResetError
-                messages = self._reader.feed(data)
-            except BlockingIOError:
-                return None
-            except (OSError, WireError):
-                self._break()
-                return None
-            if len(messages) == 1:
-                return messages[0]
-            arrived.extend(messages)
-        return arrived.popleft()
-
-
-def connect_direct(endpoint: str, port: int) -> _socket.socket:
-    """Start connecting to another port of ``endpoint``'s host. OSError if out of descriptors."""
-    host = endpoint.rpartition(":")[0].strip("[]")
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    made = _socket.socket(family, socket.SOCK_STREAM)
-    made.setblocking(False)
-    made.connect_ex((host, port))
-    made.setblocking(True)  # blocks unless MSG_DONTWAIT is given, for at most QUICK_WAIT_MS
-    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    for option in (socket.SO_RCVTIMEO, socket.SO_SNDTIMEO):
-        made.setsockopt(socket.SOL_SOCKET, option, _WAIT)
-    return made
-
-
 # --- waiting for links ----------------------------------------------------------------------------
 # With the standard library's `select`: gevent patches it so that other greenlets run during the
 # wait, and ZeroMQ's own poll would block them all. eventlet does the same, but removes
@@ -579,23 +438,24 @@ def has_greenlets() -> bool:
 
 
 def wait_for(links: Iterable[Link], seconds: float, *others: int) -> None:
-    """Wait until a link or one of ``others`` has something to read, or the time is up. May return
-    early."""
+    """Wait until a link or one of ``others`` has something to read, a link can send more, or the
+    time is up. May return early."""
     watched, pid = list(links), os.getpid()
     descriptors = [fd for link in watched for fd in link.descriptors()]
     if not any(link.is_readable for link in watched):
-        _wait([*descriptors, *others], max(seconds, 0.0) + 0.001)
+        writers = [fd for link in watched for fd in link.writers()]
+        _wait([*descriptors, *others], writers, max(seconds, 0.0) + 0.001)
     # Unlike a thread, a greenlet lives on in the child of a fork. It must not return to its
     # parent's sockets: it would take their answers, and ZeroMQ would spin in it for ever.
     while os.getpid() != pid:
         time.sleep(_DAY_S)
 
 
-def _wait(descriptors: list[int], seconds: float) -> None:
+def _wait(descriptors: list[int], writers: list[int], seconds: float) -> None:
     if not hasattr(select, "poll"):
-        select.select(descriptors, (), (), seconds)
+        select.select(descriptors, writers, (), seconds)
         return
     poll = select.poll()
     for descriptor in descriptors:
-        poll.register(descriptor, select.POLLIN)
+        poll.register(descriptor, select.POLLIN | select.POLLOUT * (descriptor in writers))
     poll.poll(int(seconds * 1000))

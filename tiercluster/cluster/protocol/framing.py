@@ -1,16 +1,43 @@
-"""Messages on a plain TCP connection: the sizes of header and body, then both.
+"""Messages on a direct connection: the sizes of header and body, then both.
 
-ZeroMQ has a framing of its own; this one is for the connections without it.
+ZeroMQ has a framing of its own; this one is for the connections without it. With keys they have
+TLS, and the client sends the token of its `Ticket` before the first message.
 """
 
 from __future__ import annotations
 
 import struct
+from dataclasses import dataclass, field
+from io import BytesIO
 
 from .messages import MAX_BODY_BYTES, MAX_HEADER_BYTES, WireError
 
+LARGE_BYTES = 64 * 1024  # a body of this size is not worth copying
+BEGUN_BYTES = 8 * 1024  # of such a body have arrived before memory is set aside for it
+TOKEN_BYTES = 72
+
 _SIZES = struct.Struct("<II")
 _PREFIX = _SIZES.size
+_TICKET = struct.Struct(f"<H32s{TOKEN_BYTES}s")
+
+
+@dataclass(frozen=True, slots=True)
+class Ticket:
+    """What a client with keys needs for a direct connection: the port, the SHA-256 of the
+    certificate there, and the token that stands for the client's key. It is the body of a Welcome,
+    which clients that know no tickets ignore."""
+
+    port: int
+    fingerprint: bytes
+    token: bytes = field(repr=False)
+
+    def encode(self) -> bytes:
+        return _TICKET.pack(self.port, self.fingerprint, self.token)
+
+    @classmethod
+    def decode(cls, body: bytes) -> Ticket | None:
+        """None if the body is anything else."""
+        return cls(*_TICKET.unpack(body)) if len(body) == _TICKET.size else None
 
 
 def joined(frames: list[bytes]) -> bytes:
@@ -29,22 +56,58 @@ def pieces(frames: list[bytes]) -> tuple[bytes, ...]:
     return _SIZES.pack(len(header), len(body)) + header, body
 
 
-class FrameReader:
-    """Splits a byte stream into messages; keeps at most one incomplete message."""
+class Body:
+    """A large body that is arriving. It is received straight into the memory of the `bytes` that it
+    becomes: write to `free`, and reduce ``missing``."""
 
-    __slots__ = ("_kept", "_needed")
+    __slots__ = ("_buffer", "header", "missing", "size")
+
+    def __init__(self, header: bytes, size: int) -> None:
+        self.header = header
+        self.size = self.missing = size
+        # Unlike a bytearray, a BytesIO gives its memory away without a copy, once no view is left.
+        self._buffer = BytesIO(bytes(size))
+
+    def free(self) -> memoryview:
+        """The part that is missing. Do not keep it."""
+        return self._buffer.getbuffer()[self.size - self.missing :]
+
+    def fill(self, data: bytes | memoryview) -> memoryview:
+        """Copy in what is missing, and return the rest."""
+        count, view = min(len(data), self.missing), memoryview(data)
+        self.free()[:count] = view[:count]
+        self.missing -= count
+        return view[count:]
+
+    def frames(self) -> list[bytes]:
+        return [self.header, self._buffer.getvalue()]
+
+
+class FrameReader:
+    """Splits a byte stream into messages; keeps at most one incomplete message. While there is a
+    ``body``, the caller may put the next bytes there itself, and `feed` only what follows."""
+
+    __slots__ = ("_kept", "_needed", "body")
 
     def __init__(self) -> None:
         self._kept = bytearray()
-        self._needed = _PREFIX  # bytes of the incomplete message, as far as known
+        self._needed = _PREFIX  # bytes to keep before anything more can be done
+        self.body: Body | None = None
 
     @property
     def held_bytes(self) -> int:
-        return len(self._kept)
+        body = self.body
+        return len(self._kept) if body is None else len(body.header) + body.size
 
     def feed(self, data: bytes) -> list[list[bytes]]:
         """The messages that are complete now, as frames. WireError if a size is above its limit:
         the connection is then unusable."""
+        if (body := self.body) is not None:
+            rest = body.fill(data)
+            if body.missing:
+                return []
+            self.body = None
+            return [body.frames(), *self._split(rest)]
         if self._kept:
             self._kept += data
             if len(self._kept) < self._needed:
@@ -65,11 +128,17 @@ class FrameReader:
             header, body = _SIZES.unpack_from(data, at)
             if not 0 < header <= MAX_HEADER_BYTES or body > MAX_BODY_BYTES:
                 raise WireError("a frame exceeds the size limit")
-            needed = _PREFIX + header + body
+            start, needed = at + _PREFIX, _PREFIX + header + body
+            middle = start + header
             if size - at < needed:
+                if body >= LARGE_BYTES:
+                    needed = _PREFIX + header + BEGUN_BYTES
+                if size - at >= needed:
+                    self.body = Body(bytes(data[start:middle]), body)
+                    self.body.fill(memoryview(data)[middle:])
+                    return messages
                 break
-            start = at + _PREFIX
-            middle, at = start + header, at + needed
+            at += needed
             head = bytes(data[start:middle])
             messages.append([head, bytes(data[middle:at])] if body else [head])
             needed = _PREFIX

@@ -314,7 +314,7 @@ class Count(Result):
 @message
 class Welcome(Result):
     """``map`` is a snapshot (tiermap.encoding); ``direct_port`` takes the same messages over plain
-    TCP (`framing`), 0: there is none."""
+    TCP (`framing`), 0: there is none. With keys the body may hold a `framing.Ticket` instead."""
 
     node: str
     incarnation: str

@@ -73,6 +73,8 @@ class Executor(Protocol):
 class CommandQueue:
     """A `ConnectionProtocol`. ``on_lost`` gets the client's id when the connection has closed."""
 
+    body = None
+
     def __init__(
         self, client: ClientState, executor: Executor, on_lost: Callable[[int], object]
     ) -> None:

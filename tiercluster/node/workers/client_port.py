@@ -12,7 +12,7 @@ import socket
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from pathlib import Path
 
 import structlog
@@ -67,7 +67,7 @@ class ClientPort:
         router.router_mandatory = True  # else it drops an answer to a full queue in silence
         router.copy_threshold = 0
         self.listener = Listener(router, settings.listen)
-        tcp_ports = bool(settings.redis) + (keys is None)
+        tcp_ports = 1 + bool(settings.redis)
         self.connections = Connections(router, client_places(tcp_ports))
         self._identities: dict[int, bytes] = {}  # by descriptor, so that old ones are replaced
         self.unread_answers = UnreadAnswers(self._identities, self._drop)
@@ -75,6 +75,7 @@ class ClientPort:
             self.connections, self._identities, received_bytes, self._drop
         )
         self._is_discarding = False  # frames of a refused message are still to be read
+        self._caller = b"", b""  # the identity and the key of the last request
         self._log_full_at = 0.0
         self._access = (
             Access(keys, UnknownKeys(settings.keys, settings.id))
@@ -132,7 +133,8 @@ class ClientPort:
     def _pass_on(self, parts: list[zmq.Frame]) -> None:
         """A request counts by its connection's metadata: the verified key and the source."""
         source = source_of(parts[-1])
-        role = self._access.role(user_of(parts[-1])) if self._access else _NODE
+        key = user_of(parts[-1]) if self._access else b""
+        role = self._access.role(key) if self._access else _NODE
         if role is None:
             # The key was revoked: hang up without an answer. A client that has a new key
             # reconnects with it and asks again; ZAP refuses any other.
@@ -148,7 +150,14 @@ class ClientPort:
             identity, *frames = [part.bytes for part in parts]
             self._unread_requests.read(source, frames)
             self._identities[source] = identity
+            self._caller = identity, key
             self.on_request(identity, frames, role, source not in self.connections.without_room)
+
+    def key_of(self, identity: bytes) -> bytes:
+        """The verified public key of the connection whose request is being served; empty for any
+        other, and without keys."""
+        caller, key = self._caller
+        return key if identity == caller else b""
 
     # --- answers ----------------------------------------------------------------------------------
 
@@ -222,13 +231,13 @@ class Access:
     keys. Without keys (loopback, or --insecure) there is none, and everybody may do everything."""
 
     def __init__(self, keys: NodeKeys, unknown: UnknownKeys) -> None:
-        self._roles = _roles(keys)
+        self._roles = keys.roles
         self._unknown = unknown
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Accept exactly these keys from now on. This is one assignment, so the authenticator's
         thread never sees half of it."""
-        self._roles = _roles(keys)
+        self._roles = keys.roles
 
     def role(self, public: bytes) -> Role | None:
         return self._roles.get(public)
@@ -246,12 +255,6 @@ class Access:
         authenticator.start()
         authenticator.configure_curve_callback(domain="*", credentials_provider=self)
         return authenticator
-
-
-def _roles(keys: NodeKeys) -> Mapping[bytes, Role]:
-    roles = dict.fromkeys(keys.clients, Role.CLIENT)
-    roles |= dict.fromkeys(keys.admins, Role.ADMIN)
-    return roles | {public: Role.NODE for _, public in keys.nodes}
 
 
 class UnknownKeys:

@@ -1,36 +1,100 @@
-"""The direct port: plain TCP for our own clients, with the messages that ZeroMQ carries.
+"""The direct port: TCP for our own clients, with the messages that ZeroMQ carries.
 
-A request costs half as much here, because no other thread is involved. The port exists only without
-keys. Clients that cannot reach it fall back to ZeroMQ, so an ephemeral port is enough.
+A request costs half as much here, because no other thread is involved. Clients that cannot reach
+the port fall back to ZeroMQ. With keys it has TLS, and trust comes from the client port:
+
+    client port (CURVE)    the greeting is answered with a `Ticket`: port, fingerprint, token
+    direct port (TLS)      the client checks the fingerprint, and only then sends the token;
+                           the connection has the role of the key that the token stands for
 """
 
 from __future__ import annotations
 
 import time
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
-from tiercluster.cluster.protocol.framing import FrameReader, pieces
-from tiercluster.cluster.protocol.messages import WireError
-from tiercluster.node.backpressure import Output, TimeSlice
+import structlog
+
+from tiercluster.cluster.protocol.framing import TOKEN_BYTES, Body, FrameReader, Ticket, pieces
+from tiercluster.cluster.protocol.messages import Role, WireError
+from tiercluster.node.backpressure import Output, Strangers, TimeSlice
+from tiercluster.node.security import KeyPair, NodeKeys, Tokens
 
 from .poller import Poller
 from .tcp import TcpClient, TcpPort
 
 ID_BYTES = 8  # of a connection; those of ZeroMQ have 5
 
-Serve = Callable[[bytes, list[bytes]], None]
+Serve = Callable[[bytes, list[bytes], Role], None]
+Admit = Callable[[bytes], tuple[bytes, Role | None]]  # a token's key and role; None: refused
+
+log = structlog.get_logger("tiercluster.clients")
 
 
 class DirectPort:
-    """``serve`` gets the identity of a connection and the frames of a request."""
+    """``serve`` gets the identity of a connection, the frames of a request, and its role."""
 
-    def __init__(self, poller: Poller, serve: Serve, limit: int, counters: Counter[str]) -> None:
+    def __init__(
+        self,
+        poller: Poller,
+        serve: Serve,
+        limit: int,
+        counters: Counter[str],
+        keys: NodeKeys | None = None,
+    ) -> None:
         self._serve = serve
-        self._time_slice = TimeSlice(time.monotonic)
-        self.tcp = TcpPort("direct", poller, self._time_slice, limit, self._accepted, counters)
+        self._counters = counters
+        self._time_slice = time_slice = TimeSlice(time.monotonic)
+        strangers = Strangers[TcpClient]() if keys else None
+        self.tcp = TcpPort(
+            "direct", poller, time_slice, limit, self._accepted, counters, strangers=strangers
+        )
         self._connections: dict[bytes, tuple[_DirectProtocol, TcpClient]] = {}  # by identity
         self._last_id = 0
+        self._server_key: KeyPair | None = None  # None: there are no keys
+        self._roles: Mapping[bytes, Role] = {}
+        self._tokens = Tokens()
+        self._fingerprint = b""  # empty: there is no certificate
+        if keys is not None:
+            self.use_keys(keys)
+
+    # --- keys -------------------------------------------------------------------------------------
+
+    def use_keys(self, keys: NodeKeys) -> None:
+        """Hang up on those whose key has lost its role. A new key of the cluster also ends all that
+        was handed out under the old one: the certificate, the tokens, and their connections."""
+        self._roles = roles = keys.roles
+        is_new = keys.server != self._server_key
+        for protocol, client in tuple(self._connections.values()):
+            if is_new or roles.get(protocol.key) is not protocol.role:
+                self.tcp.drop(client)
+        if is_new:
+            self._server_key, self._tokens = keys.server, Tokens()
+            self._renew_certificate()
+
+    def _renew_certificate(self) -> None:
+        from .certificate import new_certificate  # noqa: PLC0415 - cryptography is slow to import
+
+        try:
+            self.tcp.tls, self._fingerprint = new_certificate()
+        except OSError as error:
+            self._fingerprint = b""
+            effect = "clients use ZeroMQ, which is slower"
+            log.error("direct_certificate_not_made", error=str(error), effect=effect)
+
+    def ticket(self, key: bytes, port: int) -> Ticket | None:
+        """For a client that has proved to hold this key; None if there is no certificate."""
+        fingerprint = self._fingerprint
+        return Ticket(port, fingerprint, self._tokens.issue(key)) if fingerprint else None
+
+    def _admit(self, token: bytes) -> tuple[bytes, Role | None]:
+        key = self._tokens.key_of(token)
+        role = self._roles.get(key)
+        self._counters["direct_tokens_refused" if role is None else "direct_tokens_accepted"] += 1
+        return key, role
+
+    # --- connections ------------------------------------------------------------------------------
 
     def reply(self, identity: bytes, frames: list[bytes]) -> bool:
         """Answer; False if the client has hung up."""
@@ -51,19 +115,23 @@ class DirectPort:
     def _accepted(self, client: TcpClient) -> _DirectProtocol:
         self._last_id += 1
         identity = self._last_id.to_bytes(ID_BYTES, "big")
-        protocol = _DirectProtocol(identity, self._serve, self._time_slice, self._connections.pop)
+        admit = self._admit if self._server_key else None
+        protocol = _DirectProtocol(
+            identity, self._serve, admit, self._time_slice, self._connections.pop
+        )
         self._connections[identity] = protocol, client
         return protocol
 
 
 class _DirectProtocol:
     """A `ConnectionProtocol`. ``is_serving``: its requests are being served, and the answers are
-    sent together afterwards."""
+    sent together afterwards. ``role``: None until the token has come, if there is ``admit``."""
 
     def __init__(
         self,
         identity: bytes,
         serve: Serve,
+        admit: Admit | None,
         time_slice: TimeSlice,
         on_lost: Callable[[bytes], object],
     ) -> None:
@@ -71,29 +139,48 @@ class _DirectProtocol:
         self._serve = serve
         self._time_slice = time_slice
         self._on_lost = on_lost
+        self._admit = admit
+        self._token = self.key = b""
+        self.role = None if admit else Role.NODE
+        self.body: Body | None = None
         self._reader = FrameReader()
         self._waiting: deque[list[bytes]] = deque()  # requests that have been read
         self.held_bytes = 0
         self.output = Output()
-        self.take_output = self.output.take
+        self.take_output = self.output.take_view
         self.is_serving = self.is_identified = self.is_finished = self.is_paused = False
         self.wants_input = True
 
     def data_received(self, data: bytes) -> None:
-        self.held_bytes += len(data)
+        if self.role is None:
+            data = self._read_token(data)
+        reader = self._reader
         try:
-            self._waiting += self._reader.feed(data)
+            self._waiting += reader.feed(data)
         except WireError:  # not one of our clients
             self.is_finished = True
+        self.body = reader.body
+        self.held_bytes += len(data) + reader.held_bytes  # at most; exact once no request waits
         self.resume()
+
+    def _read_token(self, data: bytes) -> bytes:
+        """What follows a valid token; otherwise nothing."""
+        assert self._admit is not None
+        self._token += data
+        if len(self._token) < TOKEN_BYTES:
+            return b""
+        data, self._token = self._token, b""
+        self.key, self.role = self._admit(data[:TOKEN_BYTES])
+        self.is_identified, self.is_finished = self.role is not None, self.role is None
+        return data[TOKEN_BYTES:] if self.is_identified else b""
 
     def eof_received(self) -> None:
         self.wants_input, self.is_finished = False, True
 
     def resume(self) -> None:
         waiting, self.is_serving = self._waiting, True
-        while waiting and not self.output.is_full:
-            self._serve(self._identity, waiting.popleft())
+        while waiting and self.role is not None and not self.output.is_full:
+            self._serve(self._identity, waiting.popleft(), self.role)
             self.is_identified = True
             if waiting and not self._time_slice.has_time():
                 break
@@ -106,4 +193,5 @@ class _DirectProtocol:
 
     def connection_lost(self) -> None:
         self._waiting.clear()
+        self._reader, self.body = FrameReader(), None
         self._on_lost(self._identity)

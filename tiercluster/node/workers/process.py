@@ -174,7 +174,8 @@ class Node:
         except zmq.ZMQError as error:
             raise StartError(f"cannot listen on {self._settings.listen}: {error}") from error
         except OSError as error:
-            raise StartError(f"cannot listen on {self._settings.redis}: {error}") from error
+            where = " or ".join(filter(None, (self._settings.direct, self._settings.redis)))
+            raise StartError(f"cannot listen on {where or 'a free port'}: {error}") from error
         self._shard.start()
         self.control.consensus.start()
         self.control.start()

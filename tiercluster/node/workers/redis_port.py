@@ -89,6 +89,8 @@ class RedisSockets:
         for socket in link.pollables():
             self._session_sockets.add(socket)
             self._poller.register(socket, zmq.POLLIN)
+        for descriptor in link.writers():
+            self._poller.register(descriptor, zmq.POLLIN | zmq.POLLOUT)
 
     def _link_closing(self, link: Link) -> None:
         for socket in link.pollables():

@@ -13,6 +13,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -21,7 +22,7 @@ import zmq
 
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
-from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply
+from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply, Welcome
 from tiercluster.node.backpressure import CLOGGED_BYTES
 from tiercluster.node.cold_messages import ColdAnswer
 from tiercluster.node.inbox import Inbox
@@ -51,6 +52,7 @@ from .redis_port import RedisSockets
 
 ORDERS_LIMIT = 10_000
 COLD_PATIENCE_S = 1.0  # for the cold process to end with the node
+_HELLO = Kind.HELLO
 
 log = structlog.get_logger("tiercluster.shard")
 
@@ -66,6 +68,7 @@ class ShardWorker:
         keys: NodeKeys | None = None,
     ) -> None:
         self._settings = settings
+        self._has_keys = keys is not None
         self.tell_control = tell_control
         self.orders: Inbox[ShardOrder] = Inbox(ORDERS_LIMIT)
         self._context: Context = zmq.Context()
@@ -87,10 +90,9 @@ class ShardWorker:
         self._peers = PeerLinks(
             self._context, poller, settings.id, keys, loop.reply_received, count_bad_reply
         )
-        self._direct: DirectPort | None = None
+        self._direct = DirectPort(poller, loop.frames_received, tcp_places(), counters, keys)
         self._direct_port = 0  # its number
-        if keys is None:
-            self._direct = DirectPort(poller, loop.frames_received, tcp_places(), counters)
+        self._offered_port = 0  # the same, or 0 while it is not offered
         self._redis: RedisSockets | None = None
         self._redis_due = math.inf
         if settings.redis:
@@ -102,9 +104,11 @@ class ShardWorker:
     def bind(self) -> None:
         """Bind the ports; zmq.ZMQError or OSError if that fails."""
         self._clients.listener.bind()
-        if self._direct is not None:
-            self._direct_port = self._direct.tcp.listen(self._settings.listen, 0)
-            self._core.reports.direct_port = self._direct_port
+        direct, settings = self._direct.tcp, self._settings
+        self._direct_port = (
+            direct.listen(settings.direct) if settings.direct else direct.listen(settings.listen, 0)
+        )
+        self._offer(self._direct_port)
         if self._redis is not None:
             self._redis.tcp.listen(self._settings.redis)
 
@@ -129,13 +133,13 @@ class ShardWorker:
 
     def _turn_until_stopped(self) -> None:
         core, loop, cold, redis = self._core, self._loop, self._cold, self._redis
-        direct = self._direct.tcp if self._direct is not None else None
+        direct = self._direct.tcp
         orders, links = self.orders.fileno(), self._peers.receivers.keys()
         router, monitor = self._clients.socket, self._clients.connections.monitor
         loop.start()
         while not core.is_stopped:
             due = self._redis_due = redis.due if redis is not None else math.inf
-            if direct is not None and direct.due < due:
+            if direct.due < due:
                 due = direct.due
             self._ready = ready = self._poller.wait(loop.pause_s(due))
             if monitor in ready:
@@ -156,13 +160,17 @@ class ShardWorker:
         self._clients.count_connections(time.monotonic())
         # Clients over the limit must not get in through the direct port.
         is_full = self._clients.connections.without_room
-        self._core.reports.direct_port = 0 if is_full else self._direct_port
+        self._offer(0 if is_full else self._direct_port)
+
+    def _offer(self, port: int) -> None:
+        """The core's greeting offers plain TCP; with keys `_with_ticket` makes the offer."""
+        self._offered_port = port
+        self._core.reports.direct_port = 0 if self._has_keys else port
 
     def _close(self) -> None:
         if self._redis is not None:
             self._redis.close()
-        if self._direct is not None:
-            self._direct.tcp.close()
+        self._direct.tcp.close()
         self._peers.close()
         self._clients.close()
         self._context.term()
@@ -189,6 +197,7 @@ class ShardWorker:
 
     def _use_keys(self, keys: NodeKeys) -> None:
         self._clients.use_keys(keys)
+        self._direct.use_keys(keys)
         self._peers.use_keys(keys)
         if self._redis is not None:
             self._redis.use_keys(keys)
@@ -196,7 +205,7 @@ class ShardWorker:
     def serve_tcp(self, now: float) -> None:
         ready, direct, redis = self._ready, self._direct, self._redis
         others = len(ready) - (self._clients.socket in ready)
-        if direct is not None and (others or now >= direct.tcp.due):
+        if others or now >= direct.tcp.due:
             others -= direct.tcp.turn(ready, now)
         if redis is not None and (others or now >= self._redis_due):
             redis.turn(ready, time.monotonic())
@@ -206,7 +215,7 @@ class ShardWorker:
         self._clients.count_unread_requests(now)
 
     def is_clogged(self, identity: bytes) -> bool:
-        if len(identity) == ID_BYTES and self._direct is not None:
+        if len(identity) == ID_BYTES:
             return self._direct.unread_bytes(identity) > CLOGGED_BYTES
         return self._clients.unread_answers.is_clogged(identity)
 
@@ -216,8 +225,15 @@ class ShardWorker:
         if not identity:  # the Redis port; ZeroMQ identities are never empty
             return self._redis is not None and self._redis.port.reply_received(reply)
         if len(identity) == ID_BYTES:
-            return self._direct is not None and self._direct.reply(identity, encode_reply(reply))
+            return self._direct.reply(identity, encode_reply(reply))
+        if reply.kind is _HELLO and type(reply.fields) is Welcome:
+            reply = self._with_ticket(identity, reply)
         return self._clients.send(identity, encode_reply(reply), reply.clock_ms / 1000)
+
+    def _with_ticket(self, identity: bytes, welcome: Reply) -> Reply:
+        key, port = self._clients.key_of(identity), self._offered_port
+        ticket = self._direct.ticket(key, port) if key and port else None
+        return replace(welcome, body=ticket.encode()) if ticket else welcome
 
     def send_peer(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes

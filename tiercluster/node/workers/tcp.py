@@ -1,8 +1,8 @@
-"""Plain TCP connections on the poller of the shard's loop: accepting, reading and writing.
+"""TCP connections on the poller of the shard's loop: accepting, reading and writing.
 
 Each connection has a `ConnectionProtocol`, which turns its input into output. Those with work to do
-wait in one line, and a turn serves as many as its time slice allows. The limits are in
-`node/backpressure.py`.
+wait in one line, and a turn serves as many as its time slice allows. Strangers may have a line
+of their own, which gets a fixed share of the time. The limits are in `node/backpressure.py`.
 """
 
 from __future__ import annotations
@@ -10,16 +10,21 @@ from __future__ import annotations
 import contextlib
 import socket
 import ssl
+import time
 from collections import Counter
 from collections.abc import Callable, Mapping
 
 import structlog
 
 from tiercluster.addresses import join, resolve
+from tiercluster.cluster.net.stream import READ_BYTES, Stream
+from tiercluster.cluster.net.tls import TlsStream
 from tiercluster.node.backpressure import (
+    STRANGER_READ_BYTES,
     Connection,
     ConnectionLimits,
     ConnectionProtocol,
+    Strangers,
     TimeSlice,
 )
 
@@ -27,9 +32,9 @@ from .poller import READ, WRITE, Poller
 
 BACKLOG = 512
 ACCEPTS = 16  # connections accepted in one turn
-READ_BYTES = 127 * 1024  # of one client in one turn; glibc would map a buffer of 128 KiB
+READS = 8  # of one client in one turn, while a large body arrives; else one
+SENDS = 2  # of one client in one turn
 CHORES_S = 1.0
-_WAITS = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 log = structlog.get_logger("tiercluster.clients")
 
@@ -37,12 +42,13 @@ log = structlog.get_logger("tiercluster.clients")
 class TcpClient(Connection):
     """One connection with its socket. ``events``: those that it is polled for."""
 
-    __slots__ = ("address", "events", "is_closed", "port", "socket")
+    __slots__ = ("address", "events", "is_closed", "port", "socket", "stream")
 
     def __init__(self, port: TcpPort, connection: socket.socket, address: str, now: float) -> None:
         super().__init__(now)
         self.port = port
         self.socket = connection
+        self.stream = Stream(connection) if port.tls is None else TlsStream(connection, port.tls)
         self.address = address
         self.events = READ
         self.is_closed = False
@@ -56,30 +62,37 @@ class TcpClient(Connection):
 
     def read(self) -> bool:
         """Start the requests that have arrived; False: the connection is broken."""
-        try:
-            data = self.socket.recv(READ_BYTES)
-        except _WAITS:
-            return True
-        except OSError:
-            return False
-        if data:
-            self.protocol.data_received(data)
-        else:
-            self.protocol.eof_received()
+        protocol, stream = self.protocol, self.stream
+        is_cheap = type(stream) is Stream or protocol.is_identified
+        for _ in range(READS):
+            try:
+                most = READ_BYTES if is_cheap else STRANGER_READ_BYTES
+                data = stream.receive(protocol.body, most=most)
+            except BlockingIOError:
+                break
+            except OSError:
+                return False
+            if data or protocol.body is not None:
+                protocol.data_received(data)
+            if stream.is_over and protocol.wants_input:
+                protocol.eof_received()
+            if protocol.body is None or not protocol.wants_input:
+                break
         return True
 
     def send(self, now: float) -> bool:
         """Send the next part of the output; False if the client has hung up."""
-        output = self.unsent or self.protocol.take_output()
-        if not output:
-            return True
-        try:
-            sent = self.socket.send(output)
-        except _WAITS:
-            sent = 0
-        except OSError:
-            return False
-        self.sent(output, sent, now)
+        protocol = self.protocol
+        for _ in range(SENDS):
+            output = self.unsent or protocol.take_output()
+            if not output:
+                break
+            try:
+                self.sent(output, self.stream.send(output), now)
+            except OSError:
+                return False
+            if self.unsent or not protocol.output.size_bytes:
+                break
         return True
 
 
@@ -95,9 +108,11 @@ class TcpPort:
         make_protocol: Callable[[TcpClient], ConnectionProtocol],
         counters: Counter[str],
         refusal: bytes = b"",
+        strangers: Strangers[TcpClient] | None = None,
     ) -> None:
         """``limit``: the maximum number of connections; further clients are sent ``refusal`` and
-        closed. ``name`` is the prefix of log events and counters."""
+        closed. ``name`` is the prefix of log events and counters. With ``strangers``, clients that
+        have not identified themselves are held to its limits, and give way to new ones."""
         self._name = name
         self._limit = limit
         self._make_protocol = make_protocol
@@ -106,6 +121,8 @@ class TcpPort:
         self._poller = poller
         self._clients = ConnectionLimits[TcpClient](self._drop_for)
         self._line: dict[TcpClient, int] = {}  # those with work to do, and their events
+        self._strangers = strangers
+        self._lobby: dict[TcpClient | None, None] = {}  # the line of strangers; None: the listener
         self._time_slice = time_slice
         self._chores_at = 0.0
         self._listener: socket.socket | None = None
@@ -122,7 +139,7 @@ class TcpPort:
         """Listen, and return the port. ``port`` overrides the one in ``address``; 0 picks a free
         one. OSError if it cannot be bound."""
         self._listener = _listener(address, port)
-        self._poller.watch(self._listener.fileno(), READ, self)
+        self._watch_listener(READ)
         return int(self._listener.getsockname()[1])
 
     # --- turns ----------------------------------------------------------------------------------
@@ -133,7 +150,11 @@ class TcpPort:
         for client, events in ready.items():
             if type(client) is TcpClient and client.port is self:
                 served += 1
-                line[client] = events
+                if self._strangers is None or client.protocol.is_identified:
+                    line[client] = events
+                elif not client.is_closed:
+                    self._watch(client, may_read=False)
+                    self._lobby[client] = None
         if line:
             self._time_slice.renew()
             for client in tuple(line):
@@ -142,11 +163,37 @@ class TcpPort:
                     break
         if self in ready:
             served += 1
-            self._accept()
+            if self._strangers is None:
+                self._accept(ACCEPTS)
+            else:
+                self._watch_listener(0)
+                self._lobby[None] = None
         if now >= self._chores_at:
             self._do_chores(now)
-        self.due = 0.0 if line else self._chores_at
+        due = self._serve_lobby(now) if self._lobby else self._chores_at
+        self.due = 0.0 if line else due
         return served
+
+    def _serve_lobby(self, now: float) -> float:
+        """Serve strangers while they have time left, and return when to go on. Those in the line
+        are not polled. Their time is CPU time, so that a busy host does not use it up."""
+        lobby, strangers = self._lobby, self._strangers
+        assert strangers is not None
+        while lobby and now >= strangers.due:
+            client, began = next(iter(lobby)), time.thread_time()
+            del lobby[client]
+            if client is None:
+                self._watch_listener(READ)
+                self._accept(1)
+            elif strangers.may_read(client):
+                self._watch(client, may_read=True)
+                self._serve(client, READ)
+                if client.protocol.is_identified:
+                    strangers.remove(client)
+            else:
+                self._drop_for(client, "unknown")
+            strangers.spend(time.thread_time() - began, now)
+        return min(strangers.due, self._chores_at) if lobby else self._chores_at
 
     def _serve(self, client: TcpClient, events: int) -> None:
         if client.is_closed:
@@ -154,31 +201,35 @@ class TcpPort:
         if client.protocol.is_paused:
             client.protocol.resume()
         elif events & client.events & READ and client.protocol.wants_input and not client.read():
-            self._drop(client)
+            self.drop(client)
         self.flush(client)
 
     def _do_chores(self, now: float) -> None:
         self._chores_at = now + CHORES_S
         self._clients.drop_slow(now)
         if self._is_accept_paused:
-            assert self._listener is not None
             self._is_accept_paused = False
-            self._poller.watch(self._listener.fileno(), READ, self)
+            self._watch_listener(READ)
 
     # --- connections ----------------------------------------------------------------------------
 
-    def _accept(self) -> None:
+    def _watch_listener(self, events: int) -> None:
         assert self._listener is not None
-        for _ in range(ACCEPTS):
+        self._poller.watch(self._listener.fileno(), events, self)
+
+    def _accept(self, most: int) -> None:
+        assert self._listener is not None
+        for _ in range(most):
             try:
                 connection, where = self._listener.accept()
             except BlockingIOError:
                 return
             except OSError as error:  # most likely out of file descriptors
                 log.warning(f"{self._name}_client_not_accepted", error=str(error))
-                self._poller.watch(self._listener.fileno(), 0, None)
+                self._watch_listener(0)
                 self._is_accept_paused = True
                 return
+            self._make_room()
             if len(self._clients) >= self._limit:
                 self._counters[f"{self._name}_clients_refused"] += 1
                 with contextlib.suppress(OSError):
@@ -188,20 +239,24 @@ class TcpPort:
             connection.setblocking(False)
             self._open(connection, join(*where[:2]))
 
+    def _make_room(self) -> None:
+        strangers = self._strangers
+        oldest = strangers.oldest if strangers is not None else None
+        if strangers and oldest and (strangers.is_full or len(self._clients) >= self._limit):
+            self._drop_for(oldest, "unknown")
+
     def _open(self, connection: socket.socket, address: str) -> None:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        if self.tls is not None:
-            try:
-                connection = self.tls.wrap_socket(
-                    connection, server_side=True, do_handshake_on_connect=False
-                )
-            except OSError:  # it has hung up already
-                connection.close()
-                return
-        client = TcpClient(self, connection, address, self._now)
+        try:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            client = TcpClient(self, connection, address, self._now)
+        except OSError:  # it has hung up already
+            connection.close()
+            return
         client.protocol = self._make_protocol(client)
         self._clients.add(client)
+        if self._strangers is not None:
+            self._strangers.add(client)
         self._poller.watch(connection.fileno(), client.events, client)
 
     def flush(self, client: TcpClient) -> None:
@@ -209,13 +264,13 @@ class TcpPort:
         if client.is_closed:
             return
         if not client.send(self._now):
-            self._drop(client)
+            self.drop(client)
             return
         if client.is_idle():
             return
         protocol, has_room = client.protocol, not client.protocol.output.is_full
         if protocol.is_finished and not client.unsent_bytes:
-            self._drop(client)
+            self.drop(client)
             return
         if protocol.is_paused and has_room and not client.unsent:
             self._line.setdefault(client, 0)
@@ -232,28 +287,33 @@ class TcpPort:
     def _drop_for(self, client: TcpClient, reason: str) -> None:
         self._counters[f"{self._name}_clients_dropped"] += 1
         self._counters[f"{self._name}_clients_dropped_{reason}"] += 1
-        log.warning(
-            f"{self._name}_client_dropped",
-            address=client.address,
-            reason=reason,
-            held_bytes=client.counted_bytes,
-        )
-        self._drop(client)
+        if self._strangers is None or client.protocol.is_identified:  # strangers are only counted
+            log.warning(
+                f"{self._name}_client_dropped",
+                address=client.address,
+                reason=reason,
+                held_bytes=client.counted_bytes,
+            )
+        self.drop(client)
 
-    def _drop(self, client: TcpClient) -> None:
+    def drop(self, client: TcpClient) -> None:
+        """Hang up at once."""
         if client.is_closed:
             return
         client.is_closed = True
         client.protocol.connection_lost()
         self._clients.remove(client)
+        if self._strangers is not None:
+            self._strangers.remove(client)
+            self._lobby.pop(client, None)
         self._poller.watch(client.socket.fileno(), 0, None)
         client.socket.close()
 
     def close(self) -> None:
         for client in self._clients:
-            self._drop(client)
+            self.drop(client)
         if self._listener is not None:
-            self._poller.watch(self._listener.fileno(), 0, None)
+            self._watch_listener(0)
             self._listener.close()
             self._listener = None
 

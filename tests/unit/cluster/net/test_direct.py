@@ -2,82 +2,59 @@
 
 from __future__ import annotations
 
+import os
 import select
 import socket
-from collections import Counter
 from collections.abc import Iterator
+from contextlib import closing
 
 import pytest
 
-from tests.harness.cluster import wait_until
-from tiercluster.cluster.net.link import GREETING_S, MAX_SEND_BYTES, Direct, connect_direct
-from tiercluster.cluster.protocol.codec import encode_reply, encode_request
-from tiercluster.cluster.protocol.messages import Hello, Kind, Reply, Request, Status, Welcome
+from tests.harness.direct_node import KEYS, NOW, Node, soon
+from tiercluster.cluster.net import direct as direct_module
+from tiercluster.cluster.net.direct import DOUBT_S, GREETING_S, SILENT_S, Direct
+from tiercluster.cluster.protocol.framing import LARGE_BYTES
 from tiercluster.node.backpressure import SLOW_S
-from tiercluster.node.workers.direct_port import DirectPort
-from tiercluster.node.workers.poller import Poller
 
-CLIENT = b"client-1"
-NOW = 100.0
-GREETING = encode_request(Request(Kind.HELLO, 0, 0, 0, CLIENT, False, Hello()))
+MIB = 2**20
 
 
-class Node:
-    """Answers a greeting as the process ``here``, and everything else with its own frames."""
-
-    def __init__(self) -> None:
-        self.counters: Counter[str] = Counter()
-        self.poller = Poller()
-        self.port = DirectPort(self.poller, self._serve, 10, self.counters)
-        self.number = self.port.tcp.listen("127.0.0.1:1", 0)
-
-    def _serve(self, identity: bytes, frames: list[bytes]) -> None:
-        if frames == GREETING:
-            welcome = Welcome("n1", "here#2", b"")
-            frames = encode_reply(Reply(Kind.HELLO, 0, 1, 1, Status.OK, welcome))
-        assert self.port.reply(identity, frames)
-
-    def turn(self) -> None:
-        self.port.tcp.turn(self.poller.wait(0), NOW)
-
-    def connect(self, process: str) -> Direct:
-        return Direct(connect_direct("127.0.0.1:1", self.number), process, CLIENT, NOW)
+@pytest.fixture(params=[None, KEYS], ids=["plain", "tls"])
+def node(request: pytest.FixtureRequest) -> Iterator[Node]:
+    with closing(Node(request.param)) as made:
+        yield made
 
 
-@pytest.fixture
-def node() -> Iterator[Node]:
-    made = Node()
-    yield made
-    made.port.tcp.close()
-    made.poller.close()
-
-
-def greeted(node: Node, direct: Direct) -> bool:
-    node.turn()
-    direct.greet(NOW)
-    return direct.is_ready or direct.is_broken
-
-
-def ready(node: Node) -> Direct:
-    direct = node.connect("here")
-    wait_until(lambda: greeted(node, direct), "greeted")
-    assert direct.is_ready
-    return direct
+def clogged(node: Node) -> tuple[Direct, list[list[bytes]]]:
+    """A connection whose socket takes no more, and what it was given."""
+    direct, asked = node.ready(), []
+    while not direct.is_writing:
+        asked.append([b"head", os.urandom(8) * (MIB // 8)])
+        assert direct.send(asked[-1])
+    return direct, asked
 
 
 def test_another_process_at_the_same_address_gets_no_request(node: Node) -> None:
-    direct = node.connect("an earlier one")
-    wait_until(lambda: greeted(node, direct), "greeted")
+    direct = node.greeted(node.offer()._replace(process="an earlier one"))
     assert direct.is_broken
     assert not direct.is_ready
 
 
 def test_a_peer_that_does_not_answer_the_greeting_is_given_up(node: Node) -> None:
-    direct = node.connect("here")
+    direct = node.connect(node.offer())
     direct.greet(NOW + GREETING_S - 0.1)
     assert not direct.is_broken
     direct.greet(NOW + GREETING_S + 0.1)
     assert direct.is_broken
+
+
+def test_a_client_that_seldom_makes_a_call_still_completes_the_greeting(node: Node) -> None:
+    direct = node.connect(node.offer())
+    for call in range(1, 4):
+        soon(lambda: direct.is_ready or node.has_written_to(direct))
+        if not direct.is_ready:
+            direct.greet(NOW + call * 2 * GREETING_S)
+    assert direct.is_ready
 
 
 def test_a_peer_that_speaks_another_protocol_is_hung_up_on(node: Node) -> None:
@@ -86,62 +63,77 @@ def test_a_peer_that_speaks_another_protocol_is_hung_up_on(node: Node) -> None:
 
         def is_over() -> bool:
             node.turn()
-            return bool(select.select([browser], [], [], 0)[0]) and not browser.recv(1)
+            return bool(select.select([browser], [], [], 0)[0]) and not browser.recv(99)
 
-        wait_until(is_over, "the end")
+        soon(is_over)
 
 
 def test_a_silent_connection_gives_its_place_up(node: Node) -> None:
-    client = ready(node)
+    client = node.ready()
     with socket.create_connection(("127.0.0.1", node.number), 2) as silent:
-        wait_until(lambda: node.turn() is None and len(node.port.tcp) == 2, "accepted")
-        node.port.tcp.turn({}, NOW + SLOW_S + 1.0)
+        soon(lambda: node.turn() is None and len(node.port.tcp) == 2)
+        node.port.tcp.turn({}, node.now + SLOW_S + 1.0)
         assert silent.recv(1) == b""
     assert len(node.port.tcp) == 1
     assert client.send([b"still there"])
 
 
-def test_a_message_of_any_size_below_the_limit_arrives_whole(node: Node) -> None:
-    direct = ready(node)
-    asked = [b"head", b"x" * (MAX_SEND_BYTES - 20)]
-    assert direct.send(asked)
-    answers: list[list[bytes]] = []
-
-    def has_come() -> bool:
-        node.turn()
-        if frames := direct.frames(waits=False):
-            answers.append(frames)
-        return bool(answers)
-
-    wait_until(has_come, "the answer")
-    assert answers == [asked]
+def test_messages_of_any_size_arrive_whole_and_in_order(node: Node) -> None:
+    direct = node.ready()
+    sizes = 1, 2**14 - 12, 2**14, LARGE_BYTES - 1, LARGE_BYTES, 200_000, MIB, MIB + 1, 9 * MIB
+    asked = [[b"head", os.urandom(size)] for size in sizes]
+    assert all(map(direct.send, asked))
+    assert node.answers(direct, len(asked)) == asked
 
 
-def test_a_larger_message_is_left_to_zeromq(node: Node) -> None:
-    direct = ready(node)
-    assert not direct.send([b"head", b"x" * MAX_SEND_BYTES])
+def test_a_member_that_reads_nothing_blocks_no_caller_and_gets_it_all_later(node: Node) -> None:
+    direct, asked = clogged(node)
+    assert direct.frames() is None
+    assert node.answers(direct, len(asked)) == asked
+    assert not direct.is_writing
+
+
+def test_a_small_message_is_left_to_zeromq_while_large_ones_wait(node: Node) -> None:
+    direct, _ = clogged(node)
+    assert not direct.send([b"head"])
     assert direct.is_ready
 
 
-def test_a_member_that_reads_nothing_never_blocks_a_caller_for_long(node: Node) -> None:
-    """A message that it cannot take goes over ZeroMQ. A partly sent message ends the connection,
-    because the rest cannot follow."""
-    direct = ready(node)
-    for _ in range(1000):
-        if not direct.send([b"head", b"x" * 200_000]):
-            return
-    raise AssertionError("the kernel takes everything")
+def test_large_messages_are_left_to_zeromq_once_too_many_wait(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(direct_module, "MAX_UNSENT_BYTES", 2 * MIB)
+    direct, _ = clogged(node)
+    assert [direct.send([b"head", bytes(MIB)]) for _ in range(3)] == [True, True, False]
+
+
+def test_a_silent_connection_is_avoided_and_then_given_up(node: Node) -> None:
+    direct = node.ready()
+    assert direct.send([b"one"])
+    direct.begin_wait(NOW)
+    direct.proceed(NOW + DOUBT_S / 2)
+    assert direct.send([b"two"])
+    direct.proceed(NOW + DOUBT_S)
+    assert direct.is_ready
+    assert not direct.send([b"three"])
+    direct.proceed(NOW + SILENT_S)
+    assert direct.is_broken
+
+
+def test_a_request_without_an_answer_does_not_end_a_connection_that_works(node: Node) -> None:
+    direct = node.ready()
+    assert direct.send([b"ignore"])
+    direct.begin_wait(NOW)
+    direct.proceed(NOW + DOUBT_S)
+    node.answers(direct, 1)
+    direct.proceed(NOW + SILENT_S)
+    assert direct.send([b"two"])
 
 
 def test_an_answer_sent_before_the_end_of_the_connection_still_counts(node: Node) -> None:
-    direct = ready(node)
+    direct = node.ready()
     assert direct.send([b"one"])
-
-    def is_answered() -> bool:
-        node.turn()
-        return bool(select.select([direct.socket], [], [], 0)[0])
-
-    wait_until(is_answered, "the answer")
+    soon(lambda: node.has_written_to(direct))
     node.port.tcp.close()
     assert direct.frames() == [b"one"]
-    wait_until(lambda: direct.frames(waits=False) is None and direct.is_broken, "the end")
+    soon(lambda: direct.frames(waits=False) is None and direct.is_broken)

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import struct
+import tracemalloc
 from contextlib import suppress
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiercluster.cluster.protocol.framing import FrameReader, joined
+from tiercluster.cluster.protocol.framing import LARGE_BYTES, FrameReader, joined
 from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, MAX_HEADER_BYTES, WireError
 
 FRAME = st.binary(min_size=1, max_size=40)
@@ -47,3 +49,33 @@ def test_a_size_above_its_limit_is_refused_before_anything_is_kept(sizes: tuple[
     with pytest.raises(WireError):
         reader.feed(struct.pack("<II", *sizes))
     assert reader.held_bytes == 0
+
+
+@given(st.lists(st.integers(1, LARGE_BYTES), min_size=1, max_size=8), st.booleans())
+def test_large_bodies_arrive_whole_whether_they_are_fed_or_received_in_place(
+    steps: list[int], in_place: bool
+) -> None:
+    large = bytes(range(251)) * (LARGE_BYTES // 200)
+    messages = [[b"a"], [b"b", large], [b"c", large[1:]], [b"d", b"small"]]
+    stream, reader, arrived = b"".join(map(joined, messages)), FrameReader(), []
+    for step in [*steps, *[LARGE_BYTES] * 3]:
+        piece, stream = stream[:step], stream[step:]
+        if in_place and reader.body is not None:
+            piece = bytes(reader.body.fill(piece))
+        arrived += reader.feed(piece)
+    assert arrived == messages
+    assert {type(frame) for frames in arrived for frame in frames} == {bytes}
+    assert reader.held_bytes == 0
+
+
+def test_a_large_body_is_counted_in_full_and_never_copied() -> None:
+    size, piece, reader = 100 * LARGE_BYTES, os.urandom(LARGE_BYTES), FrameReader()
+    tracemalloc.start()
+    try:
+        reader.feed(struct.pack("<II", 1, size) + b"h" + piece)
+        assert reader.held_bytes > size
+        [[_, body]] = [frames for _ in range(99) for frames in reader.feed(piece)]
+        assert tracemalloc.get_traced_memory()[1] < 1.1 * size
+    finally:
+        tracemalloc.stop()
+    assert body == piece * 100

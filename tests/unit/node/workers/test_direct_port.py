@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from tiercluster.cluster.protocol.framing import FrameReader, joined
+from tiercluster.cluster.protocol.messages import Role
 from tiercluster.node import backpressure
 from tiercluster.node.workers.direct_port import DirectPort
 from tiercluster.node.workers.poller import Poller
@@ -31,7 +32,7 @@ class World:
         self._address = "127.0.0.1", self.port.tcp.listen("127.0.0.1:1", 0)
         self.served: list[int] = []
 
-    def _serve(self, identity: bytes, frames: list[bytes]) -> None:
+    def _serve(self, identity: bytes, frames: list[bytes], role: Role) -> None:
         self.served.append(int(frames[0]))
         self.port.reply(identity, [b"answer", bytes(self.served[-1])])
 

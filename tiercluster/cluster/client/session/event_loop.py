@@ -129,11 +129,15 @@ class LoopSession:
             self.loop.add_reader(descriptor, self._pump_all_soon)
         if link.direct is not None:
             self.loop.add_reader(link.direct.socket.fileno(), self._pump_soon)
+        for descriptor in link.writers():
+            self.loop.add_writer(descriptor, self._pump_soon)
 
     def _closing(self, link: Link) -> None:
         if not self.loop.is_closed():
             for descriptor in link.descriptors():
                 self.loop.remove_reader(descriptor)
+            for descriptor in link.writers():
+                self.loop.remove_writer(descriptor)
 
     # --- the pump -------------------------------------------------------------------------------
 

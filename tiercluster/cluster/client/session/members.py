@@ -18,7 +18,8 @@ from tiercluster.cluster.errors import (
     Unavailable,
 )
 from tiercluster.cluster.net.curve_keys import CurveKeys, renewed
-from tiercluster.cluster.net.link import ConnectDirect, Link, connect_direct
+from tiercluster.cluster.net.direct import ConnectDirect, connect_direct, offer_in
+from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (
@@ -39,7 +40,6 @@ from tiercluster.tiermap import (
     decode_delta,
     decode_map,
     patch,
-    process_of,
 )
 
 from .attempt import SILENCE_S, Attempt
@@ -120,17 +120,34 @@ class Members:
             self._greet(link, now)
 
     def maintain_direct(self, link: Link, now: float) -> None:
-        """Open a direct connection where the member offers one, and close one that is broken."""
+        """Open a direct connection where the member offers one, and close one that is broken, or
+        whose offer has ended."""
         direct = link.direct
         if direct is None:
             if link.open_direct(self._connect_direct, self._client, now):
                 self._opened(link)
-        elif direct.is_broken or not link.is_up:
+            return
+        if direct.is_ready:
+            direct.proceed(now)
+        elif not direct.is_broken:
+            direct.greet(now)
+        if direct.is_broken or not link.is_up or direct.offer != link.offer:
             self._closing(link)
             link.close_direct()
             self._opened(link)
-        elif not direct.is_ready:
-            direct.greet(now)
+            self.has_changed = True
+
+    def watch_directs(self, now: float) -> None:
+        """After all is sent: the wait for answers begins, and the caller is to wait for room in
+        exactly those sockets that have more to send."""
+        for link in self.links.values():
+            if (direct := link.direct) is None:
+                continue
+            direct.begin_wait(now)
+            if direct.is_writing != direct.is_watched:
+                self._closing(link)
+                direct.is_watched = not direct.is_watched
+                self._opened(link)
 
     def _reload_keys(self, now: float, period_s: float = KEYS_S) -> None:
         """Reconnect all links with the new keys if the keys were rotated. Pending requests are sent
@@ -164,6 +181,7 @@ class Members:
         """Apply the map of a reply, if it carries one; ProtocolError if the map cannot be read."""
         before = self.feed.router
         if isinstance(reply.fields, Welcome):
+            link.offer = offer_in(reply.fields, reply.body, has_keys=self._keys is not None)
             self._apply_welcome(link, reply.fields)
         elif isinstance(reply.fields, MapUpdate):
             is_applied = self.feed.apply(reply.fields, reply.map_version)
@@ -180,7 +198,6 @@ class Members:
         except ValueError as error:
             raise ProtocolError(f"cannot decode the tier map: {error}") from None
         link.node, link.cluster = welcome.node, tier_map.identity
-        link.offer = process_of(welcome.incarnation), welcome.direct_port
         self.has_changed = True
         ours = self.feed.cluster
         is_foreign = ours is not None and bool(tier_map.cluster) and tier_map.identity != ours

@@ -35,16 +35,8 @@ from tiercluster.cluster.errors import (
     Unavailable,
 )
 from tiercluster.cluster.net.curve_keys import CurveKeys
-from tiercluster.cluster.net.link import (
-    EVENTS_LOST_S,
-    QUICK_WAIT_MS,
-    ConnectDirect,
-    Direct,
-    Link,
-    connect_direct,
-    has_greenlets,
-    wait_for,
-)
+from tiercluster.cluster.net.direct import QUICK_WAIT_MS, ConnectDirect, Direct, connect_direct
+from tiercluster.cluster.net.link import EVENTS_LOST_S, Link, has_greenlets, wait_for
 from tiercluster.cluster.net.sockets import Context, close_all, new_context, share
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import (
@@ -466,24 +458,22 @@ class Session:
         """Process all that has arrived and send all that is due. Never waits. ``only_directly``:
         nothing has arrived over ZeroMQ, so it is checked only every CHORES_S."""
         members = self.members
-        if (
-            only_directly
-            and now < self._chores_at
-            and not any(k.is_direct_pending for k in members)
-        ):
+        if only_directly and now < self._chores_at:
             for link in members:
                 self._receive(link, now, only_directly=True)
+                members.maintain_direct(link, now)
             self._step(now)
-            return
-        if not members.links:
-            members.open_more()
-        for link in members:
-            members.maintain(link, now)
-            self._receive(link, now)
-            members.maintain_direct(link, now)
-        members.follow(now, self._awaits_map)
-        self._step(now)
-        self._chores_at = now + CHORES_S
+        else:
+            if not members.links:
+                members.open_more()
+            for link in members:
+                members.maintain(link, now)
+                self._receive(link, now)
+                members.maintain_direct(link, now)
+            members.follow(now, self._awaits_map)
+            self._step(now)
+            self._chores_at = now + CHORES_S
+        members.watch_directs(now)
 
     def pump_or_fail(self, now: float, *, only_directly: bool = False) -> None:
         """`pump` for a session of many callers: an error fails their calls, and is not raised."""

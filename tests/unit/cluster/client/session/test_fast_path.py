@@ -277,6 +277,7 @@ def test_a_request_on_a_broken_direct_connection_is_resent_with_its_id() -> None
     broken = SimpleNamespace(
         is_broken=True,
         is_ready=False,
+        is_used=True,
         frames=lambda: None,
         socket=SimpleNamespace(close=lambda: closed.append(True)),
     )

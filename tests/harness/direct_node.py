@@ -1,0 +1,99 @@
+"""A real direct port in the test's own thread, with a clock that the test moves."""
+
+from __future__ import annotations
+
+import select
+import time
+from collections import Counter
+from collections.abc import Callable
+
+from tiercluster.cluster.net.direct import Direct, Offer, connect_direct
+from tiercluster.cluster.protocol.codec import encode_reply, encode_request
+from tiercluster.cluster.protocol.messages import Hello, Kind, Reply, Request, Role, Status, Welcome
+from tiercluster.node.security import KeyPair, NodeKeys
+from tiercluster.node.workers.direct_port import DirectPort
+from tiercluster.node.workers.poller import Poller
+
+from .process import PATIENCE_S
+
+CLIENT = b"client-1"
+NOW = 100.0
+GREETING = encode_request(Request(Kind.HELLO, 0, 0, 0, CLIENT, False, Hello()))
+WEB, OTHER, ADMIN, N1, SERVER = (letter * 40 for letter in (b"w", b"o", b"a", b"n", b"s"))
+KEYS = NodeKeys(
+    KeyPair(SERVER, b""),
+    KeyPair(N1, b""),
+    (SERVER,),
+    (("n1", N1),),
+    frozenset({WEB, OTHER}),
+    frozenset({ADMIN}),
+)
+
+
+def soon(condition: Callable[[], object]) -> None:
+    """Like `wait_until` without pauses, for conditions that do the work themselves."""
+    until = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < until
+
+
+class Node:
+    """Answers a greeting as the process ``here``, "ignore" not at all, and everything else with its
+    own frames. ``roles``: those of the requests so far."""
+
+    def __init__(self, keys: NodeKeys | None, limit: int = 10) -> None:
+        self.counters: Counter[str] = Counter()
+        self.poller = Poller()
+        self.port = DirectPort(self.poller, self._serve, limit, self.counters, keys)
+        self.number = self.port.tcp.listen("127.0.0.1:1", 0)
+        self.roles: list[Role] = []
+        self.now = NOW
+
+    def close(self) -> None:
+        self.port.tcp.close()
+        self.poller.close()
+
+    def _serve(self, identity: bytes, frames: list[bytes], role: Role) -> None:
+        self.roles.append(role)
+        if frames == GREETING:
+            welcome = Welcome("n1", "here#2", b"")
+            frames = encode_reply(Reply(Kind.HELLO, 0, 1, 1, Status.OK, welcome))
+        assert frames == [b"ignore"] or self.port.reply(identity, frames)
+
+    def turn(self, after_s: float = 0.002) -> None:
+        self.now += after_s
+        self.port.tcp.turn(self.poller.wait(0), self.now)
+
+    def has_written_to(self, direct: Direct) -> bool:
+        self.turn()
+        return bool(select.select([direct.socket], [], [], 0)[0])
+
+    def offer(self, key: bytes = WEB) -> Offer:
+        return Offer("here", self.number, self.port.ticket(key, self.number))
+
+    def connect(self, offer: Offer) -> Direct:
+        return Direct(connect_direct("127.0.0.1:1", offer.port), offer, CLIENT, NOW)
+
+    def greeted(self, offer: Offer) -> Direct:
+        """A connection that is ready, or broken."""
+        direct = self.connect(offer)
+        soon(lambda: self.turn() or direct.greet(NOW) or direct.is_ready or direct.is_broken)
+        return direct
+
+    def ready(self, key: bytes = WEB) -> Direct:
+        direct = self.greeted(self.offer(key))
+        assert direct.is_ready
+        return direct
+
+    def answers(self, direct: Direct, count: int) -> list[list[bytes]]:
+        """The next answers; fewer if the connection breaks."""
+        found: list[list[bytes]] = []
+
+        def have_come() -> bool:
+            direct.proceed(NOW)
+            self.turn()
+            found.extend(filter(None, [direct.frames(waits=False)]))
+            return len(found) == count or direct.is_broken
+
+        soon(have_come)
+        return found

@@ -1,0 +1,249 @@
+"""The direct connection: TCP to a member, alongside the ZeroMQ connection, for the same messages.
+
+    greeting --the expected process answers--> ready --error, EOF or silence--> broken
+
+No other thread is involved in a direct call, which halves its cost. The ZeroMQ connection is still
+required: it detects a silent peer, carries pushed messages, and takes any request that fails here
+(with the same id, so that it is applied once). With keys it also brings the `Ticket` for TLS.
+"""
+
+from __future__ import annotations
+
+import _socket  # gevent replaces `socket.socket` by one that never waits in the kernel
+import socket
+import struct
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.codec import decode_reply, encode_request
+from tiercluster.cluster.protocol.framing import LARGE_BYTES, FrameReader, Ticket, joined, pieces
+from tiercluster.cluster.protocol.messages import Hello, Kind, Request, Welcome, WireError
+from tiercluster.tiermap import process_of
+
+from .stream import AT_ONCE, Stream
+
+QUICK_WAIT_MS = 5  # how long the fast path waits on one socket before the session polls all
+GREETING_S = 3.0  # for each step of the greeting
+MAX_UNSENT_BYTES = 128 * 2**20  # of large requests that wait for room in the socket
+# A firewall may forget an idle connection without telling either end. ZeroMQ's is never idle.
+# So after DOUBT_S without an answer the member is greeted again, and requests take ZeroMQ until
+# anything arrives. That includes the first repetition of a request (`attempt.SILENCE_S`).
+DOUBT_S = 0.1
+SILENT_S = 3.0  # without an answer: the connection is broken
+
+_WAIT = struct.pack("@ll", 0, QUICK_WAIT_MS * 1000)  # struct timeval
+
+ConnectDirect = Callable[[str, int], _socket.socket]
+
+
+class Offer(NamedTuple):
+    """A member's offer of a direct connection. ``process``: the one to expect at ``port``;
+    ``ticket``: None for plain TCP."""
+
+    process: str
+    port: int
+    ticket: Ticket | None = None
+
+
+def offer_in(welcome: Welcome, body: bytes, *, has_keys: bool) -> Offer | None:
+    """The offer in the answer to a greeting. With keys, one of plain TCP does not count."""
+    process = process_of(welcome.incarnation)
+    if has_keys:
+        ticket = Ticket.decode(body)
+        return Offer(process, ticket.port, ticket) if ticket else None
+    return Offer(process, welcome.direct_port) if welcome.direct_port else None
+
+
+class Direct:
+    """``client``: our id. ``is_used``: it has been ready. ``is_watched``: whoever waits for this
+    connection was told that it `is_writing`."""
+
+    __slots__ = (
+        "__weakref__",
+        "_arrived",
+        "_greeting",
+        "_hello",
+        "_is_expecting",
+        "_is_in_doubt",
+        "_reader",
+        "_silent_since",
+        "_stepped_at",
+        "_stream",
+        "_unsent",
+        "_unsent_bytes",
+        "is_broken",
+        "is_ready",
+        "is_used",
+        "is_watched",
+        "offer",
+        "socket",
+    )
+
+    def __init__(self, connecting: _socket.socket, offer: Offer, client: bytes, now: float) -> None:
+        self.socket = connecting
+        weakref.finalize(self, connecting.close).atexit = False
+        self.offer = offer
+        self.is_ready = self.is_broken = self.is_used = self.is_watched = False
+        self._stream = _stream_of(connecting, offer.ticket)
+        self._reader = FrameReader()
+        self._arrived: deque[list[bytes]] = deque()
+        self._unsent: deque[bytes | memoryview] = deque()
+        self._unsent_bytes = 0
+        self._is_expecting = False  # a request was sent, and nothing has arrived since
+        self._is_in_doubt = False
+        self._silent_since = 0.0
+        self._stepped_at = now  # when the greeting last made progress
+        hello = joined(encode_request(Request(Kind.HELLO, 0, 0, 0, client, False, Hello())))
+        self._hello = hello
+        self._greeting = offer.ticket.token + hello if offer.ticket else hello
+        self.greet(now)
+
+    def _break(self) -> None:
+        self.is_ready, self.is_broken = False, True
+        self._unsent.clear()
+
+    # --- the greeting -----------------------------------------------------------------------------
+
+    def greet(self, now: float) -> None:
+        """Advance the handshake. Its time counts from the last step, as a client takes steps only
+        while it makes calls."""
+        before = self._greeting, self.is_writing
+        try:
+            self._step()
+        except OSError:
+            self._break()
+        if before != (self._greeting, self.is_writing):
+            self._stepped_at = now
+        elif not self.is_ready and now > self._stepped_at + GREETING_S:
+            self._break()
+
+    def _step(self) -> None:
+        if self._greeting:
+            if self._stream.open():  # only now is it known who would get the token
+                greeting, self._greeting = self._greeting, b""
+                self._enqueue(greeting)
+        elif self._unsent:
+            self._flush()
+        elif frames := self.frames(waits=False):
+            self.is_ready = self.is_used = self._is_expected_process(frames)
+            self.is_broken = not self.is_ready
+
+    def _is_expected_process(self, frames: list[bytes]) -> bool:
+        """Whether the reply comes from the process that offered this port, not some other one."""
+        try:
+            fields = decode_reply(frames).fields
+        except WireError:
+            return False
+        return isinstance(fields, Welcome) and process_of(fields.incarnation) == self.offer.process
+
+    # --- requests ---------------------------------------------------------------------------------
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether bytes wait for room in the socket."""
+        return bool(self._unsent) or self._stream.has_unsent
+
+    def send(self, frames: list[bytes]) -> bool:
+        """Send what the socket takes now, and leave the rest to `proceed`. A large body is not
+        copied, so it must not change. False if the message must be sent over ZeroMQ instead: a
+        small one never waits behind others."""
+        is_large = len(frames[-1]) >= LARGE_BYTES
+        if self._is_in_doubt or self._unsent_bytes > (MAX_UNSENT_BYTES if is_large else 0):
+            return False
+        self._is_expecting = True
+        if is_large:
+            self._enqueue(*pieces(frames))
+            return not self.is_broken
+        data = joined(frames)
+        try:
+            if (sent := self._stream.send(data)) < len(data):
+                self._enqueue(data[sent:])
+        except OSError:
+            self._break()
+        return not self.is_broken
+
+    def begin_wait(self, now: float) -> None:
+        """A silence counts from now, unless one has begun or no answer is expected."""
+        if not self._silent_since and (self._is_expecting or self._unsent):
+            self._silent_since = now
+
+    def proceed(self, now: float) -> None:
+        """Send more of what waits, and notice a silence."""
+        if self._unsent and self._flush():
+            self._is_expecting, self._is_in_doubt, self._silent_since = True, False, now
+        elif self._silent_since and now >= self._silent_since + SILENT_S:
+            self._break()
+        elif self._silent_since and now >= self._silent_since + DOUBT_S and not self._is_in_doubt:
+            self._is_in_doubt = True
+            self._enqueue(self._hello)
+
+    def _enqueue(self, *more: bytes) -> None:
+        self._unsent += more
+        self._unsent_bytes += sum(map(len, more))
+        self._flush()
+
+    def _flush(self) -> bool:
+        """True if the socket has taken something."""
+        unsent, before = self._unsent, self._unsent_bytes
+        try:
+            while unsent:
+                sent = self._stream.send(unsent[0])
+                self._unsent_bytes -= sent
+                if sent < len(unsent[0]):
+                    unsent[0] = memoryview(unsent[0])[sent:]
+                    break
+                unsent.popleft()
+        except OSError:
+            self._break()
+        return self._unsent_bytes < before
+
+    # --- replies ----------------------------------------------------------------------------------
+
+    def frames(self, waits: bool = True) -> list[bytes] | None:
+        """The next message; None if there is none, or none is complete after about QUICK_WAIT_MS.
+        It does not wait while a request is only partly sent."""
+        arrived, reader, until = self._arrived, self._reader, 0.0
+        flags = 0 if waits and not self._unsent else AT_ONCE
+        while not arrived:
+            try:
+                messages = reader.feed(self._stream.receive(reader.body, flags))
+                if self._stream.is_over:
+                    raise ConnectionResetError
+            except BlockingIOError:
+                return None
+            except (OSError, WireError):
+                self._break()
+                return None
+            self._is_expecting, self._is_in_doubt, self._silent_since = False, False, 0.0
+            if len(messages) == 1:
+                return messages[0]
+            arrived.extend(messages)
+            if not flags:  # a long message on a slow network must not outlast the call's deadline
+                until = until or time.monotonic() + QUICK_WAIT_MS / 1000
+                flags = AT_ONCE if time.monotonic() >= until else 0
+        return arrived.popleft()
+
+
+def _stream_of(connection: _socket.socket, ticket: Ticket | None) -> Stream:
+    if ticket is None:
+        return Stream(connection)
+    # Not earlier: `ssl` is slow to import, and gevent must be able to patch it first.
+    from .tls import PinnedStream  # noqa: PLC0415
+
+    return PinnedStream(connection, ticket.fingerprint)
+
+
+def connect_direct(endpoint: str, port: int) -> _socket.socket:
+    """Start connecting to another port of ``endpoint``'s host. OSError if out of descriptors."""
+    host = endpoint.rpartition(":")[0].strip("[]")
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    made = _socket.socket(family, socket.SOCK_STREAM)
+    made.setblocking(False)
+    made.connect_ex((host, port))
+    made.setblocking(True)  # blocks unless MSG_DONTWAIT is given, for at most QUICK_WAIT_MS
+    made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    made.setsockopt(socket.SOL_SOCKET, socket.SO_RCVTIMEO, _WAIT)
+    return made

@@ -1,0 +1,56 @@
+"""The bytes of one TCP connection, for both of its ends. `tls` has the same with encryption."""
+
+from __future__ import annotations
+
+import _socket
+import errno
+import socket
+
+from tiercluster.cluster.protocol.framing import Body
+
+READ_BYTES = 127 * 1024  # glibc maps and unmaps a buffer of 128 KiB, which takes 25 us
+AT_ONCE = int(socket.MSG_DONTWAIT)  # a plain int: combining enums is slower than a send
+_SEND = AT_ONCE | int(getattr(socket, "MSG_NOSIGNAL", 0))
+_LATER = {errno.EAGAIN, errno.ENOTCONN}
+
+
+class Stream:
+    """Plain TCP. All methods raise OSError if the connection is broken. ``is_over``: the other side
+    will send no more."""
+
+    __slots__ = ("is_over", "socket")
+
+    def __init__(self, connection: _socket.socket) -> None:
+        self.socket = connection
+        self.is_over = False
+
+    @property
+    def has_unsent(self) -> bool:
+        """Whether bytes wait here for room in the socket."""
+        return False
+
+    def open(self) -> bool:
+        """Advance the handshake of the side that connects; True once it is complete."""
+        return True
+
+    def receive(self, body: Body | None, flags: int = AT_ONCE, most: int = READ_BYTES) -> bytes:
+        """Read from the socket once. What arrives fills ``body`` first, and the rest is returned.
+        BlockingIOError if nothing has arrived."""
+        if body is None:
+            data = self.socket.recv(most, flags)
+            self.is_over = not data
+            return data
+        count = self.socket.recv_into(body.free(), 0, flags)
+        body.missing -= count
+        self.is_over = not count
+        return b""
+
+    def send(self, data: bytes | memoryview) -> int:
+        """How many of these bytes the socket has taken, without waiting. The next call must begin
+        with the rest."""
+        try:
+            return self.socket.send(data, _SEND)
+        except OSError as error:
+            if error.errno in _LATER:
+                return 0
+            raise

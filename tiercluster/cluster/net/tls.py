@@ -1,0 +1,171 @@
+"""TLS on a TCP connection: for the direct connection at both ends, and for the Redis port.
+
+OpenSSL works on buffers here, not on the socket as in `ssl.SSLSocket`. That one takes three system
+calls for every 16 KiB, and a single read goes on for as long as the peer sends records without
+data, such as key updates.
+"""
+
+from __future__ import annotations
+
+import _socket
+import hashlib
+import ssl
+from contextlib import suppress
+from functools import cache
+
+from tiercluster.cluster.protocol.framing import Body
+
+from .stream import AT_ONCE, READ_BYTES, Stream
+
+CURVE = "prime256v1"  # of the key exchange
+RECORD_BYTES = 16 * 1024  # TLS encrypts at most this much in one piece
+FEED_BYTES = 2 * RECORD_BYTES  # given to OpenSSL at once: its buffers never shrink
+SEND_BYTES = 7 * RECORD_BYTES  # encrypted for one system call; see READ_BYTES
+
+
+def fingerprint_of(certificate: bytes) -> bytes:
+    """The SHA-256 of a certificate in DER."""
+    return hashlib.sha256(certificate).digest()
+
+
+class TlsStream(Stream):
+    """The side that accepts; `receive` does its part of the handshake. After any call OpenSSL holds
+    nothing that could be read, so it is enough to poll the socket."""
+
+    __slots__ = ("_encrypted", "_incoming", "_outgoing", "_tls", "_unsent")
+
+    def __init__(self, connection: _socket.socket, context: ssl.SSLContext) -> None:
+        super().__init__(connection)
+        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        is_server = context.protocol == ssl.PROTOCOL_TLS_SERVER
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, is_server)
+        self._unsent: bytes | memoryview = b""  # encrypted
+        self._encrypted = 0  # how many of the caller's bytes that stands for
+
+    @property
+    def has_unsent(self) -> bool:
+        return bool(self._unsent)
+
+    def receive(self, body: Body | None, flags: int = AT_ONCE, most: int = READ_BYTES) -> bytes:
+        data = self.socket.recv(most, flags)
+        self.is_over = self.is_over or not data
+        rest: list[bytes] = []
+        try:
+            if len(data) <= FEED_BYTES:
+                self._decrypt(data, body, rest)
+            else:
+                view = memoryview(data)
+                for at in range(0, len(data), FEED_BYTES):
+                    self._decrypt(view[at : at + FEED_BYTES], body, rest)
+        finally:
+            if self._outgoing.pending:
+                self._send_own()
+        return b"".join(rest)
+
+    def _decrypt(self, data: bytes | memoryview, body: Body | None, rest: list[bytes]) -> None:
+        if self.is_over:
+            return
+        incoming, tls, has_begun = self._incoming, self._tls, False
+        incoming.write(data)
+        try:
+            if body is not None and body.missing:
+                self._fill(body)
+                has_begun = bool(tls.pending())  # the body has ended within a record
+            while (has_begun or incoming.pending) and not self.is_over:
+                rest.append(piece := tls.read(RECORD_BYTES))
+                self.is_over, has_begun = not piece, False
+        except ssl.SSLWantReadError:  # the last record is not complete
+            pass
+
+    def _fill(self, body: Body) -> None:
+        while body.missing and self._incoming.pending and not self.is_over:
+            # With a buffer it returns a number, whatever its annotation says.
+            count: int = self._tls.read(body.missing, body.free())  # type: ignore[assignment]
+            body.missing -= count
+            self.is_over = not count
+
+    def send(self, data: bytes | memoryview) -> int:
+        """Bytes count as taken only when all of their records are: so nothing waits here unless the
+        caller has more to send."""
+        taken, size = 0, len(data)
+        while taken < size:
+            if not self._encrypted and not self._unsent:
+                self._encrypt(memoryview(data)[taken:] if taken else data)
+            if self._unsent and not self._flush():
+                break
+            taken, self._encrypted = taken + self._encrypted, 0
+        return taken
+
+    def _encrypt(self, data: bytes | memoryview) -> None:
+        if len(data) <= RECORD_BYTES:
+            self._encrypted, self._unsent = self._tls.write(data), self._outgoing.read()
+            return
+        view, records = memoryview(data)[:SEND_BYTES], []
+        while self._encrypted < len(view):
+            at = self._encrypted
+            self._encrypted += self._tls.write(view[at : at + RECORD_BYTES])
+            records.append(self._outgoing.read())
+        self._unsent = b"".join(records)
+
+    def _send_own(self) -> None:
+        """Send the messages of TLS itself: those of the handshake, or an alert."""
+        self._unsent = bytes(self._unsent) + self._outgoing.read()
+        self._flush()
+
+    def _flush(self) -> bool:
+        """True if all is sent."""
+        unsent = self._unsent
+        sent = Stream.send(self, unsent)
+        self._unsent = memoryview(unsent)[sent:] if sent < len(unsent) else b""
+        return sent == len(unsent)
+
+
+class PinnedStream(TlsStream):
+    """The side that connects. It trusts no authority and no name, only the certificate with this
+    ``fingerprint``. Send nothing before `open` has returned True."""
+
+    __slots__ = ("_fingerprint",)
+
+    def __init__(self, connection: _socket.socket, fingerprint: bytes) -> None:
+        super().__init__(connection, _client_context())
+        self._fingerprint = fingerprint
+
+    def open(self) -> bool:
+        if self._unsent and not self._flush():
+            return False
+        if self._tls.version() is None and not self._shake_hands():
+            return False
+        # The handshake has proved that the peer holds this certificate's key, also with CERT_NONE.
+        if fingerprint_of(self._tls.getpeercert(binary_form=True) or b"") != self._fingerprint:
+            raise ConnectionAbortedError("not the certificate that was announced")
+        return True
+
+    def _shake_hands(self) -> bool:
+        """True once the handshake is complete."""
+        with suppress(ssl.SSLWantReadError):
+            self._tls.do_handshake()
+        if self._outgoing.pending:  # our first message
+            self._send_own()
+            return False
+        with suppress(BlockingIOError, ssl.SSLWantReadError):
+            if not self._incoming.write(self.socket.recv(FEED_BYTES, AT_ONCE)):
+                raise ConnectionResetError
+            self._tls.do_handshake()
+            self._send_own()
+            return True
+        return False
+
+
+def restrict(context: ssl.SSLContext) -> ssl.SSLContext:
+    """Allow only what the direct connection uses. With OpenSSL's defaults a stranger could ask for
+    a key exchange that takes a hundred times as long."""
+    context.minimum_version = ssl.TLSVersion.TLSv1_3
+    context.set_ecdh_curve(CURVE)
+    return context
+
+
+@cache
+def _client_context() -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return restrict(context)
