@@ -134,13 +134,16 @@ def memcached_subject(stack: ExitStack, directory: Path, cpu: int | None, count:
     )
 
 
-def our_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
+def our_subject(
+    stack: ExitStack, directory: Path, cpu: int | None, count: int, keys: Path | None = None
+) -> Subject:
     from tiercluster import Client
 
-    nodes = cluster_of(count, directory)
+    nodes = cluster_of(count, directory, *(["--keys", str(keys)] if keys else []))
     for node in nodes:
         stack.enter_context(server(node.command, node.port, cpu))
-    client = Client([node.address for node in nodes], serializer="bytes", timeout=READY_S)
+    seeds = [node.address for node in nodes]
+    client = Client(seeds, serializer="bytes", timeout=READY_S, keys=keys)
     stack.callback(client.close)
     _wait_for_members(client, count)
     value = os.urandom(VALUE_BYTES)

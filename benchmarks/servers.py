@@ -65,6 +65,22 @@ def _start(directory: Path, port: int, raft_port: int) -> list[str]:
     return ["start", "--data", str(directory), *ports]
 
 
+def make_keys(directory: Path) -> Path:
+    """Keys for the nodes n1 to n3 and their clients."""
+    command = [sys.executable, "-m", "tiercluster", "keygen", "--out", str(directory)]
+    subprocess.run(command, check=True, capture_output=True)
+    return directory
+
+
+def make_certificate(directory: Path) -> tuple[str, str]:
+    """The files of a certificate for 127.0.0.1 and of its key, for a peer with TLS."""
+    certificate, key = str(directory / "tls.crt"), str(directory / "tls.key")
+    command = ["openssl", "req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256"]
+    command += ["-nodes", "-subj", "/CN=peer", "-addext", "subjectAltName=IP:127.0.0.1"]
+    subprocess.run([*command, "-keyout", key, "-out", certificate], check=True, capture_output=True)
+    return certificate, key
+
+
 def resident(pid: int) -> int:
     """The resident memory of a process, in bytes."""
     pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])

@@ -1,10 +1,11 @@
 """Every aim for speed, beside the peer that it is set against: `python benchmarks/speed.py`.
 
 The two sides of a row take turns in many short rounds. Its ratio is the median of the rounds'
-ratios, so a slow spell of the machine cancels out. Values have 1 KiB. In the rows that `peers.py`
-also has, the servers share one CPU and the client has another; in the others nothing is pinned.
+ratios, so a slow spell of the machine cancels out. Values have 1 KiB unless the row says otherwise.
+In the rows with keys, and in those that `peers.py` also has, the servers share one CPU and the
+client has another; in the others nothing is pinned. `--only keys` measures just the former.
 
-Needs redis-server and memcached on the PATH, and `pip install 'tiercluster[bench]'`.
+Needs redis-server, memcached and openssl on the PATH, and `pip install 'tiercluster[bench]'`.
 """
 
 from __future__ import annotations
@@ -19,17 +20,19 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import peers
 from peers import BULK, VALUE_BYTES, our_subject, redis_subject
-from servers import free_port, server
+from servers import free_port, make_certificate, make_keys, server
 
 GETS = 64
 CLIENTS = 16
 KEYS = [f"key{number}" for number in range(GETS)]
 VALUE = os.urandom(VALUE_BYTES)
+WARM_UP = 50  # calls
 ROUND_S = 0.05
 CROWD_ROUND_S = 0.3
 
@@ -126,10 +129,43 @@ def of_verb(subject: peers.Subject, verb: str) -> Measure:
     return lambda seconds: statistics.median(peers.timed(subject.calls[verb], size, seconds, rng))
 
 
-def pinned_rows(stack: ExitStack, directory: Path) -> Iterator[Row]:
+def split_cpus(stack: ExitStack) -> int | None:
+    """The servers' CPU; this process has another until the stack is closed."""
     if hasattr(os, "sched_getaffinity"):
         stack.callback(os.sched_setaffinity, 0, os.sched_getaffinity(0))
-    cpu = peers.placed("split")
+    return peers.placed("split")
+
+
+def redis_with_tls(stack: ExitStack, directory: Path, cpu: int | None) -> Any:
+    """A client of a Redis that has nothing but TLS."""
+    import redis
+
+    port, (certificate, key) = free_port(), make_certificate(directory)
+    command = ["redis-server", "--port", "0", "--tls-port", str(port), "--bind", "127.0.0.1"]
+    command += ["--tls-cert-file", certificate, "--tls-key-file", key, "--tls-auth-clients", "no"]
+    stack.enter_context(server([*command, "--save", "", "--dir", str(directory)], port, cpu))
+    return stack.enter_context(redis.Redis("127.0.0.1", port, ssl=True, ssl_ca_certs=certificate))
+
+
+def rows_with_keys(stack: ExitStack, directory: Path) -> Iterator[Row]:
+    from tiercluster import Client
+
+    cpu, keys = split_cpus(stack), make_keys(directory / "keys")
+    theirs = redis_with_tls(stack, directory, cpu)
+    address = f"127.0.0.1:{our_subject(stack, directory, cpu, 1, keys).port}"
+    ours = stack.enter_context(Client(address, serializer="bytes", timeout=30, keys=keys))
+    for size, size_bytes, aim in (("1 KiB", 2**10, 1.5), ("1 MiB", 2**20, 1.2)):
+        value = os.urandom(size_bytes)
+        for client in (theirs, ours):
+            client.set(size, value)
+            if any(client.get(size) != value for _ in range(WARM_UP)):
+                raise SystemExit(f"{client} does not hold what it was given")
+        gets = (repeated(partial(client.get, size)) for client in (theirs, ours))
+        yield Row(f"get with keys, {size}, beside Redis with TLS", *gets, aim)
+
+
+def pinned_rows(stack: ExitStack, directory: Path) -> Iterator[Row]:
+    cpu = split_cpus(stack)
     redis, port, ours = (
         make(stack, directory, cpu, 1) for make in (redis_subject, peers.port_subject, our_subject)
     )
@@ -186,12 +222,14 @@ def play(row: Row, rounds: int) -> str:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=30)
-    rounds = parser.parse_args().rounds
+    groups = {"keys": rows_with_keys, "pinned": pinned_rows, "free": free_rows}
+    parser.add_argument("--only", choices=groups, help="one group of rows")
+    asked = parser.parse_args()
     print("| | theirs, us | ours, us | ours / theirs (quartiles) | aim |\n" + "| --- " * 5 + "|")
-    for rows in (pinned_rows, free_rows):
+    for rows in [groups[asked.only]] if asked.only else groups.values():
         with tempfile.TemporaryDirectory() as directory, ExitStack() as stack:
             for row in rows(stack, Path(directory)):
-                print(play(row, rounds), flush=True)
+                print(play(row, asked.rounds), flush=True)
 
 
 if __name__ == "__main__":

@@ -40,7 +40,7 @@ SHORT: dict[str, tuple[str, ...]] = {
 }
 NEEDS = {
     "floor": ("memcached redis-server", "pymemcache redis"),
-    "speed": ("memcached redis-server", "pymemcache redis"),
+    "speed": ("memcached openssl redis-server", "pymemcache redis"),
     "sick_stores": ("gcc", "rocksdict"),
     "stores": ("gcc", "rocksdict"),
 }
