@@ -87,4 +87,5 @@ nav:
       - decisions/0032-adapters.md
       - decisions/0033-one-codec.md
       - decisions/0034-one-answer-to-each-question.md
+      - decisions/0035-large-values.md
       - decisions/0036-tls-on-the-direct-connection.md

@@ -38,10 +38,21 @@ def test_stdin_and_stdout_carry_bytes_exactly(run: Run, client: Client) -> None:
     assert run("get", "blob", "-").raw == content
 
 
-def test_oversized_stdin_is_not_read_to_its_end(run: Run) -> None:
+def test_a_large_value_is_streamed_in_and_out(run: Run, client: Client) -> None:
+    content = bytes(range(251)) * (MAX_VALUE_BYTES // 200)
+    assert run("set", "blob", "-", "--ttl", "60", stdin=content).code == 0
+    assert 30 < client.ttl("blob") <= 60
+    ran = run("get", "blob", "-")
+    assert (ran.raw == content, ran.err) == (True, "")
+
+
+def test_more_stdin_than_the_cluster_holds_is_refused(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.cluster.client.calls.large_values.DISK_SHARE", 0.001)
     ran = run("set", "blob", "-", stdin=bytes(MAX_VALUE_BYTES + 1))
     assert ran.code == 2
-    assert f"the limit of {MAX_VALUE_BYTES} bytes per value" in ran.err
+    assert "give its nodes a larger --cold" in ran.err
 
 
 def test_an_argument_that_is_no_text_is_stored_as_bytes(run: Run, client: Client) -> None:

@@ -259,9 +259,12 @@ def test_only_integers_that_can_be_counted_are_unsigned(django_cache: Any) -> No
             signed.get(key)
 
 
-def test_a_signature_counts_towards_the_size_of_a_value(django_cache: Any) -> None:
-    with pytest.raises(ValueTooLarge, match="signature"):
-        django_cache(OPTIONS={"hmac_key": KEY}).set("a", bytes(MAX_VALUE_BYTES))
+def test_a_value_that_its_signature_makes_large_is_signed_as_a_whole(django_cache: Any) -> None:
+    signed, value = django_cache(OPTIONS={"hmac_key": KEY}), bytes(MAX_VALUE_BYTES)
+    signed.set("a", value)
+    assert signed.get("a") == value
+    with pytest.raises(SerializationError, match="not signed"):
+        django_cache(OPTIONS={"hmac_key": KEY[::-1]}).get("a")
 
 
 def test_the_secret_is_never_pickled() -> None:
@@ -436,6 +439,7 @@ def test_a_value_is_deleted_if_it_cannot_be_added_to_its_tag(
     async def use() -> None:
         cache = tagged()
         monkeypatch.setattr("tiercluster.cluster.protocol.serialization.MAX_VALUE_BYTES", 1000)
+        monkeypatch.setattr("tiercluster.cluster.client.calls.large_values.DISK_SHARE", 0.0)
         await cache.set_add("_tag:full", "x" * 900)
         with pytest.raises(ValueTooLarge):
             await cache.set("a" * 100, "old", tags=["full"])
@@ -493,7 +497,9 @@ def test_cashews_goes_on_without_the_cluster(namespace: str) -> None:
 # --- requests-cache, limits ---------------------------------------------------------------------
 
 
-def test_expired_responses_leave_the_cluster(nodes: str, namespace: str) -> None:
+def test_expired_responses_leave_the_cluster(
+    nodes: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     pytest.importorskip("requests_cache")
     from requests_cache.models import CachedResponse
 
@@ -507,6 +513,7 @@ def test_expired_responses_leave_the_cluster(nodes: str, namespace: str) -> None
     cache.clear()
     assert cache.get_response("b") is None
     cache.responses["a"] = CachedResponse(status_code=200)
+    monkeypatch.setattr("tiercluster.cluster.client.calls.large_values.DISK_SHARE", 0.0)
     cache.responses["a"] = CachedResponse(status_code=200, content=bytes(9 * 2**20))
     assert cache.get_response("a") is None, "too large to cache, and the older one is outdated"
 

@@ -119,6 +119,7 @@ class MemoryCluster:
         self.settings = NodeSettings(**{"allow_faults": True} | settings)
         self.log = [MapState()]  # every state so far: each node applies them all, in order
         self.now = clock()  # of the call under way: no time passes in it
+        self.rids = itertools.count(1)  # of the test's requests, whose names replicas remember
         self._clock = clock
         self._mail: deque[tuple[MemoryNode, Event]] = deque()
         for join in joins:
@@ -251,7 +252,6 @@ class MemoryNode:
         self._applied = 1  # states of the log
         self._cold = FakeCold()
         self._admin = AdminRequests()
-        self._rids = itertools.count(1)
         self._replies: dict[int, Reply] = {}  # for the test
 
     # --- for tests ------------------------------------------------------------------------------
@@ -276,7 +276,9 @@ class MemoryNode:
         """A request of the test itself, which passes no hook."""
         with self._cluster.lock:
             kind, version = _KIND_OF[type(fields)], self._cluster.map.version
-            request = Request(kind, next(self._rids), version, 0, _TEST, False, fields, body)
+            request = Request(
+                kind, next(self._cluster.rids), version, 0, _TEST, False, fields, body
+            )
             return self._reply_to(request)
 
     def _reply_to(self, request: Request) -> Reply:

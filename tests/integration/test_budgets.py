@@ -155,6 +155,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
         wire.NearLease(0),
     ),
     Kind.PEEK: lambda: plain(wire.Peek(KEYS)),
+    Kind.INSPECT: lambda: plain(wire.Inspect(KEYS, True), wire.Inspect(BIG_KEYS * 125)),
     Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 125, 9999.0)),
     Kind.INCR: lambda: plain(wire.Incr(BIG_KEYS[0], 1, 0, None)),
     Kind.SCAN: lambda: plain(wire.Scan(b"\0", 0, 2**62), wire.Scan(b"\0", 1, 2**62)),

@@ -7,18 +7,27 @@ import json
 import math
 import os
 import sys
+from collections.abc import Callable, Iterable
+from contextlib import nullcontext, suppress
+from functools import partial
+from itertools import chain
+from stat import S_ISREG
 from typing import Any
 
 import click
+from rich import progress
+from rich.console import Console
 
+from tiercluster.cluster.errors import SerializationError
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 
 from .connections import open_client
 from .exit_codes import Code, Stop
-from .invocation import ItemLike, invocation_of
+from .invocation import ClientLike, ItemLike, invocation_of
 from .options import deadline_flag, integer, json_flag, lifetime, namespace_flag, reach_cluster
 
 MAX_KEYS = 10**9  # the highest --limit
+PIECE_BYTES = 2**20  # of a value that is streamed
 
 
 @click.command()
@@ -36,7 +45,8 @@ def get(
 
     Text and bytes are printed as they are and other values as JSON, followed by a newline. With a
     final `-` the exact bytes are written, with nothing added. --json also shows the version, the
-    remaining TTL and the location; binary values appear as {"base64": ...}.
+    remaining TTL and the location; binary values appear as {"base64": ...}. Without
+    --json, bytes of any size are streamed.
 
     \b
     Example:
@@ -46,6 +56,9 @@ def get(
     if to not in (None, "-"):
         raise click.UsageError(f"only - may follow the key, not {to!r}")
     with open_client(invocation_of(ctx), namespace, timeout) as client:
+        if not as_json and _stream_out(client, key):
+            click.echo(nl=to is None)
+            return
         item = client.gets(key)
     if item is None:
         raise Stop(Code.FAILED, f"{key} is not there")
@@ -53,6 +66,43 @@ def get(
         click.echo(json.dumps(_item_document(key, item)))
         return
     click.echo(_bytes(item.value), nl=to is None)
+
+
+def _stream_out(client: ClientLike, key: str) -> bool:
+    """False, with nothing written, if the value is not bytes."""
+    try:
+        file = client.open(key)
+    except SerializationError:
+        return False
+    except KeyError:
+        raise Stop(Code.FAILED, f"{key} is not there") from None
+    with file:
+        size_bytes, _ = file.seek(0, os.SEEK_END), file.seek(0)
+        is_shown = size_bytes > MAX_VALUE_BYTES and not sys.stdout.isatty()
+        pieces = iter(partial(file.read, PIECE_BYTES), b"")
+        _copy(pieces, partial(click.echo, nl=False), size_bytes, is_shown=is_shown)
+    return True
+
+
+def _copy(
+    pieces: Iterable[bytes], write: Callable[[bytes], object], size_bytes: int, *, is_shown: bool
+) -> None:
+    """``is_shown``: with a progress bar, if stderr is a terminal. ``size_bytes``: 0 if unknown."""
+    bar = progress.Progress(
+        progress.BarColumn(),
+        progress.DownloadColumn(binary_units=True),
+        progress.TransferSpeedColumn(),
+        progress.TimeRemainingColumn(),
+        console=Console(stderr=True),
+        transient=True,
+        redirect_stdout=False,
+        disable=not (is_shown and sys.stderr.isatty()),
+    )
+    with nullcontext() if bar.disable else bar:
+        task = bar.add_task("", total=size_bytes or None)
+        for piece in pieces:
+            write(piece)
+            bar.advance(task, len(piece))
 
 
 def _bytes(value: Any) -> bytes:
@@ -106,8 +156,8 @@ def set_(
     """Store VALUE under KEY; `-` reads the value from stdin.
 
     A value is stored as text even if it looks like a number; invalid UTF-8 is stored as bytes.
-    Stdin is stored exactly, including a final newline. Put `--` before a value that starts with
-    `-`.
+    Stdin is stored exactly, including a final newline; more than 8 MiB are streamed, and stored as
+    bytes. Put `--` before a value that starts with `-`.
 
     \b
     Example:
@@ -115,17 +165,23 @@ def set_(
       tiercluster set picture - < picture.png
       tiercluster set balance -- -5
     """
-    stored = _from_stdin() if value == "-" else _text_or_bytes(os.fsencode(value))
+    content = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1) if value == "-" else os.fsencode(value)
     with open_client(invocation_of(ctx), namespace, timeout) as client:
-        if not client.set(key, stored, ttl=ttl):
+        if len(content) > MAX_VALUE_BYTES:
+            _stream_in(client, key, content, ttl)
+        elif not client.set(key, _text_or_bytes(content), ttl=ttl):
             raise Stop(Code.FAILED, f"{key} was not stored: no tier of its owner can take it now")
 
 
-def _from_stdin() -> str | bytes:
-    content: bytes = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1)
-    if len(content) > MAX_VALUE_BYTES:  # do not read on: the input may be endless
-        raise Stop(Code.USAGE, f"stdin exceeds the limit of {MAX_VALUE_BYTES} bytes per value")
-    return _text_or_bytes(content)
+def _stream_in(client: ClientLike, key: str, start: bytes, ttl: float | None) -> None:
+    """``start`` has been read from stdin already. An endless input ends with ValueTooLarge."""
+    stdin, size_bytes = sys.stdin.buffer, 0
+    with suppress(OSError):
+        if S_ISREG((stat := os.fstat(stdin.fileno())).st_mode):
+            size_bytes = len(start) + max(stat.st_size - stdin.tell(), 0)
+    with client.open(key, "wb", ttl, size=size_bytes) as file:
+        pieces = chain((start,), iter(partial(stdin.read, PIECE_BYTES), b""))
+        _copy(pieces, file.write, size_bytes, is_shown=True)
 
 
 def _text_or_bytes(content: bytes) -> str | bytes:

@@ -16,6 +16,8 @@ import click
 from tiercluster.addresses import join, split
 
 if TYPE_CHECKING:
+    from io import BufferedIOBase
+
     from tiercluster.cluster.protocol.messages import Decided
     from tiercluster.cluster.protocol.node_status import NodeStatus
     from tiercluster.tiermap import Command, Event, TierMap
@@ -83,6 +85,10 @@ class ClientLike(Protocol):
     def set(self, key: str, value: Any, ttl: float | None = None) -> bool: ...
 
     def set_many(self, mapping: dict[str, Any], ttl: float | None = None) -> list[str]: ...
+
+    def open(
+        self, key: str, mode: str = "rb", ttl: float | None = None, *, size: int = 0
+    ) -> BufferedIOBase: ...
 
     def delete(self, key: str) -> bool: ...
 

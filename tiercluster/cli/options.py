@@ -173,5 +173,5 @@ deadline_flag = click.option(
     default=5.0,
     show_default=True,
     metavar="S",
-    help="Seconds for the whole call.",
+    help="Seconds for the whole call; for a large value, without progress.",
 )

@@ -6,7 +6,7 @@ from pickle import PicklingError
 
 
 class TierclusterError(Exception):
-    """Base of all errors that client calls raise, except the KeyError of ``incr``."""
+    """Base of all errors that client calls raise, except the KeyError of ``incr`` and ``open``."""
 
 
 class Unavailable(TierclusterError, ConnectionError):
@@ -40,7 +40,7 @@ class InvalidKey(TierclusterError, ValueError):
 
 
 class ValueTooLarge(TierclusterError, ValueError):
-    """The serialized value is above the limit."""
+    """The value is larger than the disks of the cluster could hold."""
 
 
 class SerializationError(TierclusterError, TypeError):

@@ -105,15 +105,14 @@ def add(api: Api, key: str, value: Any, ttl: TTL, notes: Notes = NO_NOTES) -> Sc
 
     An entry whose tag was invalidated, or that cannot be read, is there for its owner. A plain
     `add` would fail until it expires, and each read would miss."""
-    until = api.end_of_call()
-    if (yield from with_deadline(until, api.store_once(Mode.ADD, key, value, ttl, 0, notes))):
+    return with_deadline(api.end_of_call(), _add(api, key, value, ttl, notes))
+
+
+def _add(api: Api, key: str, value: Any, ttl: TTL, notes: Notes) -> Script[bool]:
+    if (yield from api.store_once(Mode.ADD, key, value, ttl, 0, notes)):
         return True
-    dead = yield from with_deadline(until, _dead_version(api, key))
-    if not dead:
-        return False
-    return bool(
-        (yield from with_deadline(until, api.store_once(Mode.CAS, key, value, ttl, dead, notes)))
-    )
+    dead = yield from _dead_version(api, key)
+    return bool(dead and (yield from api.store_once(Mode.CAS, key, value, ttl, dead, notes)))
 
 
 def _dead_version(api: Api, key: str) -> Script[int]:

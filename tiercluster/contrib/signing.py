@@ -16,16 +16,17 @@ import hmac
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NoReturn, TypeVar
 
-from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.cluster.protocol.sections import ALIGNMENT, Buffer
 from tiercluster.cluster.protocol.serialization import (
     IN_SECTIONS,
     INT,
     Encoding,
+    Large,
     Serializer,
     ValueCodec,
+    as_entry,
 )
-from tiercluster.errors import SerializationError, ValueTooLarge
+from tiercluster.errors import SerializationError
 
 K = TypeVar("K")
 SIGNATURE_BYTES = 32
@@ -38,6 +39,8 @@ class SignedCodec(ValueCodec):
 
     The first secret signs and all are accepted. To rotate, put the new one first and remove the old
     one once its values have expired."""
+
+    signs = True
 
     def __init__(self, secrets: Any, serializer: str | Serializer) -> None:
         """ValueError unless ``secrets`` is a str or bytes of `MIN_KEY_BYTES`, or a list of them."""
@@ -57,11 +60,8 @@ class SignedCodec(ValueCodec):
             "create it in each process"
         )
 
-    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes, int]:
-        buffers, flags = self.encode_buffers(value, wire)
-        if (size := sum(map(len, buffers))) > MAX_VALUE_BYTES:
-            raise ValueTooLarge(f"{size} bytes with its signature; the limit is {MAX_VALUE_BYTES}")
-        return b"".join(buffers), flags
+    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes | Large, int]:
+        return as_entry(*self.encode_buffers(value, wire))
 
     def encode_buffers(self, value: Any, wire: bytes = b"") -> tuple[Sequence[Buffer], int]:
         buffers, flags = self._plain.encode_buffers(value)
@@ -72,7 +72,7 @@ class SignedCodec(ValueCodec):
 
     def encode_many(
         self, values: Collection[Any], wires: Sequence[bytes]
-    ) -> tuple[Sequence[bytes], bytes]:
+    ) -> tuple[Sequence[bytes | Large], bytes]:
         encoded = list(map(self.encode, values, wires))
         return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
 

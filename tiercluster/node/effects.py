@@ -84,6 +84,22 @@ class Remembered:
     slot: int
 
 
+@dataclass(slots=True)
+class ToItself:
+    """What would be a `ToPeer`, for keys of this node. It passes the gate like any request."""
+
+    kind: Kind
+    fields: Fields
+    token: int
+
+
+@dataclass(slots=True)
+class FromItself:
+    """The reply to a `ToItself`."""
+
+    reply: Reply
+
+
 class SetKeys(NamedTuple):
     """Keys that a SET has stored, with their versions. ``rid``: the id of its first request."""
 
@@ -131,7 +147,7 @@ class LinkPeers:
 
 
 Effect = ToClient | ToCold | ToPeer | ToControl | LinkPeers
-InnerEffect = LateAnswer | Release | Remembered | SetKeys
+InnerEffect = LateAnswer | Release | Remembered | SetKeys | ToItself | FromItself
 
 
 class Outbox(list[Effect | InnerEffect]):

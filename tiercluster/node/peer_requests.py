@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from tiercluster.cluster.protocol.messages import Fields, Kind, Reply
 
-from .effects import Outbox, ToPeer
+from .effects import Outbox, ToItself, ToPeer
 
 MAX_ASKED = 64  # requests in progress
 MAX_BYTES = 16 * 2**20  # of values in transit
@@ -26,9 +26,10 @@ class _Pending:
 
 class PeerRequests:
     """The requests in progress. ``finish`` is called exactly once, with None if the peer failed or
-    was late."""
+    was late. ``node``: this one, which can be asked for keys like any other."""
 
-    def __init__(self, deadline_s: float, outbox: Outbox) -> None:
+    def __init__(self, node: str, deadline_s: float, outbox: Outbox) -> None:
+        self._node = node
         self._deadline_s = deadline_s
         self._outbox = outbox
         self._asked: dict[int, _Pending] = {}
@@ -55,7 +56,10 @@ class PeerRequests:
         due = now + max(self._deadline_s, patience_s)
         self._asked[self._token] = _Pending(finish, due, len(body), node)
         self._bytes += len(body)
-        self._outbox.append(ToPeer(node, kind, fields, body, self._token))
+        if node == self._node:
+            self._outbox.append(ToItself(kind, fields, self._token))
+        else:
+            self._outbox.append(ToPeer(node, kind, fields, body, self._token))
         return True
 
     @property

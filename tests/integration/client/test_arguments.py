@@ -61,11 +61,10 @@ def test_the_longest_key_works(client: Any) -> None:
         assert client.get_or_set(key, 2, lock=True) == 1
 
 
-def test_a_value_above_the_limit_is_refused_and_one_at_it_is_not(client: Any) -> None:
-    with pytest.raises(errors.ValueTooLarge):
-        client.set("k", b"x" * (8 * 2**20 + 1))
-    assert client.set("k", b"x" * (8 * 2**20)) is True
-    assert len(client.get("k")) == 8 * 2**20
+def test_the_largest_entry_and_the_smallest_large_value_come_back(client: Any) -> None:
+    for size in (8 * 2**20, 8 * 2**20 + 1):
+        assert client.set("k", b"x" * size) is True
+        assert len(client.get("k")) == size
 
 
 def test_more_bytes_than_one_message_takes_are_split(client: Any) -> None:

@@ -152,7 +152,7 @@ def test_wrong_arguments_are_raised_even_where_errors_are_swallowed(single: Serv
         with pytest.raises(errors.InvalidKey):
             client.get("")
         with pytest.raises(errors.ValueTooLarge):
-            client.set("k", b"x" * (9 * 2**20))
+            client.set("k", bytes(2**30))
 
 
 def test_an_invalid_version_is_wrong_usage(single: ServedCluster) -> None:

@@ -61,7 +61,7 @@ def test_results_of_functions_are_cached(make: Make, request: pytest.FixtureRequ
 
 
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
-@pytest.mark.parametrize("value", ["x" * 9_000_000, object(), [(1, object())]], ids=type)
+@pytest.mark.parametrize("value", [bytes(2**30), object(), [(1, object())]], ids=type)
 @pytest.mark.parametrize("lock", [None, True])
 def test_a_computed_value_is_returned_even_if_it_cannot_be_cached(
     make: Make, on_error: str, value: Any, lock: Any, caplog: pytest.LogCaptureFixture

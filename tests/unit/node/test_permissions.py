@@ -13,6 +13,7 @@ EVERYBODY = {
     Kind.INCR,
     Kind.TOUCH,
     Kind.PEEK,
+    Kind.INSPECT,
     Kind.SCAN,
     Kind.DELETE_PREFIX,
     Kind.WATCH_GET,

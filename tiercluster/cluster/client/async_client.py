@@ -21,6 +21,7 @@ from typing import Any, ParamSpec, Protocol, Self, TypeVar
 
 from tiercluster.cluster.client.calls.api import Api
 from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness
+from tiercluster.cluster.client.calls.files import open_file
 from tiercluster.cluster.client.calls.function_keys import KeyMaker, Version
 from tiercluster.cluster.client.calls.locks import LockState, wait_s
 from tiercluster.cluster.client.calls.making import get_or_set
@@ -39,6 +40,7 @@ from tiercluster.tiermap import Event
 
 from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
 from .calls import cluster, scans
+from .files import AsyncFile
 from .functions import AsyncCachedFunction
 from .options import Options
 from .results import Allowance, Item, Placement, Stats, TierStatus
@@ -142,6 +144,21 @@ class AsyncClient(Handle[Loops]):
     async def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
         """Set a new time to live; return whether the key exists."""
         return await self._run_or_miss(self._api.touch(key, ttl), False)
+
+    async def open(
+        self,
+        key: Key,
+        mode: str = "rb",
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        size: int = 0,
+    ) -> AsyncFile:
+        """Open a value of bytes as a binary file, which takes little memory whatever its size.
+
+        `Client.open` describes the arguments."""
+        opened = await self._run(open_file(self._api, key, mode, ttl, tags, size))
+        return AsyncFile(self._run, opened)
 
     # --- atomic operations: they always raise ---------------------------------------------------
 

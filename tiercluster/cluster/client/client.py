@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import nullcontext
@@ -10,6 +11,7 @@ from typing import Any, ParamSpec, Protocol, Self, TypeVar
 
 from tiercluster.cluster.client.calls.api import Api
 from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness
+from tiercluster.cluster.client.calls.files import open_file
 from tiercluster.cluster.client.calls.function_keys import KeyMaker, Version
 from tiercluster.cluster.client.calls.locks import LockState, wait_s
 from tiercluster.cluster.client.calls.making import get_or_set
@@ -28,6 +30,7 @@ from tiercluster.tiermap import Event
 
 from .background import EventWatcher
 from .calls import cluster, scans
+from .files import as_file
 from .functions import CachedFunction
 from .options import Options
 from .results import Allowance, Item, Placement, Stats, TierStatus
@@ -52,8 +55,8 @@ class Client(Handle[Pool]):
     - ``near_cache``: how many values to keep in this process; nodes report when they change
     - ``keys``: a directory created by ``tiercluster keygen``
 
-    Invalid arguments raise ValueError or TypeError. Calls raise `TierclusterError`, ``incr`` also
-    KeyError."""
+    Invalid arguments raise ValueError or TypeError. Calls raise `TierclusterError`, ``incr`` and
+    ``open`` also KeyError."""
 
     _watcher: EventWatcher | None = None
 
@@ -149,6 +152,26 @@ class Client(Handle[Pool]):
     def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
         """Set a new time to live; return whether the key exists."""
         return self._run_or_miss(self._api.touch(key, ttl), False)
+
+    def open(
+        self,
+        key: Key,
+        mode: str = "rb",
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        size: int = 0,
+    ) -> io.BufferedIOBase:
+        """Open a value of bytes as a binary file, which takes little memory whatever its size.
+
+        With "rb" it is the value that the key has now, and can seek. KeyError if there is none,
+        SerializationError if it is not bytes. A read raises Unavailable if the value has gone.
+
+        With "wb" the value is stored when the file is closed without an error, with ``ttl`` and
+        ``tags`` as for `set`; until then the key keeps its old one. Failures raise whatever
+        ``on_error`` is. ``size``: the bytes to come, if known, so that ValueTooLarge is raised
+        before any are sent."""
+        return as_file(self._run, self._run(open_file(self._api, key, mode, ttl, tags, size)))
 
     # --- atomic operations: they always raise ---------------------------------------------------
 

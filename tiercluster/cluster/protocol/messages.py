@@ -28,7 +28,8 @@ MAX_REQUEST_KEYS = 1000
 MAX_READ_BYTES = 16 * 2**20  # of values in the answer to a GET; the others are LEFT_OUT
 MAX_KEY_BYTES = 1024  # the user's key, in UTF-8
 MAX_NAMESPACE_BYTES = 200
-MAX_VALUE_BYTES = 8 * 2**20
+MAX_VALUE_BYTES = 8 * 2**20  # of one entry; clients store a larger value in chunks
+MAX_INSPECTED_BYTES = 1024  # enough for a manifest with all its tags
 MAX_TTL_S = 10**15  # 30 million years
 MAX_SCAN_PAGE = 1000
 CLIENT_ID_BYTES = 8
@@ -485,6 +486,16 @@ class Peek(Fields):
 
 
 @message
+class Inspect(Fields):
+    """A Get that finds out whether a large value can still be read, and counts as no use of its
+    keys. MISS is answered only if it is sure, else LEFT_OUT. Chunks, and values above
+    MAX_INSPECTED_BYTES, come empty. ``will_read``: keep these chunks for a moment."""
+
+    keys: Keys
+    will_read: bool = False
+
+
+@message
 class Scan(Fields):
     """A page of the keys with this wire prefix, which begins with a namespace. ``cursor`` is the
     same on all nodes: ``slot << 24 | hash``. ``to_delete``: also list keys that were evicted here,
@@ -778,6 +789,7 @@ class Kind(IntEnum):
     SCAN = 7, Scan, Page, Role.CLIENT, Route.READ_ALL
     DELETE_PREFIX = 8, DeletePrefix, Count, Role.CLIENT, Route.WRITE_ALL
     WATCH_GET = 9, WatchGet, Watched, Role.CLIENT, Route.NEAR_CACHE
+    INSPECT = 10, Inspect, Values, Role.CLIENT, Route.READ
     HELLO = 20, Hello, Welcome, Role.CLIENT, Route.REPORTS
     SUBSCRIBE = 21, Subscribe, MapUpdate, Role.CLIENT, Route.SUBSCRIBERS
     MAP_PUSH = 22, None, MapUpdate

@@ -12,6 +12,8 @@ A value that has tags, or took time to compute, is stored in an envelope:
 
 The flags byte of such an entry is `ENVELOPE`. Only `client.calls` opens envelopes; other code, such
 as the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
+
+A value that does not fit one entry is `Large`: it is stored in `chunks`.
 """
 
 from __future__ import annotations
@@ -26,12 +28,12 @@ from datetime import timedelta
 from enum import Enum, IntEnum
 from fractions import Fraction
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
 
 import cbor2
 from xxhash import xxh3_128_digest
 
-from tiercluster.cluster.errors import CannotWrite, SerializationError, ValueTooLarge
+from tiercluster.cluster.errors import CannotWrite, SerializationError
 
 from . import sections, shapes
 from .keys import Key, encode_key
@@ -82,6 +84,8 @@ class Encoding(IntEnum):
     PICKLE = 4
     CUSTOM = 5
     ENVELOPE = 6  # another encoding, wrapped with metadata
+    MANIFEST = 7  # of a large value; only inside an envelope
+    CHUNK = 8
     CBOR_SECTIONS = 9
     PICKLE_SECTIONS = 10
 
@@ -90,6 +94,8 @@ class Encoding(IntEnum):
 INT: Final = int(Encoding.INT)
 RAW: Final = int(Encoding.RAW)
 ENVELOPE: Final = int(Encoding.ENVELOPE)
+MANIFEST: Final = int(Encoding.MANIFEST)
+CHUNK: Final = int(Encoding.CHUNK)
 IN_SECTIONS: Final = frozenset(map(int, (Encoding.CBOR_SECTIONS, Encoding.PICKLE_SECTIONS)))
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
 
@@ -240,6 +246,7 @@ class ValueCodec:
     namespace, for a subclass that signs them."""
 
     __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "name")
+    signs: ClassVar[bool] = False
 
     def __init__(self, serializer: str | Serializer) -> None:
         """ValueError for an unknown name, TypeError for an object without dumps and loads."""
@@ -264,23 +271,22 @@ class ValueCodec:
             self._readers[int(Encoding.PICKLE_SECTIONS)] = _load_pickle_sections
         self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
 
-    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes, int]:
-        """Return (bytes, flags). SerializationError if that fails, ValueTooLarge above 8 MiB."""
+    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes | Large, int]:
+        """Return (bytes, flags), as `as_entry` does. SerializationError if that fails."""
         data, flags = self._encode(value)
-        size = len(data) if isinstance(data, bytes) else sum(map(len, data))
-        if size > MAX_VALUE_BYTES:
-            raise ValueTooLarge(f"a value of {size} bytes; the limit is {MAX_VALUE_BYTES}")
-        return data if isinstance(data, bytes) else b"".join(data), flags
+        if isinstance(data, bytes):
+            return (data, flags) if len(data) <= MAX_VALUE_BYTES else as_entry((data,), flags)
+        return as_entry(data, flags)
 
     def encode_buffers(self, value: Any, wire: bytes = b"") -> tuple[Sequence[Buffer], int]:
-        """Like `encode`, but of any size, and as buffers that are to be stored one after the other.
+        """Like `encode`, but always as buffers that are to be stored one after the other.
         Those of arrays are the arrays' own memory, and change if they do."""
         data, flags = self._encode(value)
         return (data,) if isinstance(data, bytes) else data, flags
 
     def encode_many(
         self, values: Collection[Any], wires: Sequence[bytes]
-    ) -> tuple[Sequence[bytes], bytes]:
+    ) -> tuple[Sequence[bytes | Large], bytes]:
         """`encode` for each value: the bytes of each, and all flags, one byte each."""
         if self._takes_bytes and _ALL_BYTES.issuperset(map(type, values)):
             datas = tuple(values)
@@ -393,6 +399,25 @@ class Envelope(NamedTuple):
     flags: int
 
 
+class Large(NamedTuple):
+    """An encoded value that does not fit one entry. ``buffers`` may be the memory of its arrays."""
+
+    buffers: Sequence[Buffer]
+    flags: int
+    notes: Notes = NO_NOTES
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(map(len, self.buffers))
+
+
+def as_entry(buffers: Sequence[Buffer], flags: int) -> tuple[bytes | Large, int]:
+    """The bytes and flags of the value's entry; `Large` stands for a manifest that is to come."""
+    if sum(map(len, buffers)) > MAX_VALUE_BYTES:
+        return Large(buffers, flags), ENVELOPE
+    return b"".join(buffers), flags
+
+
 def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
     """ValueError for too many tags, InvalidKey for a tag that is not a valid key, TypeError for a
     string instead of a list."""
@@ -411,15 +436,24 @@ def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys(xxh3_128_digest(encode_key(tag)) for tag in checked_tags(tags)))
 
 
-def seal(data: bytes, flags: int, notes: Notes) -> tuple[bytes, int]:
-    """The bytes and flags to store. ValueTooLarge if there is no room for the notes."""
+def seal(data: bytes | Large, flags: int, notes: Notes) -> tuple[bytes | Large, int]:
+    """An entry with these notes. They may make its value `Large`."""
+    if isinstance(data, Large):
+        return data._replace(notes=notes), flags
     if notes == NO_NOTES:
         return data, flags
+    sealed = in_envelope(data, flags, notes)
+    return sealed if len(sealed) <= MAX_VALUE_BYTES else Large((data,), flags, notes), ENVELOPE
+
+
+def in_envelope(data: bytes, flags: int, notes: Notes) -> bytes:
     tokens = b"".join([_TAG.pack(*one) for one in notes.tokens])
-    sealed = _HEAD.pack(flags, len(notes.tokens), notes.cost_s) + tokens + data
-    if len(sealed) > MAX_VALUE_BYTES:
-        raise ValueTooLarge(f"{len(sealed)} bytes with its tags; the limit is {MAX_VALUE_BYTES}")
-    return sealed, ENVELOPE
+    return _HEAD.pack(flags, len(notes.tokens), notes.cost_s) + tokens + data
+
+
+def is_manifest(data: bytes, flags: int) -> bool:
+    """Whether this entry stands for a large value."""
+    return flags == ENVELOPE and data[:1] == bytes((MANIFEST,))
 
 
 def unseal(sealed: bytes) -> Envelope:

@@ -23,6 +23,7 @@ from tiercluster.node.tiers.entry import COLD, GONE, HOT, WARM, Entry
 from tiercluster.node.tiers.eviction import MOST_FREQ
 from tiercluster.node.tiers.hot import HotTier
 
+from .chunks import ChunkTable
 from .clears import Clears
 from .packed import PackedEntries
 
@@ -92,6 +93,7 @@ class EntryStore:
         self.hot = HotTier(settings.hot)
         self.directory = Directory(self.hot)
         self.packed = PackedEntries(settings)
+        self.chunks = ChunkTable(self.packed)
         self.clears = Clears()
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))

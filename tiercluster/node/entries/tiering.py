@@ -3,6 +3,7 @@
     new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
              ^---------- read again and again -------'
 
+The chunks of large values go straight to cold, and stay there.
 If no lower tier takes an entry, it is dropped, and its slot is incomplete.
 The index of the packed entries is charged to the memory tiers: first to warm, then to hot.
 
@@ -18,8 +19,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from functools import partial
 
+from tiercluster.cluster.protocol.chunks import is_chunk_key, key_in
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.changes import Batch, Replication
 from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
@@ -74,6 +77,7 @@ class Tiering:
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = 0
         self.was_full = False
+        self._lacks_chunks = False  # since the disk went out
         self._may_demote = MOST_DEMOTED
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -87,8 +91,8 @@ class Tiering:
 
     @property
     def _index_bytes(self) -> int:
-        packed = self._packed
-        return packed.index.size_bytes + packed.disk.table_bytes + self.retention.size_bytes
+        packed, others = self._packed, self.retention.size_bytes + self._store.chunks.size_bytes
+        return packed.index.size_bytes + packed.disk.table_bytes + others
 
     @property
     def room_bytes(self) -> tuple[int, int]:
@@ -111,6 +115,7 @@ class Tiering:
 
     def rebalance(self, now: float) -> None:
         """Enforce the limits, and release the writers that need not wait any longer."""
+        self._lacks_chunks &= COLD not in self._tier_health.writable
         self.retention.tick()
         self._charge_index()
         self.make_room(now)
@@ -128,7 +133,7 @@ class Tiering:
         """Store all of these entries in hot; False, with nothing changed, if each needs `place`."""
         store = self._store
         is_hot_well = HOT in self._tier_health.writable and not store.hot.faults.is_on
-        return is_hot_well and store.put_hot(batch) is None
+        return is_hot_well and CHUNK not in batch.flags and store.put_hot(batch) is None
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> int:
         """Store an entry in the best tier that takes it. Return its place, GONE if it has none. The
@@ -145,7 +150,9 @@ class Tiering:
         place = self.place(record, slot, expires, now)
         if place != GONE or COLD in store.tier_health.writable:
             return place
-        needs_disk = size > max(store.hot.largest, store.packed.warm.largest)
+        needs_disk = record.flags == CHUNK or size > max(
+            store.hot.largest, self._packed.warm.largest
+        )
         if not self._replicas.can_keep(slot, needs_disk) or (
             needs_disk and size > store.packed.disk.largest
         ):
@@ -249,10 +256,20 @@ class Tiering:
     ) -> int:
         """Store an entry for an absent key in the first of these places that takes it, and return
         that place, or GONE."""
+        if record.flags == CHUNK:
+            return self._put_chunk(record, slot, expires, now)
         for place in to:
             if place in self._tier_health.writable and self._put(place, record, slot, expires, now):
                 return place
         return GONE
+
+    def _put_chunk(self, record: Record, slot: int, expires: float, now: float) -> int:
+        self._lacks_chunks = COLD not in self._tier_health.writable
+        if self._lacks_chunks or not self._put(COLD, record, slot, expires, now):
+            return GONE
+        if is_chunk_key(record.key):
+            self._store.chunks.add(record.key, key_in(record.value))
+        return COLD
 
     def _put(self, place: int, record: Record, slot: int, expires: float, now: float) -> bool:
         if place == COLD:
@@ -304,7 +321,8 @@ class Tiering:
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
         flags |= Pressure.BUSY * (waiting > 0)
         if COLD not in writable:
-            flags |= Pressure.NO_ROOM * (not self._has_room())
+            # A refill would bring all chunks again and again, and never fill memory.
+            flags |= Pressure.NO_ROOM * (self._lacks_chunks or not self._has_room())
         elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
             is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
             flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
@@ -324,7 +342,8 @@ class Tiering:
         """Move an entry up to hot, if hot takes it and there is room for what it displaces."""
         store, hot, writable = self._store, self._store.hot, self._tier_health.writable
         has_room = not self.is_full and (COLD in writable or self._has_room(hot.largest))
-        if HOT not in writable or len(found.value) > hot.largest or not has_room:
+        is_too_large = len(found.value) > hot.largest or found.flags == CHUNK
+        if HOT not in writable or is_too_large or not has_room:
             return
         if key in store.directory.rows[slot] and not store.clean(key, slot, now):
             return
@@ -346,7 +365,8 @@ class SecondChance:
     entries are repacked, and writes wait for that: dead bytes leave before live ones.
 
     One step is under way at a time. ``kept`` counts entries on a crowded disk, ``compacted`` the
-    others. ``is_stopped``: a shutdown needs the disk for the entries in memory."""
+    others, ``broken`` the large values that were evicted. ``is_stopped``: a shutdown needs the disk
+    for the entries in memory."""
 
     def __init__(
         self, store: EntryStore, tiering: Tiering, queue: ColdQueue, writer: BlockWriter
@@ -358,13 +378,14 @@ class SecondChance:
         self._writer = writer
         self._is_reading = self.is_stopped = False
         self._credit, self._credited = 0.0, 0
-        self.kept = self.compacted = 0
+        self.kept = self.compacted = self.broken = 0
 
     @property
     def is_needed(self) -> bool:
         return self._disk.waits_for_hand and COLD in self._store.tier_health.writable
 
     def tick(self, now: float) -> None:
+        self._evict_large_values()
         disk = self._disk
         if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
             return
@@ -381,6 +402,12 @@ class SecondChance:
         self._is_reading = self._queue.read(
             serials, ordinals, deliver, now, now + PATIENCE_S, size_bytes
         )
+
+    def _evict_large_values(self) -> None:
+        store, before = self._store, self._disk.count
+        if store.chunks:
+            self.broken += store.chunks.evict(store.directory.owned, store.completeness.incomplete)
+            store.left["evicted"] += before - self._disk.count
 
     def _due(self) -> tuple[_Wanted, int, int]:
         """The entries to keep in the next blocks, the serial after these, and their size."""

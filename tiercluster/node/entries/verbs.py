@@ -11,9 +11,11 @@ import re
 from collections.abc import Callable, Sequence
 from itertools import accumulate, compress
 
+from tiercluster.cluster.protocol.chunks import is_chunk_key
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
+    MAX_INSPECTED_BYTES,
     MAX_READ_BYTES,
     MISS,
     OK,
@@ -25,6 +27,7 @@ from tiercluster.cluster.protocol.messages import (
     Flags,
     Get,
     Incr,
+    Inspect,
     Mode,
     Page,
     Peek,
@@ -40,11 +43,13 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.changes import NO_NAME, Batch, Replication, name_of
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 
+from .block_reads import PORTION_BYTES
 from .clears import MOST_MARKS, Mark
 from .lookup import MOST_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
 from .packed_index import TAG_BITS, WORD_BITS, words_of
@@ -119,6 +124,8 @@ class Verbs:
                 return self.touch(args, slots, origin, now)
             case Peek():
                 return self.peek(args, slots, origin, now)
+            case Inspect():
+                return self.inspect(args, slots, origin, now)
             case Scan():
                 return self.scan(args, origin, now)
             case DeletePrefix():
@@ -136,7 +143,7 @@ class Verbs:
             ("deleted", self._deleted),
         )
 
-    # --- GET, PEEK --------------------------------------------------------------------------------
+    # --- GET, PEEK, INSPECT -----------------------------------------------------------------------
 
     def get(self, args: Get, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         """Most reads end in hot. What it does not settle is looked up in all tiers."""
@@ -181,6 +188,8 @@ class Verbs:
                     self._store.directory.hit(key, slot)
                 elif retention.note_hit(key, one):
                     self._tiering.promote(key, slot, one, now)
+                if one.flags == CHUNK:
+                    self._store.chunks.note_read(key, now)
             return gathering.answer(now, MAX_READ_BYTES)
 
         until, rounds = (now + until_of(origin, now)) / 2, 0 if args.at_once else MOST_ROUNDS
@@ -198,6 +207,34 @@ class Verbs:
 
         keys = list(zip(args.keys, slots, strict=True))
         return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), True), now)
+
+    def inspect(
+        self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
+    ) -> Answer | None:
+        """A chunk that the index has is not read. An entry in a tier that is out may come back."""
+        store, keys = self._store, list(zip(args.keys, slots, strict=True))
+        gathering = Gathering(False, [0] * len(keys), [CHUNK] * len(keys), [b""] * len(keys))
+        wanted = {
+            at: (key, slot)
+            for at, (key, slot) in enumerate(keys)
+            if not is_chunk_key(key) or store.place_of(key, slot, now) == GONE
+        }
+        for key in args.keys if args.will_read else ():
+            store.chunks.note_read(key, now)
+
+        def answer(outcomes: list[Outcome], now: float) -> Answer:
+            for at, one in zip(wanted, outcomes, strict=True):
+                if isinstance(one, Found):
+                    is_shown = len(one.value) <= MAX_INSPECTED_BYTES and one.flags != CHUNK
+                    gathering.fill(at, one if is_shown else one._replace(value=b""))
+                else:
+                    is_sure = one is None and store.place_of(*keys[at], now) == GONE
+                    gathering.sizes[at] = MISS if is_sure else LEFT_OUT
+            return gathering.answer(now, MAX_READ_BYTES)
+
+        heads, until = all(map(is_chunk_key, args.keys)), (now + until_of(origin, now)) / 2
+        query = Query([*wanted.values()], answer, origin, until, heads, most_bytes=PORTION_BYTES)
+        return self._lookup.run(query, now)
 
     # --- STORE ------------------------------------------------------------------------------------
 

@@ -279,6 +279,7 @@ def saved(store: EntryStore, wall_offset_s: float, locks: bytes) -> bytes:
             "columns": [getattr(disk, name).tobytes() for name in _COLUMNS],
             "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
             "parts": {slot: list(map(_plain, parts)) for slot, parts in index.parts.items()},
+            "chunks": store.chunks.saved(),
             "dead": list(map(_plain, dead)),
         }
     )
@@ -316,6 +317,8 @@ def restore(
     index.count = sum(len(part.words) for parts in index.parts.values() for part in parts)
     packed.unreleased += map(_part, found["dead"])
     packed.forget_slots(others)
+    for chunk, key in found.get("chunks", ()):
+        store.chunks.add(chunk, key)
     return True
 
 

@@ -175,7 +175,8 @@ def _tier_metrics(view: NodeView) -> Iterator[Metric]:
 
 
 # Among a shard's counters, but they fall as well as rise.
-_LEVELS = {"slots_to_fill", "prefix_marks", *(f"refill_waits_for_{reason}" for reason in WAITS)}
+_LEVELS = {"slots_to_fill", "prefix_marks", "chunks_held"}
+_LEVELS |= {f"refill_waits_for_{reason}" for reason in WAITS}
 
 
 def _levels(counters: dict[str, int]) -> Iterator[Metric]:
@@ -189,6 +190,7 @@ def _levels(counters: dict[str, int]) -> Iterator[Metric]:
     yield waits
     marks = counters.get("prefix_marks", 0)
     yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)
+    yield _gauge("chunks_held", "Chunks of large values", counters.get("chunks_held", 0))
 
 
 def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:

@@ -5,6 +5,7 @@
 | bytes, text | the same bytes, or its UTF-8 |
 | an integer, a float | its decimal digits |
 | anything with the JSON serializer | the JSON text; for a text the text itself |
+| a value above 8 MiB | an error: WRONGTYPE, which says so |
 | other values | an error: WRONGTYPE |
 
 A Redis client stores integers as `Client` does, so that either can increment them, and everything
@@ -30,12 +31,17 @@ from tiercluster.cluster.protocol.serialization import (
     RAW,
     RAW_FLAGS,
     Encoding,
+    is_manifest,
 )
 
 from .resp import CommandError
 
 PREFIX = wire_key(b"", b"")
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
+TOO_LARGE = (
+    f"WRONGTYPE this value is larger than {MAX_VALUE_BYTES >> 20} MiB and stored in chunks: "
+    "read it with tiercluster's Python client, or with `tiercluster get`"
+)
 
 _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
 _LONGEST_INTEGER = 20
@@ -107,7 +113,7 @@ def text_of(data: bytes, flags: int) -> bytes:
     """Like `text_or_none`, but raises CommandError for an unsupported type."""
     text = text_or_none(data, flags)
     if text is None:
-        raise CommandError(WRONG_TYPE)
+        raise CommandError(TOO_LARGE if is_manifest(data, flags) else WRONG_TYPE)
     return text
 
 

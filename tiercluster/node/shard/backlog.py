@@ -20,7 +20,7 @@ BULK_KEYS, BULK_BYTES = 64, 2**18  # a request with more is a bulk request
 MOST_BYTES = 256 * 2**20  # of bulk requests; above it, a new one is served at once
 MOST_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
 KEY_BYTES, REQUEST_BYTES = 100, 500  # memory overhead of a decoded key, and of a request
-_READS = frozenset({Kind.GET, Kind.WATCH_GET, Kind.REPLICA_GET, Kind.PEEK, Kind.SCAN})
+_READS = frozenset({Kind.GET, Kind.WATCH_GET, Kind.REPLICA_GET, Kind.PEEK, Kind.INSPECT, Kind.SCAN})
 _OF_CLIENTS = DATA | {Kind.WATCH_GET}
 
 

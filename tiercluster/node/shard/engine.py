@@ -29,6 +29,7 @@ from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.entries.block_reads import BlockReads
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import ColdQueue
+from tiercluster.node.entries.collector import Collector
 from tiercluster.node.entries.lookup import Lookup
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.sweep import ExpirySweep, Purge
@@ -76,7 +77,7 @@ class ShardEngine:
         self.cold_queue = queue = ColdQueue(cold_s, health, recovery, outbox, pace_s)
         self.invalidations = InvalidationTable(first_subscription(token))
         self.store = store = EntryStore(settings, health, self.invalidations)
-        self.peers = peers = PeerRequests(cold_s, outbox)
+        self.peers = peers = PeerRequests(settings.id, cold_s, outbox)
         self.replica_state = ReplicaState(settings.id, token, store.completeness)
         self.sender = sender = ReplicationSender(settings.id, outbox, settings.write_ack == "all")
         self.writer = writer = BlockWriter(store, queue)
@@ -118,6 +119,7 @@ class ShardEngine:
         self._routine = RoutineProbes(store, queue, recovery, settings)
         self._readonly = ReadOnlyProber(store, queue, recovery, settings)
         self.sweep = ExpirySweep(store)
+        self._collector = Collector(store.chunks, peers, self.replica_state.owner_of)
         self._drains = Drains(view, store, tiering, writer, queue, sender, outbox)
         self.startup = Startup(view, store, queue, self.locks, self.wall, outbox)
         self.shutdown = Shutdown(
@@ -258,6 +260,8 @@ class ShardEngine:
         self.auditor.tick(now)
         self.locks.table.tick(now)
         self.sweep.tick(now)
+        if not self.shutdown.is_begun:
+            self._collector.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
         self.tiering.tick(now)
@@ -297,6 +301,7 @@ class ShardEngine:
             self.receiver,
             self._refill,
             self.auditor,
+            self._collector,
             self._recovery,
         )
         return (
@@ -304,6 +309,7 @@ class ShardEngine:
             *(counter for part in parts for counter in part.counters()),
             ("second_chances", self._second_chance.kept),
             ("compacted", self._second_chance.compacted),
+            ("large_values_evicted", self._second_chance.broken),
             ("prefix_marks", self.store.clears.count),
             ("swept", self.sweep.swept),
             ("cold_reads_shed", self._reads.shed),

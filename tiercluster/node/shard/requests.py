@@ -40,6 +40,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
 from tiercluster.node.effects import (
     Answer,
+    FromItself,
     InnerEffect,
     LateAnswer,
     Origin,
@@ -48,6 +49,7 @@ from tiercluster.node.effects import (
     Remembered,
     SetKeys,
     ToClient,
+    ToItself,
 )
 from tiercluster.node.locks import is_about_locks
 from tiercluster.node.map_view import MapView
@@ -63,10 +65,11 @@ DATA = WRITES | kinds_for(Route.READ, Route.READ_ALL)
 WHOLE_NODE = kinds_for(Route.READ_ALL, Route.WRITE_ALL)
 
 _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
+_ITSELF = b"\0itself"  # in place of a connection; compared by identity
 _NOT_KNOWN = "the keys have another owner, or their replication was interrupted"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
 _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a copy of this request was refused"), b"")
-_GET = Kind.GET
+_GET, _INSPECT = Kind.GET, Kind.INSPECT
 _SERVED = int(SlotState.SERVED)
 
 
@@ -130,6 +133,10 @@ class Requests:
         is_in_minority = self._sender.is_suspended and not self.resume_replication(now)
         if is_in_minority and request.kind is Kind.PEEK and request.client == _NOBODY:
             # A replica audits its entries, but it may be one that this node has given up.
+            self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
+            return
+        if request.kind is _INSPECT and request.client == _NOBODY and now >= self._lease.held_until:
+            # A collector would remove chunks whose manifest the majority may have by now.
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
         if not request.prior:
@@ -272,6 +279,14 @@ class Requests:
                 )
             case SetKeys():
                 self.retries.remember_set(effect, era, now)
+            case ToItself(kind, asked, token):
+                version = self._view.version
+                request = Request(kind, token, version, 0, _NOBODY, False, asked)
+                origin = Origin(_ITSELF, token, kind, keys=keys_of(request), under=version)
+                self.serve(origin, request, now)
+                self._engine.cold_queue.flush(now)  # this step has sent its reads already
+            case FromItself(reply):
+                self._engine.peers.finish(reply.rid, reply, now)
             case LateAnswer(origin, status, fields, body):
                 # The gate was passed before the wait:
                 # 1. A write is stored, and its answer waits for the disk.
@@ -428,7 +443,8 @@ class Replies:
     def send(self, origin: Origin, status: Status, fields: Result, body: bytes, now: float) -> None:
         version, clock_ms = self._view.version, int(now * 1000)
         reply = Reply(origin.kind, origin.rid, version, clock_ms, status, fields, body)
-        self._outbox.append(ToClient(origin.identity, reply))
+        identity = origin.identity
+        self._outbox.append(FromItself(reply) if identity is _ITSELF else ToClient(identity, reply))
 
     def refuse(self, origin: Origin, status: Status, text: str, now: float) -> None:
         """Send a refusal: STALE_MAP with the newer map, any other status with a text."""

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.cluster.errors import SerializationError, ValueTooLarge
+from tiercluster.cluster.errors import SerializationError
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.cluster.protocol.serialization import (
     INT,
@@ -22,6 +22,7 @@ from tiercluster.cluster.protocol.serialization import (
     MIN_INT,
     RAW,
     Encoding,
+    Large,
     ValueCodec,
     seconds,
 )
@@ -119,12 +120,10 @@ def test_pickle_is_not_read_unless_asked_for() -> None:
             ValueCodec(name).decode(data, flags)
 
 
-def test_the_limit_of_a_value_counts_its_serialized_bytes() -> None:
+def test_the_limit_of_an_entry_counts_its_serialized_bytes() -> None:
     assert ValueCodec("bytes").encode(bytes(MAX_VALUE_BYTES))[1] == RAW
-    with pytest.raises(ValueTooLarge, match="limit"):
-        ValueCodec("bytes").encode(bytes(MAX_VALUE_BYTES + 1))
-    with pytest.raises(ValueTooLarge):
-        ValueCodec("cbor").encode("x" * MAX_VALUE_BYTES)
+    assert isinstance(ValueCodec("bytes").encode(bytes(MAX_VALUE_BYTES + 1))[0], Large)
+    assert isinstance(ValueCodec("cbor").encode("x" * MAX_VALUE_BYTES)[0], Large)
 
 
 @pytest.mark.parametrize("serializer", ["yaml", ""])

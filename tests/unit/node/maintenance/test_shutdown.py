@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
-from tiercluster.cluster.protocol.messages import DeletePrefix, Touch
+from tiercluster.cluster.protocol.chunks import chunk_key, head_for, lease_key
+from tiercluster.cluster.protocol.messages import DeletePrefix, Store, Touch
+from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.cold_messages import ColdOpen
 from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.failures import Failure, FailureKind
@@ -60,6 +62,13 @@ def test_entries_expire_by_the_wall_clock_through_any_number_of_processes() -> N
         restarted(world, offset)
         values, _ = world.get_meta("k", meta=True)
         assert values.ttls[0] == pytest.approx(WALL + 200.0 - wall, abs=0.1)
+
+
+def test_the_next_process_knows_whose_chunks_it_has() -> None:
+    world, lease, chunk = World(is_alone=True), lease_key(bytes(16)), head_for(key("k"))
+    world.send(Store(0, (chunk_key(lease, 0),), (len(chunk),), bytes((CHUNK,)), (None,)), chunk)
+    stop(world)
+    assert restarted(world).shard.store.chunks.saved() == [(chunk_key(lease, 0), key("k"))]
 
 
 def test_deletes_touches_and_clears_hold_after_a_restart() -> None:

@@ -9,8 +9,15 @@ from unittest.mock import patch
 import cbor2
 import pytest
 
-from tiercluster.cluster.protocol.serialization import Encoding
-from tiercluster.node.redis.values import text_or_none
+from tiercluster.cluster.protocol.serialization import (
+    ENVELOPE,
+    MANIFEST,
+    NO_NOTES,
+    Encoding,
+    in_envelope,
+)
+from tiercluster.node.redis.resp import CommandError
+from tiercluster.node.redis.values import text_of, text_or_none
 
 NUMBERS = [0, 23, 24, 2**16, 2**64 - 1, 2**64, -1, -(2**64), -(2**64) - 1, 2**8191, 1.5, 0.1, 1e300]
 
@@ -42,3 +49,8 @@ def test_nothing_inside_a_big_integer_is_decoded() -> None:
     with patch("re._compile") as compile_:
         assert text_or_none(data, Encoding.CBOR) is None
     assert not compile_.called
+
+
+def test_a_large_value_is_an_error_that_says_how_to_read_it() -> None:
+    with pytest.raises(CommandError, match=r"WRONGTYPE .* larger than 8 MiB .* Python client"):
+        text_of(in_envelope(b"", MANIFEST, NO_NOTES), ENVELOPE)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import logging
 import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 
 from tiercluster.cluster.client.near_cache.copies import ABSENT, FOREVER
 from tiercluster.cluster.client.near_cache.near_cache import NearCache
@@ -32,26 +33,33 @@ from tiercluster.cluster.errors import (
     Unavailable,
 )
 from tiercluster.cluster.numbers import integer
+from tiercluster.cluster.protocol.chunks import read_manifest
 from tiercluster.cluster.protocol.keys import Key, Space
 from tiercluster.cluster.protocol.messages import UNSTORED, Incr, Mode, Place
 from tiercluster.cluster.protocol.routing import Router, slot_of
 from tiercluster.cluster.protocol.serialization import (
     DEFAULT,
     ENVELOPE,
+    IN_SECTIONS,
+    MANIFEST,
     NO_NOTES,
     RAW_FLAGS,
     TOKEN_BYTES,
     TTL,
     Default,
     Envelope,
+    Large,
     Notes,
+    is_manifest,
     seal,
     seconds,
     tag_ids,
     unseal,
 )
 
+from . import large_values
 from .holds import Holds
+from .large_values import ChunkGone, Download, NotKept
 from .steps import Just, Script, with_deadline
 from .unconfirmed import Unconfirmed
 
@@ -60,8 +68,10 @@ T = TypeVar("T")
 
 QUIET_S = 10.0  # a burst of errors ends after this long without one
 TAG_TRIES = 4  # to read or create an entry's tokens while others invalidate them
+READ_TRIES = 4  # to read a large value while others overwrite it
 NOT_CACHED = "the value was returned but not cached"
 NO_ROOM = "no tier could take the value: they are full, failing or too small"
+OUTRUN = "the value is overwritten faster than it can be read"
 PLACES = {
     int(Place.HOT): "hot",
     int(Place.WARM): "warm",
@@ -102,14 +112,14 @@ class Api:
 
     def fetch(self, operation: GetOp) -> Script[dict[int, Notes]]:
         """Perform a read, treating values with an invalidated tag as absent. Returns the notes of
-        the values that have any, by index."""
+        the values that have any, by index. Large values are read whole."""
         sealed: dict[int, bytes] = {}
         try:
             yield operation
         finally:  # even if the read was only partly answered
             if ENVELOPE in operation.flags:
                 sealed = _take_sealed(operation)
-        return (yield from self.tags.restore_valid(operation, sealed)) if sealed else {}
+        return (yield from self._restore(operation, sealed)) if sealed else {}
 
     def end_of_call(self) -> float:
         """The deadline for a multi-operation call that starts now."""
@@ -125,7 +135,77 @@ class Api:
 
     def unseal(self, operation: GetOp) -> Script[object]:
         """Unwrap the values that were read; those with an invalidated tag become absent."""
-        return self.tags.restore_valid(operation, _take_sealed(operation))
+        return self._restore(operation, _take_sealed(operation))
+
+    def _restore(
+        self, read: GetOp, sealed: Mapping[int, bytes], tries: int = READ_TRIES
+    ) -> Script[dict[int, Notes]]:
+        """Put back those values from `_take_sealed` that are valid, and return their notes."""
+        valid = yield from self.tags.valid(sealed, read.until)
+        notes = {index: one.notes for index, one in valid.items() if one.flags != MANIFEST}
+        for index in notes:
+            read.put(index, valid[index].data, valid[index].flags)
+        for index in [index for index in valid if index not in notes]:
+            if (yield from self._download(read, index, valid[index].data)):
+                notes[index] = valid[index].notes
+            else:
+                notes |= yield from self._read_again(read, index, sealed[index], tries - 1)
+        return notes
+
+    def _download(self, read: GetOp, index: int, data: bytes) -> Script[bool]:
+        """Put the value of this manifest in its place; False if a chunk is gone."""
+        try:
+            manifest = read_manifest(data)
+        except SerializationError:  # it is raised on decoding, and spoils no other value
+            read.put(index, data, MANIFEST)
+            return True
+        if not (yield from large_values.is_whole(manifest)):
+            return False
+        download = Download(read.keys[index], manifest, self.options.timeout)
+        try:
+            whole = yield from download.whole(manifest.flags in IN_SECTIONS or self.values.signs)
+        except ChunkGone:
+            return False
+        read.put(index, whole, manifest.flags)
+        return True
+
+    def _read_again(
+        self, read: GetOp, index: int, sealed: bytes, tries: int
+    ) -> Script[dict[int, Notes]]:
+        """A missing chunk is a miss only if its manifest is still there. Otherwise a key that is
+        overwritten while it is read would seem absent, though it has always had a value."""
+        again = GetOp((read.keys[index],), read.meta)
+        again.is_transfer = True
+        yield again
+        if again.datas[0] == sealed:
+            return {}
+        if not tries:
+            raise Unavailable(OUTRUN)
+        notes = yield from self._restore(again, _take_sealed(again), tries)
+        read.take_over(index, again)
+        return {index: notes[0]} if notes else {}
+
+    def head(self, read: GetOp) -> Script[Envelope | None]:
+        """Perform a read of one key with its ``meta``, and return the entry if it is valid: of a
+        large value only the manifest."""
+        for _ in range(READ_TRIES):
+            yield read
+            data, flags = read.datas[0], read.flags[0]
+            if data is None or flags != ENVELOPE:
+                return None if data is None else Envelope(NO_NOTES, data, flags)
+            entry = (yield from self.tags.valid({0: data}, read.until)).get(0)
+            if entry is None or entry.flags != MANIFEST:
+                return entry
+            try:
+                if (yield from large_values.is_whole(read_manifest(entry.data))):
+                    return entry
+            except SerializationError:  # it is there, like any value that cannot be decoded
+                return entry
+            peek = PeekOp(read.keys)  # as in `_read_again`
+            yield peek
+            if (found := read.found(0)) and found.version == peek.versions[0]:
+                return None
+        raise Unavailable(OUTRUN)
 
     def gets(self, key: Key) -> Script[Item[Any] | None]:
         wire = self.space.wire(key)
@@ -184,15 +264,15 @@ class Api:
         return (yield from self.ttl(key)) is not None
 
     def ttl(self, key: Key) -> Script[float | None]:
-        """Fetches the value only if it has tags, to check that they are still valid."""
+        """Fetches the entry only if it is in an envelope, to check that it is still valid."""
         until, wires = self.end_of_call(), (self.space.wire(key),)
         peek = PeekOp(wires)
         yield peek
         is_there, left = peek.versions[0] != 0, peek.ttls[0]
         if peek.flags[0] == ENVELOPE:
             read = GetOp(wires, meta=True)
-            yield from with_deadline(until, self.fetch(read))
-            found = read.found(0)
+            is_valid = (yield from with_deadline(until, self.head(read))) is not None
+            found = read.found(0) if is_valid else None
             is_there, left = found is not None, found.ttl if found else None
         if not is_there:
             return None
@@ -230,6 +310,8 @@ class Api:
         data, flags = self.values.encode(value, wire)
         if notes is not NO_NOTES:
             data, flags = seal(data, flags, notes)
+        if isinstance(data, Large):
+            return (yield from self.put_large(wire, data, self.ttl_of(ttl), is_fill=is_fill))
         operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), self.ttl_of(ttl))
         try:  # `Unconfirmed.invalidating` without its generator
             yield operation
@@ -239,15 +321,66 @@ class Api:
             raise
         return operation.versions[0] != 0
 
+    def put_large(
+        self, wire: bytes, value: Large, ttl_s: float | None, *, is_fill: bool = False
+    ) -> Script[bool]:
+        commit = functools.partial(self.put_entry, wire, ttl_s, ENVELOPE)
+        timeout = self.options.timeout
+        try:
+            try:
+                return bool((yield from large_values.store(wire, value, timeout, commit)))
+            except NotKept as error:  # as at a node: a value that cannot be stored ends the old one
+                self.swallowed.note(error, "the value was not stored")
+                yield DeleteOp((wire,))
+                return False
+        except TierclusterError as error:
+            if not is_fill:
+                self.unconfirmed.owe(error, (wire,))
+            raise
+
+    def put_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
+        """Returns the version now stored, 0 if no tier took it."""
+        operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), ttl_s)
+        yield operation
+        return operation.versions[0]
+
     def set_many(self, items: Mapping[Any, Any], ttl: TTL | Default) -> Script[list[Any]]:
         keys = tuple(items)
         wires = self.space.wires(keys)
         datas, flags = self.values.encode_many(items.values(), wires)
-        operation = StoreOp(Mode.SET, wires, datas, flags, self.ttl_of(ttl))
+        if ENVELOPE in flags:
+            ttl_s = self.ttl_of(ttl)
+            stored = yield from self._set_mixed(wires, datas, flags, ttl_s)
+            return [key for key, one in zip(keys, stored, strict=True) if not one]
+        small = cast(Sequence[bytes], datas)
+        operation = StoreOp(Mode.SET, wires, small, flags, self.ttl_of(ttl))
         yield from self.unconfirmed.invalidating(operation)
         if all(operation.versions):
             return []
         return [key for key, version in zip(keys, operation.versions, strict=True) if not version]
+
+    def _set_mixed(
+        self,
+        wires: Sequence[bytes],
+        datas: Sequence[bytes | Large],
+        flags: bytes,
+        ttl_s: float | None,
+    ) -> Script[list[bool]]:
+        """Store the small values together, then the large ones in turn; return which are stored."""
+        large = {at: data for at, data in enumerate(datas) if isinstance(data, Large)}
+        small = {at: data for at, data in enumerate(datas) if not isinstance(data, Large)}
+        keys, kinds = [wires[at] for at in small], bytes([flags[at] for at in small])
+        write = StoreOp(Mode.SET, keys, [*small.values()], kinds, ttl_s)
+        stored: dict[int, bool] = {}
+        try:
+            yield from self.unconfirmed.invalidating(write)
+            stored.update(zip(small, map(bool, write.versions), strict=True))
+            for at, value in large.items():
+                stored[at] = yield from self.put_large(wires[at], value, ttl_s)
+        except TierclusterError as error:
+            self.unconfirmed.owe(error, [wires[at] for at in large if at not in stored])
+            raise
+        return [stored[at] for at in range(len(wires))]
 
     def store_once(
         self,
@@ -263,11 +396,36 @@ class Api:
         wire = self.space.wire(key)
         data, flags = seal(*self.values.encode(value, wire), notes)
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
-        operation = OnceStoreOp(mode, (wire,), (data,), bytes((flags,)), ttl_s, expected)
-        yield operation
-        if operation.versions[0] == UNSTORED:
-            raise Unavailable(NO_ROOM)
-        return operation.versions[0]
+        if isinstance(data, Large):
+            return (yield from self.store_large_once(mode, wire, data, ttl_s, expected))
+        return (yield from _store_if(mode, wire, ttl_s, expected, flags, data))
+
+    def store_large_once(
+        self, mode: Mode, wire: bytes, value: Large, ttl_s: float | None, expected: int = 0
+    ) -> Script[int]:
+        """`store_once` for a large value. It is not sent unless its condition holds beforehand.
+        An ADD takes the place of a value that lacks a chunk: evictions leave such manifests."""
+        read = GetOp((wire,), meta=True)
+        read.is_transfer = True
+        is_there = (yield from self.head(read)) is not None
+        found = read.found(0)
+        is_broken = found is not None and not is_there and is_manifest(found.data, found.flags)
+        if found is not None and (
+            (mode is Mode.ADD and not is_broken) or (mode is Mode.CAS and found.version != expected)
+        ):
+            return 0
+
+        def commit(manifest: bytes) -> Script[int]:
+            version = 0
+            if mode is Mode.ADD and found is not None:
+                version = yield from _store_if(
+                    Mode.CAS, wire, ttl_s, found.version, ENVELOPE, manifest
+                )
+            return version or (
+                yield from _store_if(mode, wire, ttl_s, expected, ENVELOPE, manifest)
+            )
+
+        return (yield from large_values.store(wire, value, self.options.timeout, commit))
 
     def stored_once(
         self, mode: Mode, key: Key, value: Any, ttl: TTL | Default, expected: int = 0
@@ -372,6 +530,16 @@ class Api:
         return True
 
 
+def _store_if(
+    mode: Mode, wire: bytes, ttl_s: float | None, expected: int, flags: int, data: bytes
+) -> Script[int]:
+    operation = OnceStoreOp(mode, (wire,), (data,), bytes((flags,)), ttl_s, expected)
+    yield operation
+    if operation.versions[0] == UNSTORED:
+        raise Unavailable(NO_ROOM)
+    return operation.versions[0]
+
+
 def _version(version: int | None) -> int | None:
     return None if version is None else integer("version", version)
 
@@ -426,20 +594,16 @@ class Tags:
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def restore_valid(self, read: GetOp, sealed: Mapping[int, bytes]) -> Script[dict[int, Notes]]:
-        """Unwrap the values from `_take_sealed` and restore those whose tags are valid, within the
-        read's deadline. Returns their notes."""
+    def valid(self, sealed: Mapping[int, bytes], until: float) -> Script[dict[int, Envelope]]:
+        """Open the envelopes, and return those whose tags are valid."""
         opened = {index: _opened(data) for index, data in sealed.items()}
         ids = {one for envelope in opened.values() for one, _ in envelope.notes.tokens}
-        known = yield from self._tokens(ids, read.until)
-        valid = {
+        known = yield from self._tokens(ids, until)
+        return {
             index: envelope
             for index, envelope in opened.items()
             if all(known.get(one) == token for one, token in envelope.notes.tokens)
         }
-        for index, envelope in valid.items():
-            read.datas[index], read.flags[index] = envelope.data, envelope.flags
-        return {index: envelope.notes for index, envelope in valid.items()}
 
 
 def _take_sealed(read: GetOp) -> dict[int, bytes]:

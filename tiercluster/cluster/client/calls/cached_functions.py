@@ -25,13 +25,14 @@ from tiercluster.cluster.numbers import number
 from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import MAX_TTL_S, UNSTORED, Mode
 from tiercluster.cluster.protocol.serialization import (
+    ENVELOPE,
     NO_NOTES,
     RAW,
     TOKEN_BYTES,
     TTL,
     Default,
     Notes,
-    seal,
+    in_envelope,
 )
 
 from . import scans
@@ -274,7 +275,8 @@ class ClaimedMaking(Making):
 
     def value(self) -> Script[Any]:
         api = self.api
-        mark, flags = seal(b"", RAW, Notes(((_NO_TAG, os.urandom(TOKEN_BYTES)),)))
+        notes = Notes(((_NO_TAG, os.urandom(TOKEN_BYTES)),))
+        mark, flags = in_envelope(b"", RAW, notes), ENVELOPE
         try:
             claim = with_deadline(api.end_of_call(), self._claim(mark, flags))
             if not (yield from api.best_effort(claim, False)):

@@ -24,7 +24,7 @@ from tiercluster.cluster.client.session.operations import (
 from tiercluster.cluster.errors import SerializationError, TierclusterError, Unavailable
 from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
-from tiercluster.cluster.protocol.serialization import DEFAULT, TTL, Default
+from tiercluster.cluster.protocol.serialization import DEFAULT, TTL, Default, Large
 
 from .api import NO_ROOM, Api
 from .steps import Script
@@ -98,8 +98,13 @@ class PipelineCalls:
         return self.incr(key, -delta, initial=initial, ttl=ttl)
 
     def _store(self, verb: Verb, key: Key, value: Any, ttl: TTL | Default) -> Self:
-        data, flags = self._api.values.encode(value, self._api.space.wire(key))
-        return self._add(Call(verb, self._api.space.wire(key), self._api.ttl_of(ttl), data, flags))
+        wire, ttl_s = self._api.space.wire(key), self._api.ttl_of(ttl)
+        data, flags = self._api.values.encode(value, wire)
+        if not isinstance(data, Large):
+            return self._add(Call(verb, wire, ttl_s, data, flags))
+        copy = data._replace(buffers=tuple(map(bytes, data.buffers)))  # its arrays may change
+        script = partial(_store_large, self._api, verb, wire, copy, ttl_s)
+        return self._add(Call(verb, wire, script=script))
 
     def _add(self, call: Call) -> Self:
         if len(self._calls) >= MAX_CALLS:
@@ -170,6 +175,14 @@ def _alone(script: Script[Any]) -> Script[Any]:
         return (yield from script)
     except (TierclusterError, KeyError) as error:
         return Failed(error)
+
+
+def _store_large(
+    api: Api, verb: Verb, wire: bytes, value: Large, ttl_s: float | None
+) -> Script[bool]:
+    if verb is Verb.SET:
+        return (yield from api.or_miss(api.put_large(wire, value, ttl_s), False))
+    return bool((yield from api.store_large_once(Mode.ADD, wire, value, ttl_s)))
 
 
 def _read(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:

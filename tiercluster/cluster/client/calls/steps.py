@@ -12,6 +12,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Awaitable, Callable, Generator
 from dataclasses import dataclass
+from math import inf
 from typing import Any, TypeVar
 
 from tiercluster.cluster.client.session.operations import Operation
@@ -44,11 +45,13 @@ Script = Generator[Step, Any, T]
 
 
 def with_deadline(until: float, script: Script[T]) -> Script[T]:
-    """Run a script with one deadline (monotonic seconds) for all its operations."""
+    """Run a script with one deadline (monotonic seconds) for all its operations. It ends where a
+    large value begins to move, which may take as long as it makes progress."""
     try:
         step = next(script)
         while True:
             if isinstance(step, Operation):
+                until = inf if step.is_transfer else until
                 step.until = min(step.until, until)
             try:
                 answer = yield step

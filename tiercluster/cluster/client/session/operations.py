@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple, TypeVar, cast
 
 from tiercluster.cluster.errors import ProtocolError, SerializationError, TierclusterError
 from tiercluster.cluster.protocol.codec import values_of
@@ -28,6 +28,7 @@ from tiercluster.cluster.protocol.messages import (
     Flags,
     Get,
     Incr,
+    Inspect,
     Kind,
     Mode,
     Page,
@@ -44,6 +45,7 @@ from tiercluster.cluster.protocol.messages import (
     WatchGet,
 )
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.sections import Buffer
 from tiercluster.cluster.protocol.serialization import ValueCodec
 
 T = TypeVar("T")
@@ -69,6 +71,7 @@ class Operation:
     answered_by: str = ""  # the node whose answer is being read
     router: Router | None = None  # in use when the last answer came
     calls: int = 1  # the number of user calls that it serves
+    is_transfer = False  # of a large value: its call has no deadline for the whole from here on
 
     def __init_subclass__(cls) -> None:
         declared = vars(cls)
@@ -164,6 +167,16 @@ class GetOp(Operation):
         """The decoded value that a read of one key has found, or ``default``."""
         data = self.datas[0]
         return default if data is None else codec.decode(data, self.flags[0], self.keys[0])
+
+    def put(self, index: int, data: Buffer, flags: int) -> None:
+        """Replace what was found by what it stands for, which only a codec may be given."""
+        self.datas[index], self.flags[index] = cast(bytes, data), flags
+
+    def take_over(self, index: int, later: GetOp) -> None:
+        """Replace what was found by the result of a later read of that one key."""
+        self.datas[index], self.flags[index] = later.datas[0], later.flags[0]
+        if self.meta:
+            self._metas[index], self._nodes[index] = later._metas[0], later._nodes[0]
 
     def hide(self, index: int) -> None:
         """Make a miss of what was found."""
@@ -435,6 +448,25 @@ class PeekOp(Operation):
         check({*map(len, columns)} == {len(part)}, "versions, TTLs and flags")
         for i, version, ttl, flags in zip(part, *columns, strict=True):
             self.versions[i], self.ttls[i], self.flags[i] = version, ttl, flags
+        return ()
+
+
+class InspectOp(Operation):
+    """Asks for chunks that are about to be read, without their contents."""
+
+    kind = Kind.INSPECT
+    is_any_gone = False
+
+    def __init__(self, keys: Sequence[bytes]) -> None:
+        self.keys = keys
+
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+        return Inspect(picked(self.keys, part), will_read=True), b""
+
+    def read_reply(self, part: Part, reply: Reply) -> Part:
+        assert isinstance(reply.fields, Values)
+        check(len(reply.fields.sizes) == len(part), "sizes of values")
+        self.is_any_gone |= MISS in reply.fields.sizes
         return ()
 
 

@@ -13,9 +13,16 @@ from hypothesis import strategies as st
 from tests.harness.seeds import seeds
 from tiercluster.cluster.client.calls.making import get_or_set
 from tiercluster.cluster.client.session.operations import GetOp, PeekOp
-from tiercluster.cluster.errors import InvalidKey, SerializationError, Unavailable, ValueTooLarge
+from tiercluster.cluster.errors import InvalidKey, SerializationError, Unavailable
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
-from tiercluster.cluster.protocol.serialization import ENVELOPE, MAX_TAGS, Notes, seal, unseal
+from tiercluster.cluster.protocol.serialization import (
+    ENVELOPE,
+    MAX_TAGS,
+    Large,
+    Notes,
+    seal,
+    unseal,
+)
 
 from .memory import Going, Memory
 
@@ -83,8 +90,7 @@ def test_an_envelope_is_checked() -> None:
     for bad in (b"", sealed[:3], sealed[:20], bytes((ENVELOPE,)) + sealed[1:]):
         with pytest.raises(SerializationError):
             unseal(bad)
-    with pytest.raises(ValueTooLarge):
-        seal(bytes(MAX_VALUE_BYTES), 1, notes)
+    assert seal(full := bytes(MAX_VALUE_BYTES), 1, notes) == (Large((full,), 1, notes), ENVELOPE)
 
 
 @given(st.binary(max_size=100) | st.builds(lambda n, rest: bytes((2, n)) + rest, BYTE, st.binary()))

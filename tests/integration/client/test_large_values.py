@@ -1,0 +1,198 @@
+"""Every call meets a large value, in both clients; and values as files."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import io
+import zipfile
+from collections.abc import Iterator
+from random import Random
+from typing import Any
+
+import numpy
+import pytest
+
+from tests.harness.served_cluster import ServedCluster
+from tests.harness.small_chunks import bytes_in_a_chunk, small_chunks
+from tests.integration.both_clients import Make
+from tiercluster import AsyncClient, Client, errors
+from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.contrib.signing import SignedCodec
+
+CHUNK = 10_000
+LARGE, OTHER = Random(1).randbytes(20 * CHUNK), Random(2).randbytes(9 * CHUNK)
+
+
+@pytest.fixture(autouse=True)
+def _small() -> Iterator[None]:
+    with small_chunks(CHUNK):
+        yield
+
+
+def test_large_values_of_each_kind_come_back_as_they_were(client: Any) -> None:
+    for value in (LARGE, LARGE[: 9 * bytes_in_a_chunk("k")], LARGE.hex(), {"a": [LARGE, 1]}):
+        assert client.set("k", value)
+        assert (found := client.get("k")) == value
+        assert type(found) is type(value)
+    client.set("k" * 1024, array := numpy.arange(30_000.0))
+    found = client.get("k" * 1024)
+    found += 1
+    assert (found == array + 1).all()
+
+
+def test_the_calls_on_one_key_treat_a_large_value_like_any(client: Any) -> None:
+    assert (client.replace("k", LARGE), client.add("k", LARGE, 100)) == (False, True)
+    assert (client.add("k", OTHER), client.add("k", 1)) == (False, False)
+    item = client.gets("k")
+    assert (item.value, 90 < item.ttl <= 100, client.exists("k")) == (LARGE, True, True)
+    assert client.cas("k", OTHER, item.version) is True
+    assert client.cas("k", LARGE, item.version) is False
+    assert client.touch("k", 50)
+    assert 40 < client.ttl("k") <= 50
+    with pytest.raises(errors.SerializationError, match="not an integer"):
+        client.incr("k")
+    assert (client.get("k"), client.replace("k", LARGE), client.get("k")) == (OTHER, True, LARGE)
+    assert (client.delete("k"), client.get("k")) == (True, None)
+
+
+def test_large_and_small_values_mix_in_the_calls_on_many_keys(caller: Client) -> None:
+    values = {"a": LARGE, "b": 1, "c": OTHER}
+    assert caller.set_many(values) == []
+    assert list(caller.get_many(["a", "x", "b", "c"]).items()) == list(values.items())
+    array = numpy.zeros(30_000)
+    pipeline = caller.pipeline().get("a").set("a", array).add("c", LARGE).add("d", OTHER).get("a")
+    array += 1
+    *results, last = pipeline.execute()
+    assert (results, last.sum()) == ([LARGE, True, False, True], 0)
+    assert (sorted(caller.scan()), caller.clear()) == (["a", "b", "c", "d"], 4)
+
+
+def test_a_large_result_is_computed_once_until_its_tag_is_invalidated(make: Make) -> None:
+    client, made = make(near_cache=10), []
+    for _ in range(3):
+        found = client.get_or_set("k", lambda: made.append(1) or LARGE, lock=True, tags=["t"])
+        assert (found, len(made)) == (LARGE, 1)
+    client.invalidate_tag("t")
+    assert client.get("k") is None
+
+
+def test_a_cached_function_keeps_a_large_result(caller: Client) -> None:
+    made = []
+    function = caller.cached(60, key="k", early=1)(lambda: made.append(1) or LARGE)
+    assert (function(), function(), len(made)) == (LARGE, LARGE, 1)
+
+
+def test_an_overwrite_that_fails_in_silence_hides_the_old_value(triple: ServedCluster) -> None:
+    with Client(triple.address, on_error="miss", timeout=0.1) as client:
+        assert client.set_many({"a": 1, "b": 2}) == []
+        for node in triple.nodes.values():
+            node.script(Kind.TOUCH, lambda request: None)
+        assert client.set_many({"a": OTHER, "b": OTHER}) == ["a", "b"]
+        assert client.get_many(["a", "b"]) == {}
+
+
+# --- files ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("content", [b"", b"small", OTHER[: 8 * CHUNK], LARGE], ids=len)
+def test_a_file_is_the_same_value_as_bytes_are(caller: Client, content: bytes) -> None:
+    with caller.open("k", "wb", 100, tags=["t"]) as file:
+        for at in range(0, len(content), 7000):
+            file.write(memoryview(content)[at : at + 7000])
+        assert (file.tell(), caller.get("k")) == (len(content), None)
+    assert (caller.get("k"), 90 < caller.ttl("k") <= 100) == (content, True)
+    with caller.open("k") as file:
+        assert file.read(3) + file.read() == content
+    caller.invalidate_tag("t")
+    with pytest.raises(KeyError):
+        caller.open("k")
+
+
+def test_a_file_seeks_like_any_and_fetches_little_for_it(
+    caller: Client, triple: ServedCluster
+) -> None:
+    caller.set("k", LARGE)
+    with caller.open("k") as file:
+        file.seek(-10, io.SEEK_END)
+        assert file.read() == LARGE[-10:]
+        assert sum(len(node.asked(Kind.GET)) for node in triple.nodes.values()) == 2
+        random, model = Random(3), io.BytesIO(LARGE)
+        for _ in range(20):
+            at, size = random.randrange(len(LARGE) + CHUNK), random.randrange(3 * CHUNK)
+            assert (file.seek(at), file.read(size)) == (model.seek(at), model.read(size))
+
+
+def test_libraries_write_and_read_through_files(caller: Client) -> None:
+    with caller.open("k", "wb") as file, zipfile.ZipFile(file, "w") as archive:
+        archive.writestr("a", LARGE)
+    with caller.open("k") as file, zipfile.ZipFile(file) as archive:
+        assert archive.read("a") == LARGE
+    with caller.open("k", "wb") as file:
+        numpy.save(file, array := numpy.arange(30_000).reshape(3, -1))
+    with caller.open("k") as file:
+        assert (numpy.load(file) == array).all()
+
+
+def test_a_file_that_is_not_closed_in_good_order_stores_nothing(caller: Client) -> None:
+    def fail(file: Any, content: Any) -> None:
+        with file:
+            file.write(content)
+            raise ZeroDivisionError
+
+    caller.set("k", b"old")
+    with pytest.raises(ZeroDivisionError):
+        fail(caller.open("k", "wb"), LARGE)
+    with pytest.raises(ZeroDivisionError):
+        fail(io.TextIOWrapper(caller.open("k", "wb"), "utf-8"), "half")
+    caller.open("k", "wb").write(b"dropped")
+    gc.collect(0)
+    assert caller.get("k") == b"old"
+    try:
+        caller.open("absent")
+    except KeyError:
+        file = caller.open("absent", "wb")
+        file.close()
+    assert caller.get("absent") == b""
+    with pytest.raises(ValueError, match="closed"):
+        file.write(b"late")
+
+
+def test_a_file_whose_write_has_failed_cannot_be_stored(
+    caller: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with pytest.raises(errors.ValueTooLarge):
+        caller.open("k", "wb", size=2**40)
+    monkeypatch.setattr("tiercluster.cluster.client.calls.large_values.DISK_SHARE", 0.0)
+    file = caller.open("k", "wb")
+    with pytest.raises(errors.ValueTooLarge):
+        file.write(LARGE)
+    with pytest.raises(errors.Unavailable, match="earlier write"):
+        file.close()
+
+
+def test_only_plain_bytes_are_files(caller: Client, triple: ServedCluster) -> None:
+    caller.set("k", LARGE.hex())
+    with pytest.raises(errors.SerializationError, match="not bytes"):
+        caller.open("k")
+    with pytest.raises(ValueError, match="'rb' or 'wb'"):
+        caller.open("k", "w")
+    with (
+        Client(triple.address, serializer=SignedCodec("s" * 16, "pickle")) as signing,
+        pytest.raises(errors.SerializationError, match="signed"),
+    ):
+        signing.open("k")
+
+
+def test_a_file_of_the_asyncio_client_is_written_and_read(triple: ServedCluster) -> None:
+    async def use() -> None:
+        async with AsyncClient(triple.address, timeout=5) as client:
+            async with await client.open("k", "wb") as file:
+                assert await file.write(LARGE) == file.tell() == len(LARGE)
+            async with await client.open("k") as file:
+                file.seek(5)
+                assert (await file.read(5), await file.read()) == (LARGE[5:10], LARGE[10:])
+                with pytest.raises(io.UnsupportedOperation):
+                    await file.write(b"")
+
+    asyncio.run(use())

@@ -1,0 +1,115 @@
+"""The chunks of large values that this node holds, by value, so that they can leave together.
+
+Chunks live on disk only, and the index of the disk has no keys, so this table has them. It may also
+list chunks that have gone. `Collector` finds out which values have ended.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict, deque
+from collections.abc import Container
+from dataclasses import dataclass, field
+
+from tiercluster.cluster.protocol.chunks import lease_of
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.node.tiers.entry import GONE
+
+from .packed import PackedEntries
+
+STEP_CHUNKS = 1024  # removed at one time
+CHUNK_ROW_BYTES, VALUE_ROW_BYTES = 250, 700  # of memory in this table
+
+
+@dataclass(slots=True, eq=False)
+class LargeValue:
+    """This node's part of a large value. ``key``: that of its manifest; ``chunks``: their keys, in
+    a dict for its order; ``read_at``: when a client last read it here, in monotonic seconds;
+    ``sampled``: how many of all its chunks the collector has asked for."""
+
+    lease: bytes
+    key: bytes
+    chunks: dict[bytes, None] = field(default_factory=dict)
+    read_at: float = float("-inf")
+    sampled: int = 0
+
+
+class ChunkTable:
+    """``values``: by the key of their lease. ``added``, ``removed`` count chunks."""
+
+    def __init__(self, packed: PackedEntries) -> None:
+        self._packed = packed
+        self.values: OrderedDict[bytes, LargeValue] = OrderedDict()
+        self._chunks: OrderedDict[bytes, LargeValue] = OrderedDict()  # in the order of the disk
+        self._leaving: deque[LargeValue] = deque()
+        self.added = self.removed = 0
+
+    def __len__(self) -> int:
+        return len(self._chunks)
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self._chunks) * CHUNK_ROW_BYTES + len(self.values) * VALUE_ROW_BYTES
+
+    def add(self, chunk: bytes, key: bytes) -> None:
+        """The chunk with this key, of the value under ``key``, is on its way to the disk."""
+        self._strike(chunk)
+        lease = lease_of(chunk)
+        value = self.values.get(lease) or self.values.setdefault(lease, LargeValue(lease, key))
+        value.chunks[chunk], self._chunks[chunk] = None, value
+        self.added += 1
+
+    def _strike(self, chunk: bytes) -> None:
+        if value := self._chunks.pop(chunk, None):
+            del value.chunks[chunk]
+            if not value.chunks and self.values.get(value.lease) is value:
+                del self.values[value.lease]
+
+    def note_read(self, chunk: bytes, now: float) -> None:
+        if value := self.values.get(lease_of(chunk)):
+            value.read_at = now
+
+    def saved(self) -> list[tuple[bytes, bytes]]:
+        """The arguments of `add` that make this table again."""
+        return [(chunk, value.key) for chunk, value in self._chunks.items()]
+
+    # --- removing ---------------------------------------------------------------------------------
+
+    def remove(self, value: LargeValue) -> None:
+        """Let `remove_some` remove the value's chunks, here only."""
+        if self.values.get(value.lease) is value:
+            self._leaving.append(self.values.pop(value.lease))
+
+    def remove_some(self) -> None:
+        for _ in range(STEP_CHUNKS):
+            while self._leaving and not self._leaving[0].chunks:
+                self._leaving.popleft()
+            if not self._leaving:
+                return
+            chunk = next(reversed(self._leaving[0].chunks))
+            self._strike(chunk)
+            self._packed.forget(chunk, slot_of(chunk))
+            self.removed += 1
+
+    def evict(self, owned: bytes, incomplete: Container[int]) -> int:
+        """Remove the values of which the disk gives up a chunk that clients would read here, and
+        return how many they are. ``owned``: 1 for each slot that this node owns."""
+        # The rest of such a value is of no use, and the disk must know that before it goes on:
+        # 1. A refill has brought the chunks slot by slot, so all values lie mixed on the disk.
+        # 2. The disk is full, and evicts its oldest hundredth.
+        # 3. Nearly every value lacks a chunk, and the disk is as full as before.
+        packed, count = self._packed, 0
+        while self._chunks:
+            chunk, value = next(iter(self._chunks.items()))
+            slot = slot_of(chunk)
+            row = packed.index.find(chunk, slot)
+            place, serial, _ = packed.locate(row[0]) if row else (GONE, 0, 0)
+            if place != GONE and not 0 < serial < packed.disk.hand:
+                break
+            if owned[slot] and (place != GONE or slot not in incomplete):
+                count += self.values.get(value.lease) is value
+                self.remove(value)
+            self._strike(chunk)
+            packed.forget(chunk, slot)
+        if count:
+            self.remove_some()
+        return count
