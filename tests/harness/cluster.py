@@ -312,11 +312,12 @@ def with_keys(
     nodes: int = 3,
     applications: Sequence[str] = ("web",),
     program: Sequence[str] = PROGRAM,
+    sizes: Mapping[str, str] = SIZES,
 ) -> Iterator[ClusterUnderTest]:
     """A cluster whose keys are in ``directory``/keys, with those of these applications."""
     keys = directory / "keys"
     env = {"TIERCLUSTER_KEYS": str(keys)}
-    cluster = ClusterUnderTest(directory, nodes=nodes, env=env, program=program)
+    cluster = ClusterUnderTest(directory, nodes=nodes, sizes=sizes, env=env, program=program)
     flags = [flag for name in applications for flag in ("--client", name)]
     assert cluster.cli("keygen", "--out", str(keys), *flags).code == 0
     with cluster:
