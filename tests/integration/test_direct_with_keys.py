@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import select
+import signal
 import socket
 import threading
 from collections.abc import Iterator
@@ -20,8 +21,8 @@ from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S
 from tiercluster import AsyncClient
 from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.client.session import members
-from tiercluster.cluster.net import direct
+from tiercluster.cluster.client.session import attempt, members, session
+from tiercluster.cluster.net import direct, link
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.protocol.codec import decode_reply, decode_request, encode_request
@@ -75,9 +76,9 @@ def over_zeromq(monkeypatch: pytest.MonkeyPatch) -> list[Kind]:
     kinds: list[Kind] = []
     send = Link.send
 
-    def noted(link: Link, frames: list[bytes]) -> bool:
+    def noted(self: Link, frames: list[bytes]) -> bool:
         kinds.extend({decode_request(frames).kind} - {Kind.SUBSCRIBE})
-        return send(link, frames)
+        return send(self, frames)
 
     monkeypatch.setattr(Link, "send", noted)
     monkeypatch.setattr(direct, "DOUBT_S", 2.0)
@@ -128,15 +129,29 @@ def divert(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
 
 
 def test_values_of_every_size_take_the_direct_connection(
-    client: Any, over_zeromq: list[Kind]
+    client: Any, over_zeromq: list[Kind], monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """No timer helps: only the socket can say that it has room for more."""
+    for module, timer in (
+        (attempt, "MAX_SILENCE_S"),
+        (members, "RENEW_S"),
+        (session, "RENEW_S"),
+        (session, "EVENTS_LOST_S"),
+    ):
+        monkeypatch.setattr(module, timer, 3600.0)
+
+    def with_little_room(connection: socket.socket, *rest: Any) -> direct.Direct:
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2**16)
+        return direct.Direct(connection, *rest)
+
+    monkeypatch.setattr(link, "Direct", with_little_room)
     until_direct(lambda: client.get("k"), over_zeromq)
     values = {f"k{size}": os.urandom(size) for size in (1, 2**10, 2**16, 2**20, 2**23 - 100)}
     for key, value in values.items():
         assert client.set(key, value)
         assert client.get(key) == value
     assert client.get_many(values) == values
-    assert over_zeromq == []
+    assert (over_zeromq, client.stats().retries) == ([], 0)
 
 
 def test_an_application_may_do_no_more_there_than_its_key_allows(
@@ -196,3 +211,22 @@ def test_a_client_that_knows_no_tickets_sees_the_greeting_that_it_always_saw(
     ticket = Ticket.decode(reply.body)
     assert ticket is not None
     assert ticket.port == cluster.direct_port
+
+
+@pytest.mark.slow
+def test_after_a_rotation_calls_return_to_the_direct_connection(
+    tmp_path: Path, over_zeromq: list[Kind]
+) -> None:
+    with Cluster(tmp_path) as cluster, cluster.client(keys=cluster.web) as client:
+
+        def rotate(step: str) -> None:
+            before = cluster.log("n1").count("keys_renewed")
+            assert cluster.cli("keygen", "--out", f"{tmp_path}/keys", "--rotate", step).code == 0
+            cluster.processes["n1"].send(signal.SIGHUP)
+            wait_until(lambda: cluster.log("n1").count("keys_renewed") > before, "it reloads")
+
+        until_direct(lambda: client.set("k", 1), over_zeromq)
+        for step in ("start", "switch", "finish"):
+            rotate(step)
+        wait_until(lambda: client.get("k") == 1 and Kind.HELLO in over_zeromq, "it reconnects")
+        until_direct(lambda: client.get("k"), over_zeromq)

@@ -158,7 +158,7 @@ class PinnedStream(TlsStream):
 
 def restrict(context: ssl.SSLContext) -> ssl.SSLContext:
     """Allow only what the direct connection uses. With OpenSSL's defaults a stranger could ask for
-    a key exchange that takes a hundred times as long."""
+    a costlier key exchange."""
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.set_ecdh_curve(CURVE)
     return context

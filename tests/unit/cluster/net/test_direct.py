@@ -13,8 +13,10 @@ import pytest
 from tests.harness.direct_node import KEYS, NOW, Node, soon
 from tiercluster.cluster.net import direct as direct_module
 from tiercluster.cluster.net.direct import DOUBT_S, GREETING_S, SILENT_S, Direct
-from tiercluster.cluster.protocol.framing import LARGE_BYTES
+from tiercluster.cluster.net.tls import PinnedStream, TlsStream
+from tiercluster.cluster.protocol.framing import LARGE_BYTES, Body
 from tiercluster.node.backpressure import SLOW_S
+from tiercluster.node.workers.certificate import new_certificate
 
 MIB = 2**20
 
@@ -54,6 +56,8 @@ def test_a_client_that_seldom_makes_a_call_still_completes_the_greeting(node: No
         soon(lambda: direct.is_ready or node.has_written_to(direct))
         if not direct.is_ready:
             direct.greet(NOW + call * 2 * GREETING_S)
+            direct.greet(NOW + call * 2 * GREETING_S + 0.1)
+        assert not direct.is_broken
     assert direct.is_ready
 
 
@@ -137,3 +141,15 @@ def test_an_answer_sent_before_the_end_of_the_connection_still_counts(node: Node
     node.port.tcp.close()
     assert direct.frames() == [b"one"]
     soon(lambda: direct.frames(waits=False) is None and direct.is_broken)
+
+
+def test_what_follows_a_body_in_the_same_tls_record_is_not_left_behind() -> None:
+    (context, fingerprint), (near, far) = new_certificate(), socket.socketpair()
+    with near, far:
+        client, server = PinnedStream(near, fingerprint), TlsStream(far, context)
+        while not client.open():
+            server.receive(None)
+        assert client.send(b"bodyrest") == 8
+        body = Body(b"head", 4)
+        assert server.receive(body) == b"rest"
+        assert body.frames() == [b"head", b"body"]

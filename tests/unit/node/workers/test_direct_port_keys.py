@@ -221,11 +221,12 @@ def test_an_older_version_of_tls_is_refused(node: Node, stack: ExitStack) -> Non
 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="it is the client")
-def test_a_stranger_cannot_ask_for_a_costly_key_exchange(node: Node) -> None:
-    command = ["openssl", "s_client", "-connect", f"127.0.0.1:{node.number}"]
-    null = subprocess.DEVNULL
-    with subprocess.Popen(
-        [*command, "-groups", "ffdhe2048"], stdin=null, stdout=null, stderr=null
-    ) as client:
+@pytest.mark.parametrize(("group", "is_allowed"), [("P-256", True), ("P-521", False)])
+def test_a_stranger_cannot_ask_for_a_costly_key_exchange(
+    node: Node, group: str, is_allowed: bool
+) -> None:
+    command = ["openssl", "s_client", "-connect", f"127.0.0.1:{node.number}", "-groups", group]
+    null, pipe = subprocess.DEVNULL, subprocess.PIPE
+    with subprocess.Popen(command, stdin=null, stdout=pipe, stderr=null, text=True) as client:
         soon(lambda: node.turn() or node.poller.wait(0.01) is None or client.poll() is not None)
-    assert client.returncode != 0
+        assert ("BEGIN CERTIFICATE" in client.communicate()[0]) is is_allowed
