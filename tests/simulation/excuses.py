@@ -75,7 +75,8 @@ class Excuses:
         self.said: dict[str, dict[str, int]] = {}
         self.faulty: set[str] = set()
         self._slot_of = {key: slot_of(key) for key in plan.keys + plan.fillers}
-        self._slots = {slot: _Slot() for slot in sorted(set(self._slot_of.values()))}
+        used = range(len(self.holders)) if plan.has_large_values else self._slot_of.values()
+        self._slots = {slot: _Slot() for slot in sorted(set(used))}
         self._evicted_at: dict[bytes, float] = {}
         self._faulty_until: defaultdict[str, float] = defaultdict(lambda: -INF)
         self._sick_tiers: defaultdict[str, set[str]] = defaultdict(set)
@@ -94,6 +95,14 @@ class Excuses:
     def may_be_unreachable(self, key: bytes, since: float) -> bool:
         """Whether no copy may have been readable at some moment since then."""
         return self._slots[self._slot_of[key]].unreachable_at >= since and not self._plan.is_roomy
+
+    def may_lose_any(self, since: float) -> bool:
+        """`may_be_lost` for a value that has parts in all slots, on disks that evict nothing."""
+        return any(slot.lost_at >= since for slot in self._slots.values())
+
+    def may_miss_any(self, since: float) -> bool:
+        """`may_be_unreachable` for such a value."""
+        return any(slot.unreachable_at >= since for slot in self._slots.values())
 
     def may_be_cut_off(self, since: float) -> bool:
         """Whether two living nodes may not have heard each other at some moment since then."""

@@ -120,6 +120,8 @@ class Plan:
     largest_bytes: int = 900  # of the users' values
     disk_bytes_per_s: float = math.inf
     has_locks: bool = False  # clients take, extend and release locks (`lockers`)
+    has_large_values: bool = False  # clients write and read values in chunks (`large_users`)
+    evicts_large_values: bool = False  # the disks are too small for them
     work: tuple[str, ...] = ()  # what operators do by the book, one thing after the other
 
     @property
@@ -298,6 +300,20 @@ def locks_plan(plan: Plan) -> Plan:
         return replace(plan, faults=(*ALL_STOP, ("kill_all", 4)))
     late = int(plan.nodes == 4)
     return replace(plan, faults=PLANNED_FOR_ALL, late=late, spikes=0.0, lags=0.0)
+
+
+def large_plan(plan: Plan) -> Plan:
+    """Clients write and read large values. Odd seeds are run by the book. Of the others, half
+    have all faults and small disks, and half only faults that leave the disks alone."""
+    if plan.seed % 2:
+        plan = replace(users_plan(plan), has_users=False, has_surges=False, cold_bytes=2**23)
+    elif plan.seed % 4:
+        rough = rough_plan(plan.seed, *OF_ONE_NODE, "cut", "one_way", "pause_client")
+        plan = replace(rough, replicas=plan.replicas, fault_every_s=1.5, cold_bytes=2**23)
+    else:
+        rough = replace(rough_plan(plan.seed), replicas=plan.replicas, fault_every_s=0.8)
+        plan = replace(rough, faults=ALL_STOP, cold_bytes=60_000, evicts_large_values=True)
+    return replace(plan, has_large_values=True, call_every_s=0.3, rough_s=6.0, is_starved=False)
 
 
 def full_plan(plan: Plan) -> Plan:

@@ -34,6 +34,7 @@ from tiercluster.tiermap import machine
 from .copies import OLDER
 from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
 from .planted_copies import COPY_BUGS
+from .planted_large import LARGE_BUGS
 from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
 from .planted_probes import PROBE_BUGS
@@ -142,6 +143,7 @@ BUGS: dict[str, Bug] = (
     | LOSS_BUGS
     | PROBE_BUGS
     | LOCK_BUGS
+    | LARGE_BUGS
     | VOTER_BUGS
     | {
         "no settling": Bug(

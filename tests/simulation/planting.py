@@ -17,6 +17,7 @@ from .plan import (
     Plan,
     full_plan,
     idle_plan,
+    large_plan,
     locks_plan,
     plan_of,
     roomy_plan,
@@ -104,8 +105,11 @@ class Bug(NamedTuple):
     has_near_cache: bool = False  # one of those users
     is_idle: bool = False  # also in place of all of the above
     has_locks: bool = False  # likewise
+    has_large_values: bool = False  # likewise
 
     def plan(self, seed: int) -> Plan:
+        if self.has_large_values:
+            return large_plan(plan_of(seed))
         if self.has_locks:
             return locks_plan(plan_of(seed))
         if self.is_idle:

@@ -18,6 +18,7 @@ from .plan import (
     etcd_plan,
     full_plan,
     idle_plan,
+    large_plan,
     locks_plan,
     many_plan,
     mixed_plan,
@@ -54,6 +55,7 @@ def main() -> int:
     parser.add_argument("--mixed", action="store_true", help="all kinds of calls, and of faults")
     parser.add_argument("--idle", action="store_true", help="tiers fail while nobody calls")
     parser.add_argument("--locks", action="store_true", help="clients take and extend locks")
+    parser.add_argument("--large", action="store_true", help="values in chunks")
     arguments = parser.parse_args()
     kinds = {
         arguments.starved: starved_plan,
@@ -68,6 +70,7 @@ def main() -> int:
         arguments.mixed: mixed_plan,
         arguments.idle: idle_plan,
         arguments.locks: locks_plan,
+        arguments.large: large_plan,
     }
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:

@@ -15,7 +15,16 @@ from typing import NamedTuple
 
 import pytest
 
-from .plan import etcd_plan, full_plan, idle_plan, locks_plan, many_plan, plan_of, voters_plan
+from .plan import (
+    etcd_plan,
+    full_plan,
+    idle_plan,
+    large_plan,
+    locks_plan,
+    many_plan,
+    plan_of,
+    voters_plan,
+)
 from .world import World
 
 QUICK = (0, 1, 2, 3, 4, 5, 6, 7, 8, 11, 12, 14)  # each kind of world that `plan.py` makes
@@ -28,6 +37,7 @@ KINDS = {
     "full": full_plan,
     "idle": idle_plan,
     "locks": locks_plan,
+    "large": large_plan,
 }
 
 

@@ -27,6 +27,7 @@ from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
 from .idle import IdleCluster
+from .large_users import LargeUsers, scaled_down
 from .lockers import Lockers, short_leases
 from .loop import Loop
 from .near_reader import NearReader
@@ -162,7 +163,7 @@ class World:
             workload = Workload(self.loop, self.plan, self.clients, self.checkers)
             users = self._users()
             rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
-            lockers = self._lockers()
+            lockers, large_users = self._lockers(), self._large_users()
             nemesis.start()
             self.loop.run(self.loop.now + self.plan.rough_s)
             self._wait(lambda: not nemesis.is_restarting, BUSY_JOIN_S, "a restart of all")
@@ -171,11 +172,15 @@ class World:
             workload.stop()
             if users is not None:
                 users.stop()
+            if large_users is not None:
+                large_users.stop()
             self._get_well(operators)
             if users is not None:
                 users.read_all()
             if lockers is not None:
                 lockers.finish()
+            if large_users is not None:
+                large_users.finish()
             self._prove()
             if self.plan.ends_apart:
                 self._prove_apart()
@@ -189,6 +194,9 @@ class World:
                 stack.enter_context(small_caps(self.checkers.reached))
             if self.plan.has_locks:
                 stack.enter_context(short_leases(self.loop))
+            if self.plan.has_large_values:
+                stack.enter_context(scaled_down(self.loop))
+                stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
             if self.plan.has_surges and not self.plan.is_spacious:
                 stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
             yield
@@ -205,6 +213,11 @@ class World:
     def _lockers(self) -> Lockers | None:
         has_locks = self.plan.has_locks
         return Lockers(self.loop, self.plan, self.clients, self.nodes) if has_locks else None
+
+    def _large_users(self) -> LargeUsers | None:
+        if not self.plan.has_large_values:
+            return None
+        return LargeUsers(self.loop, self.plan, self.clients, self.nodes, self.checkers.excuses)
 
     def _join(self) -> None:
         self.consensus.start()

@@ -403,7 +403,7 @@ class Api:
     def store_large_once(
         self, mode: Mode, wire: bytes, value: Large, ttl_s: float | None, expected: int = 0
     ) -> Script[int]:
-        """`store_once` for a large value. It is not sent unless its condition holds beforehand.
+        """`store_once` for a large value. It is not sent if an entry is in its way already.
         An ADD takes the place of a value that lacks a chunk: evictions leave such manifests."""
         read = GetOp((wire,), meta=True)
         read.is_transfer = True

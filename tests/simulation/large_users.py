@@ -1,0 +1,313 @@
+"""Clients that write and read large values, and the checker of what they see and leave behind.
+
+They run the client's own scripts, with chunks of 500 bytes. Some calls are slow between their
+steps, and some writers crash. The checker knows what callers were told, and which chunks each write
+has sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, suppress
+from dataclasses import dataclass, field
+from itertools import count
+from math import inf
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+from tests.harness.small_chunks import small_chunks
+from tiercluster.cluster.client.calls import api, files, large_values, scans
+from tiercluster.cluster.client.calls.steps import Pause, Script
+from tiercluster.cluster.client.options import make_options
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.protocol.keys import Space
+from tiercluster.node.entries import collector
+
+from .client_model import SimClient
+from .excuses import Excuses
+from .internals import visible
+from .loop import Loop
+from .node_model import SimNode
+from .plan import Plan
+from .promises import UNKNOWN_S, Call, Violation
+
+WHOLE, KEPT, LEFT = "a large value is whole", "a large value is kept", "no chunk is left behind"
+STALE = "stale read"
+CHUNK_BYTES = 500
+SIZES = (20, 4500, 4500, 4500, 10_000, 10_000)  # few, so that a mix would have the right length
+KEYS = [f"big{number}" for number in range(5)]
+TAG = "t"
+USERS = 2  # for each client
+CALL_S = 1.0
+SLOW, SLOW_S = 0.2, 0.2  # of the calls wait so long before each step
+CRASHES = 0.1  # of the writes
+COLLECTED_S = 12.0  # until a lease has ended, and all chunks of a value have been asked for
+CALLS = {
+    "get": 30,
+    "read_file": 8,
+    "set": 22,
+    "write_file": 6,
+    "delete": 2,
+    "touch": 1,
+    "invalidate": 1,
+    "clear": 0.5,
+}
+
+
+def scaled_down(loop: Loop) -> AbstractContextManager[None]:
+    """Small chunks and short times; the scripts have the world's clock, and ids from the seed."""
+    seeded = SimpleNamespace(urandom=loop.random.randbytes)
+    return small_chunks(
+        CHUNK_BYTES,
+        *((module, "monotonic", lambda: loop.now) for module in (api, large_values, scans)),
+        *((module, "os", seeded) for module in (api, large_values)),
+        (large_values, "LEASE_S", 1.0),
+        (large_values, "RENEW_S", 0.3),
+        (files, "MAX_PAUSE_S", 0.5),
+        (collector, "BUSY_PAUSE_S", 0.1),
+        (collector, "READER_S", 0.1),
+        (collector, "ROUND_VALUES", 8),
+    )
+
+
+@dataclass(slots=True, eq=False)
+class Change:
+    """A call that may change keys. ``value``: None if it removes. ``latest``: when it can last have
+    taken effect. ``is_done``: it was acknowledged. ``is_brief``: it gives a short life."""
+
+    keys: list[str]
+    began: float
+    value: bytes | None = field(default=None, repr=False)
+    has_tag: bool = False  # of a value; a removal with it concerns only such values
+    is_brief: bool = False
+    latest: float = inf
+    is_done: bool = False
+    chunks: list[bytes] = field(default_factory=list, repr=False)
+
+
+class _Quiet(api.Swallowed):
+    def note(self, error: TierclusterError, consequence: str = "") -> None:
+        pass
+
+
+class LargeUsers:
+    """Misses are judged unless the disks are so small that they evict."""
+
+    def __init__(
+        self,
+        loop: Loop,
+        plan: Plan,
+        clients: list[SimClient],
+        nodes: list[SimNode],
+        excuses: Excuses,
+    ) -> None:
+        self._loop, self._plan, self._nodes, self._excuses = loop, plan, nodes, excuses
+        self._client, self._random = clients[0], Random(f"large users {plan.seed}")
+        options = make_options("sim:1", "", None, "cbor", CALL_S, "raise", 0)
+        self._api = api.Api(options, Space(b"large"), _Quiet())
+        self._changes: list[Change] = []
+        self._misses: list[tuple[str, float, float]] = []  # that no fault excuses
+        self._is_on, self._working = True, 0
+        self._steps = count()
+        for client in clients * USERS:
+            self._start(client, self._work())
+
+    def stop(self) -> None:
+        self._is_on = False
+
+    def finish(self) -> None:
+        """When all is well again, only the chunks of the values that can be read may stay."""
+        self._wait()
+        until = self._loop.now + COLLECTED_S
+        while True:
+            read: dict[str, bytes | None] = {}
+            self._start(self._client, self._read_all(read))
+            self._wait()
+            if not (left := next(self._left_behind(set(read.values())), "")):
+                break
+            if self._loop.now >= until:
+                raise Violation(LEFT, left)
+            self._loop.run(self._loop.now + 1.0)
+        for miss in self._misses:
+            self._judge_miss(*miss)
+
+    def _wait(self) -> None:
+        while self._working:
+            self._loop.run(self._loop.now + 0.1)
+
+    # --- what clients do ------------------------------------------------------------------------
+
+    def _work(self) -> Script[None]:
+        while self._is_on:
+            yield Pause(self._random.uniform(0.0, 0.3))
+            (name,) = self._random.choices([*CALLS], [*CALLS.values()])
+            with suppress(TierclusterError):
+                yield from getattr(self, f"_{name}")(self._random.choice(KEYS))
+
+    def _read_all(self, read: dict[str, bytes | None]) -> Script[None]:
+        for key in KEYS:
+            with suppress(TierclusterError):
+                read[key] = yield from self._get(key)
+
+    def _get(self, key: str) -> Script[bytes | None]:
+        return self._read(key, self._api.get(key, None))
+
+    def _read_file(self, key: str) -> Script[bytes | None]:
+        def script() -> Script[bytes | None]:
+            with suppress(KeyError):
+                file: Any = yield from files.open_file(self._api, key, "rb", None, (), 0)
+                return (yield from file.read(700)) + (yield from file.read(-1))
+            return None
+
+        return self._read(key, script())
+
+    def _read(self, key: str, script: Script[bytes | None]) -> Script[bytes | None]:
+        began = self._loop.now
+        found: bytes | None = yield from self._paced(script, [])
+        self._loop.note("-", f"{key} reads {found and found[:8]!r}")
+        if found is not None:
+            self._judge_value(key, found, began)
+        elif not self._is_excused(key, began):
+            self._misses.append((key, began, self._loop.now))
+        return found
+
+    def _new_write(self, key: str) -> tuple[Change, float | None, tuple[str, ...]]:
+        random = self._random
+        value = (b"%d;" % len(self._changes) + random.randbytes(SIZES[-1]))[: random.choice(SIZES)]
+        write = Change([key], self._loop.now, value, random.random() < 0.3, random.random() < 0.1)
+        return write, 0.5 if write.is_brief else None, (TAG,) * write.has_tag
+
+    def _set(self, key: str) -> Script[None]:
+        write, ttl, tags = self._new_write(key)
+        if (yield from self._change(write, self._api.set(key, write.value, ttl, tags))) is False:
+            write.value, write.has_tag, write.is_brief = None, False, False  # like a delete
+            if self._plan.is_spacious and not self._may_be_lost(write.began):
+                raise Violation(KEPT, f"no fault explains that {write} was not stored")
+
+    def _write_file(self, key: str) -> Script[None]:
+        write, ttl, tags = self._new_write(key)
+
+        def script(value: bytes) -> Script[None]:
+            file: Any = yield from files.open_file(self._api, key, "wb", ttl, tags, 0)
+            for at in range(0, len(value), 3000):
+                yield from file.write(value[at : at + 3000])
+            yield from file.commit()
+
+        yield from self._change(write, script(write.value or b""))
+
+    def _delete(self, key: str) -> Script[None]:
+        yield from self._change(Change([key], self._loop.now), self._api.delete(key, None))
+
+    def _touch(self, key: str) -> Script[None]:
+        touch = Change([key], self._loop.now, is_brief=True)
+        yield from self._change(touch, self._api.touch(key, 0.2))
+
+    def _invalidate(self, key: str) -> Script[None]:
+        invalidation = Change(KEYS, self._loop.now, has_tag=True)
+        yield from self._change(invalidation, self._api.tags.invalidate(TAG))
+
+    def _clear(self, key: str) -> Script[None]:
+        yield from self._change(Change(KEYS, self._loop.now), scans.delete_prefix(self._api, "big"))
+
+    def _change(self, change: Change, script: Script[Any]) -> Script[Any]:
+        self._changes.append(change)
+        has_crash = change.value is not None and self._random.random() < CRASHES
+        steps = self._random.randint(1, 9) if has_crash else inf
+        try:
+            result = yield from self._paced(script, change.chunks, steps)
+        except TierclusterError:
+            change.latest = self._loop.now + CALL_S + UNKNOWN_S
+            raise
+        change.latest, change.is_done = self._loop.now, True
+        self._loop.note("-", f"{change} -> {result}")
+        return result
+
+    def _paced(self, script: Script[Any], chunks: list[bytes], steps: float = inf) -> Script[Any]:
+        """Note the chunks that it sends. After so many steps its process crashes."""
+        is_slow, error = self._random.random() < SLOW, None
+        while (steps := steps - 1) >= 0:
+            try:
+                step = script.send(None) if error is None else script.throw(error)
+            except StopIteration as end:
+                return end.value
+            chunks += step.keys if isinstance(step, large_values.ChunkStoreOp) else ()
+            try:
+                error = yield step
+            except TierclusterError as raised:
+                error = raised
+            if is_slow:
+                yield Pause(SLOW_S)
+        script.close()
+        raise TierclusterError("crashed")
+
+    # --- the checker ----------------------------------------------------------------------------
+
+    def _of(self, key: str) -> list[Change]:
+        return [change for change in self._changes if key in change.keys]
+
+    def _judge_value(self, key: str, found: bytes, began: float) -> None:
+        write = next((change for change in self._of(key) if change.value == found), None)
+        if write is None:
+            raise Violation(WHOLE, f"nobody wrote these {len(found)} bytes to {key}: {found[:8]!r}")
+        for other in self._of(key):
+            spares = other.is_brief or (other.has_tag and not write.has_tag)
+            is_end = other.value is not None or not spares
+            if is_end and other.is_done and write.latest < other.began <= other.latest < began:
+                raise Violation(STALE, f"{write} is read at {began:.4f}, after {other}")
+
+    def _candidates(self, key: str, began: float, ended: float) -> list[Change]:
+        """The changes of which a read may see the effect; none if the key never had a value."""
+        changes = [change for change in self._of(key) if change.began <= ended]
+        known = [c.began for c in changes if c.value and c.is_done and c.latest < began]
+        return [change for change in changes if known and change.latest >= max(known)]
+
+    def _is_excused(self, key: str, began: float) -> bool:
+        since = min((c.began for c in self._candidates(key, began, self._loop.now)), default=began)
+        return self._may_be_lost(since) or self._excuses.may_miss_any(began)
+
+    def _may_be_lost(self, since: float) -> bool:
+        self._excuses.look()
+        return self._plan.evicts_large_values or self._excuses.may_lose_any(since)
+
+    def _judge_miss(self, key: str, began: float, ended: float) -> None:
+        """At the end, when it is known how the writes have ended that were under way."""
+        seen = self._candidates(key, began, ended)
+        tagged = min((c.began for c in seen if c.value and c.has_tag), default=inf)
+        is_invalid = any(c.has_tag and not c.value and c.latest >= tagged for c in self._of(key))
+        has_ended = any(c.is_brief or not c.is_done or not (c.value or c.has_tag) for c in seen)
+        if seen and not (has_ended or is_invalid):
+            raise Violation(KEPT, f"{key} is absent in [{began:.4f}, {ended:.4f}], beside {seen}")
+
+    def _left_behind(self, readable: set[bytes | None]) -> Iterator[str]:
+        for write in self._changes:
+            for chunk in write.chunks if write.value not in readable - {None} else ():
+                holders = [n.name for n in self._nodes if n.core and visible(n, chunk)]
+                yield from (f"{name} still has {chunk!r} of {write}" for name in holders)
+
+    # --- running scripts ------------------------------------------------------------------------
+
+    def _start(self, client: SimClient, script: Script[None]) -> None:
+        self._working += 1
+        self._go_on(client, script)
+
+    def _go_on(self, client: SimClient, script: Any, error: BaseException | None = None) -> None:
+        if not client.is_running:
+            self._loop.after(0.05, self._go_on, client, script, error)
+            return
+        try:
+            step = script.send(None) if error is None else script.throw(error)
+        except StopIteration:
+            self._working -= 1
+            return
+        if isinstance(step, Pause):
+            self._loop.after(step.seconds, self._go_on, client, script)
+            return
+        step.until = min(step.until, self._loop.now + CALL_S)
+        name = b"-%d" % next(self._steps)  # the other checkers must not compare two of them
+        call = Call(client.name, f"step of a large value {step.kind.name}", name)
+
+        def ended(call: Call) -> None:
+            self._loop.after(0.0, self._go_on, client, script, call.error)
+
+        client.begin(step, call, step.until - self._loop.now, ended)
