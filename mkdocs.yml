@@ -35,6 +35,7 @@ nav:
   - Start here:
       - tutorial.md
       - client.md
+      - local.md
       - frameworks.md
       - coming-from.md
       - redis.md
@@ -89,3 +90,4 @@ nav:
       - decisions/0034-one-answer-to-each-question.md
       - decisions/0035-large-values.md
       - decisions/0036-tls-on-the-direct-connection.md
+      - decisions/0039-local-node.md

@@ -10,6 +10,8 @@ from tiercluster import errors
 if TYPE_CHECKING:
     from tiercluster.cluster.client.async_client import AsyncClient
     from tiercluster.cluster.client.client import Client
+    from tiercluster.cluster.client.local.async_client import async_local
+    from tiercluster.cluster.client.local.client import local
     from tiercluster.cluster.client.results import Allowance, Item, Placement, Stats, TierStatus
     from tiercluster.cluster.protocol.serialization import DEFAULT
 
@@ -24,7 +26,9 @@ __all__ = [
     "Stats",
     "TierStatus",
     "__version__",
+    "async_local",
     "errors",
+    "local",
 ]
 
 # Loaded on first use: `tiercluster --help` needs neither sockets nor asyncio, and a program without
@@ -38,6 +42,8 @@ _HOMES = {
     "Placement": "client.results",
     "Stats": "client.results",
     "TierStatus": "client.results",
+    "async_local": "client.local.async_client",
+    "local": "client.local.client",
 }
 
 

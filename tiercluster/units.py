@@ -16,6 +16,7 @@ UNITS: dict[str, int] = {
     "GiB": 2**30,
     "TiB": 2**40,
 }
+MAX_TIER_TB = 10**6  # sizes travel as numbers of 64 bits, to the cold process and in a status
 _BY_LOWER = {name.lower(): size for name, size in UNITS.items()}
 SECONDS = {"ms": 0.001, "s": 1, "m": 60, "min": 60, "h": 3600, "d": 86_400}
 _TIME = re.compile(rf"(.*[0-9.])\s*({'|'.join(SECONDS)})")
@@ -29,6 +30,15 @@ def parse_size(text: str) -> int:
     if match is None or unit is None:
         raise ValueError(f"{text!r} is not a size: write a number and KB, MB, GB, KiB, MiB or GiB")
     return int(Decimal(match[1]) * unit)
+
+
+def check_tier_size(size: int) -> int:
+    """Return these bytes; ValueError if no tier can have that size."""
+    if size < UNITS["MiB"]:
+        raise ValueError("a tier's size must be at least 1MiB")
+    if size > MAX_TIER_TB * UNITS["TB"]:
+        raise ValueError(f"a tier's size must be at most {MAX_TIER_TB}TB")
+    return size
 
 
 def parse_seconds(text: str) -> float:

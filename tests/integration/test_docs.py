@@ -33,7 +33,7 @@ def run(page: str, cluster: ClusterUnderTest) -> dict[str, Any]:
         match found.groups():
             case ("python", code):
                 before = text.count("\n", 0, found.start(2))  # so that errors name the page's line
-                code = _asserting(code).replace("127.0.0.1:7701", cluster.address("n1"))
+                code = asserting(code).replace("127.0.0.1:7701", cluster.address("n1"))
                 exec(compile("\n" * before + code, page, "exec"), known)  # noqa: S102
             case ("sh", commands):
                 said = _shell(commands, cluster)
@@ -45,7 +45,7 @@ def run(page: str, cluster: ClusterUnderTest) -> dict[str, Any]:
     return known
 
 
-def _asserting(code: str) -> str:
+def asserting(code: str) -> str:
     """With time-outs long enough for a busy machine."""
     code = re.sub(r"^( *)(.+?)  # -> (.+)$", r"\1assert (\2) == (\3)", code, flags=re.MULTILINE)
     return code.replace("timeout=0.5", f"timeout={PATIENCE_S}")

@@ -3,13 +3,18 @@
 from __future__ import annotations
 
 import difflib
+import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
+from pathlib import Path
 
 from tiercluster import Client
 from tiercluster.cluster.client.admin import Admin
+from tiercluster.cluster.client.calls.steps import run
+from tiercluster.cluster.client.local.node import LocalNode, sleep
 from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.local_directory import START_S, LocalDirectory, default_parent
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import Member, NodeState, TierMap
@@ -59,6 +64,23 @@ def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterato
         yield client
     finally:
         client.close()
+
+
+@contextmanager
+def join_local(directory: Path) -> Iterator[tuple[str, Path]]:
+    """The address and the keys of this directory's local node, which is started if need be."""
+    if not LocalDirectory(directory.expanduser()).path.exists():
+        raise Stop(
+            Code.NOT_FOUND,
+            f"you have no local cache in {directory}: name the directory that tiercluster.local() "
+            f"was given; its default is {default_parent()}",
+        )
+    node = LocalNode.of(directory)
+    run(node.join(time.monotonic() + START_S), sleep)
+    try:
+        yield ",".join(node), node.directory.keys
+    finally:
+        node.leave()
 
 
 def fetch_view(invocation: Invocation) -> View:

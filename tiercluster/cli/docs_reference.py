@@ -32,7 +32,8 @@ Only `check` has the codes of Nagios: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
 
 Any one reachable member is enough: `--cluster HOST:PORT[,HOST:PORT...]` or `TIERCLUSTER_CLUSTER`,
 before or after the command's name; default `127.0.0.1:7701`. A tier is written `NODE/TIER`, such as
-`n2/cold`, and `NODE/*` means all tiers of a node.
+`n2/cold`, and `NODE/*` means all tiers of a node. `--local DIR` reaches the
+[local node](local.md) of that directory instead, and starts it if need be.
 
 Values given to `set` are stored as text, whatever they look like; `-` reads the value from stdin,
 where text is stored as text and anything else as bytes. `get KEY` ends the value with a newline,

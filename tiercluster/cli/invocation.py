@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
+from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -25,6 +26,7 @@ if TYPE_CHECKING:
 DEFAULT_PORT = 7701
 DEFAULT_CLUSTER = f"127.0.0.1:{DEFAULT_PORT}"
 CLUSTER_META, KEYS_META = "tiercluster.cluster", "tiercluster.keys"  # set by the flags
+LOCAL_META = "tiercluster.local"
 
 
 class AdminLike(Protocol):
@@ -137,6 +139,11 @@ class Invocation:
 def invocation_of(ctx: click.Context) -> Invocation:
     """The invocation of the root command, with this command's flags applied."""
     invocation = ctx.find_object(Invocation) or Invocation()
+    if (directory := ctx.meta.pop(LOCAL_META, None)) is not None:
+        if CLUSTER_META in ctx.meta or KEYS_META in ctx.meta:
+            raise click.UsageError("--local cannot be combined with --cluster or --keys", ctx)
+        join_local = import_module("tiercluster.cli.connections").join_local  # not for --help
+        ctx.meta[CLUSTER_META], ctx.meta[KEYS_META] = ctx.with_resource(join_local(directory))
     return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(KEYS_META))
 
 

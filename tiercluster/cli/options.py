@@ -11,11 +11,11 @@ import click
 
 from tiercluster.units import exact_size, parse_seconds, parse_size
 
-from .invocation import CLUSTER_META, KEYS_META, split_list
+from .invocation import CLUSTER_META, KEYS_META, LOCAL_META, split_list
 
 MAX_NAME_BYTES = 64  # the same limit as for node ids
 DEFAULT_WAIT_S = 60.0
-META = {"cluster": CLUSTER_META, "keys": KEYS_META}
+META = {"cluster": CLUSTER_META, "keys": KEYS_META, "local": LOCAL_META}
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -121,7 +121,16 @@ json_flag = click.option("--json", "as_json", is_flag=True, help="Print JSON ins
 
 
 def reach_cluster(function: F) -> F:
-    """Add --cluster and --keys, also accepted before the command's name; see `invocation_of`."""
+    """Add --cluster and --keys, also accepted before the command's name, and --local, which stands
+    for both; see `invocation_of`."""
+    function = click.option(
+        "--local",
+        type=Location(),
+        metavar="DIR",
+        expose_value=False,
+        callback=_keep,
+        help="The node of tiercluster.local(DIR) instead.",
+    )(function)
     function = click.option(
         "--keys",
         type=Location(),

@@ -7,9 +7,9 @@ from pathlib import Path
 
 from tiercluster.addresses import is_wildcard
 from tiercluster.tiermap import DEFAULT_REPLICAS, MAX_REPLICAS, ON_ETCD, Voters, check_node_id
+from tiercluster.units import check_tier_size
 
 MiB = 2**20
-MAX_TIER_TB = 10**6  # sizes travel as numbers of 64 bits, to the cold process and in a status
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,10 +24,7 @@ class TierSettings:
     deadline_s: float = 0.25  # for one operation; a slower one is a failure
 
     def __post_init__(self) -> None:
-        if self.capacity_bytes < MiB:
-            raise ValueError("a tier's size must be at least 1MiB")
-        if self.capacity_bytes > MAX_TIER_TB * 10**12:
-            raise ValueError(f"a tier's size must be at most {MAX_TIER_TB}TB")
+        check_tier_size(self.capacity_bytes)
         if self.trip_failures < 1 or not 0 < self.trip_rate <= 1:
             raise ValueError("trip_failures must be at least 1, trip_rate above 0 and at most 1")
         if self.window_s <= 0 or self.deadline_s <= 0:

@@ -8,7 +8,7 @@ import math
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
@@ -62,7 +62,7 @@ class Background:
     A thread is most needed when a node has failed, and that may have been the only seed. So its
     connections begin with the newest map. The client's own are referred to only weakly."""
 
-    def __init__(self, seeds: tuple[str, ...], connection: Connection) -> None:
+    def __init__(self, seeds: Iterable[str], connection: Connection) -> None:
         self._seeds, self._keys = seeds, connection.keys
         self._router = connection.router
         self._followed = [weakref.ref(connection)]

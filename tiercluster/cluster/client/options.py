@@ -30,11 +30,15 @@ _ENVIRONMENT = {
 }
 
 
+class ChangingSeeds(Iterable[str]):
+    """Addresses that are asked for again whenever no member answers."""
+
+
 @dataclass(frozen=True, slots=True)
 class Options:
     """Checked arguments of a client; times in seconds."""
 
-    seeds: tuple[str, ...]
+    seeds: Iterable[str]
     namespace: bytes
     default_ttl: float | None
     values: ValueCodec
@@ -57,7 +61,7 @@ def make_options(
     if on_error not in ("raise", "miss"):
         raise ValueError(f"on_error must be 'raise' or 'miss', not {on_error!r}")
     return Options(
-        seeds=parse_nodes(nodes),
+        seeds=nodes if isinstance(nodes, ChangingSeeds) else parse_nodes(nodes),
         namespace=encode_namespace(namespace),
         default_ttl=seconds(default_ttl),
         values=serializer if isinstance(serializer, ValueCodec) else ValueCodec(serializer),

@@ -53,12 +53,18 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
     secret = folder / f"{name}.key_secret"
     if secret.exists():
         raise FileExistsError(f"{secret} exists; remove it first to make a new key")
-    before = os.umask(0o077)
+    files = secret, folder / f"{name}.key"
+    for file in files:  # not by the umask, which all threads of the process share
+        file.touch(0o600)
     try:
-        public, _ = zmq.auth.create_certificates(str(folder), name)
-    finally:
-        os.umask(before)
-    return Path(public)
+        zmq.auth.create_certificates(str(folder), name)
+        for file in files:
+            with file.open("rb") as written:
+                os.fsync(written.fileno())
+    except BaseException:
+        secret.unlink()
+        raise
+    return files[1]
 
 
 def check_directory(directory: str | os.PathLike[str]) -> None:

@@ -44,6 +44,7 @@ REJOIN_PAUSE_S = 1.0  # between two joins of one process
 FREE_LOSSES = 2  # recent losses of a node that do not delay its return
 LATELY_S = 300.0
 COLD_PATIENCE_S = 3.0  # wait for the cold store after catching up; then it starts empty
+COLD_DEADLINES = 12  # or this many of its deadlines, if that is longer
 READY_PATIENCE_S = 2.0  # for the shard to serve after joining
 HAND_OVER_S = 60.0  # in which no other member completes a slot; then a stop gives up on them
 LOG_EACH_S = 10.0  # between two log lines about a hand-over
@@ -181,7 +182,8 @@ class Lifecycle:
 
     def _may_join(self, now: float) -> bool:
         is_outside = self.stage is JoinStage.OUTSIDE and not self.is_stopping
-        knows_cold = self.cold is not None or now - self._behind_at > COLD_PATIENCE_S
+        patience_s = max(COLD_PATIENCE_S, COLD_DEADLINES * self._settings.cold.deadline_s)
+        knows_cold = self.cold is not None or now - self._behind_at > patience_s
         return is_outside and knows_cold
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:

@@ -72,9 +72,14 @@ class WrongSettings(StartError):
     """This node can never start with these settings."""
 
 
-def run_node(settings: NodeSettings, announce: Callable[[str], None]) -> int:
+def run_node(
+    settings: NodeSettings,
+    announce: Callable[[str], None],
+    attend: Callable[[Node], None] | None = None,
+) -> int:
     """Run one node until SIGTERM or SIGINT. Returns 0 after a clean stop, 1 if a worker failed.
-    Calls ``announce`` with the node's id once it is ready. StartError if it cannot start."""
+    Calls ``announce`` with the node's id once it is ready. StartError if it cannot start.
+    ``attend`` gets the node before it starts; signals and the stop are then its business."""
     share_one_heap()
     raise_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -88,7 +93,10 @@ def run_node(settings: NodeSettings, announce: Callable[[str], None]) -> int:
         announce(settings.id)
         supervisor.notify("READY=1")
 
-    _handle_signals(node, settings, supervisor)
+    if attend is None:
+        _handle_signals(node, settings, supervisor)
+    else:
+        attend(node)
     with node.inbox.woken_by_signals():
         node.start()  # a StartError leaves nothing to close
         supervisor.start()

@@ -1,4 +1,4 @@
-"""A follower that was removed for good stops; one that was taken back since does not."""
+"""When a node joins, and which removal stops it."""
 
 from __future__ import annotations
 
@@ -44,3 +44,14 @@ def test_on_etcd_the_last_node_stays_so_that_it_can_be_restored() -> None:
     assert Process().is_stopped_by(7, NodeState.LEFT, other, is_caught_up=True)
     gone = replace(other, state=NodeState.LEFT)
     assert not Process().is_stopped_by(7, NodeState.LEFT, gone, is_caught_up=True)
+
+
+def test_a_node_with_a_longer_deadline_for_its_disk_waits_longer_for_it_to_open() -> None:
+    def joins_without_its_disk(deadline_s: float, now: float) -> bool:
+        settings = replace(SETTINGS, cold=replace(SETTINGS.cold, deadline_s=deadline_s))
+        return bool(Lifecycle(settings, "t", Counter(), 0.0).proposals(MapState(), True, now, 0)[0])
+
+    assert not joins_without_its_disk(0.01, now=2.9)
+    assert joins_without_its_disk(0.25, now=3.1)
+    assert not joins_without_its_disk(5.0, now=59.0)
+    assert joins_without_its_disk(5.0, now=61.0)

@@ -15,6 +15,7 @@ import os
 import random
 import threading
 import time
+from collections.abc import Iterable
 
 import zmq
 
@@ -76,7 +77,7 @@ class NearFeed:
 
     def __init__(
         self,
-        seeds: tuple[str, ...],
+        seeds: Iterable[str],
         keys: CurveKeys | None,
         copies: Copies,
         lock: threading.RLock,

@@ -12,7 +12,7 @@ import random
 import threading
 import time
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Any, NamedTuple
 
@@ -82,7 +82,7 @@ class NearCache:
     """Safe to share between threads, tasks and event loops."""
 
     def __init__(
-        self, limit: int, seeds: tuple[str, ...], keys: CurveKeys | None, decoder: Decoder
+        self, limit: int, seeds: Iterable[str], keys: CurveKeys | None, decoder: Decoder
     ) -> None:
         self._limit, self._seeds, self._keys, self._decoder = limit, seeds, keys, decoder
         self._inherited: list[NearState] = []  # a child must not touch or collect its parent's

@@ -55,9 +55,7 @@ class _Call:
 class LoopSession:
     """A session within one running event loop."""
 
-    def __init__(
-        self, seeds: tuple[str, ...], keys: CurveKeys | None, router: Router | None
-    ) -> None:
+    def __init__(self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None) -> None:
         self.loop = asyncio.get_running_loop()
         self.pid = os.getpid()
         self._context = new_context()
@@ -267,7 +265,7 @@ class Loops:
     closed; those inherited by a fork are left alone. Safe to share between threads that run their
     own loops."""
 
-    def __init__(self, seeds: tuple[str, ...], keys: CurveKeys | None) -> None:
+    def __init__(self, seeds: Iterable[str], keys: CurveKeys | None) -> None:
         self.seeds = seeds
         self.keys = keys
         self.is_closed = False

@@ -69,7 +69,7 @@ class Members:
     def __init__(
         self,
         context: Context,
-        seeds: tuple[str, ...],
+        seeds: Iterable[str],
         keys: CurveKeys | None,
         client: bytes,
         router: Router | None = None,

@@ -20,7 +20,7 @@ import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from typing import NamedTuple
@@ -77,7 +77,7 @@ class Pool:
     ``router``: the map that new sessions begin with, because the seeds may be gone by then."""
 
     def __init__(
-        self, seeds: tuple[str, ...], keys: CurveKeys | None, router: Router | None = None
+        self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None = None
     ) -> None:
         self.router = router
         self.seeds = seeds
@@ -209,7 +209,7 @@ class Session:
     def __init__(
         self,
         context: Context,
-        seeds: tuple[str, ...],
+        seeds: Iterable[str],
         keys: CurveKeys | None,
         router: Router | None = None,
         opened: Callable[[Link], None] | None = None,
@@ -648,6 +648,10 @@ class Session:
 
     # --- the whole session ------------------------------------------------------------------------
 
+    def forget_outages(self) -> None:
+        """The members are known to be back, so calls wait for them again. From any thread."""
+        self._outages.current.clear()
+
     def use_keys(self, keys: CurveKeys) -> None:
         """Reconnect with these keys; pending requests are resent."""
         self.members.use_keys(keys)
@@ -899,7 +903,7 @@ class _ProcessSockets:
         self._parts: dict[Context, weakref.ref[Session]] = {}
 
     def session(
-        self, seeds: tuple[str, ...], keys: CurveKeys | None, router: Router | None
+        self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None
     ) -> Session:
         """A new session, closed when it is collected. It opens nothing before it is used."""
         context = self._contexts.get("ours") or self._first(new_context(has_many=True))

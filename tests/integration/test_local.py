@@ -1,0 +1,584 @@
+"""`tiercluster.local`: real nodes, started and stopped by their clients."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import fcntl
+import json
+import os
+import pickle
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import tiercluster
+from tests.harness.process import PATIENCE_S, environment, python_output
+from tiercluster import AsyncClient, Client
+from tiercluster.cli.main import cli
+from tiercluster.cluster import local_directory
+from tiercluster.cluster.client.local.node import MAX_LINGER_S, MAX_STARTS
+from tiercluster.cluster.local_directory import LocalDirectory
+from tiercluster.codec import PROTOCOL
+from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
+from tiercluster.node.workers.local import MAX_LOG_BYTES
+
+from .test_docs import BLOCK, asserting
+
+NOBODY = 65534
+slow = pytest.mark.slow
+needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be a second user")
+
+
+def local(place: Path, **options: Any) -> Client:
+    return tiercluster.local(place, **{"timeout": PATIENCE_S, "linger": 0} | options)
+
+
+def told(place: Path) -> Any:
+    return json.loads(LocalDirectory(place).serving.read_text())
+
+
+def is_running(place: Path) -> bool:
+    with suppress(FileNotFoundError), LocalDirectory(place).running.open() as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return True
+    return False
+
+
+def starts(place: Path) -> int:
+    return LocalDirectory(place).log.read_text().count('"event": "ready"')
+
+
+def wait_until(condition: Callable[[], object]) -> None:
+    until = time.monotonic() + PATIENCE_S
+    while not condition():
+        assert time.monotonic() < until
+        time.sleep(0.02)
+
+
+def end_node(place: Path, number: int = signal.SIGKILL) -> None:
+    os.kill(told(place)["pid"], number)
+    wait_until(lambda: not is_running(place))
+
+
+@contextmanager
+def new_place() -> Iterator[Path]:
+    """A directory that all users may enter. Its removal ends a node that a test has left."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
+        os.chmod(name, 0o755)
+        yield Path(name).resolve()
+
+
+@pytest.fixture
+def place() -> Iterator[Path]:
+    with new_place() as path:
+        yield path
+
+
+@pytest.fixture(scope="module")
+def shared() -> Iterator[tuple[Path, Client]]:
+    with new_place() as path, local(path, hot="8MiB") as client:
+        yield path, client
+
+
+@contextmanager
+def program(code: str, place: Path, **options: Any) -> Iterator[subprocess.Popen[str]]:
+    """A script that has ``place``; it is killed at the end of the block."""
+    script = f"import os, sys, tiercluster\nplace = {str(place)!r}\n{code}"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+    with subprocess.Popen(
+        [sys.executable, "-c", script], env=environment(), **pipes, **options
+    ) as p:
+        try:
+            yield p
+        finally:
+            p.kill()
+
+
+def said(process: subprocess.Popen[str]) -> str:
+    assert process.stdout is not None
+    return process.stdout.readline().strip()
+
+
+# --- one node -------------------------------------------------------------------------------------
+
+
+def test_what_was_stored_is_there_next_time_with_the_same_sizes_and_keys(place: Path) -> None:
+    def key_of_a_call_with(client: Client) -> Any:
+        return client.cached()(lambda argument: 1).key_for(client)
+
+    with local(place, cold="64MiB") as cache:
+        cache.set("a", 1)
+        key = key_of_a_call_with(cache)
+    assert not is_running(place)
+    with pytest.raises(Unavailable, match="closed"):
+        cache.get("a")
+    assert not is_running(place)
+    with local(place) as cache:
+        assert cache.get("a") == 1
+        assert key_of_a_call_with(cache) == key
+        assert told(place)["sizes"]["cold"] == 64 * 2**20
+
+
+def test_all_kinds_of_clients_share_the_node(shared: tuple[Path, Client]) -> None:
+    place, cache = shared
+
+    async def write() -> None:
+        async with tiercluster.async_local(place, timeout=PATIENCE_S) as other:
+            assert isinstance(other, AsyncClient)
+            await other.set("kinds", 1)
+
+    asyncio.run(write())
+    for other in (local(place), pickle.loads(pickle.dumps(cache)), copy.copy(cache)):
+        with other:
+            assert other.get("kinds") == 1
+    cache.namespaced("other").close()
+    assert cache.get("kinds") == 1
+    assert starts(place) == 1
+
+
+def test_commands_reach_it_by_its_directory(
+    shared: tuple[Path, Client], capsys: pytest.CaptureFixture[str]
+) -> None:
+    def command(*words: object) -> tuple[object, str]:
+        with pytest.raises(SystemExit) as end:
+            cli(list(map(str, words)))
+        return end.value.code, "".join(capsys.readouterr())
+
+    place, cache = shared
+    cache.set("command", "hello")
+    assert command("get", "command", "--local", place) == (0, "hello\n")
+    assert json.loads(command("status", "--json", "--local", place)[1])["cluster"] == "local"
+    assert command("status", "--local", place / "typo")[0] == 4
+    assert command("status", "--local", place, "--cluster", "a:1")[0] == 2
+    assert not (place / "typo").exists()
+
+
+def test_a_node_in_use_keeps_its_sizes_and_the_caller_is_told(
+    shared: tuple[Path, Client], caplog: pytest.LogCaptureFixture
+) -> None:
+    place, _ = shared
+    local(place, hot="16MiB").close()
+    assert "keeps hot=8MiB" in caplog.text
+    assert starts(place) == 1
+
+
+STRANGER = """
+import os, socket, ssl, sys, tempfile, encodings.idna
+from pathlib import Path
+from tiercluster import Client, errors
+from tiercluster.cluster.net.curve_keys import make_keys
+from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.framing import TOKEN_BYTES, joined
+from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Get, Hello, Kind, Request
+from tiercluster.cluster.protocol.keys import Space
+
+home, pid, address = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
+files, server_key = list(home.rglob("*")), (home / "keys/cluster.key").read_text()
+sockets = {os.readlink(fd) for fd in Path(f"/proc/{pid}/fd").iterdir() if fd.is_symlink()}
+rows = [line.split() for line in open("/proc/net/tcp")]
+listening = [r[1].split(":") for r in rows if r[3] == "0A" and f"socket:[{r[9]}]" in sockets]
+assert len(listening) == 3 and {host for host, _ in listening} == {"0100007F"}
+with Client(address, keys=home / "keys", timeout=60) as owner:  # and all modules are loaded
+    assert owner.get("mine") == "a secret"
+os.setgroups([]), os.setgid(65534), os.setuid(65534)
+
+def refused(attempt, *kinds):
+    try:
+        attempt()
+    except kinds:
+        return
+    sys.exit("a stranger got in")
+
+refused(lambda: os.listdir(home), PermissionError)
+for file in files:
+    refused(lambda: os.open(file, os.O_RDONLY), PermissionError)
+with tempfile.TemporaryDirectory() as keys:
+    make_keys(keys, "client")
+    Path(keys, "cluster.key").write_text(server_key)
+    for given in (None, keys):
+        with Client(address, keys=given, timeout=60) as client:
+            refused(lambda: client.get("mine"), errors.Unavailable, errors.Unauthorized)
+asked = (Kind.HELLO, Hello()), (Kind.GET, Get((Space(b"").wire("mine"),)))
+ours = [Request(kind, 1, 0, 0, bytes(CLIENT_ID_BYTES), False, what) for kind, what in asked]
+texts = b"GET / HTTP/1.0\\r\\n\\r\\n", b"GET mine\\r\\n", *(joined(encode_request(r)) for r in ours)
+tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
+
+def answer(port, text, has_tls):
+    try:
+        with socket.create_connection(("127.0.0.1", int(port, 16)), 5) as plain:
+            if not has_tls:
+                plain.sendall(text), plain.shutdown(socket.SHUT_WR)
+                return plain.recv(4096)
+            with tls.wrap_socket(plain) as wrapped:
+                wrapped.sendall(bytes(TOKEN_BYTES) + text)
+                return wrapped.recv(4096)
+    except OSError:
+        return b""
+
+for _, port in listening:
+    for text in texts:
+        assert answer(port, text, False)[:1] in (b"", b"\\xff", b"\\x15")  # a greeting, an alert
+        assert answer(port, text, True) == b""
+"""
+
+
+@needs_root
+def test_another_user_gets_nothing_from_its_files_or_its_ports(shared: tuple[Path, Client]) -> None:
+    place, cache = shared
+    cache.set("mine", "a secret")
+    node = told(place)
+    python_output("-c", STRANGER, LocalDirectory(place).path, str(node["pid"]), node["address"])
+
+
+def test_the_log_is_bounded(shared: tuple[Path, Client]) -> None:
+    log = LocalDirectory(shared[0]).log
+    before = log.read_text()
+    with log.open("a") as file:
+        file.write("x" * 2 * MAX_LOG_BYTES)
+    wait_until(lambda: log.stat().st_size < MAX_LOG_BYTES)
+    assert log.with_suffix(".1").stat().st_size == MAX_LOG_BYTES
+    log.write_text(before)
+
+
+def test_the_clients_are_light() -> None:
+    heavy = "{'asyncio', 'click', 'pysyncobj', 'rich', 'structlog', 'tiercluster.node'}"
+    script = f"""
+import sys, tiercluster
+tiercluster.Client
+print([name for name in sys.modules if name.startswith('tiercluster') and 'local' in name])
+tiercluster.local
+print({heavy} & set(sys.modules))
+"""
+    assert python_output("-c", script).split() == ["[]", "set()"]
+
+
+# --- what is refused ------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("arguments", "kind", "text"),
+    [
+        ({"hot": 64}, ValueError, "hot: .* at least 1MiB"),
+        ({"cold": "much"}, ValueError, "cold: 'much' is not a size"),
+        ({"warm": []}, TypeError, "warm must be"),
+        ({"linger": MAX_LINGER_S + 1}, ValueError, "linger"),
+        ({"keys": "keys"}, TypeError, "no argument 'keys'"),
+        ({"on_error": "shrug"}, ValueError, "on_error"),
+        ({"directory": ""}, ValueError, "empty"),
+    ],
+)
+def test_a_wrong_argument_is_named_and_starts_nothing(
+    place: Path, arguments: dict[str, Any], kind: type[Exception], text: str
+) -> None:
+    with pytest.raises(kind, match=text):
+        tiercluster.local(**{"directory": place} | arguments)
+    assert not LocalDirectory(place).starting.exists()
+
+
+def test_a_directory_that_others_could_have_prepared_is_refused(place: Path) -> None:
+    home = LocalDirectory(place).path
+    home.mkdir()
+    home.chmod(0o750)
+    with pytest.raises(Unavailable, match="open to other users"):
+        local(place)
+    home.chmod(0o700)
+    home.symlink_to(home.rename(place / "elsewhere"))
+    with pytest.raises(Unavailable, match="is a link"):
+        local(place)
+
+
+@needs_root
+def test_a_directory_of_another_user_is_refused(place: Path) -> None:
+    LocalDirectory(place).path.mkdir(0o700)
+    os.chown(LocalDirectory(place).path, NOBODY, NOBODY)
+    with pytest.raises(Unavailable, match="another user"):
+        local(place)
+
+
+def test_a_file_and_the_data_of_another_node_are_refused(place: Path) -> None:
+    (place / "lock").touch()
+    (place / "cold").mkdir()
+    with pytest.raises(Unavailable, match="tiercluster start"):
+        local(place)
+    with pytest.raises(Unavailable, match="no local node can run"):
+        local(place / "lock")
+
+
+def test_nfs_is_refused_and_is_not_the_default(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CACHE_HOME", str(place / "cache"))
+    assert repr(str(place / "cache")) in repr(tiercluster.async_local())
+    device = place.stat().st_dev
+    mount = f"36 25 {os.major(device)}:{os.minor(device)} / /home rw shared:1 - nfs4 h:/home rw\n"
+    (place / "mounts").write_text(mount)
+    monkeypatch.setattr(local_directory, "MOUNTS", place / "mounts")
+    with pytest.raises(Unavailable, match=r"network file system \(nfs4\)"):
+        local(place / "new")
+    assert not (place / "new").exists()
+    assert local_directory.default_parent() == Path("/var/tmp")
+
+
+@pytest.mark.parametrize(
+    ("difference", "kind", "text"),
+    [
+        ({"protocol": PROTOCOL + 1, "version": "9.0"}, ProtocolError, "tiercluster 9.0"),
+        pytest.param(
+            {"network": "another", "host": "box"},
+            Unavailable,
+            r"another container \(box\)",
+            marks=pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells"),
+        ),
+    ],
+)
+def test_a_node_that_is_of_no_use_and_has_clients_is_named(
+    shared: tuple[Path, Client], difference: dict[str, Any], kind: type[Exception], text: str
+) -> None:
+    place, _ = shared
+    serving, truth = LocalDirectory(place).serving, told(place)
+    serving.write_text(json.dumps(truth | difference))
+    try:
+        with pytest.raises(kind, match=text):
+            local(place)
+    finally:
+        serving.write_text(json.dumps(truth))
+
+
+@pytest.mark.parametrize(
+    ("words", "text", "tries"), [("echo broken >&2", "broken", 1), ("", "saying why", MAX_STARTS)]
+)
+def test_a_node_that_cannot_start_is_not_started_again_and_again(
+    place: Path, monkeypatch: pytest.MonkeyPatch, words: str, text: str, tries: int
+) -> None:
+    python = place / "python"
+    python.write_text(f"#!/bin/sh\necho >> {place}/tries\n{words}\n")
+    python.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(python))
+    with pytest.raises(Unavailable, match=f"cannot start: .*{text}"):
+        local(place)
+    assert len((place / "tries").read_text()) == tries
+
+
+def test_waiting_for_a_start_counts_towards_the_timeout_and_follows_on_error(place: Path) -> None:
+    async def calls() -> None:
+        with pytest.raises(DeadlineExceeded, match="has not started yet"):
+            await strict.get("a")
+        assert await lenient.get("a", "missed") == "missed"
+        await strict.aclose()
+        await lenient.aclose()
+
+    strict = tiercluster.async_local(place, timeout=0.05)
+    lenient = tiercluster.async_local(place, timeout=0.05, on_error="miss")
+    with LocalDirectory(place).starting.open("w") as starting:
+        fcntl.flock(starting, fcntl.LOCK_EX)
+        asyncio.run(calls())
+
+
+# --- processes come and go ------------------------------------------------------------------------
+
+
+@slow
+def test_twenty_processes_at_once_start_one_node_which_ends_when_all_are_killed(
+    place: Path,
+) -> None:
+    code = f"""
+tiercluster.local
+for _ in range(20):
+    if not os.fork():
+        cache = tiercluster.local(place, linger=0.5, timeout={PATIENCE_S})
+        os.write(1, b"%d\\n" % cache.incr("callers", initial=0))
+        break
+sys.stdin.read()
+"""
+    with program(code, place, start_new_session=True) as callers:
+        assert sorted(int(said(callers)) for _ in range(20)) == list(range(1, 21))
+        os.killpg(callers.pid, signal.SIGKILL)
+    wait_until(lambda: not is_running(place))
+    assert starts(place) == 1
+    with local(place) as cache:
+        assert cache.get("callers") == 20
+
+
+@slow
+def test_scripts_in_a_row_share_a_start_and_ctrl_c_does_not_reach_the_node(place: Path) -> None:
+    code = "cache = tiercluster.local(place, linger=600)\nprint(cache.set('a', 1))\ninput()"
+    with program(code, place, start_new_session=True, stderr=subprocess.DEVNULL) as first:
+        assert said(first) == "True"
+        os.killpg(first.pid, signal.SIGINT)
+        first.wait(PATIENCE_S)
+        assert said(first) == "", "the node does not hold the script's pipe open"
+    time.sleep(1)  # a node that was to stop would have begun
+    with local(place) as cache:
+        assert (cache.get("a"), starts(place)) == (1, 1)
+
+
+@slow
+def test_a_program_without_linger_ends_after_its_node_though_it_closes_nothing(place: Path) -> None:
+    for code in ("tiercluster.local(place, linger=0)", "c = tiercluster.local(place, linger=0)"):
+        with program(code, place) as script:
+            assert script.wait(PATIENCE_S) == 0
+        assert not is_running(place)
+
+
+@slow
+def test_the_child_of_a_fork_keeps_the_node_and_workers_share_a_cached_function(
+    place: Path,
+) -> None:
+    code = f"""
+import cloudpickle, subprocess
+cache = tiercluster.local(place, linger=0, timeout={PATIENCE_S})
+pid_of = cache.cached(key="pid")(lambda: os.getpid())
+worker = "import pickle, sys; print(pickle.load(sys.stdin.buffer)())"
+subprocess.run([sys.executable, "-c", worker], input=cloudpickle.dumps(pid_of))
+if os.fork():
+    cache.close()
+    print("closed")
+else:
+    input()
+    print(pid_of())
+"""
+    with program(code, place) as script:
+        computed, _ = said(script), said(script)
+        script.wait(PATIENCE_S)
+        time.sleep(1)  # a node that was to stop would have begun
+        print(file=script.stdin, flush=True)
+        assert (said(script), starts(place)) == (computed, 1)
+
+
+@slow
+def test_a_call_that_arrives_while_the_node_stops_finds_all_values(place: Path) -> None:
+    values, large = {f"k{n}": os.urandom(100_000) for n in range(200)}, os.urandom(20 * 2**20)
+    with local(place, linger=0.01) as cache:
+        assert (cache.set_many(values), cache.set("large", large)) == ([], True)
+        pid, log = told(place)["pid"], LocalDirectory(place).log
+    wait_until(lambda: "local_node_stops" in log.read_text())
+    os.kill(pid, signal.SIGSTOP)
+    try:
+        with program("c = tiercluster.local(place)\nprint('joined')\ninput()", place) as late:
+            wait_until(lambda: is_locked(LocalDirectory(place).starting))
+            time.sleep(5)  # a successor that did not wait would have failed
+            for number in (signal.SIGTERM, signal.SIGCONT):  # a second signal does no harm
+                os.kill(pid, number)
+            assert said(late) == "joined"
+            with local(place) as cache:
+                assert cache.get_many(values) == values
+                assert cache.get("large") == large
+    finally:
+        with suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGCONT)
+
+
+def is_locked(path: Path) -> bool:
+    return local_directory.LockFile(path).is_held
+
+
+@slow
+def test_living_clients_get_a_new_node_whatever_became_of_the_old_one(
+    place: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    loop, other = asyncio.new_event_loop(), tiercluster.async_local(place, timeout=PATIENCE_S)
+    with local(place, near_cache=10) as cache:
+        cache.set("a", 1)
+        assert loop.run_until_complete(other.get("a")) == 1
+        end_node(place, signal.SIGTERM)
+        assert (loop.run_until_complete(other.get("a")), cache.get("a")) == (1, 1)
+        assert "did not stop cleanly" not in caplog.text
+        end_node(place)
+        assert cache.set("b", 2)
+        assert "did not stop cleanly" in caplog.text
+        assert loop.run_until_complete(other.get_many("ab")) == {"b": 2}
+        with LocalDirectory(place).running.open() as running:
+            shutil.rmtree(LocalDirectory(place).path)
+            fcntl.flock(running, fcntl.LOCK_SH)  # until the node has ended
+        assert cache.set("c", 3)
+        assert loop.run_until_complete(other.get_many("abc")) == {"c": 3}
+        assert cache.get("b") is None
+        loop.run_until_complete(other.aclose())
+    loop.close()
+
+
+@slow
+def test_only_the_calls_under_way_fail_when_the_node_dies(place: Path) -> None:
+    def failures_until_a_miss() -> int:
+        failures = 0
+        while True:
+            try:
+                if cache.get("a") is None:
+                    return failures
+            except Unavailable:
+                failures += 1
+
+    with local(place) as cache, ThreadPoolExecutor(8) as threads:
+        cache.set("a", 1)
+        os.kill(told(place)["pid"], signal.SIGSTOP)
+        callers = [threads.submit(failures_until_a_miss) for _ in range(8)]
+        wait_until(lambda: all(caller.running() for caller in callers))
+        os.kill(told(place)["pid"], signal.SIGKILL)
+        assert max(caller.result(PATIENCE_S) for caller in callers) <= 1
+        assert starts(place) == 2
+
+
+@slow
+def test_a_start_that_its_client_abandons_loses_nothing(place: Path) -> None:
+    with local(place) as cache:
+        cache.set("a", 1)
+    with program("tiercluster.local(place, linger=0)", place):
+        wait_until(lambda: is_running(place))
+    wait_until(lambda: not is_running(place))
+    with local(place) as cache:
+        assert cache.get("a") == 1
+
+
+@slow
+def test_the_holder_of_a_lock_keeps_it_at_a_node_that_another_client_has_started(
+    place: Path,
+) -> None:
+    with local(place) as holder, local(place) as rival, holder.lock("job", ttl=600):
+        end_node(place)
+        assert not rival.lock("job").acquire(timeout=12)
+
+
+@slow
+def test_new_sizes_replace_a_node_that_only_lingers_and_keep_its_values(place: Path) -> None:
+    with local(place, linger=600, cold="64MiB") as cache:
+        cache.set("a", 1)
+    older = LocalDirectory(place).path / "data-0"
+    older.mkdir()
+    with local(place, cold="32MiB", hot="4MiB") as cache:
+        assert cache.get("a") == 1
+        assert [t.capacity_bytes for t in cache.tiers() if t.tier == "cold"] == [32 * 2**20]
+    assert not older.exists(), "the values of another version would be out of date"
+
+
+@slow
+def test_a_start_that_fails_says_why(place: Path) -> None:
+    tiercluster.async_local(place)
+    (LocalDirectory(place).path / f"data-{PROTOCOL}").touch()
+    with pytest.raises(Unavailable, match="cannot start: cannot use --data"):
+        local(place)
+
+
+@slow
+def test_the_examples_of_its_page_are_true(place: Path) -> None:
+    page = (Path(tiercluster.__file__).parent.parent / "docs/local.md").read_text()
+    blocks = BLOCK.findall(page)
+    python = "\n".join(code for kind, code in blocks if kind == "python")
+    python_output("-c", asserting(python), HOME=str(place))
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    commands = "".join(code for kind, code in blocks if kind == "sh")
+    env = environment(HOME=str(place), PATH=path)
+    assert subprocess.check_output(["bash", "-ec", commands], env=env).endswith(b"hello\n")

@@ -1,0 +1,43 @@
+"""`tiercluster.async_local`: the asyncio client of a local node."""
+
+from __future__ import annotations
+
+import os
+from typing import Any, Self, Unpack
+
+from tiercluster.cluster.client.async_client import AsyncClient
+from tiercluster.cluster.client.calls.steps import Step
+from tiercluster.cluster.client.session.operations import Operation
+
+from .client import ClientOptions, LocalHandle, checked, join_first
+from .node import LINGER_S, LocalNode, Size
+
+
+def async_local(
+    directory: str | os.PathLike[str] | None = None,
+    *,
+    hot: Size = None,
+    warm: Size = None,
+    cold: Size = None,
+    linger: float = LINGER_S,
+    **options: Unpack[ClientOptions],
+) -> AsyncClient:
+    """Return an `AsyncClient` of the node that `tiercluster.local` uses; see there.
+
+    It returns at once. The node is joined or started by ``async with``, or else by the first call,
+    within its ``timeout``; the event loop runs on meanwhile."""
+    node = LocalNode.of(directory, linger, hot=hot, warm=warm, cold=cold)
+    return AsyncLocalClient(node, **checked(options))
+
+
+class AsyncLocalClient(LocalHandle, AsyncClient):
+    """An `AsyncClient` that `async_local` has made."""
+
+    async def __aenter__(self) -> Self:
+        await self._run(join_first(self))
+        return self
+
+    async def _carry_out(self, step: Step) -> Any:
+        if isinstance(step, Operation) and not self._node.is_joined:
+            await self._run(self._join_for(step))
+        return await super()._carry_out(step)

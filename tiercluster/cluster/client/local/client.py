@@ -1,0 +1,133 @@
+"""`tiercluster.local`, and what its clients add to the others: they see to it that a node runs."""
+
+from __future__ import annotations
+
+import os
+import time
+from copy import copy
+from typing import Any, TypedDict, Unpack
+
+from tiercluster.cluster.client.calls.steps import Script, Step, run
+from tiercluster.cluster.client.client import Client
+from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.client.setup import Handle
+from tiercluster.cluster.errors import Unavailable
+from tiercluster.cluster.local_directory import START_S
+from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.cluster.protocol.serialization import TTL, Serializer
+
+from .node import LINGER_S, LocalNode, Size, sleep
+
+TIMEOUT_S = 10.0  # a call may have to start the node, on a machine that is busy computing
+
+
+class ClientOptions(TypedDict, total=False):
+    """The arguments of `Client` that do not say where the cluster is."""
+
+    namespace: str
+    default_ttl: TTL
+    serializer: str | Serializer
+    timeout: float
+    on_error: str
+    near_cache: int
+
+
+def local(
+    directory: str | os.PathLike[str] | None = None,
+    *,
+    hot: Size = None,
+    warm: Size = None,
+    cold: Size = None,
+    linger: float = LINGER_S,
+    **options: Unpack[ClientOptions],
+) -> Client:
+    """Return a client of the node that keeps its cache in ``directory``; start it if none runs.
+
+    All processes of this user share the node, and other users cannot reach it. It stops when its
+    last client is gone, and what was stored is there the next time, unless the node was killed.
+
+    - ``directory``: on this machine's disk; None: ``$XDG_CACHE_HOME`` or ``~/.cache``. All files
+      are in its subdirectory ``tiercluster-UID``
+    - ``hot``, ``warm``, ``cold``: sizes of the tiers, in bytes or as in ``"20GiB"``; None: as the
+      last time. At first: 128 MiB of memory each, and a quarter of the free disk, at most 16 GiB.
+      A node that has other clients keeps its sizes, and a warning is logged
+    - ``linger``: seconds that the node waits for another client. With 0, the last client waits in
+      `Client.close`, or at the program's end, until the node has saved the cache and stopped
+    - ``options``: as for `Client`, except ``nodes`` and ``keys``; ``timeout`` defaults to 10 s
+
+    ValueError or TypeError for an invalid argument; Unavailable if the directory cannot be used or
+    the node cannot start; DeadlineExceeded if that takes over 120 s; ProtocolError if the node of
+    an incompatible version has clients. If the node dies, the next call starts another."""
+    node = LocalNode.of(directory, linger, hot=hot, warm=warm, cold=cold)
+    client = LocalClient(node, **checked(options))
+    run(join_first(client), sleep)
+    return client
+
+
+def checked(options: ClientOptions) -> dict[str, Any]:
+    if unknown := options.keys() - ClientOptions.__annotations__.keys():
+        raise TypeError(f"a local client takes no argument {min(unknown)!r}")
+    return {"timeout": TIMEOUT_S, **options}
+
+
+def join_first(client: LocalHandle) -> Script[None]:
+    """Join before the first call, for as long as a start may take."""
+    node = client._node
+    try:
+        yield from node.join(time.monotonic() + START_S)
+    except BaseException:  # a notebook keeps the traceback, and with it the client
+        node.leave()
+        raise
+
+
+class LocalHandle(Handle[Any]):
+    """The common part of both local clients. A copy made by pickling joins at its first call."""
+
+    def __init__(self, nodes: LocalNode, **options: Any) -> None:
+        node, keys = copy(nodes), nodes.directory.keys  # a copied client is closed by itself
+        node.prepare()
+        try:
+            load_client_keys(keys)
+        except ValueError as error:
+            raise Unavailable(f"the keys in {keys} are damaged: remove that directory") from error
+        options["keys"] = keys
+        super().__init__(node, **options)
+
+    @property
+    def _node(self) -> LocalNode:
+        node = self._options.seeds
+        assert isinstance(node, LocalNode)
+        return node
+
+    def __repr__(self) -> str:
+        parent = str(self._node.directory.parent)
+        return f"{type(self).__name__}({parent!r}, namespace={self.namespace!r})"
+
+    def _stands_for(self) -> object:
+        """Not the address, which is another one next time."""
+        return str(self._node.directory.parent), self.namespace
+
+    def _join_for(self, operation: Operation) -> Script[None]:
+        """Waiting for a node is part of the operation's time."""
+        operation.until = min(operation.until, time.monotonic() + self._options.timeout)
+        yield from self._node.join(operation.until)
+        for session in self._connection.sessions():
+            session.forget_outages()
+
+    def _close(self) -> Script[None]:
+        try:
+            yield from super()._close()
+        except BaseException:
+            self._node.leave()
+            raise
+        if self._owns_connection:
+            yield from self._node.close()
+
+
+class LocalClient(LocalHandle, Client):
+    """A `Client` that `local` has made."""
+
+    def _carry_out(self, step: Step) -> Any:
+        if isinstance(step, Operation) and not self._node.is_joined:
+            run(self._join_for(step), sleep)
+        return super()._carry_out(step)

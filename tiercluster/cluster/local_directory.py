@@ -1,0 +1,235 @@
+"""The directory of a local node, through which it and its clients find each other.
+
+    DIRECTORY/tiercluster-UID/    only its user may enter
+        keys/        as `tiercluster keygen` makes them; the node admits no others
+        users        each client holds a shared lock; its text: seconds to linger after the last
+        starting     locked until a new node serves; its text: why the last start failed
+        running      locked by the node, until its process ends
+        serving      locked by the node, until it begins to stop; its text: a `Serving`
+        data-N/      the node's --data; N is the version of the protocol
+        log, log.1
+
+All locks are those of flock(2): they end with their process, however it ends, and the child of a
+fork shares them. Different versions of tiercluster meet here, so names and fields must not change.
+What touches the disk raises OSError.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import stat
+import tempfile
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, fields
+from pathlib import Path
+
+from .errors import Unavailable
+from .net.curve_keys import CLIENT, SERVER, make_keys
+
+START_S = 120.0  # for a node to start, or to save its entries and stop
+MAX_TEXT_BYTES = 64 * 1024  # that are read of a file
+SPARE_PARENT = Path("/var/tmp")
+MOUNTS = Path("/proc/self/mountinfo")
+NETWORK_FILE_SYSTEMS = frozenset(
+    {"nfs", "nfs4", "cifs", "smb3", "afs", "lustre", "gpfs", "beegfs", "ceph", "panfs", "wekafs"}
+    | {"fuse.sshfs", "fuse.glusterfs", "fuse.ceph-fuse", "fuse.juicefs", "fuse.gcsfuse"}
+)
+# Version control and backup tools pass over a directory that has these.
+TAGS = {".gitignore": "*\n", "CACHEDIR.TAG": "Signature: 8a477f597d28d172789f06886806bc55\n"}
+
+
+class LockFile:
+    """An open file, created if need be. It is closed with its last reference."""
+
+    def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
+        self.path, self._open = path, list[int]()
+        self.descriptor = os.open(path, flags | os.O_NOFOLLOW, 0o600)
+        self._open.append(self.descriptor)
+
+    def close(self) -> None:
+        with suppress(IndexError, OSError):  # closed already, perhaps by another thread
+            os.close(self._open.pop())
+
+    def __del__(self) -> None:
+        """Not `weakref.finalize`, which does nothing once the program has begun to exit."""
+        self.close()
+
+    def take(self, mode: int) -> bool:
+        """Take the lock, LOCK_SH or LOCK_EX, if that is possible now."""
+        try:
+            fcntl.flock(self.descriptor, mode | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+    def release(self) -> None:
+        """Unlike `close`, this also ends the lock for the children that have inherited it."""
+        fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+
+    @contextmanager
+    def taken(self, mode: int) -> Iterator[bool]:
+        """`take`, for the time of a block."""
+        try:
+            yield self.take(mode)
+        finally:
+            self.release()
+
+    @property
+    def is_held(self) -> bool:
+        """Whether somebody else has the exclusive lock."""
+        with self.taken(fcntl.LOCK_SH) as is_free:
+            return not is_free
+
+    @property
+    def is_in_place(self) -> bool:
+        """False once it was removed, moved or replaced."""
+        try:
+            return os.path.samestat(self.stat(), self.path.stat())
+        except OSError:
+            return False
+
+    def stat(self) -> os.stat_result:
+        return os.fstat(self.descriptor)
+
+    def read(self) -> str:
+        return os.pread(self.descriptor, MAX_TEXT_BYTES, 0).decode(errors="replace")
+
+    def write(self, text: str) -> None:
+        os.ftruncate(self.descriptor, os.pwrite(self.descriptor, text.encode(), 0))
+
+
+@dataclass(frozen=True, slots=True)
+class Serving:
+    """What a node tells about itself. ``network``: see `this_network`; ``sizes``: bytes, by tier;
+    ``began_empty``: the node before it did not save its entries."""
+
+    address: str
+    pid: int
+    version: str
+    protocol: int
+    host: str
+    network: str
+    sizes: Mapping[str, int]
+    began_empty: bool
+
+    @classmethod
+    def read(cls, file: LockFile) -> Serving | None:
+        """None if the file is damaged, or another user's."""
+        try:
+            found = json.loads(file.read())
+            serving = cls(*(found[field.name] for field in fields(cls)))
+        except (ValueError, KeyError, TypeError):
+            return None
+        return serving if file.stat().st_uid == os.geteuid() else None
+
+
+class LocalDirectory:
+    """``parent``: the directory that the user has named."""
+
+    def __init__(self, parent: Path) -> None:
+        self.parent = parent
+        self.path = path = parent / f"tiercluster-{os.geteuid()}"
+        self.keys, self.log = path / "keys", path / "log"
+        self.users, self.starting = path / "users", path / "starting"
+        self.running, self.serving = path / "running", path / "serving"
+
+    def prepare(self) -> None:
+        """Create what is missing. Unavailable if no local node may use this place."""
+        if kind := network_file_system(self.parent):
+            raise Unavailable(
+                f"{self.parent} is on a network file system ({kind}), but a local node serves one "
+                "machine: name a directory on this machine's disk, or run a cluster"
+            )
+        if (self.parent / "lock").exists() and (self.parent / "cold").is_dir():
+            raise Unavailable(
+                f"{self.parent} is the --data of `tiercluster start`: reach that node with "
+                "Client('HOST:PORT'), or name another directory"
+            )
+        self.parent.mkdir(0o700, parents=True, exist_ok=True)
+        self.path.mkdir(0o700, exist_ok=True)
+        self._check_private()
+        if not self.keys.exists():
+            self._furnish()
+
+    def _check_private(self) -> None:
+        found = self.path.lstat()
+        if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
+            raise Unavailable(
+                f"{self.path} is a link, or belongs to another user: remove it, or name another "
+                "directory"
+            )
+        if found.st_mode & 0o077:
+            raise Unavailable(
+                f"{self.path} is open to other users: remove it, or run `chmod -R go= {self.path}` "
+                "if you trust them"
+            )
+
+    def _furnish(self) -> None:
+        """Many processes may do this at once: the keys of the first one stay."""
+        for name, text in TAGS.items():
+            (self.path / name).write_text(text)
+        with tempfile.TemporaryDirectory(dir=self.path) as scratch:
+            keys = Path(scratch, "keys")
+            for name in (SERVER, CLIENT):
+                make_keys(keys, name)
+            try:
+                keys.rename(self.keys)
+            except OSError:
+                if not self.keys.exists():
+                    raise
+
+    def last_serving(self) -> tuple[LockFile, Serving] | None:
+        """The file of the node that served last, and may still; None if there is none."""
+        try:
+            file = LockFile(self.serving, os.O_RDONLY)
+        except FileNotFoundError:
+            return None
+        serving = Serving.read(file)
+        return None if serving is None else (file, serving)
+
+    @contextmanager
+    def unused(self, users: LockFile) -> Iterator[bool | None]:
+        """Whether the node has no client; if so, none can join until the block ends. None while
+        another process asks the same: its lock on ``users`` would look like that of a client."""
+        with LockFile(self.path, os.O_RDONLY).taken(fcntl.LOCK_EX) as is_our_turn:
+            if not is_our_turn:
+                yield None
+                return
+            with users.taken(fcntl.LOCK_EX) as is_unused:
+                yield is_unused
+
+
+def default_parent() -> Path:
+    """The user's directory for caches; SPARE_PARENT if that is read-only or on the network."""
+    path = Path(os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache"))
+    is_usable = path.is_absolute() and os.access(_nearest(path), os.W_OK)
+    return path if is_usable and not network_file_system(path) else SPARE_PARENT
+
+
+def network_file_system(path: Path) -> str:
+    """The type of the path's file system, if it is known to be on the network; only on Linux."""
+    with suppress(OSError):
+        device = _nearest(path).stat().st_dev
+        number = f"{os.major(device)}:{os.minor(device)}"
+        for words in map(str.split, MOUNTS.read_text(errors="replace").splitlines()):
+            if words[2:3] == [number] and "-" in words:
+                kind = words[words.index("-") + 1]
+                return kind if kind in NETWORK_FILE_SYSTEMS else ""
+    return ""
+
+
+def _nearest(path: Path) -> Path:
+    """The path itself if it exists, else the directory in which it would be created."""
+    return next(one for one in (path, *path.parents) if os.path.exists(one))
+
+
+def this_network() -> str:
+    """The same in all processes for which 127.0.0.1 is the same; empty if it is not known."""
+    try:
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+        return f"{boot} {os.readlink('/proc/self/ns/net')}"
+    except OSError:
+        return ""

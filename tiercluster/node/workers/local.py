@@ -1,0 +1,241 @@
+"""The process of a local node, which the clients of `tiercluster.local` start.
+
+    waits for its predecessor to end --> starts --> serves --no client for the linger--> stops
+                                                           --SIGTERM, SIGINT, SIGHUP--> stops
+    any --its directory is removed--> exits at once: the path may be another node's by now
+
+It is a cluster of one with keys, on free loopback ports, without an HTTP or a Redis port.
+`cluster/local_directory.py` describes the files.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import os
+import shutil
+import signal
+import socket
+import threading
+import time
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import asdict, replace
+from pathlib import Path
+
+import structlog
+
+from tiercluster import __version__
+from tiercluster.cluster.local_directory import (
+    START_S,
+    LocalDirectory,
+    LockFile,
+    Serving,
+    this_network,
+)
+from tiercluster.cluster.net.curve_keys import make_keys
+from tiercluster.codec import PROTOCOL
+from tiercluster.node.cold.marker import MARKER_NAME
+from tiercluster.node.security import NODES
+from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings
+
+from .process import Node, StartError, run_node
+
+ID = "local"
+MEMORY_BYTES = 128 * MiB  # of hot, and of warm; the page cache holds more, and gives it back
+LEAST_DISK_BYTES, MOST_DISK_BYTES, DISK_SHARE = 256 * MiB, 16 * 1024 * MiB, 4
+# There is no other node to fail over to, so a disk that a laptop keeps busy is better waited for.
+DISK_DEADLINE_S, STOP_GRACE_S = 5.0, 30.0
+MAX_LOG_BYTES = MiB  # of the log, and of the one before it
+POLL_S = 0.2
+
+log = structlog.get_logger("tiercluster.local")
+
+
+def main(parent: str, sizes: str) -> int:
+    """Run the node, and return its exit code. ``sizes``: bytes by tier, in JSON. Our stderr is the
+    file ``starting``, which the client has locked for us."""
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    os.environ.pop("NOTIFY_SOCKET", None)  # that of the client's service
+    start = _Start()
+    try:
+        return _run(LocalDirectory(Path(parent)), json.loads(sizes), start)
+    except (StartError, OSError) as error:
+        start.end(str(error))
+        log.error("local_node_failed", error=str(error))
+        return 1
+    finally:
+        start.end("it has ended before it was ready; see its log")
+
+
+def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> int:
+    running = LockFile(directory.running)
+    fcntl.flock(running.descriptor, fcntl.LOCK_EX)
+    with directory.log.open("ab") as file:
+        os.dup2(file.fileno(), 2)
+    with suppress(FileExistsError):
+        make_keys(directory.keys / NODES, ID)
+    settings = _settings(directory, sizes)
+    for other in set(directory.path.glob("data-*")) - {settings.data}:
+        shutil.rmtree(other)  # a return to that version would find values that are out of date
+    attendant = _Attendant(directory, running, _serving(settings), start)
+    return run_node(settings, attendant.announce, attendant.attend)
+
+
+def _settings(directory: LocalDirectory, given: Mapping[str, int]) -> NodeSettings:
+    """A size that is not given stays as it was: a smaller disk would lose entries."""
+    free_bytes = shutil.disk_usage(directory.path).free
+    disk_bytes = min(max(free_bytes // DISK_SHARE // MiB * MiB, LEAST_DISK_BYTES), MOST_DISK_BYTES)
+    last = directory.last_serving()
+    first = {"hot": MEMORY_BYTES, "warm": MEMORY_BYTES, "cold": disk_bytes}
+    sizes = {**first, **(last[1].sizes if last else {}), **given}
+    usual, (listen, raft) = NodeSettings(), _free_addresses()
+    return NodeSettings(
+        id=ID,
+        cluster=ID,
+        listen=listen,
+        raft=raft,
+        data=directory.path / f"data-{PROTOCOL}",
+        keys=directory.keys,
+        stop_grace_s=STOP_GRACE_S,
+        hot=replace(usual.hot, capacity_bytes=sizes["hot"]),
+        warm=replace(usual.warm, capacity_bytes=sizes["warm"]),
+        cold=replace(usual.cold, capacity_bytes=sizes["cold"], deadline_s=DISK_DEADLINE_S),
+        detector=DetectorSettings(rejoin_max_s=0.0),  # its return costs no other member anything
+    )
+
+
+def _free_addresses() -> list[str]:
+    with socket.socket() as one, socket.socket() as other:
+        for probe in (one, other):
+            probe.bind(("127.0.0.1", 0))
+        return [f"127.0.0.1:{probe.getsockname()[1]}" for probe in (one, other)]
+
+
+def _serving(settings: NodeSettings) -> Serving:
+    tiers = {"hot": settings.hot, "warm": settings.warm, "cold": settings.cold}
+    is_saved = (settings.data / "cold" / MARKER_NAME).exists()
+    return Serving(
+        address=settings.listen,
+        pid=os.getpid(),
+        version=__version__,
+        protocol=PROTOCOL,
+        host=socket.gethostname(),
+        network=this_network(),
+        sizes={name: tier.capacity_bytes for name, tier in tiers.items()},
+        began_empty=settings.data.exists() and not is_saved,
+    )
+
+
+class _Start:
+    """The lock of ``starting``, for which the clients wait."""
+
+    def __init__(self) -> None:
+        self._descriptors = [os.dup(2)]
+
+    def end(self, failure: str = "") -> None:
+        """Only the first call counts, from whatever thread."""
+        with suppress(IndexError):
+            descriptor = self._descriptors.pop()
+            with suppress(OSError):  # the disk is full
+                text = failure.encode(errors="replace")
+                os.ftruncate(descriptor, os.pwrite(descriptor, text, 0))
+            fcntl.flock(descriptor, fcntl.LOCK_UN)
+            os.close(descriptor)
+
+
+class _Attendant:
+    """The thread that tells the clients of the node, and stops it when they are gone."""
+
+    def __init__(
+        self, directory: LocalDirectory, running: LockFile, serving: Serving, start: _Start
+    ) -> None:
+        self._directory, self._serving, self._start = directory, serving, start
+        self._users = LockFile(directory.users)
+        self._needed = [running, self._users, LockFile(directory.keys, os.O_RDONLY)]
+        self._is_ready = threading.Event()
+        self._signal = ""
+        self._used_at, self._joined_ns = 0.0, 0
+
+    def announce(self, node: str) -> None:
+        self._is_ready.set()
+
+    def attend(self, node: Node) -> None:
+        """A second signal does not end this node at once: it may come from a machine that shuts
+        down just after the last client has gone, and would cost the whole cache."""
+
+        def note(number: int, frame: object) -> None:
+            self._signal = signal.Signals(number).name
+
+        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(number, note)
+        threading.Thread(target=self._run, args=(node,), name="local", daemon=True).start()
+
+    def _run(self, node: Node) -> None:
+        # No stop begins before the node is ready: its store is open then, and no longer marked as
+        # cleanly closed, but the entries are not adopted yet. They would all be lost.
+        until = time.monotonic() + START_S
+        while not self._is_ready.wait(POLL_S):
+            self._look_around()
+            if time.monotonic() > until:
+                self._start.end(f"it does not get ready; see {self._directory.log}")
+                os._exit(1)
+        try:
+            self._serve()
+        except OSError as error:
+            log.error("local_node_failed", error=str(error))
+            self._start.end(str(error))
+        node.stop()
+        while True:
+            self._look_around()
+            time.sleep(POLL_S)
+
+    def _serve(self) -> None:
+        """Each node has a new file, so that the lock on the old one tells a client of its end."""
+        path = self._directory.serving
+        serving = LockFile(path.with_suffix(".new"))
+        try:
+            fcntl.flock(serving.descriptor, fcntl.LOCK_EX)
+            serving.write(json.dumps(asdict(self._serving)))
+            serving.path = serving.path.replace(path)
+            self._start.end()
+            while not self._signal and serving.is_in_place and not self._retire_if_unused(serving):
+                time.sleep(POLL_S)
+                self._look_around()
+        finally:
+            serving.close()
+        log.info("local_node_stops", because=self._signal or "it has no clients")
+
+    def _retire_if_unused(self, serving: LockFile) -> bool:
+        """A client that came and went between two looks has left the time of its write."""
+        with self._directory.unused(self._users) as is_unused:
+            now, joined_ns = time.monotonic(), self._users.stat().st_mtime_ns
+            if is_unused is False or joined_ns != self._joined_ns:
+                self._used_at, self._joined_ns = now, joined_ns
+            if not is_unused or now < self._used_at + self._linger_s():
+                return False
+            serving.release()
+            return True
+
+    def _linger_s(self) -> float:
+        try:
+            return float(self._users.read())
+        except ValueError:
+            return 0.0
+
+    def _look_around(self) -> None:
+        if not all(file.is_in_place for file in self._needed):
+            os._exit(1)
+        with suppress(OSError):
+            self._trim_log()
+
+    def _trim_log(self) -> None:
+        """It is cut in place, because the cold process has it open, too."""
+        if os.fstat(2).st_size > MAX_LOG_BYTES:
+            path = self._directory.log
+            try:
+                with path.open("rb") as full:
+                    full.seek(-MAX_LOG_BYTES, os.SEEK_END)
+                    path.with_suffix(".1").write_bytes(full.read(MAX_LOG_BYTES))
+            finally:
+                os.ftruncate(2, 0)
