@@ -18,7 +18,7 @@ import time
 import weakref
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from functools import lru_cache
+from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Self
 
@@ -276,8 +276,9 @@ def _recent_failure(starting: LockFile) -> str:
 def _end_if_unused(directory: LocalDirectory, until: float) -> Script[None]:
     """Cut the node's linger short, and wait until it has ended or has a client."""
     with suppress(OSError):  # the directory was removed, which ends the node, too
-        users, locks = LockFile(directory.users), (directory.starting, directory.running)
-        while time.monotonic() < until and any(LockFile(path).is_held for path in locks):
+        existing = partial(LockFile, flags=os.O_RDWR)  # a new file would make its removal fail
+        users, locks = existing(directory.users), (directory.starting, directory.running)
+        while time.monotonic() < until and any(existing(path).is_held for path in locks):
             with directory.unused(users) as is_unused:
                 if is_unused:
                     users.write(_linger_text(0.0))
