@@ -10,6 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import cbor2
+import numpy
+import pyarrow
 import zstandard
 
 from tiercluster import codec
@@ -296,6 +298,8 @@ def values() -> tuple[bytes, ...]:
     cbor_, json_ = ValueCodec("cbor"), ValueCodec("json")
     made = [cbor_.encode(v) for v in (1, b"x", {"a": [1, None, 2.5]}, {1, 2}, Decimal("1.5"))]
     made += [cbor_.encode(2**100), json_.encode({"a": [1, "x", None]})]
+    table = pyarrow.table({"a": [[1], None], "b": pyarrow.array(["x", "y"]).dictionary_encode()})
+    made += [cbor_.encode(v) for v in ([numpy.ones(2, "i1,f4"), numpy.int8(1)], table)]
     stored = [bytes((flags,)) + data for data, flags in made]
     return (*stored, bytes((Encoding.PICKLE,)) + b"\x80\x04N.")
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import ctypes
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from hashlib import sha256
 from typing import Final
 
 Buffer = bytes | bytearray | memoryview  # flat, so that `len` counts its bytes
@@ -31,6 +32,14 @@ class Section:
     def content(self) -> object:
         """What stands for it in a fingerprint: the same however it lies in memory."""
         raise NotImplementedError
+
+
+def digest(buffers: Iterable[Buffer]) -> bytes:
+    """For `Section.content`. Not xxhash: visitors choose arguments."""
+    hashed = sha256()
+    for buffer in buffers:
+        hashed.update(buffer)
+    return hashed.digest()
 
 
 def join(sections: Iterable[Sequence[Buffer]]) -> list[Buffer]:

@@ -29,6 +29,7 @@ from enum import Enum, IntEnum
 from fractions import Fraction
 from functools import partial
 from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
+from uuid import UUID
 
 import cbor2
 from xxhash import xxh3_128_digest
@@ -164,10 +165,15 @@ def _fraction(item: Any, immutable: bool) -> Fraction:
     return Fraction(*item)
 
 
+def _uuid(item: Any, immutable: bool) -> UUID:
+    return UUID(bytes=shapes.exactly(bytes, item))  # it would compare each cell of a frame to None
+
+
 _DECODERS: dict[int, Callable[[Any, bool], Any]] = {
     2: _big_int,
     3: _negative_big_int,
     30: _fraction,
+    37: _uuid,
     shapes.NAMED: shapes.read_named,
     **dict.fromkeys((25, 28, 29, 35, 36, 256), _refuse_tag),
 }

@@ -51,7 +51,7 @@ from .sections import Section
 MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack of cbor2 (SIGSEGV)
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
 NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
-LIBRARIES: Final = frozenset(("numpy",))
+LIBRARIES: Final = frozenset(("numpy", "pandas", "polars", "pyarrow"))
 _SECTION = "section"  # the name of what stands in the CBOR for the next section
 _JSON_LEAVES: frozenset[type] = frozenset((str, int, float, bool, type(None)))
 _LEAVES = _JSON_LEAVES | {bytes}
@@ -214,6 +214,7 @@ _SHAPES: dict[type, Shape] = {
     bytearray: Shape(lambda item: [bytes(item)], lambda kind, data: kind(memoryview(data))),
     **dict.fromkeys((datetime, time), Shape(_clock_parts, _of_clock)),
     timedelta: Shape(lambda item: [item.days, item.seconds, item.microseconds], _called),
+    range: Shape(lambda item: [item.start, item.stop, item.step], _called),
     timezone: Shape(lambda zone: zone.__getinitargs__(), _called),
     cbor2.CBORTag: Shape(lambda tag: [tag.tag, tag.value], _called),  # so no reader interprets it
     ZoneInfo: Shape(_zone_parts, _of_text),

@@ -136,7 +136,7 @@ def local_class() -> Any:
     [
         (row_of_sqlite, "something else"),
         (lambda: deque([1]), "something else"),
-        (lambda: range(3), "pickle"),
+        (lambda: slice(3), "pickle"),
         (lambda: SimpleNamespace(a=1), "pickle"),
         (lambda: Text("x"), "something else"),
         (lambda: re.compile("a"), "pickle"),
@@ -261,3 +261,8 @@ def test_the_name_of_a_field_may_have_a_space() -> None:
 def test_a_tag_of_cbor_comes_back_as_that_tag(tag: int) -> None:
     value = cbor2.CBORTag(tag, cbor2.CBORTag(35, ["a", 5]))
     assert CBOR.decode(*CBOR.encode(value)) == value
+
+
+def test_a_range_comes_back_with_its_own_bounds() -> None:
+    for value in (range(9, 1, -2), range(1, 1), range(2**70)):
+        assert repr(CBOR.decode(*CBOR.encode(value))) == repr(value)

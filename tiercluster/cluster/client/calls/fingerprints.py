@@ -2,7 +2,8 @@
 same in every process. What has no such fingerprint is refused.
 
 Types, the order of a dict, zones and every attribute count. Addresses (``is``, ``id``) and the
-order of a set do not: Python promises neither. A class or a module counts by its name. See
+order of a set do not: Python promises neither. A class or a module counts by its name. Arrays and
+tables count by the parts that they are stored as, not by where these lie in memory. See
 docs/decisions/0030-cached-functions.md.
 """
 
@@ -40,10 +41,13 @@ from tiercluster.cluster.protocol.classes import (
     SCRIPT,
     SCRIPTS,
     attributes,
+    class_named,
     module_of,
     name_of,
     native_base,
 )
+from tiercluster.cluster.protocol.sections import Section
+from tiercluster.cluster.protocol.shapes import library_name, library_shape
 
 MAX_DEPTH: Final = 100
 MAX_CODES: Final = 4096  # code objects whose reading is remembered
@@ -119,6 +123,12 @@ class _Description:
             raise TypeError(f"a {kind.__qualname__} only stands in for another object")
         if isinstance(value, type):
             return ["class", *_class(value)]
+        if name := library_name(kind):
+            return [name, *self._each(library_shape(kind).parts(value), levels)]
+        if isinstance(value, Section):
+            return ["section", self.of(value.content(), levels)]
+        if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
+            return self.of(value.view(kind.__base__), levels)  # what joblib makes of a large array
         return ["object", _class(kind), *self._each(_state(value), levels)]
 
     def _each(self, items: Collection[Any], levels: int) -> list[Any]:

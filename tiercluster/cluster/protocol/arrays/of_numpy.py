@@ -10,15 +10,14 @@ import ast
 import math
 import re
 import struct
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import lru_cache
-from hashlib import sha256
 from typing import Any, Final
 
 import numpy
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
-from tiercluster.cluster.protocol.sections import ALIGNMENT, Buffer, Section
+from tiercluster.cluster.protocol.sections import ALIGNMENT, Buffer, Section, digest
 from tiercluster.cluster.protocol.shapes import Shape, exactly
 
 MAX_DTYPE_CHARS: Final = 32 * 1024  # about 1,500 fields
@@ -66,13 +65,6 @@ def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
 def elements(array: Any) -> memoryview:
     """A copy only if there are gaps between them."""
     return memoryview(array.ravel("F" if array.flags.fnc else "C").view(numpy.uint8))
-
-
-def digest(buffers: Iterable[Buffer]) -> bytes:
-    hashed = sha256()
-    for buffer in buffers:
-        hashed.update(buffer)
-    return hashed.digest()
 
 
 def read_npy(section: Any) -> Any:

@@ -1,0 +1,296 @@
+"""Values of pandas, Arrow and polars come back as they were or are refused, and hostile ones cost
+no more than their size."""
+
+import struct
+import subprocess
+import sys
+import tracemalloc
+
+import cbor2
+import numpy
+import pandas
+import polars
+import pyarrow
+import pytest
+
+from tests.harness.tables import BERLIN, all_values, assert_same
+from tiercluster.cluster.protocol import sections
+from tiercluster.cluster.protocol.arrays.ipc import MAX_DICTIONARY_READS, MAX_TYPE_DEPTH
+from tiercluster.cluster.protocol.arrays.of_numpy import Npy
+from tiercluster.cluster.protocol.arrays.of_pandas import MAX_LEVELS
+from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
+from tiercluster.errors import SerializationError
+
+CBOR = ValueCodec("cbor")
+VALUES = all_values()
+
+
+@pytest.mark.parametrize("name", VALUES)
+def test_a_value_comes_back_as_it_was(name):
+    assert_same(CBOR.decode(*CBOR.encode({"in": [VALUES[name]]}))["in"][0], VALUES[name])
+
+
+def test_every_cell_of_a_frame_can_be_written_and_no_other_reader_sees_it():
+    frame = VALUES["pandas frame"].drop(columns="arrow list")
+    stored = CBOR.encode(frame)
+    found = CBOR.decode(*stored)
+    for at in range(frame.shape[1]):
+        found.iat[0, at] = frame.iat[2, at]
+        assert repr(found.iat[0, at]) == repr(frame.iat[2, at])
+    assert_same(CBOR.decode(*stored), frame)
+
+
+@pytest.mark.parametrize("make", [pandas.DataFrame, pyarrow.table, polars.DataFrame])
+def test_columns_of_numbers_are_copied_neither_to_be_sent_nor_to_be_read(make):
+    columns = {name: numpy.ones(200_000, code) for name, code in zip("abcd", "ddld", strict=True)}
+    table, size = make(columns), 4 * 8 * 200_000
+    CBOR.decode(*CBOR.encode(table[:2]))  # imports
+    tracemalloc.start()
+    try:
+        buffers, flags = CBOR.encode_buffers(table)
+        data = bytearray().join(buffers)
+        found = CBOR.decode(data, flags)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    for name in columns:
+        assert any(numpy.shares_memory(table[name], numpy.asarray(one)) for one in buffers)
+        assert numpy.shares_memory(found[name], data)
+    assert peak < 1.2 * size
+
+
+class Watched(pyarrow.ExtensionType):
+    made = 0
+
+    def __init__(self):
+        super().__init__(pyarrow.int8(), "tests.watched")
+
+    def __arrow_ext_serialize__(self):
+        return b""
+
+    @classmethod
+    def __arrow_ext_deserialize__(cls, storage_type, serialized):
+        cls.made += 1
+        return cls()
+
+
+def watched():
+    return pyarrow.table({"w": Watched().wrap_array(pyarrow.array([1], "int8"))})
+
+
+def named_frame():
+    frame = pandas.DataFrame({"a": [1]})
+    frame.source = "x"
+    return frame
+
+
+def nested(levels):
+    kind = pyarrow.int8()
+    for _ in range(levels):
+        kind = pyarrow.list_(kind)
+    return pyarrow.nulls(1, kind)
+
+
+def shared_dictionary():
+    chunk = pyarrow.DictionaryArray.from_arrays([0], ["x" * 200_000])
+    return pyarrow.chunked_array([chunk] * 2 * MAX_DICTIONARY_READS)
+
+
+REFUSED = {
+    "put it in .attrs": named_frame,
+    "SparseArray would come back": lambda: pandas.Series([0, 1], dtype="Sparse[int]"),
+    "object would come back": lambda: pandas.Series([object()]),
+    "Sub would come back": lambda: type("Sub", (pandas.DataFrame,), {})(),
+    "tzfile would come back": lambda: BERLIN.tz_convert("dateutil/Asia/Tokyo"),
+    "freq to None": lambda: pandas.bdate_range(
+        "2026", periods=2, freq="C", holidays=["2026-12-24"]
+    ),
+    f"than {MAX_LEVELS} levels": lambda: pandas.MultiIndex.from_arrays([[1]] * (MAX_LEVELS + 1)),
+    "an index has the dtype": lambda: pandas.Index(pandas.arrays.ArrowExtensionArray(nested(1))),
+    "its storage type": watched,
+    "cast it to large_string": lambda: pyarrow.array(["a"], pyarrow.string_view()),
+    "Invalid UTF8": lambda: pyarrow.array([b"\xff"]).view(pyarrow.string()),
+    f"than {MAX_TYPE_DEPTH} levels": lambda: nested(MAX_TYPE_DEPTH),
+    "combine_chunks": shared_dictionary,
+    "'a', Object": lambda: polars.Series("a", [object()], dtype=polars.Object),
+    "'a', Int128": lambda: polars.Series("a", [1], dtype=polars.Int128),
+    "LazyFrame would come back": polars.LazyFrame,
+}
+
+
+@pytest.mark.parametrize("advice", REFUSED)
+def test_what_would_not_come_back_is_refused(advice):
+    with pytest.raises(SerializationError, match=advice):
+        CBOR.encode(REFUSED[advice]())
+
+
+# --- hostile bytes --------------------------------------------------------------------------------
+
+
+def named(name, *parts):
+    return cbor2.CBORTag(27, [name, *parts])
+
+
+SECTION, HUGE = named("section"), named("range", 0, 2**40, 1)
+ARRAY, NOTES = named("numpy.ndarray", SECTION), named("tuple", {}, True)
+HUGE_AXIS = named("tuple", HUGE, None)
+
+
+def read(value, *files):
+    parts = [cbor2.dumps(value), *files]
+    return CBOR.decode(b"".join(sections.join([one] for one in parts)), Encoding.CBOR_SECTIONS)
+
+
+def npy(array):
+    return b"".join(Npy(array).buffers())
+
+
+def stream(*tables, **options):
+    sink = pyarrow.BufferOutputStream()
+    options = pyarrow.ipc.IpcWriteOptions(**options)
+    with pyarrow.ipc.new_stream(sink, tables[0].schema, options=options) as writer:
+        for table in tables:
+            writer.write_table(table)
+    return sink.getvalue().to_pybytes()
+
+
+def changed(data, old, new):
+    assert old in data
+    return data.replace(old, new)
+
+
+def words(*values):
+    return pyarrow.table({"a": pyarrow.array(values).dictionary_encode()})
+
+
+def one_name_for_all_fields():
+    data = bytearray(stream(pyarrow.table({"x" * 4000: [1], "second": [1]})))
+    long, short = data.index(b"x" * 4000) - 4, data.index(b"second") - 4
+    for at in range(0, short, 4):
+        if at + struct.unpack_from("<I", data, at)[0] == short:
+            struct.pack_into("<I", data, at, long - at)
+    return bytes(data)
+
+
+def overlapping():
+    data = stream(pyarrow.table({"a": numpy.ones(100), "b": numpy.ones(100)}))
+    return changed(data, struct.pack("<QQ", 0, 800), struct.pack("<QQ", 0, 1600))
+
+
+HOSTILE_STREAMS = {
+    "compressed": lambda: stream(pyarrow.table({"a": numpy.zeros(10**5)}), compression="zstd"),
+    "another version": lambda: stream(words("a"), metadata_version=pyarrow.ipc.MetadataVersion.V4),
+    "unexpected message": lambda: stream(words("a"), words("a", "b"), emit_dictionary_deltas=True),
+    "too many cells": lambda: changed(
+        stream(pyarrow.table({"a": pyarrow.nulls(777)})),
+        struct.pack("<Q", 777),
+        struct.pack("<Q", 2**50),
+    ),
+    "header overlap": one_name_for_all_fields,
+    "batch overlap": overlapping,
+    "(?i)offset": lambda: changed(
+        stream(pyarrow.table({"a": ["abc", "defg"]})),
+        struct.pack("<3i", 0, 3, 7),
+        struct.pack("<3i", 0, 2**30, 7),
+    ),
+    "cut off": lambda: stream(words("a"))[:-20],
+}
+
+
+@pytest.mark.parametrize("kind", ["pyarrow.Table", "polars.DataFrame"])
+@pytest.mark.parametrize("why", HOSTILE_STREAMS)
+def test_a_hostile_stream_is_refused(kind, why):
+    with pytest.raises(SerializationError, match=why):
+        read(named(kind, SECTION), HOSTILE_STREAMS[why]())
+
+
+def test_the_code_of_an_extension_type_does_not_run():
+    data = stream(watched())
+    pyarrow.register_extension_type(Watched())
+    try:
+        before = Watched.made
+        with pytest.raises(SerializationError, match="extension type"):
+            read(named("pyarrow.Table", SECTION), data)
+        assert Watched.made == before
+    finally:
+        pyarrow.unregister_extension_type("tests.watched")
+
+
+def test_polars_is_given_no_type_that_it_would_expand():
+    cells = pyarrow.DictionaryArray.from_arrays([0] * 1000, [[1] * 1000])
+    with pytest.raises(SerializationError, match="not written by polars"):
+        read(named("polars.DataFrame", SECTION), stream(pyarrow.table({"a": cells})))
+
+
+NO_ROWS = named("tuple", named("range", 0, 0, 1), None)
+HOSTILE_VALUES = {
+    "a set of a range": (cbor2.CBORTag(258, HUGE),),
+    "objects of a range": (named("numpy.ndarray", named("tuple", 1), False, HUGE),),
+    "an index of a range": (named("pandas.Index", HUGE, None),),
+    "a series of a range": (named("pandas.Series", NOTES, HUGE_AXIS, None, HUGE),),
+    "a range that is not paid for": (named("pandas.RangeIndex", HUGE_AXIS, SECTION), b"\0"),
+    "categories": (named("pandas.Categorical", ARRAY, HUGE, False), npy(numpy.zeros(1, "i1"))),
+    "rows": (named("pandas.Series", NOTES, HUGE_AXIS, None, ARRAY), npy(numpy.zeros(1))),
+    "labels without columns": (named("pandas.DataFrame", NOTES, NO_ROWS, HUGE_AXIS),),
+    "columns without rows": (
+        named("pandas.DataFrame", NOTES, NO_ROWS, HUGE_AXIS, SECTION),
+        npy(numpy.zeros((0, 2**40))),
+    ),
+    "a code without a category": (
+        named("pandas.Categorical", ARRAY, named("pandas.Index", ARRAY, None), False),
+        npy(numpy.array([9])),
+        npy(numpy.zeros(1)),
+    ),
+    "a file as a zone": (
+        named("pandas.DatetimeIndex", ARRAY, "dateutil//dev/zero", None, None),
+        npy(numpy.zeros(1, "M8[s]")),
+    ),
+    "another class": (named("pandas.HDFStore", "file"),),
+}
+
+
+@pytest.mark.parametrize("name", HOSTILE_VALUES)
+def test_a_hostile_value_is_refused_without_taking_memory(name):
+    with pytest.raises(SerializationError) as refusal:
+        read(*HOSTILE_VALUES[name])
+    assert not isinstance(refusal.value.__cause__.__cause__, MemoryError)
+
+
+def test_pandas_is_not_led_to_spell_out_a_long_label_for_each_of_its_codes():
+    label = named("pandas.Index", named("numpy.ndarray", named("tuple", 1), False, ["x"]), None)
+    index = named("pandas.CategoricalIndex", named("pandas.Categorical", ARRAY, label, False), None)
+    for why, value in (
+        ("unique are not", named("pandas.MultiIndex", [index], [ARRAY], [None], None)),
+        ("unique are not", named("pandas.Series", named("tuple", {}, False), index, None, ARRAY)),
+        ("neither numbers", named("pandas.IntervalArray", index, index, "left")),
+    ):
+        with pytest.raises(SerializationError, match=why):
+            read(value, *[npy(numpy.zeros(3, "i1"))] * 2)
+
+
+IMPORTS = """
+import sys
+from tiercluster import Client
+from tiercluster.cluster.client.calls.fingerprints import fingerprint
+from tiercluster.cluster.protocol.serialization import ValueCodec
+def loaded():
+    return [name for name in ("numpy", "pandas", "polars", "pyarrow") if sys.modules.get(name)]
+codec = ValueCodec("cbor")
+codec.decode(*codec.encode({"a": (1, range(2))})), fingerprint(range(2))
+print(loaded())
+codec.decode(bytes.fromhex(sys.argv[1]), 9)
+print(loaded())
+sys.modules["polars"] = None
+try:
+    codec.decode(bytes.fromhex(sys.argv[2]), 9)
+except TypeError as error:
+    print(error)
+"""
+
+
+def test_a_library_is_imported_when_it_is_met_and_named_when_it_is_missing():
+    stored = [CBOR.encode(value)[0].hex() for value in (numpy.ones(1), polars.Series([1]))]
+    command = [sys.executable, "-c", IMPORTS, *stored]
+    lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
+    assert lines[:2] == ["[]", "['numpy']"]
+    assert "pip install 'tiercluster[polars]'" in lines[2]

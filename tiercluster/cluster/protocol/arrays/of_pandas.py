@@ -1,0 +1,376 @@
+"""Frames, series, indexes and scalars of pandas, taken apart into the arrays that they are made of.
+
+Not by `pyarrow.Table.from_pandas`, which changes objects, labels and frequencies, and whose way
+back follows instructions in the table's metadata. See docs/decisions/0037-arrays-and-tables.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import tzinfo
+from importlib import import_module
+from itertools import groupby
+from typing import Any, Final
+
+import numpy
+import pandas
+from pandas import arrays
+from pandas.api.extensions import ExtensionArray
+from pandas.tseries.frequencies import to_offset
+
+from tiercluster.cluster.protocol.classes import class_named, derives_from
+from tiercluster.cluster.protocol.sections import Buffer, Section, digest
+from tiercluster.cluster.protocol.shapes import Shape, exactly
+
+from .of_numpy import elements, header, read_npy
+
+MAX_LEVELS: Final = 64  # of a MultiIndex, whose lookup table grows with their square
+SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one by one
+_PLAIN = "biufcmM"  # kinds of dtypes
+_PYTZ = "pytz.tzinfo:BaseTzInfo"
+
+
+# --- frames and series ----------------------------------------------------------------------------
+
+
+class _Columns(Section):
+    """Neighbouring columns of one dtype, as one .npy array in Fortran order."""
+
+    def __init__(self, frame: Any) -> None:
+        self._frame = frame
+
+    def buffers(self) -> Sequence[Buffer]:
+        frame = self._frame
+        if len(frame) < SHORT_ROWS:
+            found = [numpy.asfortranarray(frame.to_numpy())]
+        else:
+            found = [column.to_numpy() for _, column in frame.items()]
+        return [header(found[0].dtype, frame.shape, True), *map(elements, found)]
+
+    def content(self) -> object:
+        return digest(self.buffers())
+
+
+def _frame_parts(frame: Any) -> list[Any]:
+    return [_notes(frame), _axis_part(frame.index), _axis_part(frame.columns), *_runs(frame)]
+
+
+def _runs(frame: Any) -> Iterator[Any]:
+    dtypes, has_rows = list(frame.dtypes), len(frame) > 0
+    kinds = [one.str if has_rows and _is_plain(one) else at for at, one in enumerate(dtypes)]
+    for _, run in groupby(range(len(kinds)), kinds.__getitem__):
+        first, *others = run
+        if others:
+            yield _Columns(frame.iloc[:, first : others[-1] + 1])
+        else:
+            yield _values(frame.iloc[:, first])
+
+
+def _is_plain(dtype: Any) -> bool:
+    return isinstance(dtype, numpy.dtype) and dtype.kind in _PLAIN
+
+
+def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
+    index, columns, pieces = _axis(rows), _axis(labels), [*map(_piece, runs)]
+    width = sum(piece.shape[1] for piece in pieces)
+    if width != len(columns) or any(len(piece) != len(index) for piece in pieces):
+        raise ValueError("the columns of a frame do not fit its labels")
+    frame = pandas.concat(pieces, axis=1, ignore_index=True) if pieces else kind(index=index)
+    frame.index, frame.columns = index, columns
+    return _with_notes(frame, *exactly(tuple, notes))
+
+
+def _piece(run: Any) -> Any:
+    if type(run) is not memoryview:
+        return pandas.Series(_column(run), dtype=run.dtype, copy=False).to_frame()
+    block = read_npy(run)
+    if block.ndim != 2 or not block.size or not _is_plain(block.dtype):
+        raise ValueError("these are not columns of a frame")
+    return pandas.DataFrame(block, copy=False)
+
+
+def _series_parts(series: Any) -> list[Any]:
+    return [_notes(series), _axis_part(series.index), series.name, _values(series)]
+
+
+def _of_series(kind: Any, notes: Any, rows: Any, name: Any, values: Any) -> Any:
+    series = kind(_column(values), dtype=values.dtype, name=name, copy=False)
+    series.index = _axis(rows)
+    return _with_notes(series, *exactly(tuple, notes))
+
+
+def _notes(item: Any) -> tuple[Any, ...]:
+    for name in vars(item):
+        if not name.startswith("_") and not hasattr(type(item), name):
+            raise TypeError(f"its attribute {name!r} would be lost; put it in .attrs")
+    return (item.attrs, item.flags.allows_duplicate_labels)
+
+
+def _with_notes(item: Any, attrs: Any, allows_duplicates: Any) -> Any:
+    item.attrs = exactly(dict, attrs)
+    if not exactly(bool, allows_duplicates):
+        _check_unique(item.axes)
+        item.flags.allows_duplicate_labels = False
+    return item
+
+
+def _values(labelled: Any) -> Any:
+    is_numpy = isinstance(labelled.dtype, numpy.dtype)
+    return _column(labelled.to_numpy() if is_numpy else labelled.array)
+
+
+def _column(values: Any) -> Any:
+    return values if isinstance(values, ExtensionArray) else _vector(values, _PLAIN + "O")
+
+
+def _vector(values: Any, kinds: str) -> Any:
+    if exactly(numpy.ndarray, values).ndim != 1 or values.dtype.kind not in kinds:
+        raise ValueError(f"a column has the dtype {values.dtype!s:.100}; convert it with astype()")
+    return values
+
+
+# --- indexes --------------------------------------------------------------------------------------
+
+
+class _Zeros(Section):
+    """Pays for the labels of a range, where pandas may spell them out as the value is read."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+
+    def buffers(self) -> Sequence[Buffer]:
+        return [bytes(self._count)]
+
+    def content(self) -> object:
+        return None
+
+
+def _axis_part(index: Any) -> Any:
+    """A range needs no `_Zeros` here: it is as long as the columns that it labels."""
+    return (_range(index), index.name) if type(index) is pandas.RangeIndex else index
+
+
+def _axis(part: Any) -> Any:
+    if type(part) is not tuple:
+        return _index(part)
+    labels, name = part
+    return pandas.RangeIndex(exactly(range, labels), name=name)
+
+
+def _range(index: Any) -> range:
+    return range(index.start, index.stop, index.step)
+
+
+def _of_range(kind: type, part: Any, zeros: Any) -> Any:
+    index = _axis(exactly(tuple, part))
+    if len(index) != len(exactly(memoryview, zeros)):
+        raise ValueError("a range has too many labels for its size")
+    return index
+
+
+def _index(part: Any) -> Any:
+    if not isinstance(part, pandas.Index):
+        raise ValueError(f"expected an index, found {type(part).__name__}")
+    return part
+
+
+def _flat(part: Any) -> Any:
+    if isinstance(_index(part), pandas.MultiIndex):
+        raise ValueError("a MultiIndex serves as categories or as a level; use to_flat_index()")
+    return part
+
+
+def _labels(values: Any) -> Any:
+    """pandas turns labels into objects to compare them, which would undo Arrow's encodings."""
+    kind = getattr(values.dtype, "pyarrow_dtype", None)
+    if kind is not None and (kind.num_fields or hasattr(kind, "index_type")):
+        raise ValueError(f"an index has the dtype {values.dtype!s:.100}; convert it with astype()")
+    return values
+
+
+def _of_index(kind: type, values: Any, name: Any) -> Any:
+    labels = _labels(_column(values))
+    index = pandas.Index(labels, dtype=labels.dtype, name=name, copy=False, tupleize_cols=False)
+    return exactly(kind, index)
+
+
+def _levels(levels: list[Any]) -> list[Any]:
+    if len(levels) > MAX_LEVELS:
+        raise ValueError(f"a MultiIndex has more than {MAX_LEVELS} levels")
+    _check_unique(map(_flat, levels))
+    return levels
+
+
+def _check_unique(indexes: Iterable[Any]) -> None:
+    """Before pandas does: its error spells out every label, and codes can repeat a long one."""
+    if not all(index.is_unique for index in indexes):
+        raise ValueError("labels that must be unique are not")
+
+
+def _multi_parts(index: Any) -> list[Any]:
+    return [_levels([*index.levels]), [*index.codes], [*index.names], index.sortorder]
+
+
+def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) -> Any:
+    return kind(
+        _levels(exactly(list, levels)),
+        [_vector(one, "i") for one in exactly(list, codes)],
+        sortorder=None if sortorder is None else exactly(int, sortorder),
+        names=exactly(list, names),
+    )
+
+
+# --- times ----------------------------------------------------------------------------------------
+
+
+def _times_parts(index: Any) -> list[Any]:
+    zone = getattr(index, "tz", None)
+    moments = (index if zone is None else index.tz_convert(None)).to_numpy()
+    try:  # a name says nothing of holidays, and another zone may no longer fit the frequency
+        freq = index.freq and _times(moments, zone, index.freqstr).freq
+    except ValueError:
+        freq = None
+    if freq != index.freq:
+        raise TypeError(f"the frequency {index.freq} would be lost; set the index's freq to None")
+    return [moments, _zone_part(zone), index.freqstr, index.name]
+
+
+def _of_times(kind: type, moments: Any, zone: Any, freq: Any, name: Any) -> Any:
+    index = _times(_vector(moments, "mM"), _zone(zone), freq)
+    index.name = name
+    return exactly(kind, index)
+
+
+def _times(moments: Any, zone: tzinfo | None, freq: Any) -> Any:
+    index = _in_zone(pandas.Index(moments, copy=False), zone)
+    index.freq = None if freq is None else to_offset(exactly(str, freq))
+    return index
+
+
+def _in_zone(utc: Any, zone: tzinfo | None) -> Any:
+    return utc if zone is None else utc.tz_localize("UTC").tz_convert(zone)
+
+
+def _zone_part(zone: Any) -> Any:
+    """pandas 2 takes its zones from pytz. They go by name."""
+    return zone.zone if derives_from(type(zone), _PYTZ) else zone
+
+
+def _zone(part: Any) -> Any:
+    if type(part) is str:
+        return import_module("pytz").timezone(part)
+    if part is not None and not isinstance(part, tzinfo):
+        raise ValueError(f"expected a time zone, found {type(part).__name__}")
+    return part
+
+
+def _of_timestamp(kind: Any, utc: Any, zone: Any, fold: Any) -> Any:
+    moment = _in_zone(kind(exactly(numpy.datetime64, utc)), _zone(zone))
+    return moment if moment.fold == exactly(int, fold) else moment.replace(fold=fold)
+
+
+def _of_periods(kind: Any, ordinals: Any, dtype: Any) -> Any:
+    return kind(_vector(ordinals, "i"), dtype=pandas.PeriodDtype(exactly(str, dtype)))
+
+
+# --- other arrays ---------------------------------------------------------------------------------
+
+
+def _of_categorical(kind: Any, codes: Any, categories: Any, is_ordered: Any) -> Any:
+    dtype = pandas.CategoricalDtype(_flat(categories), exactly(bool, is_ordered))
+    return kind.from_codes(_vector(codes, "i"), dtype=dtype)
+
+
+def _masked_parts(array: Any) -> list[Any]:
+    dtype = array.dtype.numpy_dtype
+    return [array.to_numpy(dtype, na_value=dtype.type(0)), array.isna()]
+
+
+def _text_dtype(storage: str, has_na: Any) -> Any:
+    missing = {} if exactly(bool, has_na) else {"na_value": numpy.nan}
+    return pandas.StringDtype(storage, **missing)
+
+
+def _has_na(array: Any) -> bool:
+    return array.dtype.na_value is pandas.NA
+
+
+def _of_texts(kind: type, texts: Any, has_na: Any) -> Any:
+    if not {str, type(None)}.issuperset(map(type, _vector(texts, "O"))):
+        raise ValueError("a column of text holds something else")
+    return pandas.array(texts, _text_dtype("python", has_na))
+
+
+def _of_arrow_texts(kind: type, column: Any, has_na: Any) -> Any:
+    if str(_arrow(column).type) not in ("string", "large_string"):
+        raise ValueError("a column of text holds something else")
+    return _text_dtype("pyarrow", has_na).__from_arrow__(column)
+
+
+def _arrow(part: Any) -> Any:
+    if type(part) is not class_named("pyarrow:ChunkedArray"):
+        raise ValueError(f"expected an Arrow column, found {type(part).__name__}")
+    return part
+
+
+def _of_intervals(kind: Any, left: Any, right: Any, closed: Any) -> Any:
+    if not all(_index(ends).dtype.kind in "iufmM" for ends in (left, right)):
+        raise ValueError("the ends of intervals are neither numbers nor times")
+    return kind.from_arrays(left, right, exactly(str, closed))
+
+
+SHAPES: Final[dict[type, Shape]] = {
+    pandas.DataFrame: Shape(_frame_parts, _of_frame),
+    pandas.Series: Shape(_series_parts, _of_series),
+    **dict.fromkeys(
+        (pandas.Index, pandas.CategoricalIndex, pandas.PeriodIndex, pandas.IntervalIndex),
+        Shape(lambda index: [_labels(_values(index)), index.name], _of_index),
+    ),
+    **dict.fromkeys((pandas.DatetimeIndex, pandas.TimedeltaIndex), Shape(_times_parts, _of_times)),
+    pandas.RangeIndex: Shape(lambda index: [_axis_part(index), _Zeros(len(index))], _of_range),
+    pandas.MultiIndex: Shape(_multi_parts, _of_multi),
+    pandas.Categorical: Shape(
+        lambda array: [array.codes, _flat(array.categories), bool(array.ordered)], _of_categorical
+    ),
+    **dict.fromkeys(
+        (arrays.IntegerArray, arrays.FloatingArray, arrays.BooleanArray),
+        Shape(
+            _masked_parts,
+            lambda kind, values, mask: kind(_vector(values, "biuf"), _vector(mask, "b")),
+        ),
+    ),
+    **dict.fromkeys(
+        (arrays.DatetimeArray, arrays.TimedeltaArray),
+        Shape(
+            lambda array: [pandas.Index(array, copy=False)],
+            lambda kind, index: exactly(kind, _flat(index).array),
+        ),
+    ),
+    arrays.PeriodArray: Shape(lambda array: [array.asi8, str(array.dtype)], _of_periods),
+    arrays.IntervalArray: Shape(
+        lambda array: [array.left, array.right, array.closed], _of_intervals
+    ),
+    arrays.StringArray: Shape(
+        lambda array: [array.to_numpy(object, na_value=None), _has_na(array)], _of_texts
+    ),
+    arrays.ArrowStringArray: Shape(
+        lambda array: [array.__arrow_array__(), _has_na(array)], _of_arrow_texts
+    ),
+    arrays.ArrowExtensionArray: Shape(
+        lambda array: [array.__arrow_array__()], lambda kind, column: kind(_arrow(column))
+    ),
+    pandas.Timestamp: Shape(lambda one: [one.asm8, _zone_part(one.tz), one.fold], _of_timestamp),
+    pandas.Timedelta: Shape(
+        lambda one: [one.asm8], lambda kind, span: kind(exactly(numpy.timedelta64, span))
+    ),
+    pandas.Period: Shape(
+        lambda one: [one.ordinal, one.freqstr],
+        lambda kind, ordinal, freq: kind(ordinal=exactly(int, ordinal), freq=exactly(str, freq)),
+    ),
+    pandas.Interval: Shape(
+        lambda one: [one.left, one.right, one.closed],
+        lambda kind, left, right, closed: kind(left, right, exactly(str, closed)),
+    ),
+    type(pandas.NA): Shape(lambda missing: [], lambda kind: pandas.NA),
+    type(pandas.NaT): Shape(lambda missing: [], lambda kind: pandas.NaT),
+}
