@@ -90,4 +90,5 @@ nav:
       - decisions/0034-one-answer-to-each-question.md
       - decisions/0035-large-values.md
       - decisions/0036-tls-on-the-direct-connection.md
+      - decisions/0037-arrays-and-tables.md
       - decisions/0039-local-node.md
