@@ -279,16 +279,22 @@ class ValueCodec:
 
     def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes | Large, int]:
         """Return (bytes, flags), as `as_entry` does. SerializationError if that fails."""
-        data, flags = self._encode(value)
-        if isinstance(data, bytes):
-            return (data, flags) if len(data) <= MAX_VALUE_BYTES else as_entry((data,), flags)
-        return as_entry(data, flags)
+        kind = type(value)
+        if kind is int and MIN_INT <= value <= MAX_INT:
+            return b"%d" % value, INT
+        if kind is bytes and self._takes_bytes:
+            data, flags = value, RAW
+        else:
+            data, flags = self._serialize(value), int(self._encoding)
+            if type(data) is _InSections:
+                return as_entry(*data)
+        return (data, flags) if len(data) <= MAX_VALUE_BYTES else as_entry((data,), flags)
 
     def encode_buffers(self, value: Any, wire: bytes = b"") -> tuple[Sequence[Buffer], int]:
         """Like `encode`, but always as buffers that are to be stored one after the other.
-        Those of arrays are the arrays' own memory, and change if they do."""
-        data, flags = self._encode(value)
-        return (data,) if isinstance(data, bytes) else data, flags
+        Those of a large value's arrays are the arrays' own memory, and change if they do."""
+        data, flags = self.encode(value, wire)
+        return (data.buffers, data.flags) if isinstance(data, Large) else ((data,), flags)
 
     def encode_many(
         self, values: Collection[Any], wires: Sequence[bytes]
@@ -301,21 +307,14 @@ class ValueCodec:
         encoded = list(map(self.encode, values))
         return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
 
-    def _encode(self, value: Any) -> tuple[bytes | list[Buffer], int]:
-        kind = type(value)
-        if kind is int and MIN_INT <= value <= MAX_INT:
-            return b"%d" % value, INT
-        if kind is bytes and self._takes_bytes:
-            return value, RAW
+    def _serialize(self, value: Any) -> bytes | _InSections:
         try:
             data = self._dumps(value)
         except Exception as error:
             raise CannotWrite(
                 f"{self.name} cannot write {type(value).__name__}: {error}"
             ) from error
-        if isinstance(data, bytes):
-            return data, int(self._encoding)
-        if type(data) is not _InSections:
+        if not isinstance(data, bytes) and type(data) is not _InSections:
             raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
         return data
 

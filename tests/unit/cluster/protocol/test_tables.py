@@ -42,8 +42,8 @@ def test_every_cell_of_a_frame_can_be_written_and_no_other_reader_sees_it():
 
 @pytest.mark.parametrize("make", [pandas.DataFrame, pyarrow.table, polars.DataFrame])
 def test_columns_of_numbers_are_copied_neither_to_be_sent_nor_to_be_read(make):
-    columns = {name: numpy.ones(200_000, code) for name, code in zip("abcd", "ddld", strict=True)}
-    table, size = make(columns), 4 * 8 * 200_000
+    columns = {name: numpy.ones(300_000, code) for name, code in zip("abcd", "ddld", strict=True)}
+    table, size = make(columns), 4 * 8 * 300_000
     CBOR.decode(*CBOR.encode(table[:2]))  # imports
     tracemalloc.start()
     try:
