@@ -27,8 +27,8 @@ def _named_after_its_key(original: Any) -> Any:
 
 
 def _without_leases(original: Any) -> Any:
-    def ended(values: Any) -> Any:
-        round_ = original(values)
+    def ended(table: Any, values: Any) -> Any:
+        round_ = original(table, values)
         wanted = round_.send(dict.fromkeys(next(round_)))
         try:
             while True:

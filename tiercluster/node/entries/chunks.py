@@ -40,6 +40,7 @@ class ChunkTable:
         self._packed = packed
         self.values: OrderedDict[bytes, LargeValue] = OrderedDict()
         self._chunks: OrderedDict[bytes, LargeValue] = OrderedDict()  # in the order of the disk
+        self._unfinished: dict[LargeValue, None] = {}  # as far as is known; the oldest first
         self._leaving: deque[LargeValue] = deque()
         self.added = self.removed = 0
 
@@ -54,15 +55,21 @@ class ChunkTable:
         """The chunk with this key, of the value under ``key``, is on its way to the disk."""
         self._strike(chunk)
         lease = lease_of(chunk)
-        value = self.values.get(lease) or self.values.setdefault(lease, LargeValue(lease, key))
+        if (value := self.values.get(lease)) is None:
+            value = self.values[lease] = LargeValue(lease, key)
+            self._unfinished[value] = None
         value.chunks[chunk], self._chunks[chunk] = None, value
         self.added += 1
 
     def _strike(self, chunk: bytes) -> None:
         if value := self._chunks.pop(chunk, None):
             del value.chunks[chunk]
-            if not value.chunks and self.values.get(value.lease) is value:
-                del self.values[value.lease]
+            if not value.chunks:
+                self.remove(value)
+
+    def note_finished(self, value: LargeValue) -> None:
+        """Its writer has no lease any more."""
+        self._unfinished.pop(value, None)
 
     def note_read(self, chunk: bytes, now: float) -> None:
         if value := self.values.get(lease_of(chunk)):
@@ -77,7 +84,9 @@ class ChunkTable:
     def remove(self, value: LargeValue) -> None:
         """Let `remove_some` remove the value's chunks, here only."""
         if self.values.get(value.lease) is value:
-            self._leaving.append(self.values.pop(value.lease))
+            del self.values[value.lease]
+            self._unfinished.pop(value, None)
+            self._leaving += [value] if value.chunks else []
 
     def remove_some(self) -> None:
         for _ in range(STEP_CHUNKS):
@@ -101,8 +110,7 @@ class ChunkTable:
         while self._chunks:
             chunk, value = next(iter(self._chunks.items()))
             slot = slot_of(chunk)
-            row = packed.index.find(chunk, slot)
-            place, serial, _ = packed.locate(row[0]) if row else (GONE, 0, 0)
+            place, serial = self._locate(chunk)
             if place != GONE and not 0 < serial < packed.disk.hand:
                 break
             if owned[slot] and (place != GONE or slot not in incomplete):
@@ -112,4 +120,23 @@ class ChunkTable:
             packed.forget(chunk, slot)
         if count:
             self.remove_some()
-        return count
+        return count + self._make_way()
+
+    def _make_way(self) -> bool:
+        """Remove the oldest value if one that is still being written is halfway to eviction. Its
+        writer would fail, for the sake of values that have had their second chance meanwhile. And a
+        disk that is not crowded evicts nothing."""
+        disk, unfinished = self._packed.disk, self._unfinished
+        if not 0 < len(unfinished) < len(self.values) or self._leaving or not disk.is_crowded:
+            return False
+        _, serial = self._locate(next(iter(next(iter(unfinished)).chunks)))
+        if not (disk.is_full and 0 < 2 * serial < disk.hand + disk.end):
+            return False
+        self.remove(next(value for value in self._chunks.values() if value not in unfinished))
+        self.remove_some()
+        return True
+
+    def _locate(self, chunk: bytes) -> tuple[int, int]:
+        """Its place, and the serial of its block; 0 if that is not on the disk."""
+        row = self._packed.index.find(chunk, slot_of(chunk))
+        return self._packed.locate(row[0])[:2] if row else (GONE, 0)

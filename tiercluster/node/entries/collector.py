@@ -49,7 +49,7 @@ Entries = dict[bytes, tuple[int, bytes] | None]  # flags and value; None: gone. 
 Round = Generator[list[bytes], Entries, list[LargeValue]]
 
 
-def ended(values: list[LargeValue]) -> Round:
+def ended(table: ChunkTable, values: list[LargeValue]) -> Round:
     """Those of the values that nobody can read any more. It yields keys, and gets their entries."""
     # The lease is asked for before the manifest. The other way round:
     # 1. We find no manifest, because the writer is still at work.
@@ -57,6 +57,8 @@ def ended(values: list[LargeValue]) -> Round:
     # 3. We find no lease, and remove a value that has just been acknowledged.
     leases = yield [value.lease for value in values]
     values = [value for value in values if leases.get(value.lease, True) is None]
+    for value in values:
+        table.note_finished(value)
     entries = yield [value.key for value in values if value.key]
     entries[b""] = None
     needs = {value: _needs(value, entries[value.key]) for value in values if value.key in entries}
@@ -122,7 +124,7 @@ class Collector:
             values = list(islice(table.values.values(), ROUND_VALUES))
             for value in values:
                 table.values.move_to_end(value.lease)
-            self._round = ended(values)
+            self._round = ended(table, values)
             self._begin(next(self._round), now)
 
     def _begin(self, keys: list[bytes], now: float) -> None:

@@ -152,13 +152,13 @@ class _Pace:
             self.window = min(self.window * 2, MOST_WINDOW)
 
 
-def is_whole(manifest: Manifest) -> Script[bool]:
-    """False if a chunk is known to be gone. Otherwise the nodes keep them for a moment, even if
-    the value is overwritten. No disk is read for this."""
+def is_whole(manifest: Manifest, *, will_read: bool = True) -> Script[bool]:
+    """False if a chunk is known to be gone; no disk is read for this. ``will_read``: the nodes
+    are to keep them for a moment, even if the value is overwritten."""
     lease, numbers = manifest.lease, manifest.numbers
     for first in numbers[::MAX_REQUEST_KEYS]:
         some = numbers[first : first + MAX_REQUEST_KEYS]
-        inspect = InspectOp([chunk_key(lease, number) for number in some])
+        inspect = InspectOp([chunk_key(lease, number) for number in some], will_read)
         yield inspect
         if inspect.is_any_gone:
             return False
@@ -276,7 +276,7 @@ class Upload:
         if len(self._open) > len(self._head):
             self._cut(b"")
         yield from self._send(1)
-        if not (yield from is_whole(manifest)):
+        if not (yield from is_whole(manifest, will_read=False)):
             raise NotKept(LOST)
         # The lease must have lasted until now, and must outlast the call that stores the manifest:
         # 1. This process is paused, and its lease expires. A node finds no manifest either.

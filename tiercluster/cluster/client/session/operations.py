@@ -452,16 +452,16 @@ class PeekOp(Operation):
 
 
 class InspectOp(Operation):
-    """Asks for chunks that are about to be read, without their contents."""
+    """Asks for chunks without their contents; see `Inspect`."""
 
     kind = Kind.INSPECT
     is_any_gone = False
 
-    def __init__(self, keys: Sequence[bytes]) -> None:
-        self.keys = keys
+    def __init__(self, keys: Sequence[bytes], will_read: bool) -> None:
+        self.keys, self.will_read = keys, will_read
 
     def build_request(self, part: Part) -> tuple[Fields, bytes]:
-        return Inspect(picked(self.keys, part), will_read=True), b""
+        return Inspect(picked(self.keys, part), self.will_read), b""
 
     def read_reply(self, part: Part, reply: Reply) -> Part:
         assert isinstance(reply.fields, Values)

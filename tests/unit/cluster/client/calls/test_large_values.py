@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -32,7 +33,7 @@ from tiercluster.cluster.protocol.serialization import (
     RAW,
     in_envelope,
 )
-from tiercluster.node.entries import chunks, collector
+from tiercluster.node.entries import chunks, collector, store
 from tiercluster.node.settings import TierSettings
 
 from .memory import calls
@@ -126,7 +127,8 @@ def make() -> Iterator[Make]:
     made: list[Three] = []
     clocks = [(module, "monotonic", lambda: made[-1].now) for module in (api, large_values)]
     shorter = (large_values, "LEASE_S", 2.0), (large_values, "RENEW_S", 1.0)
-    with small_chunks(CHUNK, *clocks, *shorter, (collector, "READER_S", 2.0)):
+    ids = large_values, "os", SimpleNamespace(urandom=Random(0).randbytes)
+    with small_chunks(CHUNK, *clocks, *shorter, ids, (collector, "READER_S", 2.0)):
         yield lambda *args, **more: made.append(Three(*args, **more)) or made[-1]
 
 
@@ -244,12 +246,14 @@ def test_a_value_is_written_and_read_beside_a_disk_that_is_out(three: Three) -> 
     assert three.held("hot") <= 4
 
 
-def test_a_node_without_a_disk_is_not_sent_all_chunks_again_and_again(three: Three) -> None:
-    three.set("k", value(1, 200 * CHUNK))
+def test_a_node_without_a_disk_is_not_sent_all_chunks_again_and_again(
+    three: Three, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "NO_ROOM_S", 0.1)
+    three.set("k", value(1))
     three.cluster.commit(failed("n1/cold"))
-    three.set("other", value(2))
+    three.wait(1.2)
     before = three.count("filled_entries")
-    three.cluster.commit(failed("n1/warm"))  # whatever was put off is due again
     three.wait(1.2)
     assert three.count("filled_entries") == before
 
@@ -355,6 +359,16 @@ def test_a_full_disk_evicts_whole_values_even_if_their_chunks_lie_mixed(make: Ma
     assert one.count("large_values_evicted") == 10 - len(kept) > 0
 
 
+def test_a_value_is_not_evicted_under_its_writer_for_those_that_were_read(make: Make) -> None:
+    one = make(nodes=1, replicas=1, cold_bytes=2 * MIB)
+    for seed in range(5):
+        one.set(f"k{seed}", value(seed, 36 * CHUNK))
+        one.get(f"k{seed}")
+    one.wait(SOON_S)
+    assert one.set("new", value(9, 150 * CHUNK))
+
+
+@pytest.mark.slow
 def test_a_value_that_is_read_outlasts_those_that_are_not(make: Make) -> None:
     three = make(cold_bytes=MIB)
     three.set("read", value(0))
@@ -372,8 +386,8 @@ def put_raw(three: Three, key: str, data: bytes) -> None:
 
 
 def test_a_manifest_under_another_key_reads_nothing(three: Three) -> None:
-    three.set("secret", value(1))
-    read = GetOp((three.api.space.wire("secret"),))
+    three.set("s", value(1))
+    read = GetOp((three.api.space.wire("s"),))
     three.send(read, range(1))
     put_raw(three, "k", read.datas[0] or b"")
     assert three.get("k") is None
