@@ -92,3 +92,4 @@ nav:
       - decisions/0036-tls-on-the-direct-connection.md
       - decisions/0037-arrays-and-tables.md
       - decisions/0039-local-node.md
+      - decisions/0038-computed-once.md

@@ -204,9 +204,9 @@ class AsyncClient(Handle[Loops]):
         """Return the value; if there is none, store and return ``default``.
 
         If ``default`` is callable, its result is used, awaited if necessary. With ``lock``, only
-        one client in the cluster computes the value while the others wait. That client has ``lock``
-        seconds (True: 10), then another one tries. With ``on_error="miss"`` no client waits longer
-        than ``timeout``: it then computes the value itself. ``tags``: see `set`."""
+        one caller in the cluster computes the value while the others wait: see
+        `Client.get_or_set`. A thread renews the lock, even while the event loop is blocked.
+        ``tags``: see `set`."""
         return await self._run(get_or_set(self._api, key, default, ttl, lock, tags))
 
     # --- the whole namespace --------------------------------------------------------------------

@@ -18,7 +18,7 @@ import zmq
 
 from tiercluster.cluster.client.calls.api import Swallowed
 from tiercluster.cluster.client.calls.cluster import fetch_events
-from tiercluster.cluster.client.calls.holds import PARTING_S, RENEW_S, ROUND_S, Holds
+from tiercluster.cluster.client.calls.holds import MAX_SLACK_S, PARTING_S, RENEW_S, ROUND_S, Holds
 from tiercluster.cluster.client.calls.steps import Pause, Script, Step, run
 from tiercluster.cluster.client.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.client.near_cache.near_cache import NearCache
@@ -36,6 +36,7 @@ AGAIN_S = 0.2  # between two rounds of invalidations
 LEAST_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
 LAST_S = 2.0  # of retries after the client was closed or dropped, or the program has ended
 POLL_S = 0.01  # between checks whether they are over
+YIELD_S = 0.001  # long enough for another thread to take the interpreter
 EVENTS_POLL_S = 0.25  # between checks whether to stop following events
 EVENTS_AGAIN_S = 1.0  # pause after a failure to fetch them
 
@@ -134,19 +135,27 @@ class LockKeeper:
         with self._background.pool() as pool:
             carry_out = partial(_carry_out, pool)
             while self.holds and not self._is_closed:
-                with suppress(Empty):
-                    self._alarms.get(timeout=RENEW_S)
+                stall_s = self._rest()
                 if not self._is_closed:
-                    run(self.holds.tend(), carry_out)
+                    run(self.holds.tend(stall_s), carry_out)
             if self._is_closed:
                 self._has_ended = True
                 run(self.holds.last_round(), carry_out)
+
+    def _rest(self) -> float:
+        """Wait for the next round. Returns for how many seconds other threads keep this one from
+        running, each time it lets them."""
+        with suppress(Empty):
+            self._alarms.get(timeout=RENEW_S)
+        began = time.monotonic()
+        time.sleep(YIELD_S)
+        return time.monotonic() - began
 
 
 def _carry_out(pool: Pool, step: Step) -> None:
     assert isinstance(step, Operation)
     try:
-        pool.call(step, ROUND_S)
+        pool.call(step, ROUND_S + MAX_SLACK_S)  # each step has its own deadline
     except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
         _log.info("renewing or releasing locks: %s", error)
         raise Unavailable(str(error)) from error

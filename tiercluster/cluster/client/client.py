@@ -216,10 +216,14 @@ class Client(Handle[Pool]):
     ) -> Any:
         """Return the value; if there is none, store and return ``default``.
 
-        If ``default`` is callable, its result is used. With ``lock``, only one client in the
-        cluster computes the value while the others wait. That client has ``lock`` seconds (True:
-        10), then another one tries. With ``on_error="miss"`` no client waits longer than
-        ``timeout``: it then computes the value itself. ``tags``: see `set`."""
+        If ``default`` is callable, its result is used. With ``lock``, only one caller in the
+        cluster computes the value, and the others wait for as long as the cluster answers.
+
+        - ``lock=True``: the lock is renewed while the function runs, for up to a day. Another
+          caller takes over 10 s after the last renewal, as when the process has died
+        - ``lock=SECONDS``: another caller takes over after that time, whatever the first one does.
+          With ``on_error="miss"`` nobody waits longer than that plus ``timeout``
+        - ``tags``: see `set`"""
         return self._run(get_or_set(self._api, key, default, ttl, lock, tags))
 
     # --- the whole namespace --------------------------------------------------------------------
@@ -287,7 +291,7 @@ class Client(Handle[Pool]):
         - ``cache_none``: whether to cache the result None
         - ``unless``: a function of the result; if it returns true, the result is not cached
         - ``tags``: templates such as ``"user:{id}"``; `invalidate_tag` takes them filled in
-        - ``lock``: as for `get_or_set`; with ``on_error="miss"`` callers wait this much longer
+        - ``lock``: as for `get_or_set`
         - ``jitter``: shorten the TTL by a random fraction of at most this much (0 to 1)
         - ``stale``: seconds after the TTL in which one caller recomputes the result, while the
           others get the old one

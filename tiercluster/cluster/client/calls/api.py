@@ -102,6 +102,10 @@ class Api:
         self.unconfirmed = swallowed.unconfirmed
         self.tags = Tags(space, self.unconfirmed)
 
+    @property
+    def is_closed(self) -> bool:
+        return self.unconfirmed.is_closed
+
     def ttl_of(self, ttl: TTL | Default) -> float | None:
         return self.options.default_ttl if ttl is DEFAULT else seconds(ttl)
 
@@ -571,25 +575,25 @@ class Tags:
 
     def _make(self, ids: Collection[bytes], until: float) -> Script[None]:
         tokens = [os.urandom(TOKEN_BYTES) for _ in ids]
-        add = OnceStoreOp(Mode.ADD, self._wires(ids), tokens, RAW_FLAGS * len(tokens), None)
+        add = OnceStoreOp(Mode.ADD, self.wires(ids), tokens, RAW_FLAGS * len(tokens), None)
         add.until = until
         yield add
 
-    def _wires(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
+    def wires(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
         return tuple(self._prefix + one for one in ids)
 
     def _tokens(self, ids: Collection[bytes], until: float) -> Script[dict[bytes, bytes]]:
         """The existing tokens, always read from their owners: a near cache may lag."""
         if not ids:
             return {}
-        get = GetOp(self._wires(ids))
+        get = GetOp(self.wires(ids))
         get.until = until
         yield get
         pairs = zip(ids, get.datas, strict=True)
         return {one: token for one, token in pairs if token is not None}
 
     def invalidate(self, tag: Key) -> Script[int]:
-        yield from self._unconfirmed.invalidating(DeleteOp(self._wires(tag_ids((tag,)))))
+        yield from self._unconfirmed.invalidating(DeleteOp(self.wires(tag_ids((tag,)))))
         return 1
 
     # --- reads ----------------------------------------------------------------------------------

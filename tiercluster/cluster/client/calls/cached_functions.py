@@ -38,17 +38,14 @@ from tiercluster.cluster.protocol.serialization import (
 from . import scans
 from .api import NOT_CACHED, Api
 from .function_keys import FunctionKeys, KeyMaker, Version
-from .holds import Hold
 from .making import (
-    MAKER_LOCK_S,
     MAX_MAKER_LOCK_S,
+    RENEWED,
     Making,
     failure_name,
     last_wait,
-    lock_name,
-    lock_seconds,
     make_missing,
-    prolonged_wait,
+    maker_lock,
     try_lock,
 )
 from .steps import Make, Script, with_deadline
@@ -138,7 +135,7 @@ class CachedCalls:
         """Raises for invalid options here, not in the first call."""
         self._api, self._function, self._caching = api, function, caching
         self._ttl_s = api.ttl_of(caching.ttl)
-        self._lock_s = lock_seconds(caching.lock)
+        self._lock = maker_lock(caching.lock)
         self._keys = FunctionKeys(function, caching.key, caching.tags, caching.version)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: let it return a list to cache it")
@@ -159,8 +156,7 @@ class CachedCalls:
                 return (yield from self._renewed(aged, self._making(key, args, kwargs)))
             if aged is not None:
                 return aged.value
-        late = prolonged_wait(late, self._lock_s)
-        return (yield from make_missing(self._making(key, args, kwargs), self._lock_s, late))
+        return (yield from make_missing(self._making(key, args, kwargs), self._lock, late))
 
     def _aged(self, wire: bytes) -> Script[Aged | None]:
         """Read from the owner, because a near cache does not know a value's age."""
@@ -176,25 +172,28 @@ class CachedCalls:
     def _renewed(self, aged: Aged, making: Making) -> Script[Any]:
         """Recompute the result, or return the cached one if another client is already doing so. If
         the function fails the lock is kept, so others retry only after it expires."""
-        hold = Hold(self._api.holds, lock_name(self._api, making.wire))
-        asked = hold.acquire(self._lock_s or MAKER_LOCK_S)
-        if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
-            return aged.value
+        lock = self._lock or RENEWED
+        hold = lock.hold(making)
         try:
+            asked = hold.acquire(lock.ttl_s)
+            if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
+                return aged.value
             now = yield from self._api.or_recompute(self._aged(making.wire))
             is_renewed = now is not None and now.left_s > aged.left_s
             value = now.value if now is not None and is_renewed else (yield from making.value())
-        except BaseException as error:
-            if not isinstance(error, Exception):  # cancelled: nothing is wrong with the function
-                hold.give_up()
-            elif self._lock_s:  # else callers would wait for it once the cached result is gone
+            with suppress(TierclusterError):  # it is released later
+                yield from hold.release()
+            return value
+        except Exception:
+            hold.let_expire()
+            if self._lock and hold.fence:  # else callers would wait for it once the result is gone
                 with suppress(TierclusterError):
                     failure = failure_name(self._api, making.wire, hold.fence)
-                    yield from try_lock(failure, self._lock_s)
+                    yield from try_lock(failure, lock.ttl_s)
             raise
-        with suppress(TierclusterError):  # it is released later
-            yield from hold.release()
-        return value
+        except BaseException:  # cancelled: nothing is wrong with the function
+            hold.give_up()
+            raise
 
     def _making(self, key: Key, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Making:
         caching, is_for_key = self._caching, False
@@ -293,18 +292,41 @@ class ClaimedMaking(Making):
 
     def _claim(self, mark: bytes, flags: int) -> Script[bool]:
         for _ in range(CLAIM_TRIES):
-            add = OnceStoreOp(Mode.ADD, (self.wire,), (mark,), bytes((flags,)), CLAIM_S)
-            yield add
-            if add.versions[0] == UNSTORED:
+            version = yield from self._put_claim(Mode.ADD, mark, flags)
+            if not version:
+                version = yield from (self._inherit(mark, flags) if self.is_alone else self._peek())
+            if version == UNSTORED:
                 return False
-            self._version, self._is_ours = add.versions[0], add.versions[0] != 0
-            if not self._is_ours:
-                peek = PeekOp((self.wire,))
-                yield peek
-                self._version = peek.versions[0]
-            if self._version:
+            if version:
+                self._version = version
+                if self._is_ours or self.is_alone:
+                    self.relies_on.append(self.wire)
                 return True
         return False
+
+    def _put_claim(self, mode: Mode, mark: bytes, flags: int, expected: int = 0) -> Script[int]:
+        store = OnceStoreOp(mode, (self.wire,), (mark,), bytes((flags,)), CLAIM_S, expected)
+        yield store
+        self._is_ours = store.versions[0] not in (0, UNSTORED)
+        return store.versions[0]
+
+    def _peek(self) -> Script[int]:
+        peek = PeekOp((self.wire,))
+        yield peek
+        return peek.versions[0]
+
+    def _inherit(self, mark: bytes, flags: int) -> Script[int]:
+        """Claim an entry that reads as absent: a result with an invalidated tag, or an earlier
+        claim. It could expire during a long call, so ours takes its place. But a recent claim is
+        shared: its caller may have lost only the lock, and would finish first."""
+        read = GetOp((self.wire,), meta=True)
+        yield read
+        if (found := read.found(0)) is None:
+            return 0
+        is_claim = len(found.data) == len(mark) and _NO_TAG in found.data
+        if is_claim and (found.ttl or 0.0) > CLAIM_S / 2:
+            return found.version
+        return (yield from self._put_claim(Mode.CAS, mark, flags, found.version))
 
     def _keep(self, value: Any, notes: Notes) -> Script[bool]:
         store = self.api.store_once(Mode.CAS, self._key, value, self._ttl, self._version, notes)

@@ -6,6 +6,7 @@
 
 An owner keeps a lock for its whole TTL, renewed or not. Renewals are for the owner that follows a
 crash: it grants nothing for LOCK_GRACE_S, and takes back the locks that their holders renew.
+Only the renewals of a `RollingHold` move the end of its lock.
 
 A hold has a random number, by which it can be released even if its grant was never seen. Requests
 with that number may be repeated.
@@ -20,15 +21,17 @@ from secrets import randbits
 from time import monotonic
 from weakref import WeakSet
 
-from tiercluster.cluster.client.session.operations import LockOp
+from tiercluster.cluster.client.session.operations import GetOp, LockOp
 from tiercluster.cluster.client.threads import process
 from tiercluster.cluster.errors import NotRemembered, TierclusterError
 from tiercluster.cluster.protocol.messages import CLAIM, LOCK_GRACE_S, Mode
 
-from .steps import Script
+from .steps import Script, with_deadline
 
 RENEW_S = 1.0  # between two rounds; a lock is renewed once its last confirmation is this old
 ROUND_S = 2.0  # for the answers of one round
+STALLS = 10  # how often a round may have to wait for the interpreter
+MAX_SLACK_S = 60.0  # by which that prolongs a round, and the rolling locks that it renews
 PARTING_S = 0.25  # that a cancelled call, or a closing client, spends on giving locks back
 LEAST_S = 0.001  # to renew for: a lock that has just ended here may be being extended
 MAX_GIVEN_UP = 10_000  # waiting for their owner; further ones are left to expire
@@ -116,6 +119,9 @@ class Hold:
         self._want_no_more()
         self._holds.note(self)
 
+    def let_expire(self) -> None:
+        """Keep the lock until the end that it has now."""
+
     def _want_no_more(self) -> None:
         if self.is_wanted:
             self._was_held, self.is_wanted = monotonic() < self.sure_until, False
@@ -163,9 +169,10 @@ class Hold:
 
         A lock that is lost is put back all the same, because its holder works on until it learns
         that."""
-        fence, ends = self._term
+        fence = self._term[0]
         if not self.is_wanted:
             return CLAIM.pack(self._number, fence, False), 0.0
+        ends = self._renewed_end(until)
         self._lands_by = max(self._lands_by, until)
         self._gone_by = max(self._gone_by, until + ends - now)
         # After ``sure_until`` we only ask whether the lock is still there. Otherwise:
@@ -176,6 +183,9 @@ class Hold:
         may_put_back = self.is_lost or until <= self.sure_until
         return CLAIM.pack(self._number, fence, may_put_back), max(ends - now, LEAST_S)
 
+    def _renewed_end(self, until: float) -> float:
+        return self.ends
+
     def note_answer(self, fence: int | None, at: float, left_s: float) -> None:
         """The answer to the `claim` made ``at``; None: there was none."""
         if fence is not None and not left_s:
@@ -185,6 +195,47 @@ class Hold:
             self._confirmed(at, at + left_s)
         elif fence is not None and self.is_wanted:  # else the release has overtaken it
             self._is_refused, self.is_lost = self.is_lost, True
+
+
+class RollingHold(Hold):
+    """A hold for work of unknown length: each renewal makes the lock last its TTL again, for up to
+    ``longest_s`` in all. So it ends one TTL after its process has died. Its user must end it on
+    every path, at least with `give_up`.
+
+    ``relies_on``: the wire keys of entries without which the work is in vain; the list may grow.
+    ``has_lapsed``: the lock was lost at some time, even if it is ours again."""
+
+    def __init__(
+        self, holds: Holds, wire: bytes, longest_s: float, relies_on: Sequence[bytes]
+    ) -> None:
+        super().__init__(holds, wire)
+        self.relies_on, self.has_lapsed = relies_on, False
+        self._ttl, self._rolls_until = 0.0, monotonic() + longest_s
+
+    def acquire(self, ttl: float) -> Script[int]:
+        self._ttl = ttl
+        return super().acquire(ttl)
+
+    def needs_care(self, now: float) -> bool:
+        return now < self._rolls_until if self.is_wanted else super().needs_care(now)
+
+    def let_expire(self) -> None:
+        self._rolls_until = -inf
+
+    def regain(self, until: float) -> Script[None]:
+        """Take a lost lock again if it is free: the work goes on, and nobody need begin it anew.
+        ``until``: that of the round which has found it lost, so that a release outlasts this."""
+        if self.is_wanted and self.is_lost:
+            self.has_lapsed = True
+            if (yield from with_deadline(until, self._grant(Mode.ADD, self._ttl))):
+                self.is_lost = False
+
+    def _renewed_end(self, until: float) -> float:
+        return until - ROUND_S + self._ttl  # with the slack of this round: the next may need it
+
+    def _confirmed(self, at: float, ends: float) -> None:
+        self._term = self._term[0], ends
+        super()._confirmed(at, ends)
 
 
 def renew(holds: Sequence[Hold], until: float) -> Script[list[int]]:
@@ -200,6 +251,18 @@ def renew(holds: Sequence[Hold], until: float) -> Script[list[int]]:
         for hold, fence, left_s in zip(holds, asked.answers, ttls, strict=True):
             hold.note_answer(fence, now, left_s)
     return [fence or 0 for fence in asked.answers]
+
+
+def _roll(holds: Sequence[RollingHold], until: float) -> Script[None]:
+    """Renew the locks, regain those that are lost, and read what the work relies on: a full cache
+    evicts what nobody reads."""
+    yield from renew(holds, until)
+    for hold in holds:
+        yield from hold.regain(until)
+    if wires := tuple({wire: None for hold in holds for wire in hold.relies_on}):
+        read = GetOp(wires)
+        read.until = until
+        yield read
 
 
 class Holds:
@@ -244,13 +307,22 @@ class Holds:
             error = NotRemembered(f"at most {MAX_GIVEN_UP} locks can wait to be released")
             self._report(error, "this one is left to expire")
 
-    def tend(self) -> Script[None]:
-        """One round. Raises nothing: what was not answered is sent again in the next."""
+    def tend(self, stall_s: float = 0.0) -> Script[None]:
+        """One round. Raises nothing: what was not answered is sent again in the next.
+
+        ``stall_s``: how long this thread has just waited for the interpreter. Beside a function
+        that makes one long call into C after another, it waits so long after each system call, and
+        would never get a request out within ROUND_S."""
         now = monotonic()
         due = [h for h in self._ours(self._wanted, now) if now - h.confirmed_at >= RENEW_S]
-        if holds := due + self._ours(self._given_up, now):
+        fixed = [hold for hold in due if not isinstance(hold, RollingHold)]
+        if holds := fixed + self._ours(self._given_up, now):
             with suppress(TierclusterError):
                 yield from renew(holds, now + ROUND_S)
+        if rolling := [hold for hold in due if isinstance(hold, RollingHold)]:
+            slack_s = min(STALLS * stall_s, MAX_SLACK_S)
+            with suppress(TierclusterError):
+                yield from _roll(rolling, monotonic() + ROUND_S + slack_s)
         for hold in due:
             self.note(hold)  # if it was released meanwhile, this round may have put it back
 

@@ -6,7 +6,7 @@
                     |     v
                     +-- look again, and again ----> found
                           |
-                          +--> its holder left nothing, or it takes too long: make it, too
+                          +--> its holder left nothing, or the cluster is gone: make it, too
 
 A holder that fails, or whose value cannot be cached, reports it by a second lock, named after its
 own. Otherwise the waiting callers would try one after another, each for as long as the first.
@@ -16,14 +16,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from math import inf
 from time import monotonic
-from typing import Any
+from typing import Any, TypeVar
 
 from xxhash import xxh3_128_digest
 
 from tiercluster.cluster.client.near_cache.copies import FOREVER
 from tiercluster.cluster.client.session.operations import OnceStoreOp, PeekOp
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.errors import LockLost, TierclusterError
 from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.protocol.serialization import (
@@ -36,17 +38,41 @@ from tiercluster.cluster.protocol.serialization import (
 )
 
 from .api import Api
-from .holds import Hold
+from .holds import Hold, RollingHold
 from .steps import Just, Make, Pause, Script, with_deadline
+
+T = TypeVar("T")
 
 MAKER_MARK = b"m"  # prefix of lock names
 FAILED_MARK = b"f"  # prefix of the marker that a holder left no value
 FAILED_S = 5.0  # lifetime of that marker; waiting callers poll every MAX_PAUSE_S
-MAKER_LOCK_S = 10.0  # default time allowed for computing a value
+MAKER_LOCK_S = 10.0  # for which the lock of ``lock=True`` outlasts its last renewal
 MIN_MAKER_LOCK_S = 0.05  # a lock shorter than a round trip would be requested forever
-MAX_MAKER_LOCK_S = 86_400.0
+MAX_MAKER_LOCK_S = 86_400.0  # for which any lock is held, renewed or not
+PATIENCE_S = 10.0  # of a waiting caller with a cluster that fails; longer than a failover
 PAUSE_S = 0.02  # between checks for a value that another client is making
 MAX_PAUSE_S = 0.2
+LAPSED = (
+    f"a lock could not be renewed for {MAKER_LOCK_S:g} s. If its function keeps other threads from "
+    "running for so long, give it a fixed time: lock=SECONDS"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class MakerLock:
+    """The ``lock`` of a call. It lasts ``ttl_s``, and is renewed if ``longest_s`` is more."""
+
+    ttl_s: float
+    longest_s: float
+
+    def hold(self, making: Making) -> Hold:
+        holds, name = making.api.holds, lock_name(making.api, making.wire)
+        if self.longest_s > self.ttl_s:
+            return RollingHold(holds, name, self.longest_s, making.relies_on)
+        return Hold(holds, name)
+
+
+RENEWED = MakerLock(MAKER_LOCK_S, MAX_MAKER_LOCK_S)
 
 
 def get_or_set(
@@ -58,31 +84,28 @@ def get_or_set(
     tags: Iterable[Key] = (),
 ) -> Script[Any]:
     """The cached value, or one that is made now; ValueError for an invalid ``lock``."""
-    wire, lock_s = api.space.wire(key), lock_seconds(lock)
+    wire, maker = api.space.wire(key), maker_lock(lock)
     api.ttl_of(ttl)  # raises for an invalid TTL before the value is made
     tags, late = checked_tags(tags), last_wait(api)
     found = yield from api.cached(wire)
     if found is not None:
         return found.value
-    return (yield from make_missing(Making(api, key, make, ttl, tags), lock_s, late))
+    return (yield from make_missing(Making(api, key, make, ttl, tags), maker, late))
 
 
 def last_wait(api: Api) -> float:
-    """The monotonic time at which a call that starts now stops waiting for other clients."""
+    """The monotonic time by which the cluster must answer a call that starts now, or it waits for
+    no other client."""
     return api.end_of_call() if api.options.swallows else FOREVER
-
-
-def prolonged_wait(late: float, lock_s: float) -> float:
-    """`last_wait`, and the time of a maker's lock if the cluster has answered before it."""
-    return late + lock_s if monotonic() < late else late
 
 
 class Making:
     """Makes a value and caches it. ``allows``: which values are cached; ``notes_cost``: whether to
     store how long it took. ``is_kept``: whether the value is cached; ``is_overtaken``: it is not,
-    only because its key has changed meanwhile."""
+    only because its key has changed meanwhile. ``relies_on``: the wire keys that must not be
+    evicted until then. ``is_alone``: it has the lock, and has missed under it."""
 
-    is_overtaken = False
+    is_overtaken = is_alone = False
 
     def __init__(
         self,
@@ -97,6 +120,7 @@ class Making:
         self.api, self.wire, self.is_kept = api, api.space.wire(key), False
         self._key, self._make, self._ttl, self._tags = key, make, ttl, tags
         self._allows, self._notes_cost = allows, notes_cost
+        self.relies_on: list[bytes] = []
 
     def value(self) -> Script[Any]:
         # The tokens of the tags are read before the value is computed. Otherwise:
@@ -104,6 +128,8 @@ class Making:
         # 2. Another client changes the price, and invalidates its tag.
         # 3. We read the tag's new token, and store the old price with it, as valid.
         notes = (yield from self._notes()) if self._tags else NO_NOTES
+        if notes is not None:
+            self.relies_on += self.api.tags.wires(tag for tag, _ in notes.tokens)
         began = monotonic()
         value = (yield Make(self._make)) if callable(self._make) else self._make
         if notes is not None and self._notes_cost:
@@ -122,11 +148,11 @@ class Making:
         return (yield from self.api.best_effort(notes, None))
 
 
-def make_missing(making: Making, lock_s: float, late: float) -> Script[Any]:
-    """Make a missing value. With ``lock_s`` only one of many callers does so, and the others wait
-    until ``late``."""
-    if lock_s:
-        return (yield from _OneOfMany(making, lock_s, late).value())
+def make_missing(making: Making, lock: MakerLock | None, late: float) -> Script[Any]:
+    """Make a missing value. With ``lock`` only one of many callers does so. The others wait for as
+    long after ``late`` (see `last_wait`) as one of them may take."""
+    if lock is not None and monotonic() < late:
+        return (yield from _OneOfMany(making, lock, late + lock.longest_s).value())
     return (yield from making.value())
 
 
@@ -144,54 +170,68 @@ class _OneOfMany:
     """One of many callers, only one of which should compute the value. It stops waiting for the
     others at ``late`` (monotonic seconds)."""
 
-    def __init__(self, making: Making, lock_s: float, late: float) -> None:
+    def __init__(self, making: Making, lock: MakerLock, late: float) -> None:
         self._making, self._api, self._wire = making, making.api, making.wire
-        self._lock_s, self._late = lock_s, late
-        self._lock = lock_name(self._api, self._wire)
+        self._lock, self._late = lock, late
+        self._holder = 0  # the version of the lock when it was last seen; 0: it was free
+        self._patient_until = -inf
 
     def value(self) -> Script[Any]:
-        holder, pause = 0, PAUSE_S
+        pause = PAUSE_S
         while monotonic() < self._late:
-            made = None if holder else (yield from self._try_under_lock())
-            if made is not None:
-                return made.value
-            yield Pause(min(pause, max(self._late - monotonic(), 0.0)))
-            pause = min(pause * 1.5, MAX_PAUSE_S)
-            found = yield from with_deadline(self._late, self._api.cached(self._wire))
+            found = None if self._holder else (yield from self._try_under_lock())
+            if found is None and (left := self._late - monotonic()) > 0:
+                yield Pause(min(pause, left))
+                pause = min(pause * 1.5, MAX_PAUSE_S)
+                found = yield from self._patiently(self._look())
             if found is not None:
                 return found.value
-            peek = self._api.or_miss(self._peek_lock(holder), (0, False))
-            holder, has_failed = yield from with_deadline(self._late, peek)
-            if has_failed:
-                break
         return (yield from self._making.value())
 
-    def _peek_lock(self, holder: int) -> Script[tuple[int, bool]]:
-        """The version of the lock in force (0: it is free), and whether ``holder`` left no
-        value."""
-        peek = PeekOp((self._lock, failure_name(self._api, self._wire, holder)))
+    def _patiently(self, script: Script[T]) -> Script[T | None]:
+        """None if the cluster fails. That ends the wait, as ``on_error`` says, if it has never
+        answered or has failed for PATIENCE_S. Otherwise one failover would end the wait of all."""
+        try:
+            result = yield from with_deadline(self._late, script)
+        except TierclusterError as error:
+            self._patient_until = min(self._patient_until, monotonic() + PATIENCE_S)
+            if monotonic() >= min(self._patient_until, self._late) or self._api.is_closed:
+                if not self._api.swallows(error):
+                    raise
+                self._late = -inf
+            return None
+        self._patient_until = inf
+        return result
+
+    def _look(self) -> Script[Just | None]:
+        """The value, if it is there by now. The wait ends if the holder has left none."""
+        if (found := (yield from self._api.cached(self._wire))) is not None:
+            return found
+        api, wire = self._api, self._wire
+        peek = PeekOp((lock_name(api, wire), failure_name(api, wire, self._holder)))
         yield peek
-        return peek.versions[0], peek.versions[1] > 0
+        self._holder = peek.versions[0]
+        if peek.versions[1] > 0:
+            self._late = -inf
+        return None
 
     def _try_under_lock(self) -> Script[Just | None]:
         """Make the value if we get the lock. None: another caller has it, or may have it by
         now."""
-        hold = Hold(self._api.holds, self._lock)
-        until = monotonic() + self._lock_s  # the earliest end: it runs from its grant
-        asked = self._api.or_miss(hold.acquire(self._lock_s), -1)
-        version = yield from with_deadline(self._late, asked)
-        if version < 0:  # the cluster failed, so there is no lock
-            return Just((yield from self._making.value()))
-        return (yield from self._make_under(hold, until)) if version else None
+        hold = self._lock.hold(self._making)
+        try:
+            is_ours = yield from self._patiently(hold.acquire(self._lock.ttl_s))
+            return (yield from self._make_under(hold)) if is_ours else None
+        finally:
+            hold.give_up()
 
-    def _make_under(self, hold: Hold, until: float) -> Script[Just | None]:
-        """Make the value under our lock. From ``until`` (monotonic seconds) on, the lock may have
-        ended and another caller makes the value."""
+    def _make_under(self, hold: Hold) -> Script[Just | None]:
         try:
             found = yield from self._api.cached(self._wire)  # may have been set meanwhile
-            if found is not None or monotonic() >= until:
+            if found is not None or monotonic() >= hold.ends:
                 yield from self._release(hold)
                 return found
+            self._making.is_alone = True
             value = yield from self._making.value()
         except GeneratorExit:  # no further steps will be run
             raise
@@ -204,14 +244,13 @@ class _OneOfMany:
 
     def _release(self, hold: Hold, *, has_failed: bool = False) -> Script[None]:
         end = monotonic() + self._api.options.timeout
-        try:
-            with suppress(TierclusterError):
-                if has_failed:
-                    failure = failure_name(self._api, self._wire, hold.fence)
-                    yield from with_deadline(end, try_lock(failure, FAILED_S))
-                yield from with_deadline(end, hold.release())
-        finally:
-            hold.give_up()
+        with suppress(TierclusterError):
+            if has_failed and hold.fence:
+                failure = failure_name(self._api, self._wire, hold.fence)
+                yield from with_deadline(end, try_lock(failure, FAILED_S))
+            was_ours = yield from with_deadline(end, hold.release())
+            if isinstance(hold, RollingHold) and (hold.has_lapsed or not was_ours):
+                self._api.swallowed.note(LockLost(LAPSED), "the value may have been made twice")
 
 
 def try_lock(name: bytes, lock_s: float) -> Script[int]:
@@ -222,14 +261,14 @@ def try_lock(name: bytes, lock_s: float) -> Script[int]:
     return add.versions[0]
 
 
-def lock_seconds(lock: bool | float | None) -> float:
-    """The seconds of a maker's lock; 0: none is wanted. ValueError for an invalid ``lock``."""
+def maker_lock(lock: bool | float | None) -> MakerLock | None:
+    """None: no lock is wanted. ValueError for an invalid ``lock``."""
     if not lock:
-        return 0.0
+        return None
     if lock is True:
-        return MAKER_LOCK_S
+        return RENEWED
     if not isinstance(lock, int | float) or not MIN_MAKER_LOCK_S <= lock <= MAX_MAKER_LOCK_S:
         raise ValueError(
             f"lock must be True or {MIN_MAKER_LOCK_S:g} to {MAX_MAKER_LOCK_S:g} s, not {lock!r}"
         )
-    return float(lock)
+    return MakerLock(float(lock), float(lock))

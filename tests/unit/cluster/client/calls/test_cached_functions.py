@@ -96,7 +96,9 @@ def test_after_a_failure_the_others_keep_the_old_result_for_a_while(memory: Memo
         report()
     assert [report(), report()] == [1, 1]
     report.failure = None
-    memory.now += MAKER_LOCK_S
+    for _ in range(2):
+        memory.now += MAKER_LOCK_S / 2
+        memory.run(memory.api.holds.tend())
     assert report() == 2
 
 
@@ -124,6 +126,19 @@ def test_a_cancelled_renewal_leaves_no_lock(memory: Memory) -> None:
     memory.run(memory.api.holds.tend())
     report.failure = None
     assert report() == 2
+
+
+@pytest.mark.parametrize("lock", [None, True])
+def test_one_caller_renews_a_result_however_long_that_takes(memory: Memory, lock: Any) -> None:
+    report = Report(memory, Freshness(stale_s=600.0), lock=lock)
+    report()
+    memory.now += TTL_S
+    first = computing(report)
+    for _ in range(4):
+        memory.now += MAKER_LOCK_S / 2
+        memory.run(memory.api.holds.tend())
+        assert report() == 1
+    assert [finished(first), report()] == [2, 2]
 
 
 def test_without_the_lock_the_old_result_is_returned(memory: Memory) -> None:
@@ -362,3 +377,44 @@ def test_with_on_error_miss_callers_wait_for_the_holder_of_the_lock(memory: Memo
         waiting.step()
     assert [finished(holder), finished(waiting)] == [1, 1]
     assert sum(isinstance(step, Make) for step in memory.steps) == 1
+
+
+def test_what_a_long_call_relies_on_is_read_so_that_it_is_not_evicted(memory: Memory) -> None:
+    _going = computing(Report(memory, Freshness(), lock=True, tags=["t"]))
+    memory.steps.clear()
+    memory.run(memory.api.holds.tend())
+    read = {key for step in memory.steps if isinstance(step, GetOp) for key in step.keys}
+    assert read == memory.entries.keys() - memory.locks.keys()
+    assert len(read) == 2, "the claim, and the token of the tag"
+
+
+@pytest.mark.parametrize("left", ["an invalidated result", "an old claim"])
+def test_a_long_call_is_cached_although_what_it_found_expires_meanwhile(
+    memory: Memory, left: str
+) -> None:
+    report = Report(memory, Freshness(), lock=True, tags=["t"])
+    if left == "an old claim":
+        computing(Report(memory, Freshness()))
+        memory.now += CLAIM_S - TTL_S
+    else:
+        report()
+        memory.run(memory.api.tags.invalidate("t"))
+    going = computing(report)
+    memory.now += 2 * TTL_S
+    assert finished(going) == report()
+
+
+def test_a_holder_that_has_lost_only_its_lock_still_stores_its_result(memory: Memory) -> None:
+    report = Report(memory, Freshness(), lock=True)
+    first = computing(report)
+    memory.now += MAKER_LOCK_S
+    _second = computing(report)
+    assert finished(first) == memory.run(memory.api.get("r", None)) == 1
+
+
+def test_an_invalidation_reaches_a_call_whose_lock_is_renewed(memory: Memory) -> None:
+    report = Report(memory, Freshness(), lock=True)
+    going = computing(report)
+    assert memory.run(report.calls.invalidate((), {}))
+    memory.run(memory.api.holds.tend())
+    assert [finished(going), report()] == [1, 2]

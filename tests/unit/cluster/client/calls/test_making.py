@@ -7,8 +7,16 @@ from typing import Any
 import pytest
 
 from tiercluster.cluster.client.calls.api import Api
-from tiercluster.cluster.client.calls.making import MAKER_LOCK_S, get_or_set
+from tiercluster.cluster.client.calls.holds import MAX_SLACK_S, RENEW_S
+from tiercluster.cluster.client.calls.making import (
+    MAKER_LOCK_S,
+    MAX_MAKER_LOCK_S,
+    PATIENCE_S,
+    get_or_set,
+)
 from tiercluster.cluster.client.calls.steps import Make, Pause, Script
+from tiercluster.cluster.errors import DeadlineExceeded
+from tiercluster.cluster.protocol.messages import LOCK_GRACE_S
 
 from .memory import Memory, Outcome, Takes, calls
 
@@ -51,8 +59,10 @@ def test_a_value_is_computed_once_if_answers_come_in_time(memory: Memory) -> Non
     assert not memory.locks, "its lock is given back"
 
 
-def callers(count: int, takes: Takes, api: Api | None = None) -> list[Script[Any]]:
-    return [get_or_set(api or calls(), "k", lambda: takes, None, True) for _ in range(count)]
+def callers(
+    count: int, takes: Takes, api: Api | None = None, lock: bool | float = True
+) -> list[Script[Any]]:
+    return [get_or_set(api or calls(), "k", lambda: takes, None, lock) for _ in range(count)]
 
 
 def longest(memory: Memory, outcomes: list[Outcome], began: float) -> float:
@@ -86,20 +96,21 @@ def test_one_caller_takes_over_from_an_interrupted_holder(memory: Memory) -> Non
     assert len(memory.made) == 2
 
 
-def test_with_on_error_miss_nobody_waits_longer_than_the_timeout(memory: Memory) -> None:
-    """The holder died, or the owner of the lock did and the next one cannot know."""
-    script = get_or_set(calls(), "k", lambda: "never", None, True)
-    steps_until(Make, memory, script)
+def test_with_on_error_miss_nobody_waits_longer_than_a_fixed_lock_and_the_timeout(
+    memory: Memory,
+) -> None:
+    """Otherwise callers would queue behind a function that hangs."""
     began = memory.now
-    outcomes = memory.run_all(callers(4, Takes(0.2, "made"), calls("miss", 0.5)))
+    outcomes = memory.run_all(callers(8, Takes(30.0, "made"), calls("miss", 0.5), lock=2.0))
     assert {outcome.result for outcome in outcomes} == {"made"}
-    assert longest(memory, outcomes, began) == pytest.approx(0.7, abs=0.05)
+    assert longest(memory, outcomes, began) == pytest.approx(2.0 + 0.5 + 30.0, abs=0.05)
 
 
-def test_with_on_error_raise_the_lock_of_a_dead_holder_is_waited_for(memory: Memory) -> None:
+@pytest.mark.parametrize("on_error", ["raise", "miss"])
+def test_one_caller_takes_over_from_a_dead_holder(memory: Memory, on_error: str) -> None:
     steps_until(Make, memory, get_or_set(calls(), "k", lambda: "never", None, True))
     began = memory.now
-    outcomes = memory.run_all(callers(4, Takes(0.2, "made")))
+    outcomes = memory.run_all(callers(4, Takes(0.2, "made"), calls(on_error)))
     assert len(memory.made) == 1
     assert longest(memory, outcomes, began) == pytest.approx(MAKER_LOCK_S + 0.2, abs=0.5)
 
@@ -120,3 +131,129 @@ def test_an_abandoned_script_closes_without_an_error(memory: Memory) -> None:
     steps_until(Make, memory, script)
     script.close()
     assert memory.locks, "its lock ends by itself"
+
+
+# --- functions that run for long ------------------------------------------------------------------
+
+
+def keeper(api: Api, seconds: float) -> Script[None]:
+    """What the client's thread does."""
+    for _ in range(int(seconds / RENEW_S)):
+        yield Pause(RENEW_S)
+        yield from api.holds.tend()
+
+
+def outage(memory: Memory, begins_s: float, lasts_s: float) -> Script[None]:
+    yield Pause(begins_s)
+    memory.is_silent = True
+    yield Pause(lasts_s)
+    memory.is_silent = False
+
+
+def holding(memory: Memory, lock: bool | float = True) -> Script[Any]:
+    """A call of the memory's client whose function has begun."""
+    script = get_or_set(memory.api, "k", lambda: "never", None, lock)
+    steps_until(Make, memory, script)
+    return script
+
+
+@pytest.mark.parametrize("on_error", ["raise", "miss"])
+def test_a_function_that_outlasts_its_lock_many_times_runs_once(
+    memory: Memory, on_error: str
+) -> None:
+    api = calls(on_error)
+    *outcomes, _ = memory.run_all([*callers(2, Takes(35.0, "made"), api), keeper(api, 35.0)])
+    assert [outcome.result for outcome in outcomes] == ["made"] * 2
+    assert len(memory.made) == 1
+    assert not memory.locks
+    assert not api.swallowed.counts()
+
+
+@pytest.mark.parametrize("on_error", ["raise", "miss"])
+def test_waiting_callers_sit_out_a_failover(memory: Memory, on_error: str) -> None:
+    api = calls(on_error)
+    others = [keeper(api, 12.0), outage(memory, 1.0, 5.0)]
+    outcomes = memory.run_all([*callers(3, Takes(12.0, "made"), api), *others])
+    assert [outcome.result for outcome in outcomes[:3]] == ["made"] * 3
+    assert len(memory.made) == 1
+
+
+@pytest.mark.parametrize(("on_error", "result"), [("raise", DeadlineExceeded), ("miss", str)])
+def test_nobody_waits_for_a_cluster_that_is_gone(
+    memory: Memory, on_error: str, result: type
+) -> None:
+    _holder, began = holding(memory), memory.now
+    scripts = [*callers(1, Takes(0.0, "made"), calls(on_error)), outage(memory, 1.0, 60.0)]
+    outcome, _ = memory.run_all(scripts)
+    assert isinstance(outcome.result, result)
+    assert PATIENCE_S < outcome.at - began < PATIENCE_S + 8.0
+
+
+def test_a_closed_client_waits_no_longer(memory: Memory) -> None:
+    _holder, began, api = holding(memory), memory.now, calls()
+    api.unconfirmed.is_closed = True
+    outcome, _ = memory.run_all([*callers(1, Takes(0.0, "made"), api), outage(memory, 1.0, 60.0)])
+    assert outcome.at - began < 3.0
+
+
+def test_a_fixed_lock_is_not_prolonged(memory: Memory) -> None:
+    _holder = holding(memory, 15.0)
+    memory.run(keeper(memory.api, 16.0))
+    assert not memory.locks
+
+
+def test_a_function_that_hangs_loses_its_lock_after_a_day(memory: Memory) -> None:
+    _holder = holding(memory)
+    memory.now += MAX_MAKER_LOCK_S - 2 * MAKER_LOCK_S
+    memory.run(keeper(memory.api, 1.5 * MAKER_LOCK_S))
+    assert memory.locks
+    memory.run(keeper(memory.api, 2 * MAKER_LOCK_S))
+    assert not memory.locks
+    assert not memory.api.holds
+
+
+def test_the_lock_of_an_abandoned_call_is_not_renewed(memory: Memory) -> None:
+    holding(memory).close()
+    memory.run(keeper(memory.api, RENEW_S))
+    assert not memory.locks
+
+
+def test_a_lock_that_has_lapsed_is_taken_again_and_reported(memory: Memory) -> None:
+    holder = holding(memory)
+    memory.now += MAKER_LOCK_S + 1.0  # the function keeps the thread from running
+    assert not memory.locks
+    memory.run(keeper(memory.api, 2 * MAKER_LOCK_S))
+    assert memory.locks
+    assert memory.run(holder, "made") == "made"
+    assert not memory.locks
+    assert memory.api.swallowed.counts() == {"LockLost": 1}
+
+
+def test_a_lapsed_holder_leaves_the_lock_of_its_successor_alone(memory: Memory) -> None:
+    first = holding(memory)
+    memory.now += MAKER_LOCK_S + 1.0
+    steps_until(Make, memory, _second := get_or_set(calls(), "k", lambda: "never", None, True))
+    held = memory.locks
+    memory.run(keeper(memory.api, 3 * RENEW_S))
+    memory.run(first, object())  # it cannot be cached, which only a holder may report
+    assert memory.locks == held != {}
+
+
+@pytest.mark.parametrize(("stall_s", "slack_s"), [(0.0, 0.0), (1.0, 10.0), (1e4, MAX_SLACK_S)])
+def test_a_thread_that_seldom_runs_asks_for_a_longer_lock(
+    memory: Memory, stall_s: float, slack_s: float
+) -> None:
+    _holder = holding(memory)
+    memory.now += RENEW_S
+    memory.run(memory.api.holds.tend(stall_s))
+    assert [lock.ends for lock in memory.locks.values()] == [memory.now + MAKER_LOCK_S + slack_s]
+
+
+def test_the_lock_outlives_the_crash_of_its_owner(memory: Memory) -> None:
+    holder = holding(memory)
+    memory.cluster.restart("n1")
+    memory.cluster.turn()
+    memory.run(keeper(memory.api, 2 * LOCK_GRACE_S))
+    assert memory.locks
+    assert memory.run(holder, "made") == "made"
+    assert not memory.api.swallowed.counts(), "it never lapsed"
