@@ -91,5 +91,5 @@ nav:
       - decisions/0035-large-values.md
       - decisions/0036-tls-on-the-direct-connection.md
       - decisions/0037-arrays-and-tables.md
-      - decisions/0039-local-node.md
       - decisions/0038-computed-once.md
+      - decisions/0039-local-node.md

@@ -24,6 +24,8 @@ FRAMEWORKS = {
     "fastapi",
     "starlette",
     "pydantic",
+    "joblib",
+    "fsspec",
 }
 MAX_IMPORT_S = 0.1
 TRIES = 3  # the fastest counts: caches may be cold, and processors shared

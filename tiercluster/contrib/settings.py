@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tiercluster import Client
@@ -13,6 +13,7 @@ from tiercluster.cluster.protocol.serialization import Serializer
 from .signing import SignedCodec
 
 OURS = frozenset((*inspect.signature(Client).parameters, "url", "hmac_key"))
+BULK_TIMEOUT_S = 10.0  # the default of adapters that move megabytes in one call
 
 
 def client_arguments(
@@ -35,6 +36,18 @@ def client_arguments(
     if (secrets := arguments.pop("hmac_key", None)) is not None:
         arguments["serializer"] = SignedCodec(secrets, arguments["serializer"])
     return arguments
+
+
+def client_for_bytes(
+    nodes: str | Sequence[str] | Client | None, options: Mapping[str, Any], namespace: str
+) -> Client:
+    """The client that was given in place of ``nodes``, or a new one: see `client_arguments`."""
+    if not isinstance(nodes, Client):
+        arguments = client_arguments({"nodes": nodes, **options}, namespace, "bytes")
+        return Client(**{"timeout": BULK_TIMEOUT_S, **arguments})
+    if options:
+        raise TypeError(f"{min(options)!r} cannot be given beside a client, which has its options")
+    return nodes
 
 
 def split(options: Mapping[str, Any], *own: str) -> tuple[dict[str, Any], dict[str, Any]]:

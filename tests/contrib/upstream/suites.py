@@ -170,6 +170,45 @@ SUITES = {
         ),
         environment={"USE_PYTEST_HTTPBIN": "true"},
     ),
+    "joblib": Suite(
+        "joblib",
+        "1.6.0",
+        (*PYTEST, "-p", "joblib_plugin", "joblib/test/test_memory.py"),
+        {},
+        {
+            **dict.fromkeys(
+                (
+                    "test_parallel_call_cached_function_defined_in_jupyter",
+                    "test_func_dir",
+                    "test_persistence",
+                    "test_call_and_shelve_lazily_load_stored_result",
+                    "test__get_items",
+                    "test_memory_clear",
+                    "test_memory_recomputes_after_an_error_while_loading_results",
+                    "test_memory_creates_gitignore",
+                ),
+                "looks into the cache's folder",
+            ),
+            **dict.fromkeys(
+                ("_collision", "test_memory_in_memory_function_code_change"),
+                "wants a warning that two functions share their results; ours do not",
+            ),
+            **dict.fromkeys(
+                ("_mmap_mode", "test_partial_decoration[ignore0-100-r]"), "wants mapped files"
+            ),
+            "test_memory_reduce_size": "the cluster evicts by itself",
+            "test_memory_objects_repr": "wants the name of joblib's own class",
+            "test_memory_pickle_dump_load": "wants the copy of a client to equal it",
+        },
+        needs=("numpy", "pytest-asyncio", "pytest-timeout", "threadpoolctl"),
+    ),
+    "fsspec": Suite(
+        "fsspec",
+        "2026.9.0",
+        (*PYTEST, "--noconftest", "test_tiercluster.py"),
+        {"fsspec_tests.py": "test_tiercluster.py"},
+        {},
+    ),
     "limits": Suite(
         "limits",
         "5.8.0",

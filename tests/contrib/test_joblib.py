@@ -1,0 +1,190 @@
+"""What the adapter for joblib adds to joblib's own tests."""
+
+from __future__ import annotations
+
+import asyncio
+import pickle
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.harness.cluster import wait_until
+from tiercluster import Client
+from tiercluster.errors import SerializationError
+
+joblib = pytest.importorskip("joblib")
+
+from tiercluster.contrib.joblib import TierclusterMemory  # noqa: E402
+
+SECRET = "sixteen bytes or more"
+
+
+@pytest.fixture
+def client(nodes: str, request: pytest.FixtureRequest) -> Client:
+    return Client(nodes, namespace=request.node.name, timeout=30.0)
+
+
+@pytest.fixture
+def memory(client: Client) -> TierclusterMemory:
+    return TierclusterMemory(client, verbose=0)
+
+
+def counted(memory: TierclusterMemory, **options: Any) -> Any:
+    """A function that returns how often it has run."""
+    runs: list[None] = []
+
+    def count() -> int:
+        runs.append(None)
+        return len(runs)
+
+    return memory.cache(count, **options)
+
+
+def entry(client: Client, kind: str) -> str:
+    [key] = client.scan(match=f"*/{kind}")
+    return key
+
+
+@pytest.mark.parametrize("is_evicted", [False, True])
+def test_of_many_callers_one_computes(client: Client, memory: Any, is_evicted: bool) -> None:
+    runs, may_end = [], threading.Event()
+
+    @memory.cache
+    def slow() -> int:
+        runs.append(None)
+        may_end.wait(60)
+        return len(runs)
+
+    if is_evicted:
+        may_end.set()
+        slow()
+        may_end.clear()
+        client.delete(entry(client, "output"))
+    with ThreadPoolExecutor(4) as pool:
+        calls, before = [pool.submit(slow) for _ in range(4)], client.stats().calls
+        wait_until(lambda: client.stats().calls > before + 30 or len(runs) > 2, "the others wait")
+        may_end.set()
+    assert [call.result() for call in calls] == [1 + is_evicted] * 4
+
+
+def test_two_versions_of_a_function_keep_their_own_results(memory: Any, tmp_path: Path) -> None:
+    versions = []
+    for factor in (2, 3):
+        path, module = tmp_path / f"v{factor}.py", {"__name__": "features"}
+        path.write_text(f"def scale(x): return x * {factor}")
+        exec(compile(path.read_text(), path, "exec"), module)  # noqa: S102
+        versions.append(memory.cache(module["scale"]))
+    assert [scale(10) for scale in versions * 2] == [20, 30, 20, 30]
+    assert all(scale.check_call_in_cache(10) for scale in versions)
+
+
+@pytest.mark.parametrize("kind", ["output", "metadata"])
+@pytest.mark.parametrize("stored", [None, 7, b"[" * 100_000, b'{"time": "now"}'], ids=type)
+def test_a_result_of_which_a_part_is_gone_or_spoilt_is_computed_again(
+    client: Client, memory: Any, kind: str, stored: Any
+) -> None:
+    count = counted(memory, cache_validation_callback=joblib.expires_after(days=1))
+    count()
+    client.set(entry(client, kind), stored, ttl=0 if stored is None else None)
+    assert [count(), count()] == [2, 2]
+
+
+def test_a_result_that_cannot_be_pickled_is_returned_with_a_warning(memory: Any) -> None:
+    with pytest.warns(Warning, match="was not cached"):
+        assert not memory.cache(lambda: threading.Lock())().locked()
+
+
+def test_a_shelved_result_that_is_gone_raises_key_error(memory: Any) -> None:
+    shelved = counted(memory).call_and_shelve()
+    assert pickle.loads(pickle.dumps(shelved)).get() == 1
+    memory.clear(warn=False)
+    with pytest.raises(KeyError, match="cleared or evicted"):
+        shelved.get()
+
+
+def test_clear_leaves_the_other_keys_of_a_shared_client(client: Client, memory: Any) -> None:
+    count = counted(memory)
+    assert client.set("mine", count())
+    memory.clear(warn=False)
+    assert [*client.scan()] == ["mine"]
+    assert count() == 2
+
+
+def test_a_function_with_a_very_long_name_is_cached_and_cleared(memory: Any) -> None:
+    def named() -> int:
+        return 1
+
+    named.__module__ = "m" * 2000
+    cached = memory.cache(named)
+    assert cached() == cached.check_call_in_cache() == 1
+    cached.clear()
+    assert not cached.check_call_in_cache()
+
+
+def test_tasks_that_make_the_same_call_do_not_block_each_other(memory: Any) -> None:
+    @memory.cache
+    async def fetch() -> int:
+        await asyncio.sleep(0)
+        return 1
+
+    async def both() -> list[int]:
+        return await asyncio.gather(fetch(), fetch())
+
+    assert asyncio.run(both()) == [1, 1]
+    assert fetch.check_call_in_cache()
+
+
+def test_with_a_secret_a_strangers_pickle_is_not_loaded(nodes: str, client: Client) -> None:
+    memory = TierclusterMemory(nodes, namespace=client.namespace, hmac_key=SECRET, verbose=0)
+    count = counted(memory)
+    count()
+    client.set(entry(client, "output"), pickle.dumps("planted"))
+    assert count() == 2
+    with pytest.raises(SerializationError, match="cannot be pickled"):
+        pickle.dumps(memory)
+
+
+def test_with_on_error_miss_functions_run_without_a_cluster() -> None:
+    memory = TierclusterMemory("tier://127.0.0.1:1?timeout=0.05&on_error=miss", verbose=0)
+    with pytest.warns(Warning, match="has not stored"):
+        assert counted(memory)() == 1
+
+
+def test_invalid_options_are_refused_at_once(client: Client) -> None:
+    with pytest.raises(TypeError, match="'hmac_key' cannot be given beside a client"):
+        TierclusterMemory(client, hmac_key=SECRET)
+    with pytest.raises(ValueError, match="lock must be"):
+        TierclusterMemory(client, lock=-1)
+
+
+@pytest.mark.slow
+def test_worker_processes_compute_a_large_result_once(memory: Any, tmp_path: Path) -> None:
+    runs = tmp_path / "runs"
+
+    @memory.cache
+    def large() -> bytes:
+        with runs.open("a") as file:
+            file.write("x")
+        return bytes(9 * 2**20)
+
+    sizes = joblib.Parallel(2, backend="loky")(
+        joblib.delayed(lambda: len(large()))() for _ in "1234"
+    )
+    joblib.externals.loky.get_reusable_executor().shutdown()
+    assert sizes == [9 * 2**20] * 4
+    assert runs.read_text() == "x"
+
+
+@pytest.mark.slow
+def test_the_clones_of_a_pipeline_share_its_fitted_steps(nodes: str, client: Client) -> None:
+    pytest.importorskip("sklearn")
+    from sklearn import datasets, decomposition, model_selection, pipeline, svm
+
+    memory = TierclusterMemory(nodes, namespace=client.namespace, hmac_key=SECRET, verbose=0)
+    steps = pipeline.make_pipeline(decomposition.PCA(2), svm.SVC(), memory=memory)
+    search = model_selection.GridSearchCV(steps, {"svc__C": [1, 2, 3]}, cv=2, refit=False)
+    assert search.fit(*datasets.load_iris(return_X_y=True)).best_score_ > 0.9
+    assert len([*client.scan(match="*/output")]) == 2, "one for each fold"

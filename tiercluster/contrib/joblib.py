@@ -1,0 +1,191 @@
+"""`joblib.Memory` on the cluster, also for scikit-learn's ``Pipeline(memory=)``.
+
+A call has two entries: its output, and then its metadata, for which the other callers wait. Why
+this is more than a store backend: docs/decisions/0032-adapters.md.
+"""
+
+from __future__ import annotations
+
+import io
+import json
+import warnings
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Self
+
+import joblib
+from joblib import memory
+from joblib._store_backends import CacheWarning, StoreBackendBase
+
+from tiercluster import Client
+from tiercluster.cluster.client.calls.making import maker_lock
+from tiercluster.errors import TierclusterError
+
+from .settings import client_for_bytes
+
+ROOT = "joblib/"  # of all keys, so that a client can be shared
+MAX_NAME = 200  # characters of a function's name in a key; a longer one is hashed
+OUTPUT, METADATA = "output", "metadata"
+
+CallId = Sequence[str]  # the function, and the hash of its code and arguments
+
+
+class TierclusterMemory(joblib.Memory):
+    """A `joblib.Memory` that all clients of a cluster share.
+
+    - ``nodes``: addresses, a ``tier://`` URL, or a `Client`
+    - ``lock``: as for `Client.get_or_set`; by default one caller computes and the others wait
+    - ``compress``, ``verbose``: as for `joblib.Memory`
+    - ``options``: the arguments of `Client`, ``url`` and ``hmac_key``
+
+    Invalid arguments raise ValueError or TypeError."""
+
+    def __init__(
+        self,
+        nodes: str | Sequence[str] | Client | None = None,
+        *,
+        lock: bool | float | None = True,
+        compress: bool | int | str = False,
+        verbose: int = 1,
+        **options: Any,
+    ) -> None:
+        maker_lock(lock)
+        store = ResultStore(client_for_bytes(nodes, options, "joblib"), lock, compress)
+        super().__init__(store, "tiercluster", compress=compress, verbose=verbose)
+        self.location = store.location
+
+    def cache(self, func: Callable[..., Any] | None = None, *args: Any, **kwargs: Any) -> Any:
+        """As `joblib.Memory.cache`, but ``mmap_mode`` has no effect."""
+        cached = super().cache(func, *args, **kwargs)
+        if isinstance(cached, memory.MemorizedFunc):
+            is_async = isinstance(cached, memory.AsyncMemorizedFunc)
+            cached.__class__ = AsyncMemorizedFunc if is_async else MemorizedFunc
+            cached.mmap_mode = None
+        return cached
+
+    def reduce_size(self, *args: Any, **kwargs: Any) -> None:
+        """Does nothing: the cluster evicts by itself."""
+
+    def __deepcopy__(self, memo: object) -> Self:
+        """scikit-learn copies it with each clone of a pipeline, and each copy would connect."""
+        return self
+
+
+class _KeyedByCode(memory.MemorizedFunc):
+    """The function's code is part of each key, where joblib would store it beside the results."""
+
+    def _get_args_id(self, /, *args: Any, **kwargs: Any) -> str:
+        return joblib.hash((self.func_code_info[0], super()._get_args_id(*args, **kwargs)))
+
+    def _write_func_code(self, func_code: str, first_line: int) -> None:
+        pass
+
+    def _is_in_cache_and_valid(self, call_id: CallId) -> bool:
+        metadata, is_valid = self.store_backend.find(call_id), self.cache_validation_callback
+        if metadata and is_valid is not None and not is_valid(metadata):
+            self.store_backend.clear_item(call_id)
+            return False
+        return bool(metadata)
+
+
+class AsyncMemorizedFunc(_KeyedByCode, memory.AsyncMemorizedFunc):
+    """It takes no lock: to wait for one would block the event loop, and perhaps the holder."""
+
+
+class MemorizedFunc(_KeyedByCode):
+    def call(self, /, *args: Any, **kwargs: Any) -> Any:
+        """Run the function even if its result is cached; return its output and metadata."""
+        return super()._call((self.func_id, self._get_args_id(*args, **kwargs)), args, kwargs)
+
+    def _call(self, call_id: CallId, args: Any, kwargs: Any, shelving: bool = False) -> Any:
+        compute, made = super()._call, []
+
+        def make() -> Any:
+            made.append(compute(call_id, args, kwargs, shelving))
+            return made[0][1]
+
+        self.store_backend.once(call_id, make)
+        if made:
+            return made[0]
+        with suppress(Exception):  # as in joblib: what cannot be loaded is computed
+            if not shelving:
+                return self._load_item(call_id), {}
+            if self.store_backend.find(call_id):
+                return self._get_memorized_result(call_id), {}
+        return compute(call_id, args, kwargs, shelving)
+
+
+@StoreBackendBase.register
+class ResultStore:
+    """What joblib's functions ask of a store backend. It has no files, so it is no subclass."""
+
+    def __init__(self, client: Client, lock: bool | float | None, compress: object) -> None:
+        self._client, self._lock, self._compress = client, lock, compress
+        self.location = f"tiercluster:{client.namespace}"
+
+    def once(self, call_id: CallId, make: Callable[[], object]) -> None:
+        """Call ``make``, which stores a result and returns its metadata, or wait for another."""
+        key = _key(call_id, METADATA)
+        self._client.get_or_set(key, lambda: json.dumps(make()).encode(), lock=self._lock)
+
+    def find(self, call_id: CallId) -> dict[str, Any]:
+        """The metadata of a result that is there, else {}. Metadata that has outlived its output is
+        deleted, or `once` would take it for a result."""
+        if (item := self._client.gets(_key(call_id, METADATA))) is None:
+            return {}
+        if (metadata := _parsed(item.value)) and self._client.exists(_key(call_id, OUTPUT)):
+            return metadata
+        self._client.delete(_key(call_id, METADATA), version=item.version)
+        return {}
+
+    def load_item(self, call_id: CallId, **_: object) -> Any:
+        stored = self._client.get(_key(call_id, OUTPUT))
+        if not isinstance(stored, bytes):
+            raise KeyError(f"the result {_key(call_id)} was cleared or evicted, or has expired")
+        return joblib.load(io.BytesIO(stored))
+
+    def dump_item(self, call_id: CallId, item: object, **_: object) -> None:
+        try:
+            joblib.dump(item, pickled := io.BytesIO(), compress=self._compress)
+            if not self._client.set(_key(call_id, OUTPUT), pickled.getvalue()):
+                warnings.warn("the cluster has not stored the result", CacheWarning, stacklevel=2)
+        except Exception as error:  # noqa: BLE001 - pickle raises anything; the result is returned
+            warnings.warn(f"the result was not cached: {error!r}", CacheWarning, stacklevel=2)
+
+    def get_metadata(self, call_id: CallId) -> dict[str, Any]:
+        return _parsed(self._client.get(_key(call_id, METADATA)))
+
+    def store_metadata(self, call_id: CallId, metadata: dict[str, Any]) -> None:
+        with suppress(TierclusterError):  # the caller must get its result
+            self._client.set(_key(call_id, METADATA), json.dumps(metadata).encode())
+
+    def clear_item(self, call_id: CallId) -> None:
+        self._client.delete_many([_key(call_id, METADATA), _key(call_id, OUTPUT)])
+
+    def clear_path(self, call_id: CallId) -> None:
+        self._client.delete_prefix(_key(call_id, ""))
+
+    def clear(self) -> None:
+        self._client.delete_prefix(ROOT)
+
+    def store_cached_func_code(self, call_id: CallId) -> None:
+        pass
+
+    def get_cached_func_info(self, call_id: CallId) -> dict[str, str]:
+        return {"location": f"{self.location}/{_key(call_id)}"}
+
+
+def _key(call_id: CallId, *more: str) -> str:
+    name, *rest = call_id
+    return ROOT + "/".join([name if len(name) <= MAX_NAME else joblib.hash(name), *rest, *more])
+
+
+def _parsed(stored: object) -> dict[str, Any]:
+    """{} for anything but metadata as joblib writes it."""
+    try:
+        metadata = json.loads(stored) if isinstance(stored, bytes) else None
+    except (ValueError, RecursionError):
+        return {}
+    if isinstance(metadata, dict) and isinstance(metadata.get("time"), float):
+        return metadata
+    return {}
