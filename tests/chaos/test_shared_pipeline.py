@@ -1,0 +1,24 @@
+"""The example of a pipeline of DataFrames, started by the command that it documents."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests import ROOT
+from tests.harness.process import python_output
+from tiercluster.cli.lab.demo.command import free_base_port
+
+
+@pytest.mark.slow
+def test_each_step_is_computed_once_although_a_node_dies() -> None:
+    pytest.importorskip("pandas")
+    example = ROOT / "examples" / "shared_pipeline.py"
+    said = python_output(example, timeout_s=300, PORT=str(free_base_port()))
+    after = said.partition("node n2 is killed")[2]
+    assert sorted(re.findall(r"computes trips\((\d)\)", said)) == ["1", "2", "3"]
+    assert said.count("computes revenue") == 3, said
+    assert re.search(r"all report (\{[\d.]+\}): 6 steps.*\nand again \1: still 6 steps", after), (
+        said
+    )
