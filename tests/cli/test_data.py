@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -44,6 +45,16 @@ def test_a_large_value_is_streamed_in_and_out(run: Run, client: Client) -> None:
     assert 30 < client.ttl("blob") <= 60
     ran = run("get", "blob", "-")
     assert (ran.raw == content, ran.err) == (True, "")
+
+
+def test_a_terminal_is_shown_the_progress_of_a_large_value(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client.set("blob", bytes(10 * 2**20))
+    terminal = SimpleNamespace(isatty=lambda: True)
+    pipe = SimpleNamespace(isatty=lambda: False)
+    monkeypatch.setattr("tiercluster.cli.data.sys", SimpleNamespace(stderr=terminal, stdout=pipe))
+    assert f"\r[{'#' * 20}{'-' * 20}] 5 of 10 MiB\r" in run("get", "blob", "-").err
 
 
 def test_more_stdin_than_the_cluster_holds_is_refused(

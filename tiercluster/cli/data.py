@@ -8,15 +8,13 @@ import math
 import os
 import sys
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from stat import S_ISREG
 from typing import Any
 
 import click
-from rich import progress
-from rich.console import Console
 
 from tiercluster.cluster.errors import SerializationError
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
@@ -28,6 +26,7 @@ from .options import deadline_flag, integer, json_flag, lifetime, namespace_flag
 
 MAX_KEYS = 10**9  # the highest --limit
 PIECE_BYTES = 2**20  # of a value that is streamed
+BAR_WIDTH = 40
 
 
 @click.command()
@@ -88,21 +87,24 @@ def _copy(
     pieces: Iterable[bytes], write: Callable[[bytes], object], size_bytes: int, *, is_shown: bool
 ) -> None:
     """``is_shown``: with a progress bar, if stderr is a terminal. ``size_bytes``: 0 if unknown."""
-    bar = progress.Progress(
-        progress.BarColumn(),
-        progress.DownloadColumn(binary_units=True),
-        progress.TransferSpeedColumn(),
-        progress.TimeRemainingColumn(),
-        console=Console(stderr=True),
-        transient=True,
-        redirect_stdout=False,
-        disable=not (is_shown and sys.stderr.isatty()),
-    )
-    with nullcontext() if bar.disable else bar:
-        task = bar.add_task("", total=size_bytes or None)
+    is_shown, done_bytes = is_shown and sys.stderr.isatty(), 0
+    try:
         for piece in pieces:
             write(piece)
-            bar.advance(task, len(piece))
+            done_bytes += len(piece)
+            if is_shown:
+                click.echo(f"\r{_progress(done_bytes, size_bytes)}", nl=False, err=True)
+    finally:
+        if is_shown:
+            click.echo(err=True)
+
+
+def _progress(done_bytes: int, size_bytes: int) -> str:
+    """Drawn by hand, because the data commands start without importing rich."""
+    if size_bytes < done_bytes:
+        return f"{done_bytes >> 20} MiB"
+    bar = "#" * (BAR_WIDTH * done_bytes // size_bytes)
+    return f"[{bar:-<{BAR_WIDTH}}] {done_bytes >> 20} of {size_bytes >> 20} MiB"
 
 
 def _bytes(value: Any) -> bytes:
