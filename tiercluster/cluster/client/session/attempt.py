@@ -390,11 +390,13 @@ class Attempt:
         if router is None:
             return DeadlineExceeded("no member has answered in time")
         asked = {subcall.node for subcall in self.subcalls if subcall.node is not None}
-        if asked:
-            return DeadlineExceeded(f"no answer in time from {', '.join(sorted(asked))}")
         why = next((subcall.reason for subcall in self.subcalls if subcall.reason), "")
-        if why:
-            return Unavailable(f"timed out after {self.deadline - self.began:.3g} s: {why}")
+        refused = why and f"timed out after {self.deadline - self.began:.3g} s: {why}"
+        if asked:  # perhaps only a moment ago, after many refusals
+            silent = f"no answer in time from {', '.join(sorted(asked))}"
+            return DeadlineExceeded(f"{refused}; then {silent}" if refused else silent)
+        if refused:
+            return Unavailable(refused)
         node = self.target(self.subcalls[0], router)
         return DeadlineExceeded(f"no connection in time to {node}")
 

@@ -154,6 +154,16 @@ def test_the_deadline_ends_the_call_with_the_last_known_reason(
     assert isinstance(world.attempt.error, error)
 
 
+def test_the_reason_is_told_even_if_a_retry_is_under_way_at_the_deadline() -> None:
+    world = world_of(incr())
+    ((node, _, _, subcall),) = world.step()
+    world.answer(subcall, Status.RETRY, Refusal("settling"))
+    assert world.step(0.1)
+    world.step(1.0)
+    assert isinstance(world.attempt.error, DeadlineExceeded)
+    assert str(world.attempt.error).endswith(f"settling; then no answer in time from {node}")
+
+
 def test_a_call_is_unavailable_if_no_member_serves() -> None:
     world = world_of(incr())
     world.router = Router(map_of("n1", "n2", "n3", version=11))
