@@ -209,7 +209,7 @@ def test_start_off_loopback_without_keys_exits_6_and_says_how_to_make_them(run: 
 def test_each_error_class_has_its_exit_code(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch, error: Exception, code: int
 ) -> None:
-    monkeypatch.setattr(client, "gets", raising(error))
+    monkeypatch.setattr(client, "open", raising(error))
     ran = run("get", "key")
     assert ran.code == code
     assert ran.err.count("\n") == 1
@@ -218,7 +218,7 @@ def test_each_error_class_has_its_exit_code(
 def test_a_bug_exits_1_with_its_type_in_one_line(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(client, "gets", raising(ZeroDivisionError("a\nb")))
+    monkeypatch.setattr(client, "open", raising(ZeroDivisionError("a\nb")))
     ran = run("get", "key")
     assert ran.code == 1
     assert ran.err.startswith("error: unexpected ZeroDivisionError: a b; please report")
@@ -229,7 +229,7 @@ def test_debug_shows_the_traceback_of_a_bug(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("TIERCLUSTER_DEBUG", "1")
-    monkeypatch.setattr(client, "gets", raising(ZeroDivisionError("deliberate")))
+    monkeypatch.setattr(client, "open", raising(ZeroDivisionError("deliberate")))
     ran = run("get", "key")
     assert "Traceback" in ran.err
     assert ran.code == 1
