@@ -24,6 +24,10 @@ ELSEWHERE = {
         "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "integration/test_cluster_members.py::test_a_follower_joins_owns_keys_and_leaves",
     ],
+    "The direct port": [
+        "integration/test_direct_with_keys.py::test_values_of_every_size_take_the_direct_connection",
+        "integration/test_direct_with_keys.py::test_calls_take_zeromq_while_the_port_does_not_answer",
+    ],
     "The map on etcd": [
         "integration/test_map_on_etcd.py::test_nodes_go_on_while_etcd_is_away",
         f"{VOTERS}::test_most_nodes_die_while_etcd_has_a_quorum",

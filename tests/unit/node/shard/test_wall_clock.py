@@ -21,8 +21,9 @@ JUMPS = (1e9, 1e9 + 3600, 0.0, 4e9, -5.0, 1e9 - 86_400)
 PACKAGE = Path(tiercluster.__file__).parent
 # The uses of the wall clock: evidence in commands and events, the expiry of cold rows that outlive
 # the process, the numbers of Raft sessions (which grow even if it was set back, see
-# raft/test_links), times shown to people, the windows of the limits library, and when a tag of
-# cashews may forget a key that has expired (decision 0032).
+# raft/test_links), times shown to people, the windows of the limits library, when a tag of
+# cashews may forget a key that has expired (decision 0032), and the age of a file, whose time is a
+# wall clock's: one that fsspec may still be writing, or the note of a local node's failed start.
 WALL_CLOCK = {
     "node/workers/control.py",
     "node/workers/http.py",
@@ -35,6 +36,8 @@ WALL_CLOCK = {
     "cli/admin/proposals.py",
     "contrib/limits.py",
     "contrib/cashews.py",
+    "contrib/fsspec.py",
+    "cluster/client/local/node.py",
 }
 
 
