@@ -107,7 +107,7 @@ class ChunkTable:
         # 2. The disk is full, and evicts its oldest hundredth.
         # 3. Nearly every value lacks a chunk, and the disk is as full as before.
         packed, count = self._packed, 0
-        while self._chunks:
+        for _ in range(min(len(self._chunks), STEP_CHUNKS)):  # a lost disk has taken all of them
             chunk, value = next(iter(self._chunks.items()))
             slot = slot_of(chunk)
             place, serial = self._locate(chunk)

@@ -49,6 +49,7 @@ HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
 MOST_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
 LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
 LONGEST_WAIT_S = 1.0  # for a writer without a deadline
+CHUNKS_AGAIN_S = 30.0  # without a disk: from a chunk's arrival until a refill is tried again
 
 STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BYTES
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
@@ -77,7 +78,7 @@ class Tiering:
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = 0
         self.was_full = False
-        self._lacks_chunks = False  # since the disk went out
+        self._lacks_chunks_until = 0.0  # 0 unless one has come lately, while the disk is out
         self._may_demote = MOST_DEMOTED
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -115,7 +116,8 @@ class Tiering:
 
     def rebalance(self, now: float) -> None:
         """Enforce the limits, and release the writers that need not wait any longer."""
-        self._lacks_chunks &= COLD not in self._tier_health.writable
+        if now >= self._lacks_chunks_until or COLD in self._tier_health.writable:
+            self._lacks_chunks_until = 0.0
         self.retention.tick()
         self._charge_index()
         self.make_room(now)
@@ -264,8 +266,10 @@ class Tiering:
         return GONE
 
     def _put_chunk(self, record: Record, slot: int, expires: float, now: float) -> int:
-        self._lacks_chunks = COLD not in self._tier_health.writable
-        if self._lacks_chunks or not self._put(COLD, record, slot, expires, now):
+        if COLD not in self._tier_health.writable:
+            self._lacks_chunks_until = now + CHUNKS_AGAIN_S
+            return GONE
+        if not self._put(COLD, record, slot, expires, now):
             return GONE
         if is_chunk_key(record.key):
             self._store.chunks.add(record.key, key_in(record.value))
@@ -322,7 +326,7 @@ class Tiering:
         flags |= Pressure.BUSY * (waiting > 0)
         if COLD not in writable:
             # A refill would bring all chunks again and again, and never fill memory.
-            flags |= Pressure.NO_ROOM * (self._lacks_chunks or not self._has_room())
+            flags |= Pressure.NO_ROOM * (self._lacks_chunks_until > 0 or not self._has_room())
         elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
             is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
             flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)

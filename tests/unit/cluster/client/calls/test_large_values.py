@@ -25,7 +25,7 @@ from tiercluster.cluster.errors import (
 from tiercluster.cluster.protocol.chunks import Manifest
 from tiercluster.cluster.protocol.messages import Delete, Mode, Status, StatusQuery
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
-from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.routing import SLOTS, Router
 from tiercluster.cluster.protocol.serialization import (
     ENVELOPE,
     MANIFEST,
@@ -33,8 +33,9 @@ from tiercluster.cluster.protocol.serialization import (
     RAW,
     in_envelope,
 )
-from tiercluster.node.entries import chunks, collector, store
-from tiercluster.node.settings import TierSettings
+from tiercluster.node.entries import chunks, collector, store, tiering
+from tiercluster.node.entries.packed import PackedEntries
+from tiercluster.node.settings import NodeSettings, TierSettings
 
 from .memory import calls
 
@@ -256,6 +257,27 @@ def test_a_node_without_a_disk_is_not_sent_all_chunks_again_and_again(
     before = three.count("filled_entries")
     three.wait(1.2)
     assert three.count("filled_entries") == before
+
+
+def test_a_node_without_a_disk_is_refilled_again_once_the_large_values_have_gone(
+    three: Three, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "NO_ROOM_S", 0.1)
+    monkeypatch.setattr(tiering, "CHUNKS_AGAIN_S", 2.0)
+    three.cluster.commit(failed("n1/cold"))
+    three.set("k", value(1))
+    three.set("k", 1)
+    three.wait(4)
+    assert three.count("slots_to_fill") == three.count("refill_waits_for_room") == 0
+
+
+def test_the_chunks_of_a_lost_disk_are_struck_off_in_several_turns() -> None:
+    table = chunks.ChunkTable(PackedEntries(NodeSettings()))
+    for number in range(chunks.STEP_CHUNKS + 1):
+        table.add(large_values.chunk_key(large_values.lease_key(bytes(16)), number), b"\0k")
+    for left in (1, 0):
+        table.evict(bytes(SLOTS), ())
+        assert len(table) == left
 
 
 def test_a_value_that_no_disk_takes_ends_the_old_one(make: Make) -> None:
