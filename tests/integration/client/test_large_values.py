@@ -158,6 +158,17 @@ def test_a_file_that_is_not_closed_in_good_order_stores_nothing(caller: Client) 
         file.write(b"late")
 
 
+@pytest.mark.parametrize("wrap", [io.BufferedWriter, lambda file: io.TextIOWrapper(file, "utf-8")])
+def test_a_wrapper_that_is_dropped_leaves_its_file_open(caller: Client, wrap: Any) -> None:
+    caller.set("k", b"old")
+    with caller.open("k", "wb") as file:
+        file.write(b"half")
+        wrap(file)
+        assert caller.get("k") == b"old"
+        wrap(file).close()
+        assert caller.get("k") == b"half"
+
+
 def test_a_file_whose_write_has_failed_cannot_be_stored(
     caller: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -59,6 +59,7 @@ class Writer(io.BufferedIOBase):
     def __init__(self, run: Run, writing: Writing) -> None:
         self._run, self._writing = run, writing
         self._opened_during = sys.exception()
+        self._skips_close = False
 
     def writable(self) -> bool:
         return True
@@ -72,7 +73,15 @@ class Writer(io.BufferedIOBase):
     def tell(self) -> int:
         return self._writing.position
 
+    def _dealloc_warn(self, wrapper: object) -> None:
+        """The wrappers of `io` call this when they are dropped, and then `close`. What was written
+        through one may be incomplete."""
+        self._skips_close = True
+
     def close(self) -> None:
+        if self._skips_close:
+            self._skips_close = False
+            return
         # A wrapper, such as a TextIOWrapper, closes its file also when its own block fails.
         self._end(has_failed=sys.exception() not in (None, self._opened_during))
 

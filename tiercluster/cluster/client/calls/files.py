@@ -33,6 +33,7 @@ from .steps import Script, with_deadline
 
 MAX_PAUSE_S = 3600.0  # between two writes to a file; so long its chunks outlast its process
 SPOILED = "an earlier write to this file has failed: open it again"
+ADRIFT = "an earlier read of this file has failed, and bytes may have been skipped: seek first"
 
 
 def open_file(
@@ -80,6 +81,7 @@ class Reading:
 
     def __init__(self, source: bytes | Download) -> None:
         self.position = self._first = 0  # the number of the first chunk that is here
+        self._is_adrift = False
         if isinstance(source, Download):
             self._download: Download | None = source
             self.size_bytes, self._chunk_bytes = source.manifest[1:3]
@@ -93,6 +95,7 @@ class Reading:
         if whence not in starts:
             raise ValueError(f"whence must be 0, 1 or 2, not {whence!r}")
         self.position = integer("a position", starts[whence] + offset, 0)
+        self._is_adrift &= whence == os.SEEK_CUR
         return self.position
 
     def read(self, size: int) -> Script[bytes]:
@@ -108,21 +111,27 @@ class Reading:
         if self.position >= self.size_bytes or not most:
             return memoryview(b"")
         number, offset = divmod(self.position, self._chunk_bytes)
-        if not 0 <= number - self._first < len(self._chunks):
-            yield from self._fetch(number, most)
+        if self._download is not None:
+            # A read that fails or is cancelled has moved on, and what it had gathered is lost.
+            if self._is_adrift:
+                raise Unavailable(ADRIFT)
+            self._is_adrift = True
+            yield from self._download.keep()
+            if not 0 <= number - self._first < len(self._chunks):
+                yield from self._fetch(self._download, number, most)
+            self._is_adrift = False
         some = self._chunks[number - self._first][offset : offset + most]
         self.position += len(some)
         return some
 
-    def _fetch(self, number: int, size: int) -> Script[None]:
+    def _fetch(self, download: Download, number: int, size: int) -> Script[None]:
         """Fetch what is asked for. While the reader goes straight on, fetch ever more."""
-        assert self._download is not None
         is_straight_on = number == self._first + len(self._chunks)
         needed = (self.position + size - 1) // self._chunk_bytes + 1 - number
         count = max(needed, 2 * len(self._chunks) * is_straight_on)
         self._first, self._chunks = number, []
-        wanted = self._download.manifest.numbers[number : number + count]
-        self._chunks = yield from self._download.chunks(wanted)
+        wanted = download.manifest.numbers[number : number + count]
+        self._chunks = yield from download.chunks(wanted)
 
     def close(self) -> None:
         self._chunks = []

@@ -64,6 +64,7 @@ WINDOW_SHARE = 4  # a window should take less than this part of the timeout, or 
 PAUSE_S = 0.05  # after nodes have refused a whole window
 LEASE_S = 30.0  # after which the chunks of a writer that has crashed are removed
 RENEW_S = 10.0
+KEEP_S = 1.0  # between two reminders to keep the value of an open file; also the wait for one
 DISK_SHARE = 0.8  # of the disks, the most that one value may take: above it they evict
 LEAST_DISK_CHUNKS = 16  # a smaller disk takes no entry of a chunk's size
 
@@ -132,6 +133,10 @@ class _Pace:
         self._timeout = timeout
         self._until = inf
         self.window = LEAST_WINDOW
+
+    def begin(self) -> None:
+        """An earlier call's time without progress does not count."""
+        self._until = inf
 
     def move(self, chunks: _Window) -> Script[None]:
         """Try it once. Those that are not ``done`` afterwards are to be tried again."""
@@ -336,10 +341,24 @@ class Download:
         self.manifest = manifest
         self._head = head_for(wire)
         self._pace = _Pace(timeout)
+        self._kept_at = monotonic()
+
+    def keep(self) -> Script[None]:
+        """Remind the nodes that the value is being read, if that is due. A slow reader fetches too
+        seldom for that, and from too few of them."""
+        if monotonic() < self._kept_at + KEEP_S:
+            return
+        lease, numbers = self.manifest.lease, self.manifest.numbers[:MAX_REQUEST_KEYS]
+        inspect = InspectOp([chunk_key(lease, number) for number in numbers], will_read=True)
+        inspect.until = monotonic() + KEEP_S
+        with suppress(TierclusterError):  # what is needed may be here, or on other nodes
+            yield inspect
+        self._kept_at = monotonic()
 
     def chunks(self, wanted: range) -> Script[list[memoryview]]:
         """The first of these chunks, as many as make a window. `ChunkGone` if one is missing."""
         numbers, found = wanted[: self._pace.window], dict[int, memoryview]()
+        self._pace.begin()
         while missing := [number for number in numbers if number not in found]:
             del missing[self._pace.window :]
             read = ChunkGetOp([chunk_key(self.manifest.lease, number) for number in missing])

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+from asyncio import CancelledError
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from random import Random
@@ -319,6 +321,38 @@ def test_a_reader_finishes_the_value_that_it_began_or_gets_the_newer_one(three: 
     item = three.run(three.api.gets("k"))
     assert item.value == value(3)
     assert three.run(three.api.stored_once(Mode.CAS, "k", 1, None, item.version))
+
+
+def test_a_file_that_is_read_slowly_keeps_its_value_after_an_overwrite(three: Three) -> None:
+    three.set("k", value(1))
+    file = three.run(files.open_file(three.api, "k", "rb", None, (), 0))
+    three.set("k", 1)
+    for at in range(4):
+        assert three.run(file.read(1)) == value(1)[at : at + 1]
+        three.wait(1.1)
+    assert three.run(file.read(-1)) == value(1)[4:]
+
+
+@pytest.mark.parametrize("error", [Unavailable, CancelledError])
+def test_a_file_whose_read_has_failed_skips_nothing_and_goes_on_after_a_seek(
+    three: Three, error: type[BaseException]
+) -> None:
+    def fail(operation: Operation) -> None:
+        if type(operation) is ChunkGetOp and file.position:
+            three.now += 1
+            raise error("for a moment")
+
+    three.set("k", value(1))
+    file = three.run(files.open_file(three.api, "k", "rb", None, (), 0))
+    three.before = fail
+    with pytest.raises(error):
+        three.run(file.read(-1))
+    three.before = lambda operation: None
+    file.seek(0, os.SEEK_CUR)  # as `tell` does
+    with pytest.raises(Unavailable, match="seek"):
+        three.run(file.read(-1))
+    file.seek(0, os.SEEK_SET)
+    assert three.run(file.read(-1)) == value(1)
 
 
 def test_a_reader_that_is_always_outrun_says_so(three: Three) -> None:
