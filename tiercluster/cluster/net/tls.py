@@ -21,6 +21,7 @@ CURVE = "prime256v1"  # of the key exchange
 RECORD_BYTES = 16 * 1024  # TLS encrypts at most this much in one piece
 FEED_BYTES = 2 * RECORD_BYTES  # given to OpenSSL at once: its buffers never shrink
 SEND_BYTES = 7 * RECORD_BYTES  # encrypted for one system call; see READ_BYTES
+MAX_UNSENT_BYTES = 2 * SEND_BYTES  # with the messages of TLS itself, which a peer can provoke
 
 
 def fingerprint_of(certificate: bytes) -> bytes:
@@ -110,7 +111,8 @@ class TlsStream(Stream):
     def _send_own(self) -> None:
         """Send the messages of TLS itself: those of the handshake, or an alert."""
         self._unsent = bytes(self._unsent) + self._outgoing.read()
-        self._flush()
+        if not self._flush() and len(self._unsent) > MAX_UNSENT_BYTES:
+            raise ConnectionAbortedError("the peer does not read")
 
     def _flush(self) -> bool:
         """True if all is sent."""

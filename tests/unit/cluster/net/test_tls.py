@@ -1,0 +1,67 @@
+"""What a peer can make a TLS stream hold."""
+
+from __future__ import annotations
+
+import hmac
+import itertools
+import socket
+import ssl
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from tiercluster.cluster.net.tls import TlsStream
+from tiercluster.node.workers.certificate import new_certificate
+
+HANDSHAKE = b"\x16\x03\x03"  # how such a record begins
+EMPTY_HELLO = b"\x01\0\0\0"
+
+
+def shake_hands(peer: socket.socket, stream: TlsStream, log: Path) -> bytes:
+    """In TLS 1.2, as the Redis port allows. Returns the keys: RFC 5246, 6.3."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.maximum_version, context.keylog_filename = ssl.TLSVersion.TLSv1_2, str(log)
+    context.set_ciphers("ECDHE-ECDSA-AES128-GCM-SHA256")
+    incoming, outgoing, answers = ssl.MemoryBIO(), ssl.MemoryBIO(), b""
+    tls = context.wrap_bio(incoming, outgoing)
+    for _ in range(2):
+        with suppress(ssl.SSLWantReadError):
+            tls.do_handshake()
+        peer.sendall(outgoing.read())
+        stream.receive(None)
+        incoming.write(answer := peer.recv(9999))
+        answers += answer
+    ours, secret = map(bytes.fromhex, log.read_text().split()[-2:])
+    link = seed = b"key expansion" + answers[11:43] + ours
+    links = [link := hmac.digest(secret, link, "sha256") for _ in range(2)]
+    return b"".join(hmac.digest(secret, one + seed, "sha256") for one in links)
+
+
+def records(keys: bytes, content: bytes) -> Iterator[bytes]:
+    for number in itertools.count(1):
+        nonce, size = struct.pack(">Q", number), struct.pack(">H", len(content))
+        sealed = AESGCM(keys[:16]).encrypt(keys[32:36] + nonce, content, nonce + HANDSHAKE + size)
+        yield HANDSHAKE + struct.pack(">H", len(nonce + sealed)) + nonce + sealed
+
+
+def test_a_peer_that_provokes_alerts_and_reads_none_is_hung_up_on(tmp_path: Path) -> None:
+    """OpenSSL refuses each request to renegotiate with one, and goes on."""
+    context, _ = new_certificate()
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    ours, peer = socket.socketpair()
+    with ours, peer:
+        stream = TlsStream(ours, context)
+        requests = records(shake_hands(peer, stream, tmp_path / "keys"), EMPTY_HELLO * 400)
+
+        def flood() -> None:
+            for record in itertools.islice(requests, 100):
+                peer.sendall(record)
+                stream.receive(None)
+
+        with pytest.raises(ConnectionError, match="does not read"):
+            flood()
