@@ -256,6 +256,18 @@ def test_a_hostile_value_is_refused_without_taking_memory(name):
     assert not isinstance(refusal.value.__cause__.__cause__, MemoryError)
 
 
+def test_a_long_frequency_is_refused_unparsed():
+    """50 KB of digits would keep pandas busy for seconds."""
+    freq = "1" * 100 + "s"
+    for value, dtype in (
+        (named("pandas.DatetimeIndex", ARRAY, None, freq, None), "M8[s]"),
+        (named("pandas.Period", 1, freq), "i8"),
+        (named("pandas.PeriodArray", ARRAY, freq), "i8"),
+    ):
+        with pytest.raises(SerializationError, match="a frequency has more than"):
+            read(value, npy(numpy.zeros(1, dtype)))
+
+
 def test_pandas_is_not_led_to_spell_out_a_long_label_for_each_of_its_codes():
     label = named("pandas.Index", named("numpy.ndarray", named("tuple", 1), False, ["x"]), None)
     index = named("pandas.CategoricalIndex", named("pandas.Categorical", ARRAY, label, False), None)

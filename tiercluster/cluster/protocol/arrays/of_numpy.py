@@ -46,7 +46,8 @@ class Npy(Section):
 
     def content(self) -> object:
         array = self._array
-        if array.dtype.names:  # the padding between fields holds whatever was in memory
+        # The padding between fields holds whatever was in memory, unless they lie over a number.
+        if array.dtype.names and array.dtype.kind == "V":
             found: object = [array[name] for name in array.dtype.names]
         else:
             found = array.tolist() if array.dtype.hasobject else digest([elements(array)])

@@ -25,6 +25,7 @@ from tiercluster.cluster.protocol.shapes import Shape, exactly
 from .of_numpy import elements, header, read_npy
 
 MAX_LEVELS: Final = 64  # of a MultiIndex, whose lookup table grows with their square
+MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long one
 SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one by one
 _PLAIN = "biufcmM"  # kinds of dtypes
 _PYTZ = "pytz.tzinfo:BaseTzInfo"
@@ -243,8 +244,14 @@ def _of_times(kind: type, moments: Any, zone: Any, freq: Any, name: Any) -> Any:
 
 def _times(moments: Any, zone: tzinfo | None, freq: Any) -> Any:
     index = _in_zone(pandas.Index(moments, copy=False), zone)
-    index.freq = None if freq is None else to_offset(exactly(str, freq))
+    index.freq = None if freq is None else to_offset(_freq(freq))
     return index
+
+
+def _freq(part: Any) -> Any:
+    if len(exactly(str, part)) > MAX_FREQ_CHARS:
+        raise ValueError(f"a frequency has more than {MAX_FREQ_CHARS} characters")
+    return part
 
 
 def _in_zone(utc: Any, zone: tzinfo | None) -> Any:
@@ -270,7 +277,7 @@ def _of_timestamp(kind: Any, utc: Any, zone: Any, fold: Any) -> Any:
 
 
 def _of_periods(kind: Any, ordinals: Any, dtype: Any) -> Any:
-    return kind(_vector(ordinals, "i"), dtype=pandas.PeriodDtype(exactly(str, dtype)))
+    return kind(_vector(ordinals, "i"), dtype=pandas.PeriodDtype(_freq(dtype)))
 
 
 # --- other arrays ---------------------------------------------------------------------------------
@@ -365,7 +372,7 @@ SHAPES: Final[dict[type, Shape]] = {
     ),
     pandas.Period: Shape(
         lambda one: [one.ordinal, one.freqstr],
-        lambda kind, ordinal, freq: kind(ordinal=exactly(int, ordinal), freq=exactly(str, freq)),
+        lambda kind, ordinal, freq: kind(ordinal=exactly(int, ordinal), freq=_freq(freq)),
     ),
     pandas.Interval: Shape(
         lambda one: [one.left, one.right, one.closed],

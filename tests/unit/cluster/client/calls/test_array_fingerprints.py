@@ -60,6 +60,7 @@ SAME = {
 DIFFERENT = {
     "one element": (GRID, numpy.where(GRID == 2000, 0, GRID)),
     "order": (GRID, numpy.asfortranarray(GRID)),
+    "numbers with fields": tuple(numpy.full(1, n, ("<i2", {"a": ("i1", 1)})) for n in (1, 2)),
     "objects": (numpy.array([1], object), numpy.array([True], object)),
     "long doubles": (numpy.zeros(1, "g"), numpy.ones(1, "g")),
     "scalar": (numpy.float64(1), 1.0),
