@@ -6,7 +6,9 @@ import itertools
 import os
 import pickle
 import random
+import time
 import zipfile
+from email.utils import formatdate
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +18,7 @@ from tiercluster import Client
 
 fsspec = pytest.importorskip("fsspec")
 
+from fsspec.implementations.ftp import FTPFileSystem  # noqa: E402
 from fsspec.implementations.local import LocalFileSystem  # noqa: E402
 
 from tiercluster.contrib import fsspec as adapter  # noqa: E402
@@ -107,6 +110,58 @@ def test_files_whose_next_change_might_not_show_are_not_cached(fs: Any, tmp_path
     assert timeless.read_text(str(recent)) == "text"
     timeless.rm(str(recent))
     assert not [*fs.client.scan()]
+
+
+class Ftp(FTPFileSystem):
+    """fsspec's own, on a server that has the files of this machine."""
+
+    cachable = False
+
+    def _connect(self) -> None:
+        self.ftp = self
+
+    def mlsd(self, folder: str) -> Any:
+        for file in Path(folder).iterdir():
+            found = file.stat()
+            modify = time.strftime("%Y%m%d%H%M%S", time.gmtime(found.st_mtime))
+            yield file.name, {"type": "file", "size": found.st_size, "modify": modify}
+
+    def cat_file(self, path: str, start: Any = None, end: Any = None) -> bytes:
+        return Path(path).read_bytes()[start:end]
+
+    def close(self) -> None:
+        pass
+
+
+def test_a_listing_that_the_target_remembers_hides_no_change(client: Client, path: str) -> None:
+    fs = TierclusterFileSystem(Ftp("host"), nodes=client)
+    assert fs.cat_file(path) == DATA
+    assert [*client.scan()]
+    write(Path(path), DATA[::-1])
+    assert fs.cat_file(path) == DATA[::-1]
+
+
+TOLD = {
+    "http": lambda at: {"Last-Modified": formatdate(at, usegmt=True)},
+    "nginx": lambda at: {"Last-Modified": formatdate(at, usegmt=True), "ETag": f"{int(at):x}"},
+    "ftp": lambda at: {"modify": time.strftime("%Y%m%d%H%M%S", time.gmtime(at))},
+    "iso": lambda at: {"updated": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(at))},
+    "webhdfs": lambda at: {"modificationTime": int(at * 1000)},
+}
+
+
+@pytest.mark.parametrize("target", TOLD)
+@pytest.mark.parametrize(("age_s", "is_cached"), [(60, True), (0, False), (-60, False)])
+def test_a_recent_time_is_seen_in_any_form_and_from_a_clock_that_is_ahead(
+    fs: Any, path: str, target: str, age_s: int, is_cached: bool
+) -> None:
+    fs.fs.info = lambda _: {"type": "file", "size": 1, **TOLD[target](time.time() - age_s)}
+    assert (fs.version(path) is not None) is is_cached
+
+
+def test_a_time_that_cannot_be_read_is_no_version(fs: Any, path: str) -> None:
+    fs.fs.info = lambda _: {"type": "file", "size": 1, "modify": "Dec 26 15:28"}
+    assert fs.version(path) is None
 
 
 def test_targets_with_other_options_share_nothing(fs: Any, path: str) -> None:

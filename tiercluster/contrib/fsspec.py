@@ -9,7 +9,9 @@ import errno
 import json
 import time
 from collections.abc import Callable, Mapping, Sequence
-from datetime import datetime
+from contextlib import suppress
+from datetime import UTC, datetime
+from email.utils import parsedate_to_datetime
 from functools import lru_cache
 from hashlib import sha256
 from itertools import groupby
@@ -29,6 +31,7 @@ BLOCK_BYTES = 2**20
 MAX_BLOCKS = 16  # in one request, to the cluster or the target
 MAX_CLIENTS = 16  # kept for the next file system with the same options
 RECENT_S = 2.0  # a file may change again within this time, and keep its time of modification
+MAX_EPOCH_S = 1e11  # a greater time is in milliseconds
 
 # Fields of `info`, in lower case and without punctuation.
 _HASHES = frozenset(
@@ -127,11 +130,14 @@ class TierclusterFileSystem(ChainedFileSystem):
     def version(self, path: str) -> Version | None:
         """Ask the target. None: it would not show a change of this file, which is not cached."""
         self.fs.invalidate_cache(path)
+        self.fs.invalidate_cache(self._parent(path))  # FTP answers from the folder's listing
         info = self.fs.info(path)
         fields = {"".join(filter(str.isalnum, name)).lower(): info[name] for name in info}
         known = {name: fields[name] for name in _VERSION if fields.get(name) is not None}
-        times = [known[name] for name in _TIMES & known.keys()]
-        is_told = _HASHES & known.keys() or (times and not any(map(_is_recent, times)))
+        times = [at for name in _TIMES & known.keys() if (at := _seconds(known[name])) is not None]
+        if any(at > time.time() - RECENT_S for at in times):  # nginx makes its ETag of that time
+            return None
+        is_told = _HASHES & known.keys() or times
         if not is_told or info.get("type") != "file" or "size" not in known:
             return None
         text = json.dumps([self._target, path, known, BLOCK_BYTES], sort_keys=True, default=repr)
@@ -201,9 +207,21 @@ class CachedFile(AbstractBufferedFile):
         return self.fs.read_range(self.path, self._version, start, end)
 
 
-def _is_recent(moment: object) -> bool:
-    seconds = moment.timestamp() if isinstance(moment, datetime) else moment
-    return isinstance(seconds, int | float) and abs(time.time() - seconds) < RECENT_S
+def _seconds(moment: object) -> float | None:
+    """Since 1970; None if it is not a time that we can read."""
+    if isinstance(moment, int | float):
+        return moment if moment < MAX_EPOCH_S else moment / 1000
+    if isinstance(moment, str):
+        for parse in (_of_ftp, datetime.fromisoformat, parsedate_to_datetime):
+            with suppress(ValueError):
+                found = parse(moment)
+                return found.replace(tzinfo=found.tzinfo or UTC).timestamp()
+    return moment.timestamp() if isinstance(moment, datetime) else None
+
+
+def _of_ftp(text: str) -> datetime:
+    """RFC 3659, 2.3."""
+    return datetime.strptime(text.partition(".")[0], "%Y%m%d%H%M%S").replace(tzinfo=UTC)
 
 
 def _frozen(value: Any) -> Any:
