@@ -81,6 +81,27 @@ def test_two_versions_of_a_function_keep_their_own_results(memory: Any, tmp_path
     assert all(scale.check_call_in_cache(10) for scale in versions)
 
 
+def test_a_worker_whose_file_was_updated_under_it_stores_nothing_for_the_new_code(
+    memory: Any, tmp_path: Path
+) -> None:
+    versions, path = [], tmp_path / "features.py"
+    for factor in (2, 3):
+        module = {"__name__": "features"}
+        path.write_text(f"def scale(x): return x * {factor}")
+        exec(compile(path.read_text(), path, "exec"), module)  # noqa: S102
+        versions.append(memory.cache(module["scale"]))
+    assert [scale(10) for scale in versions] == [20, 30]
+
+
+def test_an_old_result_does_not_pass_for_one_that_could_not_be_stored(memory: Any) -> None:
+    results = ["newest", threading.Lock(), "old"]
+    fetch = memory.cache(lambda: results.pop())
+    assert fetch() == "old"
+    with pytest.warns(Warning, match="was not cached"):
+        fetch.call()
+    assert fetch() == "newest"
+
+
 @pytest.mark.parametrize("kind", ["output", "metadata"])
 @pytest.mark.parametrize("stored", [None, 7, b"[" * 100_000, b'{"time": "now"}'], ids=type)
 def test_a_result_of_which_a_part_is_gone_or_spoilt_is_computed_again(

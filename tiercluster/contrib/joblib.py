@@ -6,6 +6,7 @@ this is more than a store backend: docs/decisions/0032-adapters.md.
 
 from __future__ import annotations
 
+import inspect
 import io
 import json
 import warnings
@@ -18,6 +19,7 @@ from joblib import memory
 from joblib._store_backends import CacheWarning, StoreBackendBase
 
 from tiercluster import Client
+from tiercluster.cluster.client.calls.fingerprints import fingerprint
 from tiercluster.cluster.client.calls.making import maker_lock
 from tiercluster.errors import TierclusterError
 
@@ -75,7 +77,13 @@ class _KeyedByCode(memory.MemorizedFunc):
     """The function's code is part of each key, where joblib would store it beside the results."""
 
     def _get_args_id(self, /, *args: Any, **kwargs: Any) -> str:
-        return joblib.hash((self.func_code_info[0], super()._get_args_id(*args, **kwargs)))
+        # joblib reads the source from its file at the first call, so it is not enough:
+        # 1. A worker imports the function, and a deployment then replaces the file.
+        # 2. The worker runs the old code, and stores the result under the new source.
+        # 3. All new workers take that for the result of the new code.
+        codes = [getattr(one, "__code__", None) for one in (self.func, inspect.unwrap(self.func))]
+        arguments = super()._get_args_id(*args, **kwargs)
+        return joblib.hash((self.func_code_info[0], fingerprint(codes), arguments))
 
     def _write_func_code(self, func_code: str, first_line: int) -> None:
         pass
@@ -150,6 +158,8 @@ class ResultStore:
             if not self._client.set(_key(call_id, OUTPUT), pickled.getvalue()):
                 warnings.warn("the cluster has not stored the result", CacheWarning, stacklevel=2)
         except Exception as error:  # noqa: BLE001 - pickle raises anything; the result is returned
+            with suppress(TierclusterError):  # or an older one would get the new metadata
+                self.clear_item(call_id)
             warnings.warn(f"the result was not cached: {error!r}", CacheWarning, stacklevel=2)
 
     def get_metadata(self, call_id: CallId) -> dict[str, Any]:
