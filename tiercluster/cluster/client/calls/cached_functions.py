@@ -328,9 +328,9 @@ class ClaimedMaking(Making):
             return found.version
         return (yield from self._put_claim(Mode.CAS, mark, flags, found.version))
 
-    def _keep(self, value: Any, notes: Notes) -> Script[bool]:
+    def _store(self, value: Any, notes: Notes, *, is_again: bool) -> Script[bool]:
         store = self.api.store_once(Mode.CAS, self._key, value, self._ttl, self._version, notes)
-        version = yield from self.api.best_effort(store, None)
+        version = yield from store
         self.is_overtaken = version == 0
         return bool(version)
 

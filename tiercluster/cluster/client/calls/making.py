@@ -25,7 +25,13 @@ from xxhash import xxh3_128_digest
 
 from tiercluster.cluster.client.near_cache.copies import FOREVER
 from tiercluster.cluster.client.session.operations import OnceStoreOp, PeekOp
-from tiercluster.cluster.errors import LockLost, TierclusterError
+from tiercluster.cluster.errors import (
+    DeadlineExceeded,
+    LockLost,
+    NoQuorum,
+    TierclusterError,
+    Unavailable,
+)
 from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.protocol.serialization import (
@@ -52,6 +58,7 @@ MAX_MAKER_LOCK_S = 86_400.0  # for which any lock is held, renewed or not
 PATIENCE_S = 10.0  # of a waiting caller with a cluster that fails; longer than a failover
 PAUSE_S = 0.02  # between checks for a value that another client is making
 MAX_PAUSE_S = 0.2
+STORE_AGAIN_S = 0.5  # between a holder's tries to store its value
 LAPSED = (
     f"a lock could not be renewed for {MAKER_LOCK_S:g} s. If its function keeps other threads from "
     "running for so long, give it a fixed time: lock=SECONDS"
@@ -66,10 +73,13 @@ class MakerLock:
     longest_s: float
 
     def hold(self, making: Making) -> Hold:
+        """A new hold, which becomes that of ``making``."""
         holds, name = making.api.holds, lock_name(making.api, making.wire)
         if self.longest_s > self.ttl_s:
-            return RollingHold(holds, name, self.longest_s, making.relies_on)
-        return Hold(holds, name)
+            making.hold = RollingHold(holds, name, self.longest_s, making.relies_on)
+        else:
+            making.hold = Hold(holds, name)
+        return making.hold
 
 
 RENEWED = MakerLock(MAKER_LOCK_S, MAX_MAKER_LOCK_S)
@@ -106,6 +116,7 @@ class Making:
     evicted until then. ``is_alone``: it has the lock, and has missed under it."""
 
     is_overtaken = is_alone = False
+    hold: Hold | None = None
 
     def __init__(
         self,
@@ -132,15 +143,31 @@ class Making:
             self.relies_on += self.api.tags.wires(tag for tag, _ in notes.tokens)
         began = monotonic()
         value = (yield Make(self._make)) if callable(self._make) else self._make
+        cost_s = monotonic() - began
         if notes is not None and self._notes_cost:
-            notes = notes._replace(cost_s=monotonic() - began)
-        self.is_kept = (
-            notes is not None and self._allows(value) and (yield from self._keep(value, notes))
-        )
+            notes = notes._replace(cost_s=cost_s)
+        if notes is not None and self._allows(value):
+            self.is_kept = yield from self.api.best_effort(self._keep(value, notes, cost_s), False)
         return value
 
-    def _keep(self, value: Any, notes: Notes) -> Script[bool]:
-        return self.api.fill(self._key, value, self._ttl, notes)
+    def _keep(self, value: Any, notes: Notes, cost_s: float) -> Script[bool]:
+        """While others wait, a failover is sat out, or all of them would make the value again. But
+        not for longer than that would take."""
+        is_awaited = self.is_alone and isinstance(self.hold, RollingHold)
+        patience_s, until = min(cost_s, PATIENCE_S) if is_awaited else 0.0, inf
+        while True:
+            try:
+                return (yield from self._store(value, notes, is_again=until < inf))
+            except (Unavailable, DeadlineExceeded, NoQuorum):
+                until = min(until, monotonic() + patience_s)
+                if monotonic() + STORE_AGAIN_S > until or self.api.is_closed:
+                    raise
+            yield Pause(STORE_AGAIN_S)
+
+    def _store(self, value: Any, notes: Notes, *, is_again: bool) -> Script[bool]:
+        if is_again and (yield from self.api.exists(self._key)):  # ours after all, or a newer one
+            return True
+        return (yield from self.api.put(self._key, value, self._ttl, notes, is_fill=True))
 
     def _notes(self) -> Script[Notes | None]:
         """None: the value cannot be cached, because its tags cannot be read."""
@@ -236,7 +263,8 @@ class _OneOfMany:
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
-            yield from self._release(hold, has_failed=isinstance(error, Exception))
+            has_failed = isinstance(error, Exception) and self._making.is_alone
+            yield from self._release(hold, has_failed=has_failed)
             raise
         could_keep = self._making.is_kept or self._making.is_overtaken
         yield from self._release(hold, has_failed=not could_keep)

@@ -47,7 +47,7 @@ class Outcome:
 class Memory:
     """``steps``: the steps carried out; ``made``: the results of the functions called.
     ``fails``: the error of the next operations of a kind; ``late_s``: how late answers come;
-    ``is_silent``: in `run_all`, none come."""
+    ``is_silent``: in `run_all`, none come; ``silent_kinds``: none for these operations."""
 
     def __init__(self, on_error: str = "raise") -> None:
         self.api = calls(on_error)
@@ -58,6 +58,7 @@ class Memory:
         self.fails: dict[type, Exception] = {}
         self.late_s = 0.0
         self.is_silent = False
+        self.silent_kinds: tuple[type, ...] = ()
         self._keys: dict[bytes, None] = {}  # all that were ever named
 
     @property
@@ -135,7 +136,7 @@ class Memory:
     def _begin(self, step: Step, timeout: float) -> Takes:
         if isinstance(step, Pause):
             return Takes(step.seconds, None)
-        if isinstance(step, Operation) and self.is_silent:
+        if isinstance(step, Operation) and (self.is_silent or type(step) in self.silent_kinds):
             return Takes(max(min(timeout, step.until - self.now), 0.0), DeadlineExceeded("silent"))
         return self.carry_out(step) or Takes(0.001, None)
 

@@ -15,6 +15,7 @@ from tiercluster.cluster.client.calls.making import (
     get_or_set,
 )
 from tiercluster.cluster.client.calls.steps import Make, Pause, Script
+from tiercluster.cluster.client.session.operations import GetOp, LockOp, StoreOp
 from tiercluster.cluster.errors import DeadlineExceeded
 from tiercluster.cluster.protocol.messages import LOCK_GRACE_S
 
@@ -178,6 +179,42 @@ def test_waiting_callers_sit_out_a_failover(memory: Memory, on_error: str) -> No
     assert len(memory.made) == 1
 
 
+@pytest.mark.parametrize("on_error", ["raise", "miss"])
+def test_a_function_that_ends_during_a_failover_runs_once(memory: Memory, on_error: str) -> None:
+    def failover() -> Script[None]:
+        """Of the value's owner: that of the lock answers."""
+        yield Pause(11.0)
+        memory.silent_kinds = (GetOp, StoreOp)
+        yield Pause(4.0)
+        memory.silent_kinds = ()
+
+    api = calls(on_error)
+    outcomes = memory.run_all([*callers(5, Takes(12.0, "made"), api), keeper(api, 16), failover()])
+    assert [outcome.result for outcome in outcomes[:5]] == ["made"] * 5
+    assert len(memory.made) == 1
+
+
+@pytest.mark.parametrize(("takes_s", "tries_s"), [(0.1, 0.0), (4.0, 4.0), (60.0, PATIENCE_S)])
+def test_a_holder_does_not_try_for_ever_to_store_its_value(
+    memory: Memory, takes_s: float, tries_s: float
+) -> None:
+    memory.silent_kinds, began = (StoreOp,), memory.now
+    [outcome] = memory.run_all(callers(1, Takes(takes_s, "made")), timeout=0.1)
+    assert outcome.result == "made"
+    assert outcome.at - began == pytest.approx(takes_s + tries_s, abs=1.0)
+
+
+def test_a_holder_that_stores_again_does_not_undo_a_newer_write(memory: Memory) -> None:
+    def writer() -> Script[None]:
+        yield Pause(5.5)
+        memory.silent_kinds = ()
+        yield from memory.api.set("k", "newer", None)
+
+    memory.silent_kinds = (StoreOp,)
+    memory.run_all([*callers(1, Takes(5.0, "made")), writer()])
+    assert memory.run(memory.api.get("k", None)) == "newer"
+
+
 @pytest.mark.parametrize(("on_error", "result"), [("raise", DeadlineExceeded), ("miss", str)])
 def test_nobody_waits_for_a_cluster_that_is_gone(
     memory: Memory, on_error: str, result: type
@@ -187,6 +224,15 @@ def test_nobody_waits_for_a_cluster_that_is_gone(
     outcome, _ = memory.run_all(scripts)
     assert isinstance(outcome.result, result)
     assert PATIENCE_S < outcome.at - began < PATIENCE_S + 8.0
+
+
+def test_a_holder_that_could_not_begin_does_not_tell_all_others_to(memory: Memory) -> None:
+    script = get_or_set(calls(), "k", lambda: "never", None, True)
+    memory.carry_out(steps_until(LockOp, memory, script))
+    memory.fails[GetOp] = DeadlineExceeded("silent")
+    with pytest.raises(DeadlineExceeded):
+        memory.run(script)
+    assert not memory.locks
 
 
 def test_a_closed_client_waits_no_longer(memory: Memory) -> None:
