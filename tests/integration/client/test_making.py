@@ -36,6 +36,22 @@ def test_get_or_set_passes_on_the_error_of_its_function(client: Any) -> None:
     assert client.get_or_set("k", 1, 60, lock=True) == 1  # nobody holds the lock
 
 
+def test_a_function_that_calls_itself_with_its_key_does_not_wait_for_itself(client: Any) -> None:
+    inner = getattr(client, "_target", client)
+
+    @inner.cached(key="page:{url}", lock=True)
+    def fetch(url: str, tries: int) -> Any:
+        return fetch(url, tries - 1) if tries else "page"
+
+    async def later() -> Any:
+        return await inner.get_or_set("k", lambda: fetch("a", 2), lock=True)
+
+    def at_once() -> Any:
+        return inner.get_or_set("k", lambda: fetch("a", 2), lock=True)
+
+    assert client.get_or_set("k", at_once if inner is client else later, lock=True) == "page"
+
+
 def test_results_of_functions_are_cached(make: Make, request: pytest.FixtureRequest) -> None:
     client = make()
     if isinstance(client, Blocking):

@@ -355,8 +355,9 @@ class AsyncClient(Handle[Loops]):
             case Pause(seconds):
                 await asyncio.sleep(seconds)
                 return None
-            case Make(function):
-                return await _awaited(function())
+            case Make(function, context):
+                with context():
+                    return await _awaited(function())
 
     async def _send(self, step: Step) -> Any:
         if isinstance(step, Operation):

@@ -366,7 +366,10 @@ class Client(Handle[Pool]):
 
     def _carry_out(self, step: Step) -> Any:
         if not isinstance(step, Operation):
-            return time.sleep(step.seconds) if isinstance(step, Pause) else step.function()
+            if isinstance(step, Pause):
+                return time.sleep(step.seconds)
+            with step.context():
+                return step.function()
         if self._near is None and not self._debts:
             return self._connection.call(step, self._options.timeout)
         with nullcontext() if self._near is None else self._near.around(step):

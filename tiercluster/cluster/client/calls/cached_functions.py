@@ -279,7 +279,7 @@ class ClaimedMaking(Making):
         try:
             claim = with_deadline(api.end_of_call(), self._claim(mark, flags))
             if not (yield from api.best_effort(claim, False)):
-                return (yield Make(self._make))
+                return (yield Make(self._make, self._inside))
             value = yield from super().value()
         except GeneratorExit:  # no further steps will be run
             raise

@@ -14,8 +14,9 @@ own. Otherwise the waiting callers would try one after another, each for as long
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
@@ -63,6 +64,8 @@ LAPSED = (
     f"a lock could not be renewed for {MAKER_LOCK_S:g} s. If its function keeps other threads from "
     "running for so long, give it a fixed time: lock=SECONDS"
 )
+
+_outer: ContextVar[tuple[Hold, ...]] = ContextVar("holds of the functions we are in", default=())
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,13 +145,22 @@ class Making:
         if notes is not None:
             self.relies_on += self.api.tags.wires(tag for tag, _ in notes.tokens)
         began = monotonic()
-        value = (yield Make(self._make)) if callable(self._make) else self._make
+        value = (yield Make(self._make, self._inside)) if callable(self._make) else self._make
         cost_s = monotonic() - began
         if notes is not None and self._notes_cost:
             notes = notes._replace(cost_s=cost_s)
         if notes is not None and self._allows(value):
             self.is_kept = yield from self.api.best_effort(self._keep(value, notes, cost_s), False)
         return value
+
+    @contextmanager
+    def _inside(self) -> Iterator[None]:
+        token = _outer.set((*_outer.get(), self.hold) if self.hold else _outer.get())
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # an abandoned task is closed in another context
+                _outer.reset(token)
 
     def _keep(self, value: Any, notes: Notes, cost_s: float) -> Script[bool]:
         """While others wait, a failover is sat out, or all of them would make the value again. But
@@ -231,14 +243,16 @@ class _OneOfMany:
         return result
 
     def _look(self) -> Script[Just | None]:
-        """The value, if it is there by now. The wait ends if the holder has left none."""
+        """The value, if it is there by now. The wait ends if the holder has left none, or is a
+        function that has called us."""
         if (found := (yield from self._api.cached(self._wire))) is not None:
             return found
         api, wire = self._api, self._wire
-        peek = PeekOp((lock_name(api, wire), failure_name(api, wire, self._holder)))
+        peek = PeekOp((name := lock_name(api, wire), failure_name(api, wire, self._holder)))
         yield peek
         self._holder = peek.versions[0]
-        if peek.versions[1] > 0:
+        is_ours = any(one.wire == name and one.fence == self._holder > 0 for one in _outer.get())
+        if is_ours or peek.versions[1] > 0:
             self._late = -inf
         return None
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Awaitable, Callable, Generator
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from math import inf
 from typing import Any, TypeVar
@@ -28,9 +29,11 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Make:
-    """Call the function and send its result to the script. AsyncClient awaits it if necessary."""
+    """Call the function and send its result to the script. AsyncClient awaits it if necessary. Both
+    happen within ``context``."""
 
     function: Callable[[], Any]
+    context: Callable[[], AbstractContextManager[None]] = nullcontext
 
 
 @dataclass(frozen=True, slots=True)
