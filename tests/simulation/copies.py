@@ -198,6 +198,8 @@ class ReplicationReceiver:
         for member in self.newest_map.members:
             if member.filling or member.apart:
                 return f"{member.id} is filling {member.filling}, apart from {member.apart}"
+            if member.catching_up:
+                return f"{member.id} is catching up with {member.catching_up}"
         for node in filter(lambda node: node.boot, self.nodes):
             shard = _core(node).engine
             if not shard.replica_state.is_whole or shard.sender.is_busy:

@@ -227,9 +227,9 @@ class Restore(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeFilled(CommandHeader):
-    """The node has received all entries of the keys that it will own, or has waited long enough for
-    them. Conditional on its incarnation. Stale if an owner has declared it apart, or the ring has
-    changed, since version ``known``."""
+    """The node has received all entries that it is to hold, or has waited long enough for them: it
+    is no longer filling or catching up. Conditional on its incarnation. Stale if an owner has
+    declared it apart, or the ring has changed, since version ``known``."""
 
     node: NodeId
     incarnation: Id
@@ -271,7 +271,7 @@ class CopiesApart(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CopiesTogether(CommandHeader):
-    """``by`` reaches ``node`` again."""
+    """``by`` reaches ``node`` again, which begins to catch up."""
 
     node: NodeId
     incarnation: Id

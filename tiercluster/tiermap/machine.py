@@ -840,7 +840,10 @@ def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
 # A new member first receives copies of its keys, and owns them once it has them all. If no member
 # serves, there is nothing to copy, and all filling members serve at once.
 #
-#     reached --CopiesApart by an owner--> apart from it --CopiesTogether, or a restart--> reached
+#     reached --CopiesApart by an owner--> apart from it --CopiesTogether--> catching up
+#        ^-------------------------- NodeFilled, or a restart of either -------------'
+#
+# The next node on the list stands in for a replica until that has caught up.
 #
 # When members join or leave for good, keys move between the other members too
 # (`cluster/protocol/routing.py`). ``old_ring`` keeps them with their old owners until the new
@@ -860,7 +863,7 @@ def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
-    if not member.filling:
+    if not member.filling and not member.catching_up:
         return noop(f"{member.id} serves already")
     # The member was complete when it proposed this, but may not be now:
     #   1. C has received all its entries, and proposes NodeFilled.
@@ -872,7 +875,8 @@ def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
         return stale(f"{member.id} was cut off from an owner in version {member.apart_version}")
     if tier_map.ring_version > command.known:
         return stale(_MOVED_ON.format(tier_map.ring_version))
-    return done(with_member(tier_map, replace(member, filling=False)), f"{member.id} serves")
+    after = with_member(tier_map, replace(member, filling=False, catching_up=()))
+    return done(after, f"{member.id} {'serves' if member.filling else 'has caught up'}")
 
 
 def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
@@ -933,7 +937,13 @@ def copies_together(tier_map: TierMap, command: CopiesTogether) -> Verdict:
         return member
     if command.by not in member.apart:
         return noop(f"{member.id} is not apart from {command.by}")
-    together = replace(member, apart=tuple(a for a in member.apart if a != command.by))
+    # Its stand-in must stay for now:
+    #   1. The owner acknowledges writes that only it and the stand-in have.
+    #   2. The replica is taken back, without entries. The stand-in would give up its own.
+    #   3. The owner dies before the refill, and its keys are lost although they had two copies.
+    apart = tuple(a for a in member.apart if a != command.by)
+    catching_up = tuple(sorted((*member.catching_up, command.by)))
+    together = replace(member, apart=apart, catching_up=catching_up)
     return done(with_member(tier_map, together), f"{member.id} replicates the keys of {command.by}")
 
 
@@ -960,8 +970,8 @@ def _up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdi
 
 
 def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Update ``filling`` and ``apart`` of all members, and the ring by which keys are placed. If
-    nobody serves, the filling members serve. ``version`` is that of ``after``."""
+    """Update ``filling``, ``apart`` and ``catching_up`` of all members, and the ring by which keys
+    are placed. If nobody serves, the filling members serve. ``version`` is that of ``after``."""
     earlier = {m.id: m for m in before.members}
     joined = {m.id for m in after.members if _has_joined(earlier.get(m.id), m)}
     back = tuple(_end_hand_over(earlier.get(m.id), m, joined) for m in after.members)
@@ -995,10 +1005,10 @@ def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Memb
 def _without_replication(member: Member) -> Member:
     """The member in a cluster without replication. A drain of all its tiers takes it out at once,
     as no other node can take over its entries."""
-    if not member.filling and not member.apart and not member.is_going:
+    if not (member.filling or member.apart or member.catching_up or member.is_going):
         return member
     is_out = member.handed_over or member.is_going
-    return replace(member, filling=False, apart=(), handed_over=is_out)
+    return replace(member, filling=False, apart=(), catching_up=(), handed_over=is_out)
 
 
 def _has_joined(was: Member | None, member: Member) -> bool:
@@ -1011,11 +1021,13 @@ def _with_replication_state(
 ) -> Member:
     begins = member.has_tier and (member.id in joined or was is None or not was.has_tier)
     apart = () if member.id in joined else tuple(a for a in member.apart if a not in joined)
+    catching_up = tuple(a for a in member.catching_up if a not in joined and a not in apart)
     is_further = bool(set(apart) - set(was.apart if was is not None else ()))
     return replace(
         member,
         filling=member.has_tier and (begins or member.filling),
         apart=apart,
+        catching_up=() if member.id in joined else catching_up,
         apart_version=version if is_further else member.apart_version,
     )
 

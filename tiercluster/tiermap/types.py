@@ -257,6 +257,7 @@ class Member:
     apart: NodeIds = ()  # owners whose writes do not reach it, sorted
     apart_version: Count = 0  # the last version that added one
     handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
+    catching_up: NodeIds = ()  # owners that it was apart from, and whose entries it still lacks
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]

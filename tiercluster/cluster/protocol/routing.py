@@ -211,15 +211,17 @@ def holders(tier_map: TierMap) -> Choices:
     The second kind are filling members and, while nodes join or leave for good, also serving ones.
     A member that fills during such a change first serves by the old order and later by the new one,
     so it takes copies for both. A member that an owner cannot reach (``Member.apart``) holds no
-    replicas for that owner; the next node on the list does."""
+    replicas for that owner; the next node on the list does, also while that member is
+    ``catching_up``."""
     ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
     if copies == 1:
         return ring.best(serving, 1)
     filling, upcoming = filling_nodes(tier_map), Ring(tier_map.new_ring)
     apart = tuple((m.id, m.apart) for m in tier_map.members if m.apart)
-    if not apart and not filling and upcoming == ring:
+    catching_up = tuple((m.id, m.catching_up) for m in tier_map.members if m.catching_up)
+    if not apart and not catching_up and not filling and upcoming == ring:
         return ring.best(serving, copies)
-    return _holders(ring, upcoming, serving, filling, apart, copies)
+    return _holders(ring, upcoming, serving, filling, apart, catching_up, copies)
 
 
 @lru_cache(CACHED)
@@ -229,32 +231,35 @@ def _holders(
     serving: frozenset[str],
     filling: frozenset[str],
     apart: Apart,
+    catching_up: Apart,
     copies: int,
 ) -> Choices:
     soon = ring.best(serving | filling, copies)
     later = upcoming.best(serving | filling, copies)
-    if not apart:
+    if not apart and not catching_up:
         rows = list(zip(ring.best(serving, copies), soon, later, strict=True))
         merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
         return tuple(map(merged.__getitem__, rows))
     # Each owner reports an unreachable member in a separate map: recompute only affected slots.
-    found = list(_holders(ring, upcoming, serving, filling, (), copies))
-    unreached = _by_owner(apart)
+    found = list(_holders(ring, upcoming, serving, filling, (), (), copies))
+    unreached, lacking = _by_owner(apart), _by_owner(apart + catching_up)
     for slot, nodes in enumerate(found):
-        if nodes and (out := unreached.get(nodes[0])) and not out.isdisjoint(nodes):
-            best = (n for n in ring.preference(slot) if n in serving and n not in out)
+        if nodes and (replaced := lacking.get(nodes[0])) and not replaced.isdisjoint(nodes):
+            out = unreached.get(nodes[0], ())
+            reached = [n for n in ring.preference(slot) if n in serving and n not in out]
+            whole = (n for n in reached if n not in replaced)
             wanted = (n for n in (*soon[slot], *later[slot]) if n not in out)
-            found[slot] = tuple(dict.fromkeys((*islice(best, copies), *wanted)))
+            found[slot] = tuple(dict.fromkeys((*reached[:copies], *islice(whole, copies), *wanted)))
     return tuple(found)
 
 
 def _by_owner(apart: Apart) -> dict[str, set[str]]:
-    """The members that each owner does not reach."""
-    unreached: dict[str, set[str]] = {}
+    """The members that name each owner."""
+    members: dict[str, set[str]] = {}
     for node, owners in apart:
         for owner in owners:
-            unreached.setdefault(owner, set()).add(node)
-    return unreached
+            members.setdefault(owner, set()).add(node)
+    return members
 
 
 def prepare(tier_map: TierMap) -> None:

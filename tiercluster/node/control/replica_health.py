@@ -1,7 +1,8 @@
 """This node's proposals about replicas. Pure and level-triggered.
 
 A node serves once it has copies of all keys that it will own. A peer that does not confirm our
-writes is dropped as our replica until it has been responsive for a while.
+writes is dropped as our replica until it has been responsive for a while. It then says itself
+when it has caught up.
 """
 
 from __future__ import annotations
@@ -80,8 +81,9 @@ class ReplicaHealth:
             return []
         self._note_apart(tier_map, now)
         found = []
-        is_filled = me.filling and not is_newcomer(tier_map, me)
-        gives_up = self._is_full or now > self._phase_at + FILL_PATIENCE_S
+        is_filled = not is_newcomer(tier_map, me) if me.filling else bool(me.catching_up)
+        # One that cannot catch up keeps its stand-ins: that holds up nothing.
+        gives_up = me.filling and (self._is_full or now > self._phase_at + FILL_PATIENCE_S)
         if is_filled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
             facts = evidence(whole=int(self._is_whole))
             # The command names the version of which it is true:
@@ -96,7 +98,7 @@ class ReplicaHealth:
                 known=tier_map.version,
                 evidence=facts,
             )
-            found.append(Proposal("filled", (incarnation, me.apart_version), filled))
+            found.append(Proposal("filled", (incarnation, me.apart_version, me.filling), filled))
         changes = self._changes(tier_map, me, now)
         return found + self._damper.due(changes, tier_map, patience, now)
 

@@ -244,7 +244,7 @@ def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
 def _signature(tier_map: TierMap) -> object:
     """Everything that the table depends on."""
     members = tuple(
-        (m.id, m.weight, m.incarnation, m.serves, m.fills, m.apart)
+        (m.id, m.weight, m.incarnation, m.serves, m.fills, m.apart, m.catching_up)
         for m in tier_map.members
         if m.state is not NodeState.LEFT
     )
