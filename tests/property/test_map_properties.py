@@ -88,9 +88,11 @@ def check_copies(tier_map: TierMap) -> None:
     for member in tier_map.members:
         assert set(member.apart) <= ids - {member.id}
         assert list(member.apart) == sorted(set(member.apart))
+        assert set(member.catching_up) <= ids - {member.id, *member.apart}
+        assert list(member.catching_up) == sorted(set(member.catching_up))
         # A filling member can hold entries, and there is a member to fill from.
         assert not member.filling or (member.has_tier and some_serve)
-        assert not (member.filling or member.apart) or tier_map.copies > 1
+        assert not (member.filling or member.apart or member.catching_up) or tier_map.copies > 1
 
 
 def check_outcome(changed: bool, command: Command, code: OutcomeCode) -> None:

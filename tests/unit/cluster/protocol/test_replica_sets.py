@@ -159,6 +159,16 @@ def test_a_node_apart_from_one_owner_still_replicates_for_the_other_owners() -> 
     assert ("n3", "n2") in table
 
 
+def test_a_stand_in_stays_beside_a_replica_that_is_catching_up() -> None:
+    one, two, *others = plain(5)
+    usual = holders(map_of(one, two, *others))
+    apart = holders(map_of(one, replace(two, apart=("n1",)), *others))
+    table = holders(map_of(one, replace(two, catching_up=("n1",)), *others))
+    assert table != usual
+    for slot in range(SLOTS):
+        assert table[slot] == tuple(dict.fromkeys(usual[slot] + apart[slot]))
+
+
 def test_with_two_members_only_the_owner_keeps_a_key() -> None:
     tier_map = map_of(*plain(2))
     assert {len(k) for k in holders(tier_map)} == {1}

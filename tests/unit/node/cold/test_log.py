@@ -12,6 +12,7 @@ import pytest
 from tiercluster.node.cold import log as log_module
 from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.cold.log import HEADER, MIN_SEGMENT_BYTES, Block, BlockLog, Segment, path_of
+from tiercluster.node.tiers.cold import HEADER_BYTES
 from tiercluster.node.tiers.injected_faults import Faults
 
 MiB = 2**20
@@ -27,6 +28,10 @@ def log(tmp_path: Path) -> Iterator[BlockLog]:
     log = BlockLog(str(tmp_path), 1, no_faults())
     yield log
     log.close()
+
+
+def test_the_shard_reckons_with_the_size_that_a_header_has() -> None:
+    assert HEADER.size == HEADER_BYTES
 
 
 def blocks(numbers: range, size: int = 1000) -> list[Block]:

@@ -56,6 +56,15 @@ def test_a_filling_node_serves_once_it_is_whole() -> None:
     assert wanted(health, map_of(N1, N2, N3), 3.0) == []
 
 
+def test_a_node_has_caught_up_only_once_it_is_whole_however_long_that_takes() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(replace(N1, catching_up=("n2",)), N2, N3)
+    health.shard_turned(turn(1.0))
+    assert wanted(health, tier_map, 1.0) == wanted(health, tier_map, 2 * FILL_PATIENCE_S) == []
+    health.shard_turned(turn(2 * FILL_PATIENCE_S, whole=True))
+    [filled] = wanted(health, tier_map, 2 * FILL_PATIENCE_S)
+    assert isinstance(filled, NodeFilled)
+
+
 def test_a_node_that_cannot_be_filled_serves_after_a_timeout() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
     health.shard_turned(turn(10.0))

@@ -167,6 +167,28 @@ def test_a_member_that_confirms_no_writes_is_apart_until_it_does() -> None:
     assert state.map.ring_version < since
 
 
+def caught_up(state: MapState, known: int) -> MapState:
+    return apply(
+        state, NodeFilled(id=f"f{known}", by="n2", node="n2", incarnation="i1", known=known)
+    )
+
+
+def test_a_member_that_is_taken_back_catches_up_until_it_is_filled() -> None:
+    state = cluster(apart(), apart(by="n3"), together(), together(by="n3"))
+    assert (member(state, "n2").catching_up, member(state, "n2").serves) == (("n1", "n3"), True)
+    assert code(caught_up(state, member(state, "n2").apart_version - 1)) == OutcomeCode.STALE
+    after = caught_up(state, state.map.version)
+    assert member(after, "n2").catching_up == ()
+    assert after.map.ring_version == state.map.ring_version
+
+
+@pytest.mark.parametrize(
+    "command", [apart(id="again"), joined("n1", "i2", "i1"), joined("n2", "i2", "i1")]
+)
+def test_catching_up_also_ends_with_a_relapse_or_a_restart(command: Command) -> None:
+    assert member(cluster(apart(), together(), command), "n2").catching_up == ()
+
+
 @pytest.mark.parametrize(
     "command",
     [
