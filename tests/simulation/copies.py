@@ -198,7 +198,7 @@ class ReplicationReceiver:
         for member in self.newest_map.members:
             if member.filling or member.apart:
                 return f"{member.id} is filling {member.filling}, apart from {member.apart}"
-            if member.catching_up:
+            if member.catching_up and member.serves:
                 return f"{member.id} is catching up with {member.catching_up}"
         for node in filter(lambda node: node.boot, self.nodes):
             shard = _core(node).engine

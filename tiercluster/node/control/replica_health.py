@@ -80,27 +80,33 @@ class ReplicaHealth:
         if self._shard_version < self._phase_version:
             return []
         self._note_apart(tier_map, now)
-        found = []
-        is_filled = not is_newcomer(tier_map, me) if me.filling else bool(me.catching_up)
-        # One that cannot catch up keeps its stand-ins: that holds up nothing.
-        gives_up = me.filling and (self._is_full or now > self._phase_at + FILL_PATIENCE_S)
+        found, changes = [], self._changes(tier_map, me, now)
+        is_filled = me.filling and not is_newcomer(tier_map, me)
+        gives_up = self._is_full or now > self._phase_at + FILL_PATIENCE_S
         if is_filled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
-            facts = evidence(whole=int(self._is_whole))
-            # The command names the version of which it is true:
-            # 1. This node is whole, and says so. The proposal is delayed.
-            # 2. An owner puts this node apart, and acknowledges writes without it.
-            # 3. The proposal is committed, and this node would own those keys without the writes.
-            filled = NodeFilled(
-                id="",
-                by=self._node,
-                node=self._node,
-                incarnation=incarnation,
-                known=tier_map.version,
-                evidence=facts,
-            )
-            found.append(Proposal("filled", (incarnation, me.apart_version, me.filling), filled))
-        changes = self._changes(tier_map, me, now)
+            found.append(self._filled(tier_map, me))
+        # Only a node that serves may say that it has caught up:
+        # 1. This node is drained, holds no slots, and so is whole. Its proposal is delayed.
+        # 2. It is restored, and begins to fill.
+        # 3. The proposal is committed, and it would own its keys without their entries.
+        if me.catching_up and me.serves and self._has_all(me, tier_map):
+            changes.append(self._filled(tier_map, me))
         return found + self._damper.due(changes, tier_map, patience, now)
+
+    def _filled(self, tier_map: TierMap, me: Member) -> Proposal:
+        # The command names the version of which it is true:
+        # 1. This node is whole, and says so. The proposal is delayed.
+        # 2. An owner puts this node apart, and acknowledges writes without it.
+        # 3. The proposal is committed, and this node would own those keys without the writes.
+        filled = NodeFilled(
+            id="",
+            by=self._node,
+            node=self._node,
+            incarnation=me.incarnation,
+            known=tier_map.version,
+            evidence=evidence(whole=int(self._is_whole)),
+        )
+        return Proposal("filled", (me.incarnation, me.apart_version, me.filling), filled)
 
     def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
         """The replicas to replace, and those to reinstate."""

@@ -65,6 +65,12 @@ def test_a_node_has_caught_up_only_once_it_is_whole_however_long_that_takes() ->
     assert isinstance(filled, NodeFilled)
 
 
+def test_a_node_that_holds_no_slots_does_not_say_that_it_has_caught_up() -> None:
+    health, drained = ReplicaHealth("n1"), replace(N1, catching_up=("n2",), handed_over=True)
+    health.shard_turned(turn(1.0, whole=True))
+    assert wanted(health, map_of(drained, N2, N3), 1.0) == []
+
+
 def test_a_node_that_cannot_be_filled_serves_after_a_timeout() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
     health.shard_turned(turn(10.0))
