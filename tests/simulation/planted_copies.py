@@ -187,7 +187,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "a node always reports itself whole": Bug(
         set_to(ReplicaState, "is_whole", property(lambda self: True)),
-        6,
+        40,
         only(LOST),
         is_roomy=True,
     ),
