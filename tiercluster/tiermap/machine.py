@@ -937,7 +937,7 @@ def copies_together(tier_map: TierMap, command: CopiesTogether) -> Verdict:
         return member
     if command.by not in member.apart:
         return noop(f"{member.id} is not apart from {command.by}")
-    # Its stand-in must stay for now:
+    # Its stand-in must stay until it has caught up:
     #   1. The owner acknowledges writes that only it and the stand-in have.
     #   2. The replica is taken back, without entries. The stand-in would give up its own.
     #   3. The owner dies before the refill, and its keys are lost although they had two copies.
