@@ -83,12 +83,13 @@ def check_apart(before: TierMap, after: TierMap) -> None:
 
 
 def check_copies(tier_map: TierMap) -> None:
-    ids = {m.id for m in tier_map.members if m.state is not NodeState.LEFT}
+    known = {m.id for m in tier_map.members}
+    up = {m.id for m in tier_map.members if m.state is NodeState.UP}
     some_serve = any(m.serves for m in tier_map.members)
     for member in tier_map.members:
-        assert set(member.apart) <= ids - {member.id}
+        assert set(member.apart) <= up - {member.id}
         assert list(member.apart) == sorted(set(member.apart))
-        assert set(member.catching_up) <= ids - {member.id, *member.apart}
+        assert set(member.catching_up) <= known - {member.id, *member.apart}
         assert list(member.catching_up) == sorted(set(member.catching_up))
         # A filling member can hold entries, and there is a member to fill from.
         assert not member.filling or (member.has_tier and some_serve)

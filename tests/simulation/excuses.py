@@ -10,7 +10,6 @@ holders have been out since all of them last said that they are complete.
 | memory let entries go, above a disk that is full, sick or out | any miss in that node's slots |
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
 | the holders of all its copies were out, at least one through a fault | any miss in the slot |
-| an owner failed while all of the next holders were apart from it | any miss in the slot |
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
@@ -137,16 +136,7 @@ class Excuses:
             is_single = slot.is_single or old.copies == 1 or new.copies == 1
             if is_single and before[number][:1] != self.holders[number][:1]:
                 slot.lost_at = self._loop.now
-            if slot.has_fault and self._are_all_apart(old, before[number], self.holders[number]):
-                slot.lost_at = self._loop.now
         self.look(clears=False)
-
-    def _are_all_apart(self, old: TierMap, was: tuple[str, ...], now: tuple[str, ...]) -> bool:
-        """Whether the slot has a new owner, and each next holder was apart from the old one."""
-        if not was or not now or now[0] == was[0]:
-            return False
-        members = [old.member(name) for name in now[: self.map.copies] if name != was[0]]
-        return all(member is not None and was[0] in member.apart for member in members)
 
     def applied(self, node: SimNode, old: TierMap, new: TierMap) -> None:
         """A process takes writes for a slot until it learns that the slot has moved, or ends."""

@@ -69,7 +69,7 @@ def _holds_on(original: Any) -> Any:
 
 
 def _knows_of_no_gap(original: Any) -> Any:
-    return lambda self, before, has_gap: original(self, before, False)
+    return lambda self, before, has_gap, old: original(self, before, False, old)
 
 
 def _as_if_nothing_was_lost(original: Any) -> Any:

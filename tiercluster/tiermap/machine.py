@@ -977,7 +977,10 @@ def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
     back = tuple(_end_hand_over(earlier.get(m.id), m, joined) for m in after.members)
     if after.copies == 1:
         return replace(after, members=tuple(map(_without_replication, back)), old_ring=())
-    members = tuple(_with_replication_state(earlier.get(m.id), m, joined, version) for m in back)
+    is_on = {m.id: m.state is NodeState.UP and m.id not in joined for m in back}
+    members = tuple(
+        _with_replication_state(earlier.get(m.id), m, m.id in joined, is_on, version) for m in back
+    )
     if not any(m.serves for m in members):
         members = tuple(replace(m, filling=False) for m in members)
     return replace(after, members=members, old_ring=_old_ring(before, after, members))
@@ -1017,17 +1020,19 @@ def _has_joined(was: Member | None, member: Member) -> bool:
 
 
 def _with_replication_state(
-    was: Member | None, member: Member, joined: set[str], version: int
+    was: Member | None, member: Member, has_joined: bool, is_on: dict[str, bool], version: int
 ) -> Member:
-    begins = member.has_tier and (member.id in joined or was is None or not was.has_tier)
-    apart = () if member.id in joined else tuple(a for a in member.apart if a not in joined)
-    catching_up = tuple(a for a in member.catching_up if a not in joined and a not in apart)
+    """``is_on``: by member, whether its incarnation goes on. Whoever was apart from one that is
+    over still lacks its entries, and catches up."""
+    begins = member.has_tier and (has_joined or was is None or not was.has_tier)
+    owners = () if has_joined else sorted(is_on.keys() & {*member.apart, *member.catching_up})
+    apart = tuple(a for a in owners if a in member.apart and is_on[a])
     is_further = bool(set(apart) - set(was.apart if was is not None else ()))
     return replace(
         member,
         filling=member.has_tier and (begins or member.filling),
         apart=apart,
-        catching_up=() if member.id in joined else catching_up,
+        catching_up=tuple(a for a in owners if a not in apart),
         apart_version=version if is_further else member.apart_version,
     )
 

@@ -17,7 +17,7 @@ from __future__ import annotations
 from array import array
 from binascii import crc_hqx
 from collections import defaultdict
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import chain, islice, repeat
@@ -41,6 +41,7 @@ SLOTS = 1024
 SLOT_MASK = SLOTS - 1
 NEIGHBOURS = 4  # bits: 16 neighbours of Redis Cluster's 16,384 hash slots form one slot here
 LEVELLED = 3  # choices per slot with bounded loads: the maximum number of copies of a key
+CATCHING_UP = 8  # the first choices of a slot that may take copies at once after a partition
 SPARE = 1.05  # maximum load of a node, as a multiple of its fair share
 CACHED = 64  # tables: if members keep leaving and returning, the same few are needed again
 CACHED_RINGS = 4  # each with the order of all slots; 8 MiB with 1,000 nodes
@@ -211,8 +212,8 @@ def holders(tier_map: TierMap) -> Choices:
     The second kind are filling members and, while nodes join or leave for good, also serving ones.
     A member that fills during such a change first serves by the old order and later by the new one,
     so it takes copies for both. A member that an owner cannot reach (``Member.apart``) holds no
-    replicas for that owner; the next node on the list does, also while that member is
-    ``catching_up``."""
+    replicas for that owner; the next node on the list does. That stand-in stays while members
+    before it are ``catching_up``, with this owner or with one from which the slot came."""
     ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
     if copies == 1:
         return ring.best(serving, 1)
@@ -243,14 +244,33 @@ def _holders(
     # Each owner reports an unreachable member in a separate map: recompute only affected slots.
     found = list(_holders(ring, upcoming, serving, filling, (), (), copies))
     unreached, lacking = _by_owner(apart), _by_owner(apart + catching_up)
-    for slot, nodes in enumerate(found):
-        if nodes and (replaced := lacking.get(nodes[0])) and not replaced.isdisjoint(nodes):
+    for slot, (nodes, order) in enumerate(zip(found, _choices(ring.nodes), strict=True)):
+        # Earlier owners count, too:
+        # 1. A is cut off from B and C, the next on the list. D stands in, and has the only copy.
+        # 2. A dies. B owns the slot and C replicates it, both without entries.
+        # 3. D would give up its own before they have been refilled from it.
+        owners = order[: order.index(nodes[0]) + 1] if nodes else ()
+        behind = {node for owner in owners for node in lacking.get(owner, ())}
+        if not behind.isdisjoint(nodes):
             out = unreached.get(nodes[0], ())
-            reached = [n for n in ring.preference(slot) if n in serving and n not in out]
-            whole = (n for n in reached if n not in replaced)
+            reached = (n for n in order if n in serving and n not in out)
             wanted = (n for n in (*soon[slot], *later[slot]) if n not in out)
-            found[slot] = tuple(dict.fromkeys((*reached[:copies], *islice(whole, copies), *wanted)))
+            found[slot] = tuple(dict.fromkeys((*_with_stand_ins(reached, behind, copies), *wanted)))
     return tuple(found)
+
+
+def _with_stand_ins(reached: Iterable[str], behind: set[str], copies: int) -> Iterator[str]:
+    """The first nodes, until ``copies`` of them are not behind."""
+    # Each node that is behind takes copies, not only the first:
+    # 1. A takes back B and C, and D stands in for both.
+    # 2. C, which would hold nothing of this slot, says that it has caught up.
+    # 3. It takes the place of D, without entries, while B has none either.
+    for rank, node in enumerate(reached):
+        if node not in behind or rank < CATCHING_UP:
+            yield node
+        copies -= node not in behind
+        if not copies:
+            return
 
 
 def _by_owner(apart: Apart) -> dict[str, set[str]]:

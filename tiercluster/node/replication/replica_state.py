@@ -106,7 +106,7 @@ class ReplicaState:
         self._signature, self.since_version = signature, new.version
         before, self.table = self.table, holders(new)
         lost = self._lost_slots(before, {m.incarnation for m in old.members})
-        self._compare(before, has_gap)
+        self._compare(before, has_gap, old)
         self.count_lost(lost)
         return True
 
@@ -137,7 +137,7 @@ class ReplicaState:
         self._completeness.complete(range(SLOTS))
         return had_any
 
-    def _compare(self, before: Choices, has_gap: bool) -> None:
+    def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
         """Start and stop keeping slots. ``has_gap``: this node has skipped maps, under which
         another node may have owned the slots that it replicates."""
         if self.table is before and not has_gap:
@@ -163,7 +163,7 @@ class ReplicaState:
                 self.era = era
                 others_may_have = bool(was and kept_by[1:] if has_gap else stayed)
                 self._begin(slot, is_complete=is_owner and not others_may_have)
-            elif kept_by[0] not in was and node != stayed[0]:
+            elif kept_by[0] not in was and node != _source(stayed, was[0], old):
                 # The new owner was apart from the old one. It has no tail that would make the
                 # replicas equal, so it takes its entries from only one of them.
                 self.era = era
@@ -233,6 +233,14 @@ class ReplicaState:
         for slot, kept_by in enumerate(self.table):
             if kept_by and kept_by[0] == owner and self._node in kept_by[1:]:
                 self._begin(slot, is_complete=False)
+
+
+def _source(replicas: list[str], owner: str, old: TierMap) -> str:
+    """The first of a lost owner's replicas that was not catching up with it, or with an owner
+    before it; else the first of all."""
+    unrelated = {m.id for m in old.serving} - {owner}
+    behind = {m.id for m in old.members if not unrelated.issuperset(m.catching_up)}
+    return min(replicas, key=behind.__contains__)
 
 
 def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:

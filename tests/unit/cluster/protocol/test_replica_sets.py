@@ -7,7 +7,14 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.cluster.protocol.routing import SLOTS, Ring, filling_nodes, holders, ring_of
+from tiercluster.cluster.protocol.routing import (
+    CATCHING_UP,
+    SLOTS,
+    Ring,
+    filling_nodes,
+    holders,
+    ring_of,
+)
 from tiercluster.tiermap import AdminState, Health, Member, NodeState, TierMap
 
 NODES = tuple(f"n{i}" for i in range(1, 7))
@@ -167,6 +174,14 @@ def test_a_stand_in_stays_beside_a_replica_that_is_catching_up() -> None:
     assert table != usual
     for slot in range(SLOTS):
         assert table[slot] == tuple(dict.fromkeys(usual[slot] + apart[slot]))
+
+
+def test_only_the_first_choices_of_a_slot_catch_up_at_once() -> None:
+    one, whole, *others = (Member(f"n{n + 1}", "a:1") for n in range(CATCHING_UP + 6))
+    table = holders(map_of(one, whole, *(replace(m, catching_up=("n1",)) for m in others)))
+    its = [kept_by for kept_by in table if kept_by[0] == "n1"]
+    assert all(kept_by[-1] == "n2" for kept_by in its)
+    assert max(map(len, its)) == CATCHING_UP + 1
 
 
 def test_with_two_members_only_the_owner_keeps_a_key() -> None:

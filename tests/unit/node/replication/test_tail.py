@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from itertools import product
 
 import pytest
 
@@ -137,6 +138,44 @@ def test_a_new_owner_that_was_apart_takes_the_entries_of_a_replica(
     assert {name: cluster.get(name) for name in values} == values
     cluster.settle()
     assert cluster.lacking(values) == []
+
+
+@pytest.mark.parametrize(("count", "replicas"), [(4, 2), (5, 2), (6, 3)])
+@pytest.mark.parametrize("lacking", [*product(("apart", "catching_up"), repeat=2)])
+def test_the_stand_in_of_two_replicas_hands_on_the_entries_of_a_dead_owner(
+    count: int, replicas: int, lacking: tuple[str, str]
+) -> None:
+    cluster = Cluster(count, replicas)
+    cluster.change("n2", apart=("n1",))
+    cluster.change("n3", apart=("n1",))
+    cluster.settle()
+    names = [name for name in map(key, range(400)) if cluster.holders(name)[0] == "n1"]
+    values = cluster.fill(names, 100)
+    cluster.holds = lambda message: True
+    for node, state in zip(("n2", "n3"), lacking, strict=True):
+        cluster.change(node, **{"apart": (), state: ("n1",)})
+    dies(cluster, "n1")
+    cluster.settle()
+    assert {name: cluster.get(name) for name in values} == values
+    assert cluster.lacking(values) == []
+
+
+def test_a_stand_in_stays_while_the_first_of_two_replicas_has_not_caught_up() -> None:
+    cluster = Cluster(4)
+    cluster.change("n2", apart=("n1",))
+    cluster.change("n3", apart=("n1",))
+    cluster.settle()
+    values = cluster.fill(cluster.keys_of("n1", "n4", count=40), 100)
+    cluster.holds = lambda message: message.node == "n2"
+    cluster.change("n2", apart=(), catching_up=("n1",))
+    cluster.change("n3", apart=(), catching_up=("n1",))
+    cluster.settle()
+    assert "n3" not in cluster.incomplete
+    cluster.holds = lambda message: True
+    cluster.change("n3", catching_up=())
+    dies(cluster, "n1")
+    cluster.settle()
+    assert {name: cluster.get(name) for name in values} == values
 
 
 def test_a_new_owner_that_has_skipped_maps_takes_the_entries_of_a_replica() -> None:

@@ -182,11 +182,26 @@ def test_a_member_that_is_taken_back_catches_up_until_it_is_filled() -> None:
     assert after.map.ring_version == state.map.ring_version
 
 
-@pytest.mark.parametrize(
-    "command", [apart(id="again"), joined("n1", "i2", "i1"), joined("n2", "i2", "i1")]
-)
+@pytest.mark.parametrize("command", [apart(id="again"), joined("n2", "i2", "i1")])
 def test_catching_up_also_ends_with_a_relapse_or_a_restart(command: Command) -> None:
     assert member(cluster(apart(), together(), command), "n2").catching_up == ()
+
+
+@pytest.mark.parametrize("before", [(apart(),), (apart(), together())])
+@pytest.mark.parametrize(
+    "end",
+    [
+        joined("n1", "i2", "i1"),
+        NodeStopped(id="s", by="n1", node="n1", incarnation="i1"),
+        RemoveNode(id="r", by="op", node="n1", force=True),
+    ],
+)
+def test_a_member_still_catches_up_when_the_owner_that_it_was_apart_from_has_gone(
+    before: tuple[Command, ...], end: Command
+) -> None:
+    state = cluster(*before, end, count=4)
+    assert (member(state, "n2").apart, member(state, "n2").catching_up) == ((), ("n1",))
+    assert member(caught_up(state, state.map.version), "n2").catching_up == ()
 
 
 @pytest.mark.parametrize(
