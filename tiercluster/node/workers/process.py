@@ -24,7 +24,7 @@ from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Hello, Kind, Request, Welcome
 from tiercluster.node.control.map_source import Consensus
-from tiercluster.node.heap import return_free_pages, share_one_heap
+from tiercluster.node.heap import keep_free_pages, return_free_pages, share_one_heap
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import UseKeys, UseRedisSecrets
 from tiercluster.node.resources import raise_limit
@@ -51,6 +51,7 @@ SWITCH_INTERVAL_S = 1e-4  # measured: docs/decisions/0005-threads.md
 # Free pages go back to the system this often, which takes at most 1/5000 of the time.
 RETURN_S, RETURN_TIMES = 60.0, 5000
 INBOX_LIMIT = 10  # messages queued for the main thread; see _handle_signals
+KEPT_FREE_BYTES = 32 * 2**20  # between trims: a large answer's values, and the answer made of them
 HELLO_S = 1.5  # for a namesake; a dead host does not even refuse the connection
 POLL_S = 0.05
 
@@ -81,6 +82,7 @@ def run_node(
     Calls ``announce`` with the node's id once it is ready. StartError if it cannot start.
     ``attend`` gets the node before it starts; signals and the stop are then its business."""
     share_one_heap()
+    keep_free_pages(KEPT_FREE_BYTES)
     raise_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.freeze()
