@@ -7,8 +7,17 @@ Only the node knows which entries are still valid.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import Annotated
+
+from tiercluster.codec import Form
 
 from .failures import Failure
+from .tiers.blocks import Buffer
+
+# Bytes arrive as views of their frame (`cold/frames.py`).
+_Copied = Annotated[bytes, Form(bytes)]
+_Parts = Annotated[tuple[Buffer | None, ...], Form(tuple)]
+_Blocks = Annotated[tuple[tuple[int, Buffer], ...], Form(lambda rows: tuple(map(tuple, rows)))]
 
 # --- shard -> cold ------------------------------------------------------------------------------
 
@@ -19,7 +28,7 @@ class ColdWrite:
     already stored are skipped. The oldest blocks are evicted to stay within ``capacity_bytes``."""
 
     token: int
-    blocks: tuple[tuple[int, bytes], ...]
+    blocks: _Blocks
     capacity_bytes: int
 
 
@@ -70,7 +79,7 @@ class ColdClose:
 
     token: int
     marker: tuple[str, int] | None = None
-    index: bytes = b""
+    index: _Copied = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,7 +147,7 @@ class ColdBlocks:
     describes the first corrupt one."""
 
     token: int
-    blocks: tuple[bytes | None, ...]
+    blocks: _Parts
     took_s: float
     damaged: Failure | None = None
 
@@ -150,7 +159,7 @@ class ColdOpened:
 
     token: int
     marker: tuple[str, int] | None
-    index: bytes
+    index: _Copied
     oldest: int
     size_bytes: int
 

@@ -3,14 +3,16 @@
     length of the rest | length of the header | header | body
 
 The header is ``[number of the class, fields]`` in CBOR (`tiercluster.codec`). It holds only the
-lengths of blocks and other bytes; they follow in the body. So each is copied once on either side,
-where cbor2 would copy it twice or three times.
+lengths of blocks and other bytes; they follow in the body. So only the kernel copies them: they
+are sent from where they lie, and arrive as views of their frame.
 """
 
 from __future__ import annotations
 
 import struct
+from collections import deque
 from collections.abc import Iterable
+from itertools import islice
 from socket import MSG_DONTWAIT, socket
 from typing import Any, get_args
 
@@ -18,39 +20,54 @@ import cbor2
 
 from tiercluster.codec import Convert, from_plain, to_plain
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdNote
+from tiercluster.node.tiers.blocks import Buffer
 
 LENGTH = struct.Struct("=Q")
+MOST_PIECES = 512  # in one system call, which allows 1,024
 
 Message = ColdCommand | ColdAnswer | ColdNote
 
 _CLASSES: tuple[type, ...] = get_args(Message)
 _NUMBERS = {cls: number for number, cls in enumerate(_CLASSES)}
+_STRINGS, _ARRAYS = {bytes, memoryview, str}, {list, tuple}
 
 
-def encode(message: Message) -> bytes:
-    """The frame of a message, without its first length."""
-    body: list[bytes] = []
+def encode(message: Message) -> list[Buffer]:
+    """The frame of a message, in pieces."""
+    body: list[Buffer] = []
 
-    def to_header(string: str | bytes) -> str | bytes:
+    def to_header(string: str | Buffer) -> str | bytes:
         if isinstance(string, str):  # an error may name a path that is not UTF-8
             return string.encode(errors="backslashreplace").decode()
         body.append(string)
         return LENGTH.pack(len(string))
 
     header = cbor2.dumps((_NUMBERS[type(message)], _with_strings(to_header, to_plain(message))))
-    return b"".join((LENGTH.pack(len(header)), header, *body))
+    size = LENGTH.size + len(header) + sum(map(len, body))
+    return [LENGTH.pack(size) + LENGTH.pack(len(header)) + header, *body]
+
+
+def send(to: socket, unsent: deque[Buffer], flags: int = 0) -> None:
+    """Send these pieces and remove them. After an OSError the rest is left in ``unsent``."""
+    while unsent:
+        sent = to.sendmsg(islice(unsent, MOST_PIECES), (), flags)
+        while unsent and sent >= len(unsent[0]):
+            sent -= len(unsent.popleft())
+        if sent:
+            unsent[0] = memoryview(unsent[0])[sent:]
 
 
 def decode(frame: bytes | bytearray) -> Any:
-    """The inverse of `encode`. Both ends are the same program, so the frame is trusted."""
+    """The message in a frame, given without its first length. Both ends are the same program, so
+    the frame is trusted."""
     view, at = memoryview(frame), LENGTH.size + LENGTH.unpack_from(frame)[0]
 
-    def from_header(string: str | bytes) -> str | bytes:
+    def from_header(string: str | bytes) -> str | memoryview:
         nonlocal at
         if isinstance(string, str):
             return string
         start, at = at, at + LENGTH.unpack(string)[0]
-        return view[start:at].tobytes()
+        return view[start:at]
 
     number, fields = cbor2.loads(view[LENGTH.size : at])
     return from_plain(_CLASSES[number], _with_strings(from_header, fields))
@@ -60,9 +77,9 @@ def _with_strings(convert: Convert, items: Iterable[Any]) -> list[Any]:
     """The items with all their strings and bytes converted, at any depth, in order."""
     converted = []
     for item in items:
-        if isinstance(item, (bytes, str)):
+        if type(item) in _STRINGS:
             item = convert(item)
-        elif isinstance(item, (list, tuple)):
+        elif type(item) in _ARRAYS:
             item = _with_strings(convert, item)
         converted.append(item)
     return converted

@@ -35,7 +35,7 @@ HEADER = struct.Struct("=IIQQ")  # magic, length, number, checksum
 MAX_OFFSET = 2**32 - 1  # a segment's table has four bytes for it
 NOWHERE = 2**64  # above every number
 
-Block = tuple[int, bytes]  # number and content
+Block = tuple[int, Buffer]  # number and content
 
 
 def stored_bytes(blocks: Sequence[Block]) -> int:
@@ -46,7 +46,7 @@ def stored_bytes(blocks: Sequence[Block]) -> int:
 def _with_headers(blocks: Sequence[Block], seed: int) -> bytes:
     """The blocks in their on-disk format. Each store has its own ``seed``, so blocks left by an
     earlier store fail their checksum."""
-    parts = []
+    parts: list[Buffer] = []
     for number, content in blocks:
         total = _checksum(number, content, seed)
         parts += [HEADER.pack(MAGIC, len(content), number, total), content]
@@ -60,7 +60,7 @@ def _content_of(stored: Buffer, number: int, seed: int) -> Buffer:
     magic, length, found, total = HEADER.unpack_from(stored)
     if magic != MAGIC or found != number or length != len(stored) - HEADER.size:
         raise Damaged("its header does not match")
-    content = stored[HEADER.size :]
+    content = memoryview(stored)[HEADER.size :]
     if _checksum(number, content, seed) != total:
         raise Damaged("its checksum does not match")
     return content
@@ -220,7 +220,7 @@ class BlockLog:
                 os.ftruncate(fd, segment.end)
             raise
 
-    def _is_stored(self, number: int, content: bytes) -> bool:
+    def _is_stored(self, number: int, content: Buffer) -> bool:
         location = self.find(number)
         if location is not None and self._read(number, location, None) != content:
             raise Damaged(f"block {number} already exists with different content")

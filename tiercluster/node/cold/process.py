@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import select
 import time
+from collections import deque
 from socket import socket
 from typing import assert_never
 
@@ -36,7 +37,7 @@ from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
 
-from .frames import LENGTH, ColdFrameReader, Message, decode, encode
+from .frames import ColdFrameReader, Message, decode, encode, send
 from .store import ColdStore
 
 CHECK_S = 0.5  # between two checks of the directory
@@ -192,11 +193,8 @@ class ColdWorker:
         self._send(ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s))
 
     def _send(self, message: Message) -> None:
-        frame = encode(message)
         try:
-            # Send length and frame in one call: dying between the two would lose the answer.
-            sent = self._socket.sendmsg((LENGTH.pack(len(frame)), frame))
-            self._socket.sendall(memoryview(frame)[sent - LENGTH.size :])
+            send(self._socket, deque(encode(message)))
         except ConnectionError as error:
             raise EOFError from error
 

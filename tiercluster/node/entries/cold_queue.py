@@ -32,6 +32,7 @@ from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.latency import LatencyMeter, Pace
+from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.entry import COLD, NEVER
 
 WINDOW, WINDOW_BYTES = 8, 8 * 2**20  # read messages in flight, and all bytes
@@ -48,7 +49,7 @@ _LATE = Failure(FailureKind.TIMEOUT, "the cold store missed the deadline of an o
 
 ColdResult = ColdAnswer | Failure
 Finish = Callable[[ColdResult, float], None]
-Parts = Sequence[bytes | None]  # None: it is gone
+Parts = Sequence[Buffer | None]  # None: it is gone
 Deliver = Callable[[Parts | Failure, float], None]
 
 _READS, _WRITES, _SERVICE = range(3)

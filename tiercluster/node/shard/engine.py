@@ -24,7 +24,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
 )
-from tiercluster.node.cold_messages import ColdAnswer, ColdFault
+from tiercluster.node.cold_messages import ColdAnswer, ColdBlocks, ColdFault
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.entries.block_reads import BlockReads
 from tiercluster.node.entries.block_writer import BlockWriter
@@ -211,7 +211,8 @@ class ShardEngine:
         """The disk has room for more work, so what waited for it goes on."""
         self.cold_queue.receive(answer, now)
         self._second_chance.tick(now)
-        self.tiering.rebalance(now)
+        if self.tiering.held_writers or not isinstance(answer, ColdBlocks):  # a read frees nothing
+            self.tiering.rebalance(now)
 
     def begin_stop(self, now: float, grace_s: float, is_last: bool = True) -> None:
         """Move hot and warm to cold, then close the store with a clean marker; see `StopServing`.

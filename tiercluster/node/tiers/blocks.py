@@ -80,16 +80,16 @@ class Packer:
 
     def cut(
         self, blocks: Iterable[Buffer | None], ordinals: Iterable[int], heads: bool = False
-    ) -> tuple[bytes | None, ...]:
+    ) -> tuple[Buffer | None, ...]:
         """Extract one entry per block by ordinal, for `record_of`; None if it is missing or the
         block is damaged. ``heads``: without its value. Once the ordinals run out, return the block
-        itself."""
-        parts: list[bytes | None] = []
+        itself. Nothing is copied."""
+        parts: list[Buffer | None] = []
         unpacked: Buffer | None = None
         plain: Buffer | Failure = b""
         for block, ordinal in zip_longest(blocks, ordinals):
             if block is None or ordinal is None:
-                parts.append(None if block is None else bytes(block))
+                parts.append(block)
                 continue
             if block is not unpacked:  # neighbours are often read together
                 unpacked, plain = block, self.unpack(memoryview(block))
@@ -111,7 +111,7 @@ def _joined(records: Sequence[Record]) -> bytes:
     return b"".join((_COUNT.pack(len(ends)), _ENDS[len(ends)].pack(*ends), *parts))
 
 
-def _entry_at(plain: Buffer, ordinal: int) -> bytes | None:
+def _entry_at(plain: Buffer, ordinal: int) -> memoryview | None:
     if not plain or ordinal >= plain[0]:
         return None
     first = 1 + 4 * plain[0]
@@ -122,16 +122,17 @@ def _entry_at(plain: Buffer, ordinal: int) -> bytes | None:
             start, end = 0, *_ENDS[1].unpack_from(plain, 1)
     except StructError:
         return None
-    return bytes(plain[first + start : first + end])
+    return memoryview(plain)[first + start : first + end]
 
 
-def record_of(entry: bytes | None) -> Record | None:
+def record_of(entry: Buffer | None) -> Record | None:
     """Decode an entry extracted from its block; None if it is missing or invalid."""
     if entry is None or len(entry) < _HEAD_BYTES:
         return None
     version, flags, key_size = _HEAD.unpack_from(entry)
     value_at = _HEAD_BYTES + key_size
-    return _new(Record, (entry[_HEAD_BYTES:value_at], version, flags, entry[value_at:]))
+    key, value = bytes(entry[_HEAD_BYTES:value_at]), bytes(entry[value_at:])
+    return _new(Record, (key, version, flags, value))
 
 
 def record_at(plain: Buffer, ordinal: int) -> Record | None:

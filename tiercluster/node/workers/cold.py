@@ -19,7 +19,7 @@ from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, socket, socke
 import structlog
 import zmq
 
-from tiercluster.node.cold.frames import LENGTH, ColdFrameReader, decode, encode
+from tiercluster.node.cold.frames import ColdFrameReader, decode, encode, send
 from tiercluster.node.cold_messages import (
     UNASKED,
     ColdAnswer,
@@ -33,11 +33,14 @@ from tiercluster.node.cold_messages import (
     ColdProbe,
     ColdStop,
 )
+from tiercluster.node.tiers.blocks import Buffer
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
 WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command
 SOCKET_BYTES = 2**20  # the system may give less
 DEATH_PATIENCE_S = 1.0  # wait for the exit code after the process's sockets close
+
+_READ, _READ_WRITE = int(zmq.POLLIN), int(zmq.POLLIN | zmq.POLLOUT)  # combining enums is slow
 
 log = structlog.get_logger("tiercluster.cold")
 
@@ -146,7 +149,7 @@ class ColdProcess:
     def _watch(self) -> None:
         """Tell the poller what to wait for, if that has changed."""
         self.descriptor = self._child.fileno() if self._child else -1
-        wanted = self.descriptor, zmq.POLLIN | (zmq.POLLOUT if self.wants_write else 0)
+        wanted = self.descriptor, _READ_WRITE if self.wants_write else _READ
         if self._poller is None or wanted == self._watched:
             return
         if self._watched[0] not in (-1, wanted[0]):
@@ -174,7 +177,7 @@ class _Child:
         self.frames = ColdFrameReader(self._socket)
         self.cause_of_death = ""
         self._closed_at = 0.0  # when its sockets were found closed
-        self.unsent: deque[memoryview] = deque()
+        self.unsent: deque[Buffer] = deque()
         self._waiting: deque[int] = deque()  # sizes of the commands that are not answered yet
         self._waiting_bytes = 0
 
@@ -203,10 +206,10 @@ class _Child:
             return True
         if self._is_full() and not isinstance(command, ColdStop):
             return False
-        frame = encode(command)
-        self._waiting.append(len(frame))
-        self._waiting_bytes += len(frame)
-        self.unsent += (memoryview(LENGTH.pack(len(frame))), memoryview(frame))
+        pieces = encode(command)
+        self._waiting.append(size := sum(map(len, pieces)))
+        self._waiting_bytes += size
+        self.unsent += pieces
         self.send()
         return True
 
@@ -214,24 +217,17 @@ class _Child:
         return len(self._waiting) >= WAITING_LIMIT or self._waiting_bytes >= WAITING_BYTES_LIMIT
 
     def _tell_fault(self, fault: ColdFault) -> bool:
-        frame = encode(fault)
         try:
-            self._faults.send(LENGTH.pack(len(frame)) + frame, MSG_DONTWAIT)
+            send(self._faults, deque(encode(fault)), MSG_DONTWAIT)
         except OSError:
             return False
         return True
 
     def send(self) -> None:
         """Send as much as the socket accepts. A dead process is detected when reading."""
-        while self.unsent:
-            try:
-                sent = self._socket.sendmsg(tuple(self.unsent)[:2], (), MSG_DONTWAIT)
-            except OSError:
-                return
-            while self.unsent and sent >= len(self.unsent[0]):
-                sent -= len(self.unsent.popleft())
-            if sent:
-                self.unsent[0] = self.unsent[0][sent:]
+        if self.unsent:
+            with contextlib.suppress(OSError):
+                send(self._socket, self.unsent, MSG_DONTWAIT)
 
     def count_answer(self, answer: ColdAnswer) -> None:
         """Commands are answered in the order in which they were sent."""

@@ -1,13 +1,16 @@
-"""Messages cross the socket of the cold process unchanged, and blocks are copied only once."""
+"""Messages cross the socket of the cold process unchanged, and only the kernel copies blocks."""
 
 from __future__ import annotations
 
+import contextlib
+import socket
 import tracemalloc
+from collections import deque
 
 import pytest
 
 from tests.harness.process import python_output
-from tiercluster.node.cold.frames import Message, decode, encode
+from tiercluster.node.cold.frames import LENGTH, ColdFrameReader, Message, decode, encode, send
 from tiercluster.node.cold_messages import (
     UNASKED,
     ColdBlocks,
@@ -22,6 +25,10 @@ from tiercluster.node.cold_messages import (
 from tiercluster.node.failures import Failure, FailureKind
 
 DAMAGED = Failure(FailureKind.CORRUPT, "block 7")
+
+
+def frame_of(message: Message) -> bytearray:
+    return bytearray(b"".join(encode(message))[LENGTH.size :])
 
 
 @pytest.mark.parametrize(
@@ -39,24 +46,36 @@ DAMAGED = Failure(FailureKind.CORRUPT, "block 7")
     ids=lambda message: type(message).__name__,
 )
 def test_a_message_comes_back_as_it_was(message: Message) -> None:
-    assert decode(bytearray(encode(message))) == message
+    assert decode(frame_of(message)) == message
 
 
 def test_an_error_about_a_path_that_is_not_utf8_arrives_escaped() -> None:
-    assert decode(encode(ColdDied("/data/\udcff"))) == ColdDied("/data/\\udcff")
+    assert decode(frame_of(ColdDied("/data/\udcff"))) == ColdDied("/data/\\udcff")
 
 
-def test_a_block_is_not_handed_to_cbor2_which_would_copy_it_again() -> None:
+def test_a_block_is_copied_neither_into_its_frame_nor_out_of_it() -> None:
     block = bytes(2**20)
-    frame = bytearray(encode(ColdBlocks(1, (block,), 0.5)))
-    assert frame.endswith(block)
+    message = ColdBlocks(1, (block,), 0.5)
+    frame = frame_of(message)
     tracemalloc.start()
     try:
+        encode(message)
         decode(frame)
         _, peak_bytes = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()
-    assert peak_bytes < 1.5 * len(block)
+    assert peak_bytes < 0.1 * len(block)
+
+
+def test_more_blocks_than_one_system_call_takes_arrive_through_a_full_socket() -> None:
+    message = ColdWrite(1, tuple((n, bytes([n % 256]) * 999) for n in range(3000)), 2**40)
+    sender, receiver = socket.socketpair()
+    with sender, receiver:
+        unsent, frames = deque(encode(message)), ColdFrameReader(receiver)
+        while not (frame := frames.next()):
+            with contextlib.suppress(BlockingIOError):
+                send(sender, unsent, socket.MSG_DONTWAIT)
+    assert decode(frame) == message
 
 
 def test_the_cold_process_loads_neither_zeromq_nor_the_tier_map() -> None:
