@@ -26,7 +26,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Sequence
 
 from tiercluster.cluster.protocol.messages import PRIOR_S
-from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders
+from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, ring_of
 from tiercluster.node.entries.store import NOBODYS, Completeness
 from tiercluster.tiermap import NodeState, TierMap
 
@@ -163,7 +163,7 @@ class ReplicaState:
                 self.era = era
                 others_may_have = bool(was and kept_by[1:] if has_gap else stayed)
                 self._begin(slot, is_complete=is_owner and not others_may_have)
-            elif kept_by[0] not in was and node != _source(stayed, was[0], old):
+            elif kept_by[0] not in was and node != _source(stayed, slot, was[0], old):
                 # The new owner was apart from the old one. It has no tail that would make the
                 # replicas equal, so it takes its entries from only one of them.
                 self.era = era
@@ -235,11 +235,12 @@ class ReplicaState:
                 self._begin(slot, is_complete=False)
 
 
-def _source(replicas: list[str], owner: str, old: TierMap) -> str:
+def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
     """The first of a lost owner's replicas that was not catching up with it, or with an owner
     before it; else the first of all."""
-    unrelated = {m.id for m in old.serving} - {owner}
-    behind = {m.id for m in old.members if not unrelated.issuperset(m.catching_up)}
+    order = ring_of(old).preference(slot)
+    owners = set(order[: order.index(owner) + 1])
+    behind = {m.id for m in old.members if not owners.isdisjoint(m.apart + m.catching_up)}
     return min(replicas, key=behind.__contains__)
 
 

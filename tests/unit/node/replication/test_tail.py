@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Touch,
 )
-from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.cluster.protocol.routing import ring_of, slot_of
 from tiercluster.node.replication import sender
 from tiercluster.tiermap import MapState, NodeState, Tier
 
@@ -176,6 +176,20 @@ def test_a_stand_in_stays_while_the_first_of_two_replicas_has_not_caught_up() ->
     dies(cluster, "n1")
     cluster.settle()
     assert {name: cluster.get(name) for name in values} == values
+
+
+def test_a_replica_that_catches_up_with_the_owner_of_other_slots_keeps_its_entries() -> None:
+    cluster, name = Cluster(6, 3), key("k")
+    owner, successor, replica, *_, other = ring_of(cluster.map).preference(slot_of(name))
+    cluster.change(other, state=NodeState.DOWN)
+    cluster.change(replica, catching_up=(other,))
+    cluster.settle()
+    values = cluster.fill([name], 100)
+    cluster.holds = lambda message: True
+    cluster.change(successor, apart=(owner,))
+    dies(cluster, owner)
+    cluster.settle()
+    assert cluster.get(name) == values[name]
 
 
 def test_a_new_owner_that_has_skipped_maps_takes_the_entries_of_a_replica() -> None:
