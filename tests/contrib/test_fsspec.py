@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import io
 import itertools
 import os
 import pickle
 import random
+import tarfile
 import time
 import zipfile
 from email.utils import formatdate
@@ -110,6 +112,18 @@ def test_files_whose_next_change_might_not_show_are_not_cached(fs: Any, tmp_path
     assert timeless.read_text(str(recent)) == "text"
     timeless.rm(str(recent))
     assert not [*fs.client.scan()]
+
+
+def test_a_member_of_an_archive_that_was_replaced_is_read_anew(fs: Any, tmp_path: Path) -> None:
+    """Reproducible archives give all members one time."""
+    member, archive = tarfile.TarInfo("member"), tmp_path / "all.tar"
+    member.size = 3
+    for data in (b"old", b"new"):
+        with tarfile.open(archive, "w") as tar:
+            tar.addfile(member, io.BytesIO(data))
+        target = fsspec.filesystem("tar", fo=str(archive), skip_instance_cache=True)
+        with target.of:
+            assert TierclusterFileSystem(target, nodes=fs.client).cat_file("member") == data
 
 
 class Ftp(FTPFileSystem):

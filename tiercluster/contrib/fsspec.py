@@ -18,6 +18,7 @@ from itertools import groupby
 from typing import Any, NamedTuple
 
 import fsspec
+from fsspec.archive import AbstractArchiveFileSystem
 from fsspec.implementations.chained import ChainedFileSystem
 from fsspec.spec import AbstractBufferedFile
 
@@ -129,6 +130,8 @@ class TierclusterFileSystem(ChainedFileSystem):
 
     def version(self, path: str) -> Version | None:
         """Ask the target. None: it would not show a change of this file, which is not cached."""
+        if isinstance(self.fs, AbstractArchiveFileSystem):  # a member's time is any that was packed
+            return None
         self.fs.invalidate_cache(path)
         self.fs.invalidate_cache(self._parent(path))  # FTP answers from the folder's listing
         info = self.fs.info(path)
