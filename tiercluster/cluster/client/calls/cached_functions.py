@@ -16,7 +16,7 @@ import random
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from tiercluster.cluster.client.near_cache.copies import FOREVER
 from tiercluster.cluster.client.session.operations import DeleteOp, GetOp, OnceStoreOp, PeekOp
@@ -33,6 +33,7 @@ from tiercluster.cluster.protocol.serialization import (
     Default,
     Notes,
     in_envelope,
+    unseal,
 )
 
 from . import scans
@@ -49,6 +50,8 @@ from .making import (
     try_lock,
 )
 from .steps import Make, Script, with_deadline
+
+T = TypeVar("T")
 
 MAX_EARLY = 100.0
 CLAIM_S = MAX_MAKER_LOCK_S  # a result that takes longer is not stored
@@ -273,14 +276,27 @@ class ClaimedMaking(Making):
     _is_ours = False  # whether we added that entry
 
     def value(self) -> Script[Any]:
+        return self._claiming(super().value(), self._unclaimed_value())
+
+    def can_prepare(self) -> Script[bool]:
+        self.is_alone = False  # so that it replaces no result that has been stored by now
+        return self._claiming(super().can_prepare(), _no())
+
+    def _unclaimed_value(self) -> Script[Any]:
+        self.is_unprepared = True
+        return (yield Make(self._make, self._inside))
+
+    def _claiming(self, then: Script[T], otherwise: Script[T]) -> Script[T]:
+        """Run ``then`` under a claim, or ``otherwise`` if there is none to be had."""
         api = self.api
         notes = Notes(((_NO_TAG, os.urandom(TOKEN_BYTES)),))
         mark, flags = in_envelope(b"", RAW, notes), ENVELOPE
+        self._version, self._is_ours = 0, False
         try:
             claim = with_deadline(api.end_of_call(), self._claim(mark, flags))
             if not (yield from api.best_effort(claim, False)):
-                return (yield Make(self._make, self._inside))
-            value = yield from super().value()
+                return (yield from otherwise)
+            value = yield from then
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException:
@@ -323,8 +339,7 @@ class ClaimedMaking(Making):
         yield read
         if (found := read.found(0)) is None:
             return 0
-        is_claim = len(found.data) == len(mark) and _NO_TAG in found.data
-        if is_claim and (found.ttl or 0.0) > CLAIM_S / 2:
+        if _is_claim(found.data, found.flags) and (found.ttl or 0.0) > CLAIM_S / 2:
             return found.version
         return (yield from self._put_claim(Mode.CAS, mark, flags, found.version))
 
@@ -347,3 +362,15 @@ class ClaimedMaking(Making):
                 self._version, self._is_ours = found.version, True
         if self._is_ours:
             yield DeleteOp((self.wire,), self._version)
+
+
+def _is_claim(data: bytes, flags: int) -> bool:
+    try:
+        return flags == ENVELOPE and _NO_TAG in dict(unseal(data).notes.tokens)
+    except SerializationError:
+        return False
+
+
+def _no() -> Script[bool]:
+    yield from ()
+    return False

@@ -115,10 +115,11 @@ def last_wait(api: Api) -> float:
 class Making:
     """Makes a value and caches it. ``allows``: which values are cached; ``notes_cost``: whether to
     store how long it took. ``is_kept``: whether the value is cached; ``is_overtaken``: it is not,
-    only because its key has changed meanwhile. ``relies_on``: the wire keys that must not be
-    evicted until then. ``is_alone``: it has the lock, and has missed under it."""
+    only because its key has changed meanwhile; ``is_unprepared``: it is not, because the cluster
+    failed before it was begun. ``relies_on``: the wire keys that must not be evicted until then.
+    ``is_alone``: it has the lock, and has missed under it."""
 
-    is_overtaken = is_alone = False
+    is_overtaken = is_unprepared = is_alone = False
     hold: Hold | None = None
 
     def __init__(
@@ -142,6 +143,7 @@ class Making:
         # 2. Another client changes the price, and invalidates its tag.
         # 3. We read the tag's new token, and store the old price with it, as valid.
         notes = (yield from self._notes()) if self._tags else NO_NOTES
+        self.is_unprepared = notes is None
         if notes is not None:
             self.relies_on += self.api.tags.wires(tag for tag, _ in notes.tokens)
         began = monotonic()
@@ -152,6 +154,10 @@ class Making:
         if notes is not None and self._allows(value):
             self.is_kept = yield from self.api.best_effort(self._keep(value, notes, cost_s), False)
         return value
+
+    def can_prepare(self) -> Script[bool]:
+        """Whether a caller that began now would get further than one that `is_unprepared`."""
+        return not self._tags or (yield from self._notes()) is not None
 
     @contextmanager
     def _inside(self) -> Iterator[None]:
@@ -274,15 +280,23 @@ class _OneOfMany:
                 return found
             self._making.is_alone = True
             value = yield from self._making.value()
+            could_keep = yield from self._could_keep()
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
             has_failed = isinstance(error, Exception) and self._making.is_alone
             yield from self._release(hold, has_failed=has_failed)
             raise
-        could_keep = self._making.is_kept or self._making.is_overtaken
         yield from self._release(hold, has_failed=not could_keep)
         return Just(value)
+
+    def _could_keep(self) -> Script[bool]:
+        """Whether the value is cached, or that of the next holder would be. After a failover at
+        the start of a long function, one of the waiting callers should follow, not all."""
+        making = self._making
+        if making.is_unprepared:
+            return (yield from making.can_prepare())
+        return making.is_kept or making.is_overtaken
 
     def _release(self, hold: Hold, *, has_failed: bool = False) -> Script[None]:
         end = monotonic() + self._api.options.timeout

@@ -369,6 +369,40 @@ def test_without_a_claim_the_result_is_returned_and_not_stored(memory: Memory) -
     assert not memory.entries
 
 
+@pytest.mark.parametrize("away", [OnceStoreOp, GetOp], ids=["claim", "tags"])
+@pytest.mark.parametrize("is_back", [True, False])
+def test_a_holder_that_began_during_a_failover_is_followed_by_one_caller_not_by_all(
+    memory: Memory, away: type, is_back: bool
+) -> None:
+    """But if the fault lasts, they do not queue."""
+    report = Report(memory, Freshness(), lock=True, tags=["t"])
+    holder = Going(memory, report.calls.call((), {}))
+    while not memory.locks:
+        holder.step()
+    holder.step()  # it misses under the lock
+    memory.fails[away] = Unavailable("the owner is away")
+    while not report.made:
+        holder.step()
+    if is_back:
+        memory.fails.clear()
+    assert finished(holder) == 1
+    assert memory.api.space.wire("r") not in memory.entries, "it leaves no claim"
+    assert len(memory.locks) == (0 if is_back else 1), "the lock that tells all others to compute"
+
+
+def test_a_value_that_only_looks_like_a_claim_is_not_taken_for_one(memory: Memory) -> None:
+    report = Report(memory, Freshness(), lock=True)
+    going = Going(memory, report.calls.call((), {}))
+    while not memory.locks:
+        going.step()
+    going.step()  # it misses under the lock
+    memory.run(memory.api.set("r", bytes(30), CLAIM_S * 0.6))
+    while not report.made:
+        going.step()
+    memory.now += CLAIM_S * 0.7
+    assert finished(going) == report()
+
+
 def test_with_on_error_miss_callers_wait_for_the_holder_of_the_lock(memory: Memory) -> None:
     object.__setattr__(memory.api.options, "swallows", True)
     report = Report(memory, Freshness(), lock=True)
