@@ -72,6 +72,7 @@ def pandas_values():
         "same labels": frame[["int", "int", "text"]],
         "attrs and flags": noted,
         "long": pandas.DataFrame(grid),
+        "long and mixed": frame.iloc[[0, 1, 2, 3] * 256],
         "row by row": pandas.DataFrame(grid, copy=False),
         "object times": pandas.DataFrame({"a": pandas.Series([*BERLIN], dtype=object), "b": 1}),
         "object text": pandas.DataFrame([["a", "b"]], dtype=object),
@@ -144,6 +145,7 @@ def polars_values():
         "chunks": polars.concat([frame, frame.slice(1)], rechunk=False),
         "no rows": frame.clear(),
         "nothing": polars.DataFrame(),
+        "slice": frame.slice(1),
         "series": frame["enum"],
         "series without a name": polars.Series([1.5]),
     }
@@ -168,6 +170,8 @@ def assert_same(found, value):
         assert getattr(found, "freq", None) == getattr(value, "freq", None)
     elif isinstance(value, pandas.api.extensions.ExtensionArray):
         pandas.testing.assert_extension_array_equal(found, value)
+    elif isinstance(value, numpy.ndarray):  # the unique texts of pandas 2
+        assert (found.dtype, found.tolist()) == (value.dtype, value.tolist())
     elif isinstance(value, polars.DataFrame):
         polars.testing.assert_frame_equal(found, value, check_exact=True)
     elif isinstance(value, polars.Series):

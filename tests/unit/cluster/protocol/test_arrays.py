@@ -71,6 +71,26 @@ def test_a_scalar_comes_back_with_its_type(scalar):
     assert (type(found), found.dtype, found) == (type(scalar), scalar.dtype, scalar)
 
 
+@pytest.mark.parametrize("outer", [False, True])
+@pytest.mark.parametrize("inner", [False, True])
+def test_fields_come_back_aligned_as_they_were(outer, inner):
+    pair = numpy.dtype([("a", "u1"), ("b", "f8")], align=inner)
+    array = numpy.ones(2, numpy.dtype([("c", "u1"), (("title", "d"), pair, (2,))], align=outer))
+    for value in (array, array[0]):
+        found = back(value)
+        assert repr(found) == repr(value)
+        kinds = (found.dtype, found.dtype["d"].base)
+        assert [kind.isalignedstruct for kind in kinds] == [outer, inner]
+
+
+def test_a_reader_that_renames_fields_renames_only_its_own():
+    array = numpy.ones(1, [("mine", [("inner", "i4")])])
+    stored = CBOR.encode(array)
+    found = CBOR.decode(*stored)
+    found.dtype["mine"].names, found.dtype.names = ("x",), ("y",)
+    assert CBOR.decode(*stored).dtype == back(array).dtype == array.dtype
+
+
 def test_arrays_keep_their_places_within_other_values():
     one, two, three = (numpy.full(n, n) for n in (1, 2, 3))
     value = {"a": [one, (two, Model(three))], numpy.int8(4): one, "long": b"\xc2\x59" * 999}

@@ -15,6 +15,7 @@ import pytest
 
 from tests.harness.tables import BERLIN, all_values, assert_same
 from tiercluster.cluster.protocol import sections
+from tiercluster.cluster.protocol.arrays import of_polars
 from tiercluster.cluster.protocol.arrays.ipc import MAX_DICTIONARY_READS, MAX_TYPE_DEPTH
 from tiercluster.cluster.protocol.arrays.of_numpy import Npy
 from tiercluster.cluster.protocol.arrays.of_pandas import MAX_LEVELS
@@ -28,6 +29,20 @@ VALUES = all_values()
 @pytest.mark.parametrize("name", VALUES)
 def test_a_value_comes_back_as_it_was(name):
     assert_same(CBOR.decode(*CBOR.encode({"in": [VALUES[name]]}))["in"][0], VALUES[name])
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_dictionaries_that_differ_only_in_the_sign_of_zero_stay_apart(is_nested):
+    chunks = [pyarrow.DictionaryArray.from_arrays([0], [zero]) for zero in (0.0, 0.0, -0.0, 0.0)]
+    if is_nested:
+        chunks = [pyarrow.StructArray.from_arrays([chunk], ["a"]) for chunk in chunks]
+    column = pyarrow.chunked_array(chunks)
+    assert repr(CBOR.decode(*CBOR.encode(column)).to_pylist()) == repr(column.to_pylist())
+
+
+def test_a_column_of_text_may_hold_the_strings_of_numpy():
+    series = pandas.Series([numpy.str_("a"), None], dtype="string[python]")
+    assert_same(CBOR.decode(*CBOR.encode(series)), series)
 
 
 def test_every_cell_of_a_frame_can_be_written_and_no_other_reader_sees_it():
@@ -112,6 +127,7 @@ REFUSED = {
     "Invalid UTF8": lambda: pyarrow.array([b"\xff"]).view(pyarrow.string()),
     f"than {MAX_TYPE_DEPTH} levels": lambda: nested(MAX_TYPE_DEPTH),
     "combine_chunks": shared_dictionary,
+    "dictionary_decode": lambda: pyarrow.DictionaryArray.from_arrays([0], words("a")[0].chunk(0)),
     "'a', Object": lambda: polars.Series("a", [object()], dtype=polars.Object),
     "'a', Int128": lambda: polars.Series("a", [1], dtype=polars.Int128),
     "LazyFrame would come back": polars.LazyFrame,
@@ -122,6 +138,13 @@ REFUSED = {
 def test_what_would_not_come_back_is_refused(advice):
     with pytest.raises(SerializationError, match=advice):
         CBOR.encode(REFUSED[advice]())
+
+
+def test_an_early_polars_is_not_asked_to_export_arrays(monkeypatch):
+    monkeypatch.setattr(of_polars, "_VERSION", (1, 42, 1))
+    CBOR.encode(VALUES["polars frame"].drop("pairs"))
+    with pytest.raises(SerializationError, match="a later polars"):
+        CBOR.encode(VALUES["polars frame"])
 
 
 # --- hostile bytes --------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ import ast
 import math
 import re
 import struct
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from typing import Any, Final
 
@@ -68,8 +68,8 @@ def elements(array: Any) -> memoryview:
     return memoryview(array.ravel("F" if array.flags.fnc else "C").view(numpy.uint8))
 
 
-def read_npy(section: Any) -> Any:
-    """The array on the section's own memory."""
+def read_npy(section: Any, aligned: Any = ()) -> Any:
+    """The array on the section's own memory. ``aligned``: see `_alignment_parts`."""
     length = _HEADER_LENGTH.get(bytes(exactly(memoryview, section)[: len(_ASCII)]))
     if length is None:
         raise ValueError("an array is not in the .npy format")
@@ -78,7 +78,8 @@ def read_npy(section: Any) -> Any:
     found = _HEADER.fullmatch(str(section[start:end], "utf-8"))
     if found is None or end % ALIGNMENT:
         raise ValueError("an array has an invalid header")
-    dtype, shape = _dtype(found[1]), [int(size) for size in found[3].replace(",", " ").split()]
+    dtype = _own_dtype(found[1], aligned)
+    shape = [int(size) for size in found[3].replace(",", " ").split()]
     if math.prod(shape) * dtype.itemsize != len(section) - end:
         raise ValueError("an array does not have the size that its header says")
     return numpy.frombuffer(section[end:], dtype).reshape(shape, order=_order(found[2] == "True"))
@@ -120,6 +121,41 @@ def _dtype(text: str) -> Any:
     return dtype
 
 
+def _own_dtype(text: str, aligned: Any) -> Any:
+    """Not the one that is remembered: whoever has a dtype can rename its fields."""
+    return _rebuilt(_dtype(text), iter(exactly(tuple, aligned)))
+
+
+def _rebuilt(dtype: Any, aligned: Iterator[Any]) -> Any:
+    if dtype.subdtype:
+        return numpy.dtype((_rebuilt(dtype.base, aligned), dtype.shape))
+    if dtype.names is None:
+        return dtype
+    is_aligned = exactly(bool, next(aligned, False))
+    fields = [(*dtype.fields[name], None) for name in dtype.names]
+    layout = {
+        "names": dtype.names,
+        "formats": [_rebuilt(field[0], aligned) for field in fields],
+        "offsets": [field[1] for field in fields],
+        "titles": [field[2] for field in fields],
+        "itemsize": dtype.itemsize,
+    }
+    return numpy.dtype(layout, align=is_aligned)
+
+
+def _alignment_parts(dtype: Any) -> list[Any]:
+    """Which of its structures have ``align=True``, if any has: .npy keeps only their offsets."""
+    aligned = tuple(_alignments(dtype))
+    return [aligned] if any(aligned) else []
+
+
+def _alignments(dtype: Any) -> Iterator[bool]:
+    if (base := dtype.base).names is not None:
+        yield base.isalignedstruct
+        for name in base.names:
+            yield from _alignments(base[name])
+
+
 def _is_known(descr: Any) -> bool:
     if type(descr) is list:
         return bool(descr) and all(map(_is_field, descr))
@@ -140,12 +176,12 @@ def _is_field(field: Any) -> bool:
 
 def _array_parts(array: Any) -> list[Any]:
     if array.dtype.kind != "O" or array.dtype.metadata:
-        return [Npy(array)]
+        return [Npy(array), *_alignment_parts(array.dtype)]
     return [array.shape, array.flags.fnc, array.ravel(_order(array.flags.fnc)).tolist()]
 
 
 def _of_array(kind: type, *parts: Any) -> Any:
-    if len(parts) == 1:
+    if len(parts) < 3:
         return read_npy(*parts)
     shape, is_fortran, items = parts
     array = numpy.fromiter(exactly(list, items), object, len(items))
@@ -154,11 +190,11 @@ def _of_array(kind: type, *parts: Any) -> Any:
 
 
 def _scalar_parts(scalar: Any) -> list[Any]:
-    return [_described(scalar.dtype), scalar.tobytes()]
+    return [_described(scalar.dtype), scalar.tobytes(), *_alignment_parts(scalar.dtype)]
 
 
-def _of_scalar(kind: type, descr: Any, data: Any) -> Any:
-    dtype = _dtype(exactly(str, descr))
+def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
+    dtype = _own_dtype(exactly(str, descr), aligned)
     if len(exactly(bytes, data)) != dtype.itemsize:
         raise ValueError("a scalar does not have the size of its dtype")
     if dtype.kind in "iu" and dtype == kind:  # ``longlong`` is described as ``int64`` is

@@ -27,6 +27,8 @@ from .of_numpy import elements, header, read_npy
 MAX_LEVELS: Final = 64  # of a MultiIndex, whose lookup table grows with their square
 MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long one
 SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one by one
+MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
+_CONCAT_COPIES = pandas.__version__.startswith("2.")
 _PLAIN = "biufcmM"  # kinds of dtypes
 _PYTZ = "pytz.tzinfo:BaseTzInfo"
 
@@ -37,16 +39,16 @@ _PYTZ = "pytz.tzinfo:BaseTzInfo"
 class _Columns(Section):
     """Neighbouring columns of one dtype, as one .npy array in Fortran order."""
 
-    def __init__(self, frame: Any) -> None:
-        self._frame = frame
+    def __init__(self, frame: Any, first: int, end: int) -> None:
+        self._frame, self._first, self._end = frame, first, end
 
     def buffers(self) -> Sequence[Buffer]:
-        frame = self._frame
+        frame, first, end = self._frame, self._first, self._end
         if len(frame) < SHORT_ROWS:
-            found = [numpy.asfortranarray(frame.to_numpy())]
-        else:
-            found = [column.to_numpy() for _, column in frame.items()]
-        return [header(found[0].dtype, frame.shape, True), *map(elements, found)]
+            found = [numpy.asfortranarray(frame.iloc[:, first:end].to_numpy())]
+        else:  # pandas 2 may copy a slice of columns
+            found = [frame.iloc[:, at].to_numpy() for at in range(first, end)]
+        return [header(found[0].dtype, (len(frame), end - first), True), *map(elements, found)]
 
     def content(self) -> object:
         return digest(self.buffers())
@@ -62,7 +64,7 @@ def _runs(frame: Any) -> Iterator[Any]:
     for _, run in groupby(range(len(kinds)), kinds.__getitem__):
         first, *others = run
         if others:
-            yield _Columns(frame.iloc[:, first : others[-1] + 1])
+            yield _Columns(frame, first, others[-1] + 1)
         else:
             yield _values(frame.iloc[:, first])
 
@@ -76,9 +78,18 @@ def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
     width = sum(piece.shape[1] for piece in pieces)
     if width != len(columns) or any(len(piece) != len(index) for piece in pieces):
         raise ValueError("the columns of a frame do not fit its labels")
-    frame = pandas.concat(pieces, axis=1, ignore_index=True) if pieces else kind(index=index)
+    frame = _joined(pieces, width) if pieces else kind(index=index)
     frame.index, frame.columns = index, columns
     return _with_notes(frame, *exactly(tuple, notes))
+
+
+def _joined(pieces: list[Any], width: int) -> Any:
+    if len(pieces) == 1:
+        return pieces[0]
+    if _CONCAT_COPIES and len(pieces[0]) >= SHORT_ROWS and width < MAX_BLOCKS:
+        columns = (column for piece in pieces for _, column in piece.items())
+        return pandas.DataFrame(dict(enumerate(columns)), copy=False)
+    return pandas.concat(pieces, axis=1, ignore_index=True)
 
 
 def _piece(run: Any) -> Any:
@@ -303,7 +314,7 @@ def _has_na(array: Any) -> bool:
 
 
 def _of_texts(kind: type, texts: Any, has_na: Any) -> Any:
-    if not {str, type(None)}.issuperset(map(type, _vector(texts, "O"))):
+    if not all(issubclass(one, str | None) for one in set(map(type, _vector(texts, "O")))):
         raise ValueError("a column of text holds something else")
     return pandas.array(texts, _text_dtype("python", has_na))
 

@@ -5,6 +5,7 @@ They go by way of pyarrow, which validates a stream before polars sees it.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -15,12 +16,19 @@ from tiercluster.cluster.protocol.shapes import Shape
 
 from .of_pyarrow import Stream, read_stream
 
+# Earlier ones export a slice with nulls with its offset applied twice. Arrow refuses that for a
+# struct, but not for an ``Array``: it reads other cells, or ends the process.
+SOUND_VERSION: Final = (1, 44, 2)
+_VERSION = tuple(map(int, re.findall(r"\d+", polars.__version__)))
+
 # What polars writes. Other types it would convert, which may multiply their size.
 _FLAT = (types.is_primitive, types.is_decimal128, types.is_large_string, types.is_large_binary)
 _NESTED = (types.is_struct, types.is_large_list, types.is_fixed_size_list)
 
 
 def _frame_parts(frame: Any) -> list[Any]:
+    if _VERSION < SOUND_VERSION and "Array(" in repr(frame.dtypes):
+        raise TypeError("an Array needs a later polars: pip install 'tiercluster[polars]'")
     try:
         table = frame.rechunk().to_arrow()
         is_kept = _frame(frame.clear().to_arrow()).schema == frame.schema

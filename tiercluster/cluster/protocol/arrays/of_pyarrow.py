@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
 from struct import calcsize
 from typing import Any, Final, Literal
@@ -63,11 +63,40 @@ class _Sink:
 
 
 def _written(table: Any) -> list[Buffer]:
+    batches = table.to_batches() if table.num_rows else [_as_batch(table)]
+    kinds = [*_in_dictionaries(table.schema.types)]
+    if len(batches) == 1 or not any(map(types.is_floating, kinds)):
+        return _stream(table.schema, batches)
+    # A writer leaves out a dictionary that equals the one before it, and to Arrow -0.0 equals 0.0.
+    # So the batches get another writer wherever the bytes of their dictionaries change.
+    runs = groupby(batches, lambda batch: digest(_stream(table.schema, [batch.slice(0, 0)])))
+    streams = [_stream(table.schema, run) for _, run in runs]
+    *head, end = _stream(table.schema, [])
+    return [*head, *(buffer for one in streams for buffer in one[len(head) : -1]), end]
+
+
+def _stream(schema: Any, batches: Iterable[Any]) -> list[Buffer]:
     sink = _Sink()
-    with pyarrow.ipc.new_stream(sink, table.schema, options=_WRITE) as writer:
-        for batch in table.to_batches() if table.num_rows else [_as_batch(table)]:
+    with pyarrow.ipc.new_stream(sink, schema, options=_WRITE) as writer:
+        for batch in batches:
             writer.write_batch(batch)
     return sink.buffers
+
+
+def _in_dictionaries(kinds: Iterable[Any], is_within: bool = False) -> Iterator[Any]:
+    """The types within dictionaries. TypeError if one is directly another: IPC cannot say that."""
+    for kind in kinds:
+        if is_within:
+            yield kind
+        if isinstance(kind, pyarrow.BaseExtensionType):
+            yield from _in_dictionaries([kind.storage_type], is_within)
+        elif not types.is_dictionary(kind):
+            inner = [kind.field(at).type for at in range(kind.num_fields)]
+            yield from _in_dictionaries(inner, is_within)
+        elif types.is_dictionary(kind.value_type):
+            raise TypeError("the values of a dictionary are another; call dictionary_decode()")
+        else:
+            yield from _in_dictionaries([kind.value_type], is_within=True)
 
 
 def _view(buffer: Any) -> memoryview:

@@ -33,6 +33,11 @@ def beneath_a_null(number):
     return pyarrow.array(numpy.array([1, number]), mask=numpy.array([False, True]))
 
 
+def maps_of_dictionaries(*numbers):
+    items = (pyarrow.DictionaryArray.from_arrays([0], [number]) for number in numbers)
+    return pyarrow.chunked_array([pyarrow.MapArray.from_arrays([0, 1], [1], one) for one in items])
+
+
 CELLS = [{"a": ["x", None], "b": True}, None, {"a": [], "b": None}, {"a": ["é"], "b": False}]
 SAME = {
     "strides": (GRID[::2], GRID[::2].copy()),
@@ -73,6 +78,11 @@ DIFFERENT = {
     "places of nulls": (pyarrow.array([1, None]), pyarrow.array([None, 1])),
     "dictionaries": tuple(pyarrow.array([one]).dictionary_encode() for one in "ab"),
     "maps": tuple(pyarrow.array([[(1, n)]], pyarrow.map_("int8", "int8")) for n in (1, 2)),
+    "signs of zero": (maps_of_dictionaries(0.0, 0.0), maps_of_dictionaries(0.0, -0.0)),
+    "slices of pairs": tuple(
+        polars.Series([[1, 2], [n, n], None, [3, 4]], dtype=polars.Array(polars.Int8, 2))[1:]
+        for n in (5, 6)
+    ),
     "names": (polars.Series("a", [1]), polars.Series("b", [1])),
     "paths": (Path("a"), Path("b")),
     "ranges": (range(0), range(1, 1)),
