@@ -27,6 +27,7 @@ STRANGER_READ_BYTES = 2048  # at once
 MAX_STRANGERS = 256  # at the direct port, like all below; one more takes the place of the oldest
 MAX_STRANGER_READS = 16  # of one connection; a client needs two or three
 STRANGER_SHARE = 0.1  # of the shard's time, for all of them together
+ONLY_WAY_SHARE = 0.5  # the same at the Redis port, if it has a password
 LEAST_STEP_S = 0.0002  # counted for any step, so that a flood cannot replace all strangers at once
 
 
@@ -209,19 +210,23 @@ class ConnectionLimits(Generic[C]):
 
 class Strangers(Generic[C]):
     """The connections of a port that have not identified themselves. Nothing more may be done for
-    them, and none accepted, before ``due``."""
+    them, and none accepted, before ``due``. ``is_only_way``: the port's clients have no other to
+    fall back on. So they get more time, and are limited in neither number nor reads."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_only_way: bool = False) -> None:
+        self._is_only_way = is_only_way
         self._reads: dict[C, int] = {}  # oldest first
         self.due = 0.0
 
     @property
     def is_full(self) -> bool:
-        return len(self._reads) >= MAX_STRANGERS
+        return len(self._reads) >= MAX_STRANGERS and not self._is_only_way
 
     @property
     def oldest(self) -> C | None:
-        return next(iter(self._reads), None)
+        while (first := next(iter(self._reads), None)) and first.protocol.is_identified:
+            self.remove(first)  # a request that had to wait has identified it
+        return first
 
     def add(self, connection: C) -> None:
         self._reads[connection] = 0
@@ -231,13 +236,13 @@ class Strangers(Generic[C]):
 
     def may_read(self, connection: C) -> bool:
         """Count a read; False if it has had enough."""
-        self._reads[connection] += 1
-        return self._reads[connection] <= MAX_STRANGER_READS
+        reads = self._reads[connection] = self._reads.get(connection, 0) + 1  # also after a RESET
+        return reads <= MAX_STRANGER_READS or self._is_only_way
 
     def spend(self, seconds: float, now: float) -> None:
         """Count the time of one step. What was not used is saved, up to that of one turn."""
-        earliest = now - PORT_TURN_S / STRANGER_SHARE
-        self.due = max(self.due, earliest) + max(seconds, LEAST_STEP_S) / STRANGER_SHARE
+        share = ONLY_WAY_SHARE if self._is_only_way else STRANGER_SHARE
+        self.due = max(self.due, now - PORT_TURN_S / share) + max(seconds, LEAST_STEP_S) / share
 
 
 # --- ZeroMQ: the client port ----------------------------------------------------------------------

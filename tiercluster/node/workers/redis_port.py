@@ -15,7 +15,7 @@ from tiercluster.addresses import split
 from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import Context, Socket
-from tiercluster.node.backpressure import ConnectionProtocol
+from tiercluster.node.backpressure import ConnectionProtocol, Strangers
 from tiercluster.node.redis.port import RedisPort, Serve
 from tiercluster.node.redis.state import ServerState
 from tiercluster.node.security import NodeKeys, RedisSecrets
@@ -54,8 +54,9 @@ class RedisSockets:
             settings.id, time.time, port_offset=offset, started_at=time.time()
         )
         self.port = RedisPort(self._server, serve, self._session, time.monotonic, counters)
+        strangers = Strangers[TcpClient](is_only_way=True) if settings.redis_secrets else None
         self.tcp = TcpPort(
-            "redis", poller, self.port.time_slice, limit, self._accepted, counters, FULL
+            "redis", poller, self.port.time_slice, limit, self._accepted, counters, FULL, strangers
         )
 
     def use_keys(self, keys: NodeKeys) -> None:
