@@ -27,6 +27,16 @@ def test_get_prints_the_value_with_a_newline(run: Run, client: Client) -> None:
     assert run("get", "greeting").out == "hello\n"
 
 
+@pytest.mark.parametrize("tags", [(), ("t",)])
+def test_get_reads_a_value_that_is_not_bytes_once(
+    run: Run, client: Client, served: ServedCluster, tags: tuple[str, ...]
+) -> None:
+    client.set("k", {"a": 1}, tags=tags)
+    before = len(served["n1"].asked(Kind.GET, Kind.PEEK))
+    assert run("get", "k").json == {"a": 1}
+    assert len(served["n1"].asked(Kind.GET, Kind.PEEK)) == before + 1 + len(tags)
+
+
 def test_a_value_is_text_even_if_it_looks_like_a_number(run: Run, client: Client) -> None:
     run("set", "n", "42")
     assert everything(client) == {"n": "42"}

@@ -16,8 +16,9 @@ from typing import Any
 
 import click
 
-from tiercluster.cluster.errors import SerializationError
+from tiercluster.cluster.client.calls.files import NotBytes
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
+from tiercluster.cluster.protocol.serialization import ValueCodec
 
 from .connections import open_client
 from .exit_codes import Code, Stop
@@ -55,24 +56,28 @@ def get(
     if to not in (None, "-"):
         raise click.UsageError(f"only - may follow the key, not {to!r}")
     with open_client(invocation_of(ctx), namespace, timeout) as client:
-        if not as_json and _stream_out(client, key):
-            click.echo(nl=to is None)
+        if as_json:
+            click.echo(json.dumps(_item_document(key, _item(client, key))))
             return
-        item = client.gets(key)
+        try:
+            _stream_out(client, key)
+        except NotBytes as error:
+            small = error.encoded
+            value = ValueCodec("cbor").decode(*small) if small else _item(client, key).value
+            click.echo(_bytes(value), nl=False)
+    click.echo(nl=to is None)
+
+
+def _item(client: ClientLike, key: str) -> ItemLike:
+    item = client.gets(key)
     if item is None:
         raise Stop(Code.FAILED, f"{key} is not there")
-    if as_json:
-        click.echo(json.dumps(_item_document(key, item)))
-        return
-    click.echo(_bytes(item.value), nl=to is None)
+    return item
 
 
-def _stream_out(client: ClientLike, key: str) -> bool:
-    """False, with nothing written, if the value is not bytes."""
+def _stream_out(client: ClientLike, key: str) -> None:
     try:
         file = client.open(key)
-    except SerializationError:
-        return False
     except KeyError:
         raise Stop(Code.FAILED, f"{key} is not there") from None
     with file:
@@ -80,7 +85,6 @@ def _stream_out(client: ClientLike, key: str) -> bool:
         is_shown = size_bytes > MAX_VALUE_BYTES and not sys.stdout.isatty()
         pieces = iter(partial(file.read, PIECE_BYTES), b"")
         _copy(pieces, partial(click.echo, nl=False), size_bytes, is_shown=is_shown)
-    return True
 
 
 def _copy(

@@ -9,7 +9,7 @@ from functools import partial
 from io import BytesIO
 from typing import Any
 
-from tiercluster.cluster.client.session.operations import GetOp, PeekOp
+from tiercluster.cluster.client.session.operations import GetOp
 from tiercluster.cluster.errors import SerializationError, Unavailable
 from tiercluster.cluster.numbers import integer
 from tiercluster.cluster.protocol.chunks import read_manifest
@@ -22,18 +22,23 @@ from tiercluster.cluster.protocol.serialization import (
     RAW,
     TTL,
     Default,
-    Envelope,
     Notes,
     seal,
 )
 
 from .api import NO_ROOM, Api
 from .large_values import Download, Upload
-from .steps import Script, with_deadline
+from .steps import Script
 
 MAX_PAUSE_S = 3600.0  # between two writes to a file; so long its chunks outlast its process
 SPOILED = "an earlier write to this file has failed: open it again"
 ADRIFT = "an earlier read of this file has failed, and bytes may have been skipped: seek first"
+
+
+class NotBytes(SerializationError):
+    """``encoded``: the data and the flags of a small value, which has been read all the same."""
+
+    encoded: tuple[bytes, int] | None = None
 
 
 def open_file(
@@ -57,23 +62,15 @@ def open_file(
 
 def _open_to_read(api: Api, key: Key) -> Script[Reading]:
     wire = api.space.wire(key)
-    entry = yield from api.or_miss(_entry_of(api, wire), None)
+    entry = yield from api.or_miss(api.head(GetOp((wire,), meta=True)), None)
     if entry is None:
         raise KeyError(key)
     manifest = read_manifest(entry.data) if entry.flags == MANIFEST else None
     if (manifest or entry).flags != RAW:
-        raise SerializationError(f"the value of {key!r} is not bytes: read it with get")
+        error = NotBytes(f"the value of {key!r} is not bytes: read it with get")
+        error.encoded = None if manifest else (entry.data, entry.flags)
+        raise error
     return Reading(Download(wire, manifest, api.options.timeout) if manifest else entry.data)
-
-
-def _entry_of(api: Api, wire: bytes) -> Script[Envelope | None]:
-    """A value that is plainly not bytes is left out: it would be fetched in vain, and counted as a
-    hit."""
-    until, peek = api.end_of_call(), PeekOp((wire,))
-    yield peek
-    if peek.versions[0] and peek.flags[0] not in (RAW, ENVELOPE):
-        return Envelope(NO_NOTES, b"", peek.flags[0])
-    return (yield from with_deadline(until, api.head(GetOp((wire,), meta=True))))
 
 
 class Reading:

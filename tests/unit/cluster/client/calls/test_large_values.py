@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from asyncio import CancelledError
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
@@ -208,6 +209,30 @@ def test_a_slow_writer_keeps_its_chunks_and_one_that_stalls_is_told(three: Three
     three.once_before(large_values.InspectOp, lambda: three.wait(5.1))
     assert three.set("k", value(2)) is False
     assert three.get("k") is None
+
+
+@pytest.mark.parametrize(("pause_s", "is_kept"), [(7, True), (10, False)])
+def test_a_file_may_pause_for_longer_than_a_lease_but_not_for_ever(
+    make: Make, monkeypatch: pytest.MonkeyPatch, pause_s: float, is_kept: bool
+) -> None:
+    monkeypatch.setattr(files, "MAX_PAUSE_S", 5.0)
+    one = make(nodes=1, replicas=1)
+    file = one.run(files.open_file(one.api, "k", "wb", None, (), 0))
+    for seconds in (7, pause_s):  # after the lease was taken, and after it was renewed
+        one.run(file.write(value(1)))
+        one.now += seconds
+    one.wait(SOON_S)
+    assert bool(one.held()) is is_kept
+    with nullcontext() if is_kept else pytest.raises(Unavailable, match="paused for too long"):
+        one.run(file.commit())
+    assert one.get("k") == (2 * value(1) if is_kept else None)
+
+
+def test_a_small_value_is_opened_with_one_request(three: Three) -> None:
+    three.set("k", b"small")
+    three.steps.clear()
+    file = three.run(files.open_file(three.api, "k", "rb", None, (), 0))
+    assert (three.run(file.read(-1)), len(three.steps)) == (b"small", 1)
 
 
 def test_a_manifest_is_not_stored_after_the_lease_may_have_ended(three: Three) -> None:
