@@ -341,8 +341,8 @@ class EntryStore:
 
     def drop(self, slot: int, now: float) -> None:
         """No tier took an entry of this slot. A refill would only bring it here to be dropped."""
-        self.lose((slot,), "dropped")
-        self.completeness.postponed[slot] = now + NO_ROOM_S
+        self.left["dropped"] += 1
+        self.completeness.postpone(slot, now + NO_ROOM_S)
 
     def discard(self, slot: int, address: int) -> None:
         """Give up a packed entry that cannot be read."""
@@ -432,27 +432,39 @@ class Completeness:
     newest number as its *ticket* before it begins: it does not make up for any later loss.
 
     ``ticket``: the number of the newest loss. ``postponed``: slots, with the monotonic time before
-    which a refill is useless."""
+    which a refill would not make them complete. ``fillable``: slots in which one is of use all the
+    same, as they lack more than what no tier took; each with the number of that loss."""
 
     def __init__(self) -> None:
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
         self.incomplete: set[int] = set()
         self.postponed: dict[int, float] = {}
+        self.fillable: dict[int, int] = {}
         self._written_off: set[int] = set()
         self.ticket = 0
 
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
         """These slots lack entries: for good, or while the tier at ``place`` is out."""
+        self.fillable.update(self._note(slots, place))
+
+    def postpone(self, slot: int, until: float) -> None:
+        """The slot lacks an entry that no tier takes."""
+        self._note((slot,), GONE)
+        self.postponed[slot] = until
+
+    def _note(self, slots: Iterable[int], place: int) -> dict[int, int]:
         self.ticket += 1
         lost = dict.fromkeys(slots, self.ticket)
         self._losses.setdefault(place, {}).update(lost)
         self.incomplete.update(lost)
+        return lost
 
     def end_outage(self, place: int, *, is_kept: bool) -> None:
         """The entries of a tier that was out can be read again, or never will."""
         hidden = self._losses.pop(place, {})
         self.incomplete = set[int]().union(*self._losses.values())
         self.postponed.clear()
+        self.fillable = dict.fromkeys(self.incomplete, self.ticket)
         if not is_kept:
             self.lose(hidden)
         self._written_off &= self.incomplete
@@ -471,6 +483,8 @@ class Completeness:
                 self._written_off.discard(slot)
                 for losses in self._losses.values():
                     losses.pop(slot, None)
+            if ticket is None or min(newest, self.fillable.get(slot, 0)) <= ticket:
+                self.fillable.pop(slot, None)
 
     def write_off(self, slots: Iterable[int]) -> int:
         """No other node has what these slots lack. Returns for how many that is news: a slot is
@@ -481,4 +495,5 @@ class Completeness:
 
     def due(self, now: float) -> list[int]:
         """The incomplete slots that are worth a refill now, in order."""
-        return sorted(slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
+        again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
+        return sorted(self.fillable or again)

@@ -79,6 +79,7 @@ class Tiering:
         self.demoted = self.promoted = 0
         self.was_full = False
         self._lacks_chunks_until = 0.0  # 0 unless one has come lately, while the disk is out
+        self._expects_disk_until = 0.0  # 0 unless it may return with its entries
         self._may_demote = MOST_DEMOTED
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -118,6 +119,10 @@ class Tiering:
         """Enforce the limits, and release the writers that need not wait any longer."""
         if now >= self._lacks_chunks_until or COLD in self._tier_health.writable:
             self._lacks_chunks_until = 0.0
+        if COLD in self._tier_health.writable:
+            self._expects_disk_until = now + CHUNKS_AGAIN_S
+        elif now >= self._expects_disk_until or not self._store.count(COLD):
+            self._expects_disk_until = 0.0
         self.retention.tick()
         self._charge_index()
         self.make_room(now)
@@ -325,14 +330,21 @@ class Tiering:
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
         flags |= Pressure.BUSY * (waiting > 0)
         if COLD not in writable:
-            # A refill would bring all chunks again and again, and never fill memory.
-            flags |= Pressure.NO_ROOM * (self._lacks_chunks_until > 0 or not self._has_room())
+            flags |= Pressure.NO_ROOM * (self._is_refill_in_vain or not self._has_room())
         elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
             is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
             flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
             waiting += max(0, self._above()) + leaving
         is_behind, is_full = waiting > MOST_LENT_BYTES // 8, waiting > MOST_LENT_BYTES // 2
         return flags | Pressure.BEHIND * is_behind | Pressure.FULL * is_full
+
+    @property
+    def _is_refill_in_vain(self) -> bool:
+        """Without a disk, refills would bring all chunks again and again, and never fill memory.
+        One is borne for the sake of the small values. But not while the disk may return: a chunk
+        that comes takes the place of the one that is there."""
+        is_of_use = self._store.completeness.fillable and not self._expects_disk_until
+        return self._lacks_chunks_until > 0 and not is_of_use
 
     def _has_room(self, size_bytes: int = 0) -> bool:
         """Whether memory takes a copy. Half of a tier is kept for writes and what is on its way."""

@@ -302,7 +302,7 @@ class ReplicationReceiver:
         """Whether slots are incomplete, and this node has all of them that it can take."""
         state = self._store.completeness
         is_full = bool(self._tiering.pressure & Pressure.NO_ROOM)
-        return bool(state.incomplete) and (is_full or state.incomplete <= state.postponed.keys())
+        return bool(state.incomplete) and (is_full or not state.fillable)
 
     def fill(self, request: Request) -> Answer:
         """Start a refill for a replica that asks for slots owned by this node."""
