@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import OrderedDict, deque
 from collections.abc import Container
 from dataclasses import dataclass, field
+from itertools import islice
 
 from tiercluster.cluster.protocol.chunks import lease_of
 from tiercluster.cluster.protocol.routing import slot_of
@@ -18,19 +19,24 @@ from .packed import PackedEntries
 
 STEP_CHUNKS = 1024  # removed at one time
 CHUNK_ROW_BYTES, VALUE_ROW_BYTES = 250, 700  # of memory in this table
+# The table may take this part of the disk's size. Whole chunks need a 4,000th, if incompressible.
+TABLE_SHARE, LEAST_TABLE_BYTES = 64, 8 * 2**20
+DISPLACED = 2  # chunks of other values that may go early for each one of an unfinished value
 
 
 @dataclass(slots=True, eq=False)
 class LargeValue:
     """This node's part of a large value. ``key``: that of its manifest; ``chunks``: their keys, in
     a dict for its order; ``read_at``: when a client last read it here, in monotonic seconds;
-    ``sampled``: how many of all its chunks the collector has asked for."""
+    ``sampled``: how many of all its chunks the collector has asked for; ``displaced``: how many
+    chunks have made way for it."""
 
     lease: bytes
     key: bytes
     chunks: dict[bytes, None] = field(default_factory=dict)
     read_at: float = float("-inf")
     sampled: int = 0
+    displaced: int = 0
 
 
 class ChunkTable:
@@ -43,6 +49,7 @@ class ChunkTable:
         self._unfinished: dict[LargeValue, None] = {}  # as far as is known; the oldest first
         self._leaving: deque[LargeValue] = deque()
         self.added = self.removed = 0
+        self._overflowed = 0  # values, since the last `evict`
 
     def __len__(self) -> int:
         return len(self._chunks)
@@ -60,6 +67,11 @@ class ChunkTable:
             self._unfinished[value] = None
         value.chunks[chunk], self._chunks[chunk] = None, value
         self.added += 1
+        if self.size_bytes > max(self._packed.disk.capacity // TABLE_SHARE, LEAST_TABLE_BYTES):
+            if not self._leaving:
+                self.remove(next(iter(self._chunks.values())))
+                self._overflowed += 1
+            self.remove_some()
 
     def _strike(self, chunk: bytes) -> None:
         if value := self._chunks.pop(chunk, None):
@@ -120,19 +132,27 @@ class ChunkTable:
             packed.forget(chunk, slot)
         if count:
             self.remove_some()
+        count, self._overflowed = count + self._overflowed, 0
         return count + self._make_way()
 
     def _make_way(self) -> bool:
         """Remove the oldest value if one that is still being written is halfway to eviction. Its
         writer would fail, for the sake of values that have had their second chance meanwhile. And a
-        disk that is not crowded evicts nothing."""
+        disk that is not crowded evicts nothing. But small values may keep it crowded, and a writer
+        may be idle for an hour, so it displaces only in proportion to what has been written."""
         disk, unfinished = self._packed.disk, self._unfinished
         if not 0 < len(unfinished) < len(self.values) or self._leaving or not disk.is_crowded:
             return False
-        _, serial = self._locate(next(iter(next(iter(unfinished)).chunks)))
+        oldest = next(iter(unfinished))
+        _, serial = self._locate(next(iter(oldest.chunks)))
         if not (disk.is_full and 0 < 2 * serial < disk.hand + disk.end):
             return False
-        self.remove(next(value for value in self._chunks.values() if value not in unfinished))
+        written = sum([len(value.chunks) for value in islice(unfinished, STEP_CHUNKS)])
+        if oldest.displaced >= DISPLACED * written:
+            return False
+        victim = next(value for value in self._chunks.values() if value not in unfinished)
+        oldest.displaced += len(victim.chunks)
+        self.remove(victim)
         self.remove_some()
         return True
 
