@@ -75,6 +75,7 @@ class Pressure:
     BEHIND = 4  # so must the answers to writes
     FULL = 8  # writes must be refused
     MARKS = 16  # prefix deletes must be refused
+    CHUNKS_BEHIND, CHUNKS_FULL = 32, 64  # like BEHIND and FULL, for the chunks of large values
 
 
 class Status(IntEnum):

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 
 from tiercluster.node.cold_messages import ColdWritten
 from tiercluster.node.tiers.cold import DUE_SHARE, HEADER_BYTES
@@ -31,6 +32,7 @@ class BlockWriter:
         self._queue = queue
         self.blocks_under_way = 0
         self._pause_until = 0.0
+        self._was_warm_first = False
         self.written = self.bytes_written = 0
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -40,15 +42,18 @@ class BlockWriter:
     def is_idle(self) -> bool:
         return not (self.blocks_under_way or self._packed.leaving.size_bytes)
 
-    def write(self, excess_bytes: int, now: float) -> None:
+    def write(self, excess_bytes: int, now: float, *, takes_turns: bool = False) -> None:
         """Start writing the blocks that bypass warm, plus ``excess_bytes`` of warm's oldest blocks.
-        Does nothing while another message is in flight."""
+        Does nothing while another message is in flight. ``takes_turns``: warm's blocks come
+        first in every other message, or a steady flow of chunks would never let them go."""
         disk, is_open = self._packed.disk, COLD in self._store.tier_health.writable
         if self.blocks_under_way or now < self._pause_until or not is_open or disk.waits_for_hand:
             return
         chosen: _Chosen = []
         size, most = 0, min(MESSAGE_BYTES, disk.capacity // DUE_SHARE)
-        for one in self._candidates(excess_bytes):
+        sources = [self._leaving(), self._of_warm(excess_bytes)]
+        self._was_warm_first = takes_turns and not self._was_warm_first
+        for one in chain(*sources[::-1] if self._was_warm_first else sources):
             chosen.append(one)
             size += len(one[1])
             if size >= most:
@@ -64,11 +69,14 @@ class BlockWriter:
             capacity = max(disk.capacity, size + HEADER_BYTES * len(blocks))
             self._queue.write(blocks, capacity, partial(self._finish, chosen, first), now)
 
-    def _candidates(self, excess_bytes: int) -> Iterator[tuple[int, bytes, Blocks]]:
-        leaving, warm = self._packed.leaving, self._packed.warm.blocks
+    def _leaving(self) -> Iterator[tuple[int, bytes, Blocks]]:
+        leaving = self._packed.leaving
         leaving.seal()
         for number, block in leaving.by_number.items():
             yield number, block.data, leaving
+
+    def _of_warm(self, excess_bytes: int) -> Iterator[tuple[int, bytes, Blocks]]:
+        warm = self._packed.warm.blocks
         if excess_bytes > 0 and warm.by_number and not warm.by_number[warm.first].data:
             warm.seal()  # large values have come since it was opened
         for number, block in warm.by_number.items():

@@ -12,10 +12,13 @@ Writers may outrun a disk, this node's or a replica's:
     blocks wait for the disk --> answers wait, until it catches up or half the call's time is up
     half of MOST_LENT_BYTES wait --> writes are refused, and their clients try again
     more than MOST_LENT_BYTES wait --> blocks are dropped
+
+Chunks that wait hold up only the writers of chunks, so that small writes keep their pace.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -81,6 +84,8 @@ class Tiering:
         self._lacks_chunks_until = 0.0  # 0 unless one has come lately, while the disk is out
         self._expects_disk_until = 0.0  # 0 unless it may return with its entries
         self._may_demote = MOST_DEMOTED
+        self._chunks_leaving = deque[tuple[int, int]]()  # the block and the size of each
+        self._chunk_bytes = 0  # their sum
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (
@@ -192,7 +197,8 @@ class Tiering:
             self.was_full = self.is_overfull
             return self.was_full
         if COLD in self._tier_health.writable:
-            self._writer.write(excess, now)
+            takes_turns = self._waiting_chunk_bytes() > 0 and self._above(FULL_SHARE) > 0
+            self._writer.write(excess, now, takes_turns=takes_turns)
             self._drop_overflow(MOST_LENT_BYTES, "dropped_disk_too_slow")
         else:
             # A disk that has entries may return. Till then, new copies must not displace only ones.
@@ -274,8 +280,12 @@ class Tiering:
         if COLD not in self._tier_health.writable:
             self._lacks_chunks_until = now + CHUNKS_AGAIN_S
             return GONE
+        packed, before = self._packed, self._packed.leaving.size_bytes
         if not self._put(COLD, record, slot, expires, now):
             return GONE
+        added = packed.leaving.size_bytes - before
+        self._chunk_bytes = self._waiting_chunk_bytes() + added
+        self._chunks_leaving.append((packed.numbers.last, added))
         if is_chunk_key(record.key):
             self._store.chunks.add(record.key, key_in(record.value))
         return COLD
@@ -312,10 +322,21 @@ class Tiering:
     @property
     def is_full(self) -> bool:
         """Whether memory is full of entries that the next tier has not taken yet."""
-        is_above = (
-            self._packed.leaving.size_bytes > FULL_LEAVING_BYTES or self._above(FULL_SHARE) > 0
-        )
+        return self._is_full_with(self._packed.leaving.size_bytes)
+
+    @property
+    def is_full_without_chunks(self) -> bool:
+        return self._is_full_with(self._packed.leaving.size_bytes - self._waiting_chunk_bytes())
+
+    def _is_full_with(self, leaving_bytes: int) -> bool:
+        is_above = leaving_bytes > FULL_LEAVING_BYTES or self._above(FULL_SHARE) > 0
         return (is_above and COLD in self._tier_health.writable) or self.is_overfull
+
+    def _waiting_chunk_bytes(self) -> int:
+        chunks, leaving = self._chunks_leaving, self._packed.leaving
+        while chunks and chunks[0][0] < leaving.first:
+            self._chunk_bytes -= chunks.popleft()[1]
+        return min(self._chunk_bytes, leaving.size_bytes)
 
     @property
     def is_overfull(self) -> bool:
@@ -335,7 +356,13 @@ class Tiering:
             is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
             flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
             waiting += max(0, self._above()) + leaving
-        is_behind, is_full = waiting > MOST_LENT_BYTES // 8, waiting > MOST_LENT_BYTES // 2
+        if waiting <= MOST_LENT_BYTES // 8:
+            return flags
+        in_chunks = self._waiting_chunk_bytes() if COLD in writable else 0
+        if in_chunks:
+            flags |= Pressure.CHUNKS_BEHIND | Pressure.CHUNKS_FULL * (2 * waiting > MOST_LENT_BYTES)
+        is_behind = waiting - in_chunks > MOST_LENT_BYTES // 8
+        is_full = waiting - in_chunks // 2 > MOST_LENT_BYTES // 2  # both must fit into the limit
         return flags | Pressure.BEHIND * is_behind | Pressure.FULL * is_full
 
     @property

@@ -243,8 +243,10 @@ class Verbs:
     ) -> Answer | None:
         tiering, replication = self._tiering, self._replication
         is_behind = tiering.was_full or replication.is_pressed
-        if is_behind and (tiering.pressure | replication.pressure(slots)) & Pressure.FULL:
-            return _DISK_BEHIND
+        if is_behind:
+            full = Pressure.FULL | Pressure.CHUNKS_FULL * (CHUNK in args.flags)
+            if (tiering.pressure | replication.pressure(slots)) & full:
+                return _DISK_BEHIND
         if args.mode == _SET:
             return self._write(self._batch_of(args, slots, body, now), _stored, origin, now)
 
@@ -329,11 +331,14 @@ class Verbs:
         versions = [NOT_STORED if p == GONE else batch.versions[at] for at, p in enumerate(places)]
         on_disk = [at for at, place in enumerate(places) if place == COLD]
         keys, slots, newest = batch.keys, batch.slots, store.packed.numbers.last
+        has_chunks = CHUNK in batch.flags
+        behind = Pressure.BEHIND | Pressure.CHUNKS_BEHIND * has_chunks
 
         def is_blocked() -> bool:
-            if tiering.is_full or (on_disk and store.packed.leaving.first <= newest):
+            is_full = tiering.is_full if has_chunks else tiering.is_full_without_chunks
+            if is_full or (on_disk and store.packed.leaving.first <= newest):
                 return True
-            return bool(replication.pressure(slots) & Pressure.BEHIND)
+            return bool(replication.pressure(slots) & behind)
 
         def result() -> Answer:
             for at in on_disk if COLD not in store.tier_health.writable else ():

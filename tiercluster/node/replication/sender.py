@@ -246,14 +246,18 @@ class ReplicationSender:
     def _set_pressure(self, node: str, flags: int) -> None:
         self._pressure[node] = flags
         self._pressure = {node: flags for node, flags in self._pressure.items() if flags}
-        self.is_pressed = any(flags & Pressure.BEHIND for flags in self._pressure.values())
+        behind = Pressure.BEHIND | Pressure.CHUNKS_BEHIND
+        self.is_pressed = any(flags & behind for flags in self._pressure.values())
 
-    def is_full(self, slots: Sequence[int]) -> bool:
-        """Whether a replica of one of these slots is too far behind to take more."""
+    def is_full(self, slots: Sequence[int], for_chunks: bool = False) -> bool:
+        """Whether a replica of one of these slots is too far behind to take more. Chunks get half
+        of the room, so that small writes are not shed because of them."""
         for stream in self._streams.values():
-            if stream.is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
+            is_full = stream.is_full or (for_chunks and stream.is_half_full)
+            if is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
                 return True
-        return self._position - self._settled > MOST_UNSETTLED_BYTES and self._has_several(slots)
+        most = MOST_UNSETTLED_BYTES // 2 if for_chunks else MOST_UNSETTLED_BYTES
+        return self._position - self._settled > most and self._has_several(slots)
 
     def _has_several(self, slots: Sequence[int]) -> bool:
         return any(len(self.owned.replicas.get(slot, ())) > 1 for slot in slots)

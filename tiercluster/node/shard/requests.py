@@ -33,11 +33,13 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Route,
     Status,
+    Store,
     Stored,
     WatchGet,
     kinds_for,
 )
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
+from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.effects import (
     Answer,
     FromItself,
@@ -150,7 +152,8 @@ class Requests:
         self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
     ) -> None:
         if request.kind in WRITES:
-            if self._sender.is_full(slots):
+            fields = request.fields
+            if self._sender.is_full(slots, type(fields) is Store and CHUNK in fields.flags):
                 self._reports.count_refused(Status.SHED)
                 self._turn_down(origin, request, Status.SHED, "these keys' replicas lag", now)
                 return

@@ -26,7 +26,7 @@ from tiercluster.cluster.errors import (
     ValueTooLarge,
 )
 from tiercluster.cluster.protocol.chunks import Manifest
-from tiercluster.cluster.protocol.messages import Delete, Mode, Status, StatusQuery
+from tiercluster.cluster.protocol.messages import Delete, Kind, Mode, Request, Status, StatusQuery
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.routing import SLOTS, Router
 from tiercluster.cluster.protocol.serialization import (
@@ -38,6 +38,7 @@ from tiercluster.cluster.protocol.serialization import (
 )
 from tiercluster.node.entries import chunks, collector, store, tiering
 from tiercluster.node.entries.packed import PackedEntries
+from tiercluster.node.replication import refill, stream
 from tiercluster.node.settings import NodeSettings, TierSettings
 
 from .memory import calls
@@ -298,6 +299,26 @@ def test_a_node_without_a_disk_is_refilled_again_once_the_large_values_have_gone
     assert three.count("slots_to_fill") == three.count("refill_waits_for_room") == 0
 
 
+def test_a_node_without_a_disk_is_refilled_with_the_small_values_once(
+    three: Three, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(store, "NO_ROOM_S", 0.1)
+    monkeypatch.setattr(refill, "PORTION", 8)
+    small = {f"small{number}": number for number in range(150)}
+    three.run(three.api.set_many(small, None))
+    three.set("k", value(1, 60 * CHUNK))
+    three.cluster.commit(failed("n1/cold"))
+    three.cluster.restart("n1")
+    three.cluster.commit(replace(failed("n1/cold", 2), id="again"))
+    three.wait(3)
+    before = three.count("filled_entries")
+    assert three.statuses()[0].tier("cold").entries == 0
+    assert three.held("hot") >= 2 * (len(small) + 1)
+    assert three.count("refill_waits_for_room") == 1
+    three.wait(1.2)
+    assert (three.count("filled_entries"), three.get("k")) == (before, value(1, 60 * CHUNK))
+
+
 def test_the_chunks_of_a_lost_disk_are_struck_off_in_several_turns() -> None:
     table = chunks.ChunkTable(PackedEntries(NodeSettings()))
     for number in range(chunks.STEP_CHUNKS + 1):
@@ -449,6 +470,26 @@ def test_a_value_is_not_evicted_under_its_writer_for_those_that_were_read(make: 
     assert one.set("new", value(9, 150 * CHUNK))
 
 
+def test_a_file_that_is_left_open_does_not_push_out_every_other_value(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(large_values, "MOST_WINDOW", 1)
+    one = make(nodes=1, replicas=1, cold_bytes=4 * MIB)
+    filler = [(number, value(number, CHUNK)) for number in range(330)]
+
+    def fill(some: list[tuple[int, bytes]]) -> None:  # with entries that are no large values
+        keys = [b"\0filler%d" % number for number, _ in some]
+        one.send(ChunkStoreOp(keys, [data for _, data in some]), range(len(some)))
+
+    fill(filler)
+    one.run(one.run(files.open_file(one.api, "open", "wb", None, (), 0)).write(bytes(CHUNK)))
+    fill([(number + 1000, data) for number, data in filler[:220]])
+    for seed in range(6):
+        assert one.set(f"k{seed}", value(seed, 9 * CHUNK))
+    one.wait(SOON_S)
+    assert one.count("large_values_evicted") <= 1
+
+
 @pytest.mark.slow
 def test_a_value_that_is_read_outlasts_those_that_are_not(make: Make) -> None:
     three = make(cold_bytes=MIB)
@@ -457,6 +498,48 @@ def test_a_value_that_is_read_outlasts_those_that_are_not(make: Make) -> None:
         assert three.get("read") == value(0)
         three.set(f"k{seed}", value(seed))
     assert (three.get("k1"), three.get("k14")) == (None, value(14))
+
+
+# --- small values beside large ones ---------------------------------------------------------------
+
+
+def store_at_n1(three: Three, start: int, *, is_chunk: bool) -> Status | None:
+    """None: the answer has to wait."""
+    keys = (three.api.space.wire(three.cluster.key_of("n1", start)),)
+    small = StoreOp(Mode.SET, keys, (b"small",), bytes((RAW,)), None)
+    write = ChunkStoreOp(keys, (value(start, CHUNK),)) if is_chunk else small
+    node, rid = three.cluster["n1"], next(three.cluster.rids)
+    version, deadline_ms = three.cluster.map.version, int(three.now * 1000) + 1000
+    fields, body = write.build_request((0,))
+    node.receive(
+        b"one", Request(Kind.STORE, rid, version, deadline_ms, bytes(8), False, fields, body)
+    )
+    three.cluster.turn()
+    return next((reply.status for _, reply in node.outgoing if reply.rid == rid), None)
+
+
+@pytest.mark.parametrize("slow", [["n1"], ["n2", "n3"]], ids=["the owner's", "the replicas'"])
+def test_small_writes_do_not_wait_for_disks_that_are_behind_with_chunks(
+    three: Three, monkeypatch: pytest.MonkeyPatch, slow: list[str]
+) -> None:
+    monkeypatch.setattr(tiering, "FULL_LEAVING_BYTES", CHUNK)
+    monkeypatch.setattr(tiering, "MOST_LENT_BYTES", 16 * CHUNK)
+    for node in slow:
+        monkeypatch.setattr(three.cluster[node], "tell_cold", lambda command: True)
+    answers = [store_at_n1(three, 20 * number, is_chunk=True) for number in range(25)]
+    assert None in answers
+    assert answers[-1] is Status.RETRY
+    assert store_at_n1(three, 1000, is_chunk=False) is Status.OK
+
+
+def test_chunks_leave_room_for_small_writes_on_the_way_to_a_replica(
+    three: Three, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "MAX_BYTES", 4 * CHUNK)
+    monkeypatch.setattr(three.cluster["n1"], "send_peer", lambda *message: True)
+    answers = [store_at_n1(three, 20 * number, is_chunk=True) for number in range(20)]
+    assert answers[-1] is Status.SHED
+    assert store_at_n1(three, 1000, is_chunk=False) is None
 
 
 # --- hostile bytes --------------------------------------------------------------------------------
@@ -492,3 +575,15 @@ def test_a_chunk_that_names_no_valid_key_is_removed(three: Three) -> None:
     three.send(ChunkStoreOp(keys, heads), range(4))
     three.wait(SOON_S)
     assert three.held() == 0
+
+
+def test_tiny_chunks_cannot_take_many_times_their_size_in_memory(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(chunks, "LEAST_TABLE_BYTES", 0)
+    one = make(nodes=1, replicas=1, cold_bytes=MIB)
+    leases = [large_values.lease_key(number.to_bytes(16)) for number in range(100)]
+    one.send(ChunkStoreOp([lease + b":0" for lease in leases], [b""] * 100), range(100))
+    assert 0 < one.count("chunks_held") == one.held() < 20
+    one.wait(0.2)
+    assert one.count("large_values_evicted") > 80
