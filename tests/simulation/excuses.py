@@ -10,6 +10,7 @@ holders have been out since all of them last said that they are complete.
 | memory let entries go, above a disk that is full, sick or out | any miss in that node's slots |
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
 | the holders of all its copies were out, at least one through a fault | any miss in the slot |
+| the last member that served has stopped, and others serve before it is back | any miss |
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
@@ -81,6 +82,7 @@ class Excuses:
         self._sick_tiers: defaultdict[str, set[str]] = defaultdict(set)
         self._forced: set[str] = set()
         self._stopped: set[str] = set()  # by the book, and not back yet
+        self._last_serving: set[str] = set()
         self._spills: dict[str, int] = {}
         self._disturbed_until = self._cut_until = -INF
 
@@ -132,9 +134,12 @@ class Excuses:
         self.map = new
         self.look(clears=False)  # who held the slots until now
         self.holders = holders(new)
+        serving = {member.id for member in new.serving}
+        is_passed_over = bool(serving) and serving.isdisjoint(self._last_serving)
+        self._last_serving = serving or self._last_serving
         for number, slot in self._slots.items():
             is_single = slot.is_single or old.copies == 1 or new.copies == 1
-            if is_single and before[number][:1] != self.holders[number][:1]:
+            if is_passed_over or (is_single and before[number][:1] != self.holders[number][:1]):
                 slot.lost_at = self._loop.now
         self.look(clears=False)
 

@@ -55,7 +55,7 @@ class Cluster:
         self._rid = 0
         members = tuple(Member(name, "a:1", incarnation=f"{name}#1") for name in self.nodes)
         self.map = TierMap("c", 0, 0, members, replicas=replicas)
-        self._use(members, is_new_ring=True)
+        self.use(members, is_new_ring=True)
         self.settle()
 
     def __getitem__(self, name: str) -> Node:
@@ -63,7 +63,7 @@ class Cluster:
 
     # --- the map --------------------------------------------------------------------------------
 
-    def _use(self, members: tuple[Member, ...], is_new_ring: bool) -> None:
+    def use(self, members: tuple[Member, ...], is_new_ring: bool) -> None:
         version = self.map.version + 1
         ring = version if is_new_ring else self.map.ring_version
         self.map = replace(self.map, version=version, ring_version=ring, members=members)
@@ -74,7 +74,7 @@ class Cluster:
 
     def change(self, name: str, **change: object) -> None:
         members = [replace(m, **change) if m.id == name else m for m in self.map.members]  # type: ignore[arg-type]
-        self._use(tuple(members), is_new_ring="tiers" not in change)
+        self.use(tuple(members), is_new_ring="tiers" not in change)
 
     def set_tier(self, name: str, tier: Tier, **change: object) -> None:
         member = self.map.member(name)

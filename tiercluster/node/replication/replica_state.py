@@ -105,7 +105,10 @@ class ReplicaState:
             return False
         self._signature, self.since_version = signature, new.version
         before, self.table = self.table, holders(new)
-        lost = self._lost_slots(before, {m.incarnation for m in old.members})
+        # Members that were filling together with this node cannot be counted on for what it lacks.
+        was_filling = any(m.fills and m.id == self._node for m in old.members)
+        sources = {m.incarnation for m in old.members if not (was_filling and m.fills)}
+        lost = self._lost_slots(before, sources)
         self._compare(before, has_gap, old)
         self.count_lost(lost)
         return True

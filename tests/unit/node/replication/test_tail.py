@@ -192,6 +192,19 @@ def test_a_replica_that_catches_up_with_the_owner_of_other_slots_keeps_its_entri
     assert cluster.get(name) == values[name]
 
 
+def test_members_that_were_filling_count_the_loss_of_the_last_one_that_served() -> None:
+    cluster = Cluster(replicas=3)
+    cluster.holds = lambda message: True
+    for node in ("n1", "n2"):
+        cluster.change(node, state=NodeState.DOWN)
+    for node in ("n1", "n2"):
+        cluster.change(node, state=NodeState.UP, incarnation=f"{node}#2", filling=True)
+    one, two, three = cluster.map.members
+    serving = (replace(member, filling=False) for member in (one, two))
+    cluster.use((*serving, replace(three, state=NodeState.DOWN)), is_new_ring=True)
+    assert cluster["n1"].counter("slots_lost") > 0
+
+
 def test_a_new_owner_that_has_skipped_maps_takes_the_entries_of_a_replica() -> None:
     cluster, name = three()
     cluster.map = replace(cluster.map, version=cluster.map.version + 1)
