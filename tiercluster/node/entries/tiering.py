@@ -284,7 +284,7 @@ class Tiering:
         if not self._put(COLD, record, slot, expires, now):
             return GONE
         added = packed.leaving.size_bytes - before
-        self._chunk_bytes = self._waiting_chunk_bytes() + added
+        self._chunk_bytes += added
         self._chunks_leaving.append((packed.numbers.last, added))
         if is_chunk_key(record.key):
             self._store.chunks.add(record.key, key_in(record.value))

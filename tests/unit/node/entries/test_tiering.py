@@ -188,6 +188,22 @@ def test_a_flow_of_chunks_takes_turns_at_the_disk_with_a_warm_tier_that_is_full(
     assert 0 < len(packed.leaving.by_number) < before[1]
 
 
+def test_chunks_that_are_replaced_on_their_way_to_the_disk_hold_up_no_writer_afterwards(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(tiering, "FULL_LEAVING_BYTES", 100_000)
+    world = World(is_alone=True)
+    world.hold_cold = True
+    for name in "a" + "b" * 10:
+        record = Record(key(name), 1, CHUNK, noise(0, 60_000))
+        world.shard.tiering.place(record, slot_of(record.key), NEVER, world.now)
+    world.hold_cold = False
+    world.tick()
+    world.run()
+    assert not world.shard.store.packed.leaving.size_bytes
+    assert not world.shard.tiering.is_full_without_chunks
+
+
 def test_a_value_that_displaces_thousands_does_so_over_several_turns(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
