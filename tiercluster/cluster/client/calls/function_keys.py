@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from string import Formatter
-from types import CodeType
+from types import CodeType, FunctionType
 from typing import Any, NamedTuple
 
 from tiercluster.cluster.errors import SerializationError
@@ -47,24 +47,31 @@ class FunctionKeys:
         self.name = f"{module_of(named)}.{named.__qualname__}"
         self.prefix = f"{self.name}:{_code_mark(function)}"
         # A wrapper may have other defaults than the function within, and sees how they are spelt.
-        self._signature = _signature(function, follow_wrapped=key is not None)
+        self._signature = _signature(function, follow_wrapped=False)
         self._inner_signature = _signature(function, follow_wrapped=True)
         self._function, self._key, self._tags = function, key, checked_tags(tags)
         self._suffix = "" if version is None else f"%v{version}"
-        for template in (*((key,) if isinstance(key, str) else ()), *tags):
-            self._check(template)
+        self._for_key = self._fields([key] if isinstance(key, str) else [])
+        self._for_tags = self._fields(tags)
         self.template = KeyTemplate(key) if isinstance(key, str) else None
         is_found = key is None or (self.template is not None and self.template.is_distinct)
         self.own_tag = None if is_found else f"\0{self.name}"
         checked_tags(self._with_own(self._tags))
 
-    def _check(self, template: str) -> None:
+    def _fields(self, templates: Sequence[str]) -> _Fields:
+        names = {name for template in templates for name in self._names_in(template)}
+        return _Fields(self._function, self._inner_signature, names)
+
+    def _names_in(self, template: str) -> Iterator[str]:
         for _, field, _, _ in Formatter().parse(template):
             name = _ATTRIBUTE_OR_ITEM.split(field or "", maxsplit=1)[0]
-            if name and not name.isdigit() and name not in self._inner_signature.parameters:
+            if not name or name.isdigit():
+                continue
+            if name not in self._inner_signature.parameters:
                 raise ValueError(
                     f"{template!r} names {name!r}, which is not an argument of {self.name}"
                 )
+            yield name
 
     def key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
         """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``. TypeError for
@@ -72,7 +79,7 @@ class FunctionKeys:
         if callable(self._key):
             key = self._key(*args, **kwargs)
             return decode_text(encode_key(key)) + self._suffix if self._suffix else key
-        bound = _bound(self._signature, args, kwargs)
+        bound = self._for_key.bound(args, kwargs) if self.template else self._bound(args, kwargs)
         try:
             if self.template is not None:
                 return self.template.filled(bound.args, bound.arguments, self._suffix)
@@ -81,6 +88,11 @@ class FunctionKeys:
             unfit = [name for name, value in bound.arguments.items() if not _has_fingerprint(value)]
             raise self.refusal(f"its arguments make no key ({error})", unfit) from error
         return self.head() + arguments + self._suffix
+
+    def _bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+        bound = self._signature.bind(*args, **kwargs)
+        bound.apply_defaults()
+        return bound
 
     def head(self) -> str:
         """What the default keys begin with now: what a function closes over can change."""
@@ -120,7 +132,7 @@ class FunctionKeys:
         """Filled in plainly, as callers of `invalidate_tag` do."""
         if not self._tags:
             return self._with_own(())
-        bound = _bound(self._inner_signature, args, kwargs)
+        bound = self._for_tags.bound(args, kwargs)
         filled = [str(tag).format(*bound.args, **bound.arguments) for tag in self._tags]
         return self._with_own(filled)
 
@@ -150,12 +162,29 @@ def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect
         return inspect.signature(lambda *args, **kwargs: None)
 
 
-def _bound(
-    signature: inspect.Signature, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> inspect.BoundArguments:
-    bound = signature.bind(*args, **kwargs)
-    bound.apply_defaults()
-    return bound
+class _Fields:
+    """Finds the arguments with these ``names`` in a call. A wrapper of the function may have other
+    defaults, and may supply some arguments itself, so what it says about them comes first."""
+
+    def __init__(self, function: Any, inner: inspect.Signature, names: set[str]) -> None:
+        self._signature, self._defaults = inner, dict[str, Any]()
+        while isinstance(function, FunctionType) and hasattr(function, "__wrapped__"):
+            own = _signature(function, follow_wrapped=False)
+            listed = own.parameters.values()
+            defaults = {one.name: one.default for one in listed if one.default is not one.empty}
+            self._defaults = defaults | self._defaults
+            is_open = any(one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in listed)
+            if not is_open and names <= own.parameters.keys():
+                self._signature = own
+                break
+            function = function.__wrapped__
+
+    def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+        bound = self._signature.bind(*args, **kwargs)
+        for name, default in self._defaults.items():
+            bound.arguments.setdefault(name, default)
+        bound.apply_defaults()
+        return bound
 
 
 class _Converted(NamedTuple):

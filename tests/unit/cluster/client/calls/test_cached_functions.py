@@ -6,6 +6,7 @@ import asyncio
 import math
 import random
 from collections.abc import Callable
+from functools import wraps
 from typing import Any
 
 import pytest
@@ -452,3 +453,25 @@ def test_an_invalidation_reaches_a_call_whose_lock_is_renewed(memory: Memory) ->
     assert memory.run(report.calls.invalidate((), {}))
     memory.run(memory.api.holds.tend())
     assert [finished(going), report()] == [1, 2]
+
+
+def page(db: str = "", number: int = 0, lang: str = "en") -> None: ...
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "args"),
+    [
+        (lambda db, number, lang="de": None, ("db", 7)),
+        (lambda *args, lang="de", **kwargs: None, ("db", 7)),
+        (lambda number, lang="de": None, (7,)),
+    ],
+    ids=["another default", "among any arguments", "it supplies one"],
+)
+def test_templates_take_the_arguments_as_a_wrapper_does(
+    wrapper: Callable[..., None], args: tuple[Any, ...]
+) -> None:
+    inner = wraps(page)(wrapper)
+    for function in (inner, wraps(inner)(lambda *args, **kwargs: None)):
+        keys = FunctionKeys(function, "page:{number}:{lang}", ["{number}:{lang}"], None)
+        assert (keys.key(args, {}), keys.tags(args, {})) == ("page:7:de", ("7:de",))
+        assert keys.key(args, {"lang": "en"}) == "page:7:en"
