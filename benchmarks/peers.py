@@ -134,18 +134,16 @@ def memcached_subject(stack: ExitStack, directory: Path, cpu: int | None, count:
     )
 
 
-def our_subject(
-    stack: ExitStack, directory: Path, cpu: int | None, count: int, keys: Path | None = None
-) -> Subject:
+def our_subject(stack: ExitStack, directory: Path, cpu: int | None, count: int) -> Subject:
     from tiercluster import Client
 
-    nodes = cluster_of(count, directory, *(["--keys", str(keys)] if keys else []))
+    nodes = cluster_of(count, directory)
     for node in nodes:
         stack.enter_context(server(node.command, node.port, cpu))
     seeds = [node.address for node in nodes]
-    client = Client(seeds, serializer="bytes", timeout=READY_S, keys=keys)
+    client = Client(seeds, serializer="bytes", timeout=READY_S)
     stack.callback(client.close)
-    _wait_for_members(client, count)
+    wait_for_members(client, count)
     value = os.urandom(VALUE_BYTES)
     return Subject(
         OURS,
@@ -159,7 +157,7 @@ def our_subject(
     )
 
 
-def _wait_for_members(client: Any, count: int) -> None:
+def wait_for_members(client: Any, count: int) -> None:
     """Until all of them serve."""
     until = time.monotonic() + READY_S
     while len({tier.ref for tier in client.tiers() if tier.state == "UP"}) < 3 * count:

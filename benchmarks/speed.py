@@ -1,11 +1,11 @@
-"""Every aim for speed, beside the peer that it is set against: `python benchmarks/speed.py`.
+"""The aims for small values, each beside its peer: `python benchmarks/speed.py`.
 
 The two sides of a row take turns in many short rounds. Its ratio is the median of the rounds'
-ratios, so a slow spell of the machine cancels out. Values have 1 KiB unless the row says otherwise.
-In the rows with keys, and in those that `peers.py` also has, the servers share one CPU and the
-client has another; in the others nothing is pinned. `--only keys` measures just the former.
+ratios, so a slow spell of the machine cancels out. Values have 1 KiB. In the rows that `peers.py`
+also has, the servers share one CPU and the client has another; in the others nothing is pinned.
+`large_results.py` measures with keys and TLS.
 
-Needs redis-server, memcached and openssl on the PATH, and `pip install 'tiercluster[bench]'`.
+Needs redis-server and memcached on the PATH, and `pip install 'tiercluster[bench]'`.
 """
 
 from __future__ import annotations
@@ -18,21 +18,19 @@ import random
 import statistics
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
-from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import peers
 from peers import BULK, VALUE_BYTES, our_subject, redis_subject
-from servers import free_port, make_certificate, make_keys, server
+from servers import free_port, server
 
 GETS = 64
 CLIENTS = 16
 KEYS = [f"key{number}" for number in range(GETS)]
 VALUE = os.urandom(VALUE_BYTES)
-WARM_UP = 50  # calls
 ROUND_S = 0.05
 CROWD_ROUND_S = 0.3
 
@@ -136,34 +134,6 @@ def split_cpus(stack: ExitStack) -> int | None:
     return peers.placed("split")
 
 
-def redis_with_tls(stack: ExitStack, directory: Path, cpu: int | None) -> Any:
-    """A client of a Redis that has nothing but TLS."""
-    import redis
-
-    port, (certificate, key) = free_port(), make_certificate(directory)
-    command = ["redis-server", "--port", "0", "--tls-port", str(port), "--bind", "127.0.0.1"]
-    command += ["--tls-cert-file", certificate, "--tls-key-file", key, "--tls-auth-clients", "no"]
-    stack.enter_context(server([*command, "--save", "", "--dir", str(directory)], port, cpu))
-    return stack.enter_context(redis.Redis("127.0.0.1", port, ssl=True, ssl_ca_certs=certificate))
-
-
-def rows_with_keys(stack: ExitStack, directory: Path) -> Iterator[Row]:
-    from tiercluster import Client
-
-    cpu, keys = split_cpus(stack), make_keys(directory / "keys")
-    theirs = redis_with_tls(stack, directory, cpu)
-    address = f"127.0.0.1:{our_subject(stack, directory, cpu, 1, keys).port}"
-    ours = stack.enter_context(Client(address, serializer="bytes", timeout=30, keys=keys))
-    for size, size_bytes, aim in (("1 KiB", 2**10, 1.5), ("1 MiB", 2**20, 1.2)):
-        value = os.urandom(size_bytes)
-        for client in (theirs, ours):
-            client.set(size, value)
-            if any(client.get(size) != value for _ in range(WARM_UP)):
-                raise SystemExit(f"{client} does not hold what it was given")
-        gets = (repeated(partial(client.get, size)) for client in (theirs, ours))
-        yield Row(f"get with keys, {size}, beside Redis with TLS", *gets, aim)
-
-
 def pinned_rows(stack: ExitStack, directory: Path) -> Iterator[Row]:
     cpu = split_cpus(stack)
     redis, port, ours = (
@@ -209,20 +179,25 @@ def free_rows(stack: ExitStack, directory: Path) -> Iterator[Row]:
     yield Row(name, redis_with_replica(stack, directory), store, 2.0)
 
 
+def ratio_and_aim(pairs: Iterable[tuple[float, float]], aim: float | None) -> tuple[str, str]:
+    """Two cells of a table, from their time and ours in each round."""
+    low, ratio, high = statistics.quantiles([ours / theirs for theirs, ours in pairs])
+    verdict = "" if aim is None else f"{aim:g}" + ("" if ratio <= aim else ", missed")
+    return f"{ratio:.2f} ({low:.2f} to {high:.2f})", verdict
+
+
 def play(row: Row, rounds: int) -> str:
     """Measure a row, and return its line of the table."""
     pairs = [(row.theirs(ROUND_S), row.ours(ROUND_S)) for _ in range(max(rounds, 2))]
     theirs, ours = (statistics.median(column) * 1e6 for column in zip(*pairs, strict=True))
-    low, ratio, high = statistics.quantiles([ours / theirs for theirs, ours in pairs])
-    aim = f"{row.aim:g}" + ("" if ratio <= row.aim else ", missed")
-    ratios = f"{ratio:.2f} ({low:.2f} to {high:.2f})"
-    return f"| {row.name} | {theirs:.0f} | {ours:.0f} | {ratios} | {aim} |"
+    ratio, aim = ratio_and_aim(pairs, row.aim)
+    return f"| {row.name} | {theirs:.0f} | {ours:.0f} | {ratio} | {aim} |"
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--rounds", type=int, default=30)
-    groups = {"keys": rows_with_keys, "pinned": pinned_rows, "free": free_rows}
+    groups = {"pinned": pinned_rows, "free": free_rows}
     parser.add_argument("--only", choices=groups, help="one group of rows")
     asked = parser.parse_args()
     print("| | theirs, us | ours, us | ours / theirs (quartiles) | aim |\n" + "| --- " * 5 + "|")

@@ -8,6 +8,7 @@ import importlib.util
 import json
 import shutil
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -24,6 +25,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "floor": (),
     "heaps": ("--minutes", "0.05"),
     "idle": ("--seconds", "1"),
+    "large_results": ("--rounds", "2", "--memory-mib", "16", "--large-mib", "16"),
     "map_changes": ("3",),
     "near_cache": ("--rounds", "1", "--writes", "20", "--seconds", "0.5"),
     "node_death": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
@@ -40,7 +42,8 @@ SHORT: dict[str, tuple[str, ...]] = {
 }
 NEEDS = {
     "floor": ("memcached redis-server", "pymemcache redis"),
-    "speed": ("memcached openssl redis-server", "pymemcache redis"),
+    "large_results": ("openssl", ""),
+    "speed": ("memcached redis-server", "pymemcache redis"),
     "sick_stores": ("gcc", "rocksdict"),
     "stores": ("gcc", "rocksdict"),
 }
@@ -93,6 +96,46 @@ def test_node_death_exits_with_1_if_the_hit_ratio_drops_more_than_allowed(
     else:
         node_death.main()
     assert f"points lost  {LOST_POINTS:9.2f}" in capsys.readouterr().out
+
+
+@pytest.fixture
+def large_results(monkeypatch: pytest.MonkeyPatch) -> Any:
+    monkeypatch.syspath_prepend(str(BENCHMARKS))
+    return importlib.import_module("large_results")
+
+
+@pytest.mark.parametrize(
+    ("is_right", "is_from_disk", "complaint"),
+    [(False, True, "did not return the value of 8:a"), (True, False, "only 0 of 2 entries")],
+)
+def test_large_results_gives_no_time_for_a_wrong_value_or_one_from_memory(
+    large_results: Any, is_right: bool, is_from_disk: bool, complaint: str, tmp_path: Path
+) -> None:
+    asked: list[str] = []
+
+    def get(key: str) -> Any:
+        asked.append(key)
+        return large_results.value_of(key if is_right else "8:another")
+
+    client, disk_reads = SimpleNamespace(get=get), lambda: len(asked) * is_from_disk
+    store = large_results.Store("peer", client, [], tmp_path, None, None, disk_reads)
+    with pytest.raises(SystemExit, match=complaint):
+        large_results.disk_turn(1, False, store, ["8:a", "8:b"])
+
+
+def test_large_results_names_missing_peers_and_does_not_take_valkey_for_redis(
+    large_results: Any,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    for name in ("redis-server", "valkey-server"):
+        (tmp_path / name).write_text("#!/bin/sh\necho Valkey server v=9.1.0\n")
+        (tmp_path / name).chmod(0o700)
+    monkeypatch.setenv("PATH", str(tmp_path))
+    assert large_results.installed() == {"Valkey": "9.1.0"}
+    named = [line.split()[0] for line in capsys.readouterr().err.splitlines()]
+    assert named == ["Redis", "Kvrocks", "extstore"]
 
 
 def test_the_peers_benchmark_measures_every_verb() -> None:
