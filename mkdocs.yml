@@ -93,3 +93,4 @@ nav:
       - decisions/0037-arrays-and-tables.md
       - decisions/0038-computed-once.md
       - decisions/0039-local-node.md
+      - decisions/0040-reads-from-disk.md
