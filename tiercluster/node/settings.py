@@ -111,6 +111,8 @@ class NodeSettings:
     join: str = ""  # client address of any member of a running cluster
     map: str = ""  # etcd://HOST:2379/NAME, to keep the map in etcd instead of Raft
     map_secrets: Path | None = None  # directory with the etcd credentials
+    host: str = ""  # the name of its machine; empty: one of its own
+    zone: str = ""  # the rack or availability zone of that machine; empty: not known
     weight: float = 1.0
     allow_faults: bool = False
     insecure: bool = False  # allow non-loopback addresses without keys

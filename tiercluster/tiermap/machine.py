@@ -438,6 +438,8 @@ def _newcomer(command: NodeJoined) -> Member:
         weight=command.weight,
         incarnation=command.incarnation,
         reason="joined",
+        host=command.host,
+        zone=command.zone,
     )
 
 
@@ -448,6 +450,8 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         address=command.address,
         raft=_raft_address_of(tier_map, command),
         weight=command.weight,
+        host=command.host,
+        zone=command.zone,
         state=NodeState.UP,
         incarnation=command.incarnation,
         unreachable_by=(),

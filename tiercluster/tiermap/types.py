@@ -258,6 +258,8 @@ class Member:
     apart_version: Count = 0  # the last version that added one
     handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
     catching_up: NodeIds = ()  # owners that it was apart from, and whose entries it still lacks
+    host: Name = ""  # its machine; empty: one of its own
+    zone: Name = ""  # the hosts that may fail together with its own; empty: not known
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]

@@ -203,6 +203,8 @@ class Lifecycle:
             max_unavailable=settings.max_unavailable,
             replicas=settings.replicas,
             voters=() if tier_map.raft_voters else settings.voters,
+            host=settings.host,
+            zone=settings.zone,
         )
         return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
 
