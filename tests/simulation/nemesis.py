@@ -48,7 +48,7 @@ class Nemesis:
 
     def start(self) -> None:
         self._network.spikes = self._plan.spikes
-        if self._plan.voters:
+        if self._plan.voters and not self._plan.places:
             self._voters()
         if self._plan.faults:
             self._later()
@@ -302,6 +302,44 @@ class Nemesis:
         a, b = pair(self._loop, self._hosts)
         self._network.slow(a, b, self._loop.uniform(0.02, 0.6))
         self._heal_after(lambda: self._network.slow(a, b, 0.0))
+
+    # --- hosts and zones ------------------------------------------------------------------------
+
+    def _domain(self) -> list[SimNode]:
+        """The nodes of one zone, or of one host."""
+        one = self._node()
+        level = "zone" if one.settings.zone and self._loop.chance(0.7) else "host"
+        name = getattr(one.settings, level)
+        nodes = [n for n in self._nodes if n is one or "" != name == getattr(n.settings, level)]
+        self._loop.note("-", f"{level} {name}: {' '.join(node.name for node in nodes)}")
+        return nodes
+
+    def _crash_domain(self) -> None:
+        for node in self._domain():
+            node.crash()
+            self._start_later(node, self._loop.uniform(0.5, 2.5))
+
+    def _stop_domain(self) -> None:
+        for node in self._domain():
+            node.stop()
+            self._start_later(node, self._loop.uniform(0.5, 2.5))
+
+    def _start_later(self, node: SimNode, delay_s: float) -> None:
+        self._loop.after(delay_s, lambda: node.start() if self._is_on and not node.is_up else None)
+
+    def _pause_domain(self) -> None:
+        pause_s = self._loop.random.choice(PAUSES_S)
+        for node in self._domain():
+            node.pause()
+            self._loop.after(pause_s, node.thaw)
+
+    def _isolate_domain(self) -> None:
+        """Its nodes still reach each other."""
+        inside = [node.name for node in self._domain()]
+        others = [host for host in self._hosts if host not in inside]
+        if self._loop.chance(0.4):
+            others += [c.name for c in self._clients]
+        self._cut_all([path for a in inside for b in others for path in ((a, b), (b, a))])
 
     # --- planned work ---------------------------------------------------------------------------
 

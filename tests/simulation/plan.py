@@ -72,6 +72,18 @@ PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 10))
 RARE = (("alone", 10), ("doubt", 10))  # scenarios that take thousands of worlds to arise by chance
 # the methods of `trials.Trials`
 TRIALS = ("stuck", "walled_in", "most_die", "minority", "recovery", "recovery_after_a_cut")
+OF_A_DOMAIN = (("crash_domain", 12), ("pause_domain", 6), ("isolate_domain", 6), ("stop_domain", 6))
+# The voters, who come first and share no host, and "ZONE/HOST" of each node.
+LAYOUTS = (
+    (3, "a/h1 b/h2 c/h3 a/h4 b/h5 c/h6"),
+    (3, "/h1 /h2 /h3 /h1 /h2 /h3"),
+    (3, "/h1 /h2 /h3 /h1"),
+    (3, "a/h1 b/h2 c/h3 a/h1 a/h4"),
+    (3, "a/h1 /h2 /h3 a/h4 /h2"),
+    (3, "a/h1 a/h2 b/h3 b/h4"),
+    (1, "/h1 /h2 /h1 /h2"),
+)
+PLACES = ("/h1", "/h1", "/h2", "a/h3", "a/h3", "a/h4", "b/h5", "/")
 SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in FAULTS)
 
 
@@ -123,6 +135,7 @@ class Plan:
     has_large_values: bool = False  # clients write and read values in chunks (`large_users`)
     evicts_large_values: bool = False  # the disks are too small for them
     work: tuple[str, ...] = ()  # what operators do by the book, one thing after the other
+    places: tuple[str, ...] = ()  # "ZONE/HOST" of each node; none: each has a machine of its own
 
     @property
     def fillers(self) -> tuple[bytes, ...]:
@@ -131,6 +144,13 @@ class Plan:
             return tuple(map(wire_key, cycle(NAMESPACES), names))
         count = FILLERS * self.nodes * (6 if self.is_full else 1)
         return tuple(wire_key(b"f", b"f%d" % i) for i in range(count))
+
+    def place_of(self, name: str) -> tuple[str, str]:
+        """The zone and the host with which a node first starts."""
+        zone, _, host = (
+            dict(zip(self.names, self.places, strict=False)).get(name, "").partition("/")
+        )
+        return zone, host
 
     @property
     def seeds(self) -> tuple[str, ...]:
@@ -166,7 +186,20 @@ def plan_of(seed: int) -> Plan:
 def usual_plan(seed: int) -> Plan:
     """The world of a seed in a run without flags. The other kinds are made from `plan_of`."""
     kind = {4: users_plan, 10: users_plan, 8: mixed_plan}.get(seed % 16)
-    return kind(plan_of(seed)) if kind else plan_of(seed)
+    return sometimes_in_domains(kind(plan_of(seed)) if kind else plan_of(seed))
+
+
+def sometimes_in_domains(plan: Plan) -> Plan:
+    """In a quarter of the worlds of each kind, the same nodes share hosts and zones by chance."""
+    if plan.seed // 16 % 4 != 3:
+        return plan
+    random = Random(f"places {plan.seed}")
+    is_rough = plan.faults in (FAULTS, ALL_STOP)
+    return replace(
+        plan,
+        places=tuple(random.choices(PLACES, k=plan.nodes)),
+        faults=(*plan.faults, *OF_A_DOMAIN) if is_rough else plan.faults,
+    )
 
 
 def _special(plan: Plan, seed: int) -> Plan:
@@ -328,6 +361,35 @@ def many_plan(plan: Plan) -> Plan:
     return replace(plan, nodes=10)
 
 
+def domains_plan(plan: Plan) -> Plan:
+    """Nodes share hosts and zones, which fail as a whole. With an even seed all faults hit one
+    domain, and nothing may be lost; with an odd seed there are all other faults, too."""
+    random = Random(f"domains' plan {plan.seed}")
+    voters, layout = random.choice(LAYOUTS)
+    places = tuple(layout.split())
+    rough = replace(rough_plan(plan.seed), replicas=plan.replicas, is_starved=False, late=0)
+    if plan.seed % 2:
+        plan = replace(rough, faults=(*FAULTS, *OF_A_DOMAIN * 3), fault_every_s=0.8)
+    else:
+        plan = roomy_plan(rough)
+        domains = [place.partition("/")[0] or place for place in places]
+        # Those that stay have a majority of the voters.
+        lost = random.choice([d for d in domains if 2 * domains[:voters].count(d) < voters])
+        victims = tuple(f"n{i + 1}" for i, domain in enumerate(domains) if domain == lost)
+        plan = replace(plan, victims=victims, faults=(*plan.faults, *OF_A_DOMAIN * 3))
+    return replace(
+        plan,
+        nodes=len(places),
+        places=places,
+        voters=voters,
+        keys=tuple(wire_key(b"", b"k%d" % i) for i in range(16)),
+        clients=2,
+        call_every_s=0.06,
+        rough_s=4.0,
+        ends_apart=False,
+    )
+
+
 def starved_plan(plan: Plan) -> Plan:
     """The same world on a busy host: every process is held up all the time, while members join, die
     and return."""
@@ -426,6 +488,7 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
     voters = plan.names[: plan.voters or plan.nodes]
     others = tuple((n, f"raft:{n}") for n in voters if n != name)
     joins = name not in voters
+    zone, host = plan.place_of(name)
     tiers = [TierSettings(2**20, trip, window_s=2.0, cooldown_s=0.3) for trip in (2, 3, 3)]
     if not plan.is_roomy:
         sizes = (plan.memory_bytes, plan.memory_bytes, plan.cold_bytes)
@@ -438,6 +501,8 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         peers=() if plan.is_on_etcd or joins else others,
         join=f"10.0.0.1:{voters[0]}" if joins else "",
         map="etcd://10.0.0.9:2379/sim" if plan.is_on_etcd else "",
+        host=host,
+        zone=zone,
         allow_faults=True,
         on_quorum_loss=plan.on_quorum_loss,
         replicas=plan.replicas,

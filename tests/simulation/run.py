@@ -15,6 +15,7 @@ from .caps import CAPS
 from .plan import (
     Plan,
     direct_plan,
+    domains_plan,
     etcd_plan,
     full_plan,
     idle_plan,
@@ -24,6 +25,7 @@ from .plan import (
     mixed_plan,
     plan_of,
     planned_plan,
+    sometimes_in_domains,
     starved_plan,
     users_plan,
     usual_plan,
@@ -56,21 +58,23 @@ def main() -> int:
     parser.add_argument("--idle", action="store_true", help="tiers fail while nobody calls")
     parser.add_argument("--locks", action="store_true", help="clients take and extend locks")
     parser.add_argument("--large", action="store_true", help="values in chunks")
+    parser.add_argument("--domains", action="store_true", help="whole hosts and zones fail")
     arguments = parser.parse_args()
     kinds = {
         arguments.starved: starved_plan,
-        arguments.planned: planned_plan,
+        arguments.planned: lambda plan: sometimes_in_domains(planned_plan(plan)),
         arguments.direct: direct_plan,
         arguments.etcd: etcd_plan,
         arguments.many: many_plan,
         arguments.voters: voters_plan,
         arguments.rough: _rough,
         arguments.full: full_plan,
-        arguments.users: users_plan,
-        arguments.mixed: mixed_plan,
+        arguments.users: lambda plan: sometimes_in_domains(users_plan(plan)),
+        arguments.mixed: lambda plan: sometimes_in_domains(mixed_plan(plan)),
         arguments.idle: idle_plan,
         arguments.locks: locks_plan,
         arguments.large: large_plan,
+        arguments.domains: domains_plan,
     }
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:

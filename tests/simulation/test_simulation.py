@@ -16,6 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from .plan import (
+    domains_plan,
     etcd_plan,
     full_plan,
     idle_plan,
@@ -38,6 +39,7 @@ KINDS = {
     "idle": idle_plan,
     "locks": locks_plan,
     "large": large_plan,
+    "domains": domains_plan,
 }
 
 
