@@ -9,6 +9,7 @@ x-settings: &settings
   TIERCLUSTER_LISTEN: 0.0.0.0:7701
   TIERCLUSTER_DIRECT: 0.0.0.0:7601
   TIERCLUSTER_HTTP: 0.0.0.0:7901
+  TIERCLUSTER_HOST: docker  # not the container's name: all of them share one machine
   TIERCLUSTER_KEYS: /keys
   TIERCLUSTER_JOIN: cluster:7701
 

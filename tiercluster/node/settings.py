@@ -6,7 +6,14 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from tiercluster.addresses import is_wildcard
-from tiercluster.tiermap import DEFAULT_REPLICAS, MAX_REPLICAS, ON_ETCD, Voters, check_node_id
+from tiercluster.tiermap import (
+    DEFAULT_REPLICAS,
+    MAX_REPLICAS,
+    ON_ETCD,
+    Voters,
+    check_domain_name,
+    check_node_id,
+)
 from tiercluster.units import check_tier_size
 
 MiB = 2**20
@@ -163,6 +170,8 @@ class NodeSettings:
             raise ValueError(f"node id {self.id!r}: 1 to 64 letters, digits, '-', '_' or '.'")
         for node, _ in self.peers:
             check_node_id(node)  # they go into the map
+        check_domain_name(self.host)
+        check_domain_name(self.zone)
         if self.on_quorum_loss not in ("serve", "read_only", "fence"):
             raise ValueError("on_quorum_loss must be serve, read_only or fence")
         if not 0 < self.max_unavailable <= 1:

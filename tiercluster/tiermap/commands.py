@@ -21,6 +21,7 @@ from .types import (
     TIERS,
     Address,
     Count,
+    DomainName,
     Evidence,
     Id,
     Name,
@@ -72,8 +73,8 @@ class NodeJoined(CommandHeader):
     max_unavailable: Share = DEFAULT_MAX_UNAVAILABLE  # becomes the cluster's if it is the first
     replicas: Annotated[int, Range(1, MAX_REPLICAS)] = DEFAULT_REPLICAS  # likewise
     voters: Voters = ()
-    host: Name = ""
-    zone: Name = ""
+    host: DomainName = ""
+    zone: DomainName = ""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

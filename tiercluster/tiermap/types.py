@@ -49,6 +49,7 @@ LEAP = 10_000  # versions, at a recovery: more than the lost voters can have dec
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
 
 _NODE_ID = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NODE_ID_CHARS - 1}}}", re.ASCII)
+_DOMAIN = re.compile(rf"[A-Za-z0-9._-]{{0,{MAX_ID_BYTES}}}", re.ASCII)
 
 
 # --- The types of fields, with their limits -------------------------------------------------------
@@ -59,6 +60,14 @@ def check_node_id(text: str) -> None:
     if not _NODE_ID.fullmatch(text):
         raise ValueError(
             f"{text[:80]!r} is not a node id: 1 to {MAX_NODE_ID_CHARS} letters, digits, . _ -"
+        )
+
+
+def check_domain_name(text: str) -> None:
+    """ValueError unless a host or a zone may have this name. It may be empty."""
+    if not _DOMAIN.fullmatch(text):
+        raise ValueError(
+            f"{text[:80]!r} is not a name: up to {MAX_ID_BYTES} letters, digits, . _ -"
         )
 
 
@@ -74,6 +83,7 @@ NodeId = Annotated[str, check_node_id]
 NodeIds = Annotated[tuple[NodeId, ...], Size(MAX_MEMBERS)]
 Id = Annotated[str, Size(MAX_ID_BYTES, least=1)]
 Name = Annotated[str, Size(MAX_ID_BYTES)]  # like an id, but it may be empty
+DomainName = Annotated[str, check_domain_name]  # of a host or a zone
 StateName = Annotated[str, Size(16)]
 Address = Annotated[str, Size(MAX_ADDRESS_BYTES)]
 Reason = Annotated[str, Size(MAX_REASON_BYTES)]
@@ -258,8 +268,8 @@ class Member:
     apart_version: Count = 0  # the last version that added one
     handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
     catching_up: NodeIds = ()  # owners that it was apart from, and whose entries it still lacks
-    host: Name = ""  # its machine; empty: one of its own
-    zone: Name = ""  # the hosts that may fail together with its own; empty: not known
+    host: DomainName = ""  # its machine; empty: one of its own
+    zone: DomainName = ""  # the hosts that may fail together with its own; empty: not known
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -268,6 +278,16 @@ class Member:
     def process(self) -> str:
         """The process that joined: its incarnations are ``process#1``, ``process#2``, ..."""
         return process_of(self.incarnation)
+
+    @property
+    def machine(self) -> str:
+        """Equal for the members of one machine: ``host h1``, or ``node n1`` without a host."""
+        return f"host {self.host}" if self.host else f"node {self.id}"
+
+    @property
+    def domain(self) -> str:
+        """Equal for members that may fail together: ``zone a``, or `machine` without a zone."""
+        return f"zone {self.zone}" if self.zone else self.machine
 
     @property
     def votes(self) -> bool:

@@ -9,7 +9,15 @@ import pytest
 
 from tests import ROOT
 from tests.cli.conftest import Run
-from tiercluster.cli.run.config import SETTINGS, ConfigError, exposed, from_env, from_toml, load
+from tiercluster.cli.run.config import (
+    SETTINGS,
+    ConfigError,
+    exposed,
+    from_env,
+    from_toml,
+    load,
+    machine_name,
+)
 from tiercluster.node.settings import NodeSettings
 
 MiB = 2**20
@@ -23,7 +31,7 @@ def write(tmp_path: Path, text: str) -> Path:
 
 def test_the_defaults_hold_without_file_variables_or_flags() -> None:
     effective = load(None, {})
-    assert effective.settings == NodeSettings()
+    assert effective.settings == NodeSettings(host=machine_name())
     assert set(effective.origins.values()) == {"default"}
 
 
@@ -82,6 +90,9 @@ def _spelled(value: Any) -> str:
         ("[hot]\nwindow_s = 0", "hot: window_s and deadline_s must be above 0"),
         ("[detector]\nstall_s = 0", "detector: heartbeat_s and stall_s must be above 0"),
         ("id = 3", "id (FILE): a string is needed, not 3"),
+        ('zone = "eu west"', "zone (FILE): 'eu west' is not a name: up to 128 letters"),
+        (f'host = "{"h" * 129}"', "is not a name: up to 128 letters"),
+        ('host = "0.0.0.0"', "host (FILE): this is the name of the machine; give '0.0.0.0' to"),
         ("replicas = 4", "replicas must be from 1 to 3"),
         ("replicas = 1.5", "replicas (FILE): 1.5 is not a whole number"),
         ('weight = "heavy"', "weight (FILE): 'heavy' is not a number"),
@@ -149,7 +160,7 @@ def test_variables_of_clients_and_of_kubernetes_are_ignored() -> None:
         "TIERCLUSTER_SERVICE_HOST": "10.0.0.1",
         "OTHER": "x",
     }
-    assert load(None, foreign).settings == NodeSettings()
+    assert load(None, foreign).settings == NodeSettings(host=machine_name())
 
 
 def test_a_tier_may_be_given_as_its_bare_size() -> None:
@@ -223,7 +234,7 @@ def test_the_docs_list_every_setting_with_its_default(name: str) -> None:
     cells = [cell.strip().strip("`") for cell in row.split("|")[1:-1]]
     default = cells[1 + tiers.index(table)] if table in tiers else cells[1 if table else 2]
     value = next(v for n, v, _ in load(None, {}).rows() if n == name)
-    assert default == _as_on_the_page(value)
+    assert default.replace("the machine's name", machine_name()) == _as_on_the_page(value)
 
 
 def _as_on_the_page(value: Any) -> str:

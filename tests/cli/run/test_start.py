@@ -40,6 +40,15 @@ def test_ready_is_one_line_with_id_and_addresses(run: Run, started: list[NodeSet
     assert (ran.code, ran.out, ran.err) == (0, line, "")
 
 
+def test_the_host_is_the_name_of_the_machine_unless_it_is_given(
+    run: Run, started: list[NodeSettings], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(socket, "gethostname", lambda: "Zoë's laptop.local")
+    run("start")
+    run("start", "--host", "h1", "--zone", "eu-1a")
+    assert [(s.host, s.zone) for s in started] == [("Zo--s-laptop.local", ""), ("h1", "eu-1a")]
+
+
 def test_a_follower_has_no_raft_address(run: Run, started: list[NodeSettings]) -> None:
     out = run("start", "--id", "n9", "--join", "127.0.0.1:7701").out
     assert (

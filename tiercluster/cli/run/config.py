@@ -10,6 +10,7 @@ from __future__ import annotations
 import difflib
 import os
 import re
+import socket
 import sys
 import tomllib
 from collections.abc import Callable, Iterable, Mapping
@@ -26,10 +27,12 @@ from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.net.curve_keys import check_directory
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
+from tiercluster.tiermap import check_domain_name
 from tiercluster.units import exact_size, parse_size
 
 ENV_PREFIX = "TIERCLUSTER_"
 MAX_FILE_BYTES = 2**20
+MACHINE_NAME_CHARS = 64  # as in Linux
 # Variables of the client and of other commands, not settings of a node.
 OTHER_ENV = frozenset(
     ENV_PREFIX + name
@@ -167,6 +170,21 @@ def read_address_or_none(value: Any) -> str:
     return read_address(value) if value != "" else ""
 
 
+def read_domain_name(value: Any) -> str:
+    text = read_text(value)
+    check_domain_name(text)
+    return text
+
+
+def read_host(value: Any) -> str:
+    """Other servers call their listening address ``--host``. Taken for a name, it would put all
+    nodes on one machine."""
+    text = read_text(value)
+    if addresses.is_wildcard(text) or ":" in text:
+        raise ValueError(f"this is the name of the machine; give {text[:80]!r} to --listen")
+    return read_domain_name(text)
+
+
 def read_map(value: Any) -> str:
     """``etcd://HOST:2379,HOST:2379/NAME``; an empty value means Raft."""
     text = read_text(value)
@@ -210,6 +228,8 @@ _READ_BY_NAME: dict[str, Callable[[Any], Any]] = {
     "redis": read_address_or_none,
     "join": read_address_or_none,
     "map": read_map,
+    "host": read_host,
+    "zone": read_domain_name,
     "peers": read_peers,
     "keys": read_keys,
 }
@@ -337,6 +357,7 @@ def combine(given: Mapping[str, Given]) -> Effective:
     if problems:
         raise ConfigError(problems)
     origins = {name: given[name].origin if name in given else "default" for name in SETTINGS}
+    values.setdefault("host", machine_name())
     if values.get("map"):
         if values.get("raft"):
             unused = f"raft ({given['raft'].origin}): with --map there is no Raft: leave it out"
@@ -507,6 +528,11 @@ def load_or_stop(file: Path | None, flags: Mapping[str, object]) -> Effective:
         return load(file, os.environ, flags)
     except ConfigError as error:
         raise Stop(Code.USAGE, str(error)) from error
+
+
+def machine_name() -> str:
+    """The name of this machine, with ``-`` for each character that a host cannot have."""
+    return re.sub(r"[^A-Za-z0-9._-]", "-", socket.gethostname())[:MACHINE_NAME_CHARS]
 
 
 def _shown(value: object) -> str:

@@ -89,6 +89,12 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--redis-secrets", metavar="DIR", help="For --redis: the files password, tls.crt, tls.key."
 )
+@click.option(
+    "--host",
+    metavar="NAME",
+    help="Its machine; copies go to different ones. [default: the machine's name]",
+)
+@click.option("--zone", metavar="NAME", help="Its rack or availability zone; likewise.")
 @click.option("--weight", metavar="W", help="Relative share of the keys. [default: 1]")
 @click.option("--replicas", metavar="N", help="Nodes that hold each entry, 1 to 3. [default: 2]")
 @click.option("--cluster-name", metavar="NAME", help="Other clusters' nodes are refused.")
