@@ -50,6 +50,8 @@ def visible(node: SimNode, key: bytes) -> Found | None:
     """The entry that the node would serve from its own tiers if it owned the key."""
     store: EntryStore = _engine(node).store
     slot, now = slot_of(key), node.clock()
+    if store.is_sealed:  # this process will never own it
+        return None
     entry = store.directory.get(key, slot)
     if entry is not None:
         if not store.is_visible(entry.key, slot, now):

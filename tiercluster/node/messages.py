@@ -286,8 +286,8 @@ class HandOver:
 class StopServing:
     """Answer no more data requests, say goodbye to the peers, move what fits to cold within
     ``grace_s``, close the cold store with a clean marker, and end with ShardStopped.
-    ``is_last``: no other member can take over its keys, so the next process may use the disk. Then
-    the grace begins anew whenever entries have moved."""
+    ``is_last``: no other member can take over its keys, so the next process may use the disk.
+    The grace begins anew whenever entries have moved."""
 
     grace_s: float
     is_last: bool = True

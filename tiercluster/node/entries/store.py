@@ -98,6 +98,7 @@ class EntryStore:
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))
         self.unpacked_bytes = 0
+        self.is_sealed = False
         self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place; see `watch_tiers`
 
     # --- what may be read -------------------------------------------------------------------------
@@ -270,6 +271,8 @@ class EntryStore:
 
     def set_slots(self, ring_version: int, floors: Sequence[int], era: int, owned: bytes) -> None:
         """Take the slots that this node keeps and owns in a new ring; see `Directory`."""
+        if self.is_sealed:
+            return
         self.directory.owned = owned
         # New versions are above those that any owner gave out under an earlier ring.
         self.directory.version = max(self.directory.version, ring_version << VERSION_SHIFT)
@@ -278,12 +281,19 @@ class EntryStore:
     def set_floors(self, floors: Sequence[int], era: int) -> None:
         """Hide the entries that were stored in an era before ``floors[slot]``. A slot that this
         node does not keep has the floor NOBODYS."""
+        if self.is_sealed:
+            return
         directory = self.directory
         before, directory.floors, directory.era = directory.floors, list(floors), era
         directory.kept = [slot for slot, floor in enumerate(floors) if floor != NOBODYS]
         hidden = [slot for slot, floor in enumerate(floors) if floor > before[slot]]
         self.packed.forget_slots(hidden)
         self.clears.forget_slots(hidden)
+
+    def seal(self) -> None:
+        """Keep the entries for the next process. This one owns no slot any more, so a write that
+        has waited for a tier is not applied."""
+        self.is_sealed, self.directory.owned = True, bytes(SLOTS)
 
     def put_hot(self, batch: Batch, is_promotion: bool = False) -> Failure | None:
         """Store all of these entries in hot, or none. Each replaces its key's entry in any tier;

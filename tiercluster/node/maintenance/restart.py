@@ -4,18 +4,15 @@
     Startup:  opening --> waiting to be in the map --the marker is our predecessor's--> adopted
                                                    --there is none, or another's--> wiped
 
-The store is closed with a marker, which says that the index beside it is valid. Replicas of other
-nodes' entries are left out: their owners may still change them, and this node confirms no writes
-once it begins to close its store.
-
-Only the last node's disk is used again, so only that node goes on for as long as entries move. Any
-other would just keep its keys from their next owners.
+The store is closed with a marker, which says that the index beside it is valid. The index has the
+slots that the node owned or replicated when its store was *sealed*: just before a map took them
+away, or when it stopped serving. From then on no entry changes, and none is given up.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Container
+from dataclasses import dataclass, replace
 from enum import Enum, auto
 from io import BytesIO
 from typing import Any
@@ -43,7 +40,7 @@ from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.slots import SlotOwnership
 from tiercluster.node.messages import ColdReady
 from tiercluster.node.tiers.entry import COLD
-from tiercluster.tiermap import Tier
+from tiercluster.tiermap import Tier, TierMap, decode_map, encode_map
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
 
@@ -59,6 +56,18 @@ class WallClock:
     offset_s: float = 0.0
 
 
+@dataclass(frozen=True, slots=True)
+class Holding:
+    """The slots that an incarnation owned or replicated under ``map``, when its store was sealed.
+    It lacks entries of those that are ``incomplete``."""
+
+    map: TierMap
+    incarnation: str
+    slots: frozenset[int]
+    owned: frozenset[int]
+    incomplete: frozenset[int]
+
+
 class _Phase(Enum):
     SERVING = auto()
     SWEEPING = auto()
@@ -68,7 +77,7 @@ class _Phase(Enum):
     OVER = auto()
 
 
-_SERVING, _CLOSING, _OVER = _Phase.SERVING, _Phase.CLOSING, _Phase.OVER  # asked for in each turn
+_SERVING, _OVER = _Phase.SERVING, _Phase.OVER  # asked for in each turn
 
 
 class Shutdown:
@@ -96,9 +105,10 @@ class Shutdown:
         self._wall = wall
         self._phase = _Phase.SERVING
         self._deadline = self._grace_s = 0.0
-        self._is_last = False
+        self._is_last = self.is_handed_over = False
         self._swept = self._moved = self._left_before = self.unsaved = 0
         self._work: list[Evacuation] = []
+        self._holding: Holding | None = None
 
     @property
     def is_begun(self) -> bool:
@@ -112,12 +122,17 @@ class Shutdown:
     def _cold_is_usable(self) -> bool:
         return self._store.tier_health.tiers[COLD].is_usable
 
-    @property
-    def is_closing(self) -> bool:
-        """Whether the store's content is final, for the next process to take over."""
-        return self._phase in (_CLOSING, _OVER)
+    def seal(self, tier_map: TierMap, incarnation: str) -> None:
+        """Keep the entries that this node has under this map, whatever later maps say."""
+        if self._holding is None:
+            store = self._store
+            owned = frozenset(slot for slot, is_so in enumerate(store.directory.owned) if is_so)
+            slots, lacking = frozenset(store.directory.kept), store.completeness.incomplete
+            self._holding = Holding(tier_map, incarnation, slots, owned, frozenset(lacking))
+            store.seal()
 
     def begin(self, now: float, grace_s: float, is_last: bool) -> None:
+        """Call `seal` first."""
         if self._phase is _Phase.SERVING:
             self._deadline, self._grace_s, self._is_last = now + grace_s, grace_s, is_last
             self._left_before = self._store.left.total()
@@ -125,7 +140,7 @@ class Shutdown:
 
     def _is_late(self, now: float) -> bool:
         moved = sum(work.moved for work in self._work)
-        if self._is_last and moved > self._moved:
+        if moved > self._moved:
             self._moved, self._deadline = moved, now + self._grace_s
         return now >= self._deadline
 
@@ -164,14 +179,18 @@ class Shutdown:
 
     def _close(self, now: float) -> None:
         self._phase = _Phase.CLOSING
-        store = self._store
+        store, holding = self._store, self._holding
+        assert holding is not None
         marker, index = None, b""
         on_disk = store.packed.disk.count
-        if any(store.directory.owned):
+        if holding.owned and not self.is_handed_over:
             self.unsaved = store.held + store.left.total() - self._left_before
         if self._cold_is_usable:  # the index does not know the blocks of a write under way
             marker = (self._incarnation, store.tier_health.generation(COLD))
-            index = saved(store, self._wall.offset_s, self._locks.saved(now, self._wall.offset_s))
+            lacking = holding.slots if store.held > on_disk else store.completeness.incomplete
+            holding = replace(holding, incomplete=holding.incomplete | lacking)
+            offset_s = self._wall.offset_s
+            index = saved(store, holding, offset_s, self._locks.saved(now, offset_s))
 
         def closed(outcome: ColdResult, now: float) -> None:
             self._phase = _Phase.OVER
@@ -228,12 +247,17 @@ class Startup:
         if opened.marker == (self._view.predecessor, me.tier(Tier.COLD).generation):
             self.adopt(opened, ownership.is_mine, now)
         else:
-            self.wipe(now)
+            self._not_trusted(opened, now)
+
+    def _not_trusted(self, opened: ColdOpened, now: float) -> None:
+        """The disk has no marker, or its entries may have changed since it was closed."""
+        self.wipe(now)
 
     def adopt(self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float) -> None:
         """Restore the index of the entries on disk, except those in other nodes' slots. Call this
         before anything is stored."""
-        if restore(self._store, opened.index, is_mine, self._wall.offset_s):
+        slots = set(filter(is_mine, holding_in(opened.index).owned))
+        if restore(self._store, opened.index, slots, self._wall.offset_s):
             self._close_if_drained(now)
         else:
             self.wipe(now)
@@ -263,7 +287,7 @@ _COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
 _FIGURES = "size_bytes", "live_bytes", "ahead_bytes", "count", "first", "oldest", "hand", "longest"
 
 
-def saved(store: EntryStore, wall_offset_s: float, locks: bytes) -> bytes:
+def saved(store: EntryStore, holding: Holding, wall_offset_s: float, locks: bytes) -> bytes:
     """The serialized index. ``wall_offset_s``: the wall clock minus the monotonic clock, which
     expiry times use. ``locks``: kept with it, for `locks_in`."""
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
@@ -271,10 +295,10 @@ def saved(store: EntryStore, wall_offset_s: float, locks: bytes) -> bytes:
     return cbor2.dumps(
         {
             "locks": locks,
+            "holding": _plain_holding(holding),
             "version": store.directory.version,
             "wall": wall_offset_s + index.shift_s,
             "last": packed.numbers.last,
-            "owned": store.directory.owned,
             "figures": [getattr(disk, name) for name in _FIGURES],
             "columns": [getattr(disk, name).tobytes() for name in _COLUMNS],
             "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
@@ -286,23 +310,33 @@ def saved(store: EntryStore, wall_offset_s: float, locks: bytes) -> bytes:
 
 
 def locks_in(data: bytes) -> bytes:
-    """The locks of a saved index. They come first, so that the rest need not be decoded."""
+    """The locks of a saved index."""
+    return bytes(_early(data, "locks")) if data else b""
+
+
+def holding_in(data: bytes) -> Holding:
+    """The slots of a saved index, and the map under which they were held."""
+    encoded, incarnation, slots, owned, incomplete = _early(data, "holding")
+    return Holding(decode_map(encoded), incarnation, *map(frozenset, (slots, owned, incomplete)))
+
+
+def _early(data: bytes, name: str) -> Any:
+    """One of the first items of a saved index, so that the rest need not be decoded."""
     stream = BytesIO(data)
     stream.seek(1)  # past the head of a map of fewer than 24 items
     decoder = cbor2.CBORDecoder(stream)
-    locks: Any = decoder.decode() if data and decoder.decode() == "locks" else b""
-    return bytes(locks)
+    while decoder.decode() != name:
+        decoder.decode()
+    return decoder.decode()
 
 
-def restore(
-    store: EntryStore, data: bytes, is_mine: Callable[[int], bool], wall_offset_s: float
-) -> bool:
-    """Restore the previous process's entries in the slots that it owned and that this one owns.
-    False, with nothing restored, if there are none."""
+def restore(store: EntryStore, data: bytes, slots: Container[int], wall_offset_s: float) -> bool:
+    """Restore the previous process's entries in these slots. False, with nothing restored, if there
+    are none."""
     found: dict[str, Any] = cbor2.loads(data)
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
     store.directory.version = max(store.directory.version, found["version"])
-    others = [slot for slot in found["parts"] if not (found["owned"][slot] and is_mine(slot))]
+    others = [slot for slot in found["parts"] if slot not in slots]
     if len(others) == len(found["parts"]) or packed.numbers.last:
         return False
     packed.numbers.last, packed.dropped_from = found["last"], 1  # some blocks were left in memory
@@ -310,16 +344,22 @@ def restore(
         setattr(disk, name, figure)
     for name, column in zip(_COLUMNS, found["columns"], strict=True):
         getattr(disk, name).frombytes(column)
-    for prefix, slots, version in found["marks"]:
-        store.clears.add(Mark(prefix, bytearray(slots), version))
+    for prefix, covered, version in found["marks"]:
+        store.clears.add(Mark(prefix, bytearray(covered), version))
     index.shift_s = found["wall"] - wall_offset_s  # each process has its own monotonic clock
     index.parts = {slot: list(map(_part, parts)) for slot, parts in found["parts"].items()}
     index.count = sum(len(part.words) for parts in index.parts.values() for part in parts)
     packed.unreleased += map(_part, found["dead"])
     packed.forget_slots(others)
+    store.clears.forget_slots(slot for slot in range(SLOTS) if slot not in slots)
     for chunk, key in found.get("chunks", ()):
         store.chunks.add(chunk, key)
     return True
+
+
+def _plain_holding(holding: Holding) -> tuple[object, ...]:
+    slots = holding.slots, holding.owned, holding.incomplete
+    return encode_map(holding.map), holding.incarnation, *map(sorted, slots)
 
 
 def _plain(part: Part) -> tuple[object, ...]:

@@ -368,6 +368,7 @@ class ShardCore:
 
     def _stop(self, grace_s: float, is_last: bool, now: float) -> None:
         self._heartbeats.is_leaving = True
+        self.engine.seal()
         self._update_gate()  # shuts it, so no lock is granted after the report
         self.engine.locks.table.stop(now)
         self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
@@ -377,6 +378,14 @@ class ShardCore:
     def _use_map(self, state: MapState, now: float) -> None:
         """Tiers, members, slots; then everything that follows from a change of slots."""
         old, new = self.view.map, state.map
+        me = new.member(self._settings.id)
+        # A disk counts for the slots that its node owned to the end, and nobody else can serve them
+        # until this node confirms a newer map, or is out. So a sealed store confirms none.
+        if self.engine.store.is_sealed and me is not None and me.serves:
+            return
+        if self._heartbeats.hands_over and me is not None and not me.has_tier:
+            self.engine.shutdown.is_handed_over |= me.handed_over
+            self.engine.seal()
         self._outbox.append(LinkPeers(new))
         self.engine.use_map(state, now)
         self._heartbeats.update_members(now)
@@ -399,7 +408,7 @@ class ShardCore:
     def _update_gate(self) -> None:
         """Open the gate if this node may serve, else shut it."""
         may_serve = self._heartbeats.may_grant and bool(self._ownership.incarnation)
-        self._gate.open = may_serve and not self._heartbeats.is_leaving
+        self._gate.open = may_serve and not self.engine.store.is_sealed
 
     def serving_state(self, now: float) -> tuple[bool, str]:
         """Whether this node serves, and the reason in words."""
@@ -408,7 +417,7 @@ class ShardCore:
             what = "syncing: receiving the keys that it will own" if me.filling else "drained"
             return False, what
         if not self._gate.open:
-            return False, "stopping" if self._heartbeats.is_leaving else self._awaited()
+            return False, "stopping" if self.engine.store.is_sealed else self._awaited()
         state = self._lease.state(now)
         settling = "" if self._ownership.is_settled else ", settling"
         return state is not LeaseState.WAITING, f"lease {state.value}{settling}"

@@ -56,7 +56,7 @@ from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.tiers.injected_faults import FaultPlan
-from tiercluster.tiermap import MapState, Tier
+from tiercluster.tiermap import MapState, Tier, TierMap
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
 _NOT_OURS = Status.BAD_REQUEST, Refusal("not a request for the shard core"), b""
@@ -141,7 +141,7 @@ class ShardEngine:
         from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
         tier_map, replica_state = self.view.map, self.replica_state
         self.receiver.use_map(now)
-        is_new_table = replica_state.use_map(tier_map)
+        is_new_table = replica_state.use_map(TierMap() if self.store.is_sealed else tier_map)
         replica_state.note_time(now)
         if changed or is_new_table:
             mine = (self._settings.id,)
@@ -177,7 +177,7 @@ class ShardEngine:
         if a `LateAnswer` with ``origin`` will follow."""
         match args := request.fields:
             case Replicate():
-                return self.receiver.replicate(request, now, self.shutdown.is_closing)
+                return self.receiver.replicate(request, now, self.store.is_sealed)
             case ReplicaGet():
                 return self._as_replica.get(request, origin, now)
             case ReplicaKeys():
@@ -214,9 +214,15 @@ class ShardEngine:
         if self.tiering.held_writers or not isinstance(answer, ColdBlocks):  # a read frees nothing
             self.tiering.rebalance(now)
 
+    def seal(self) -> None:
+        """Keep what this node holds for its next process, and accept no more changes."""
+        self.shutdown.seal(self.view.map, self.replica_state.incarnation)
+        self._refill.stop()
+
     def begin_stop(self, now: float, grace_s: float, is_last: bool = True) -> None:
         """Move hot and warm to cold, then close the store with a clean marker; see `StopServing`.
         No requests may follow."""
+        self.seal()
         self._second_chance.is_stopped = True
         self._routine.stop()
         self.shutdown.begin(now, grace_s, is_last)

@@ -160,7 +160,6 @@ def test_the_last_node_goes_on_beyond_its_grace_while_entries_move() -> None:
 
 def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over() -> None:
     world = stop_on_a_slow_disk(is_last=False)
-    assert 0 < world.shard.store.count(COLD) < 100, "the others were kept waiting"
     assert world.shard.shutdown.unsaved == 100
 
 

@@ -22,12 +22,14 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.effects import ToControl
-from tiercluster.node.messages import PingReceived, StopServing, UseMap, Withhold
+from tiercluster.node.maintenance.restart import holding_in
+from tiercluster.node.messages import HandOver, PingReceived, StopServing, UseMap, Withhold
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Requested, Started, TurnBegan
 from tiercluster.tiermap import (
     Command,
     CopiesApart,
+    HandedOver,
     MapState,
     NodeFilled,
     NodeJoined,
@@ -186,6 +188,26 @@ def test_owned_entries_survive_a_clean_restart() -> None:
     assert world.core.is_stopped
     committed.stop("n3", "n2", "n1")
     assert found_after_a_start(committed, world.disk, name) == b"mine"
+
+
+def test_a_node_that_has_handed_over_saves_the_slots_that_it_owned_and_replicated() -> None:
+    committed = Committed()
+    world, held_under = Shutdown(committed), committed.map
+    own, copy = a_key(committed.map, "n1", "n2"), a_key(committed.map, "n3", "n1")
+    world.begin(1, put(own, b"mine"), b"mine")
+    world.confirm()
+    world.told(1, copy, 5, b"theirs")
+    world.step(HandOver())
+    known = committed.map.version
+    world.use(
+        committed.commit(HandedOver, node="n1", incarnation="boot#1", known=known, stops=True)
+    )
+    world.step(StopServing(5.0))
+    world.run(200)
+    holding = holding_in(world.disk.opened().index)
+    assert holding.map == held_under
+    assert holding.slots - holding.incomplete >= {slot_of(own), slot_of(copy)}
+    assert world.core.engine.store.packed.disk.count == 2
 
 
 def test_while_the_store_is_closed_nothing_is_confirmed() -> None:
