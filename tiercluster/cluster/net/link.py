@@ -209,6 +209,12 @@ class Link:
         self._disconnect()
         self.failed_at, self._retry_at = now, now + RETRY_S
 
+    def redial(self) -> None:
+        """The member is known to be back: do not wait for the next attempt, up to RETRY_S away."""
+        if not self.is_up and self.refusal is None:
+            self.failed_at = self._retry_at = 0.0
+            self._reconnect()
+
     def _reconnect(self) -> None:
         self._disconnect()
         self._connect()

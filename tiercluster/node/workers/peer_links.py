@@ -67,6 +67,7 @@ class PeerLinks:
         self._node = node
         self._keys = keys
         self._links: dict[str, _Link] = {}
+        self._processes: dict[str, str] = {}  # by member
         self.receivers: dict[object, Callable[[], bool]] = {}  # by socket; see `_receive`
         self._on_reply = on_reply
         self._on_bad_reply = on_bad_reply
@@ -76,9 +77,13 @@ class PeerLinks:
         for node in list(self._links):
             if wanted.get(node) != self._links[node].address:
                 self._drop(node)
+        before, self._processes = self._processes, {m.id: m.process for m in tier_map.members}
         for node, address in wanted.items():
             if node not in self._links:
                 self._connect(node, address)
+            elif before[node] != self._processes[node]:
+                # Writes wait for it from now on, and ZeroMQ may not try for RECONNECT_MAX_MS.
+                self._links[node].dialer.renew(self._opener(), self._server_keys())
 
     def use_keys(self, keys: NodeKeys | None) -> None:
         """Use these keys from now on; an old connection is closed once its successor works."""

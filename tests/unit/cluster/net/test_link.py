@@ -111,3 +111,10 @@ def test_a_link_follows_a_name_to_its_new_address(
 
         wait_until(is_up, "connected")
         made.close()
+
+
+def test_a_member_that_the_map_shows_back_is_dialled_at_once(lost: Link, address: str) -> None:
+    with socket.create_server(("127.0.0.1", int(address.rpartition(":")[2]))) as server:
+        server.settimeout(30.0)
+        lost.redial()
+        server.accept()[0].close()

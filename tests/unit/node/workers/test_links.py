@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from unittest.mock import Mock, call
 
 import pytest
@@ -12,6 +13,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Reply, Status, StatusQuery
+from tiercluster.node.workers import peer_links
 from tiercluster.node.workers.peer_links import PeerLinks
 from tiercluster.node.workers.poller import Poller
 from tiercluster.tiermap import Member, TierMap
@@ -48,3 +50,19 @@ def test_a_reply_counts_only_if_it_is_from_the_node_that_was_asked(
     links.close()
     poller.close()
     node.close(0)
+
+
+def test_a_member_that_has_restarted_is_dialled_at_once(
+    context: zmq.Context[zmq.Socket[bytes]], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peer_links, "RECONNECT_MS", 600_000)
+    address, poller = f"127.0.0.1:{free_ports(1)[0]}", Poller()
+    links = PeerLinks(context, poller, "n1", None, Mock(), Mock())
+    for process in ("first", "second"):
+        with zmq.Context() as own, own.socket(zmq.ROUTER) as node:
+            node.bind(f"tcp://{address}")
+            links.use_map(TierMap(members=(Member("n2", address, incarnation=f"{process}#1"),)))
+            ask = partial(links.send, "n2", Kind.STATUS, 1, 1, StatusQuery())
+            wait_until(lambda: ask() and node.poll(100), f"the {process} is reached")  # noqa: B023
+    links.close()
+    poller.close()

@@ -92,6 +92,7 @@ class Members:
         self.links: dict[str, Link] = {}  # by address
         self.by_node: dict[str, Link] = {}
         self.routed: Router | None = None  # the one that by_node was made for
+        self._dialled_in = 0  # the version of the last map that `route` has seen
         self._own: dict[int, Link] = {}  # our own pending requests: greetings, subscriptions
         self._strangers: set[str] = set()  # addresses where another cluster answered last
         self._subscribed: Link | None = None
@@ -288,6 +289,10 @@ class Members:
             return
         self.routed = router
         members = router.members
+        known, self._dialled_in = self._dialled_in or router.version, router.version
+        for member in self._up():
+            if member.since_version > known and member.address in self.links:
+                self.links[member.address].redial()
         addresses = {m.address for m in members}
         if any(k.is_ready and k.address in addresses for k in self.links.values()):
             for link in tuple(self.links.values()):
