@@ -69,6 +69,8 @@ def small_ring(seed: int) -> Iterator[None]:
     replica_state: Any = tiercluster.node.replication.replica_state
     changed.append((replica_state, "NEW_S", replica_state.NEW_S))
     replica_state.NEW_S = max(TIMEOUTS_S) + 0.5
+    changed.append((replica_state, "WATCH_S", replica_state.WATCH_S))
+    replica_state.WATCH_S = 0.0  # it only avoids doubts, and those are what the worlds should meet
     session: Any = tiercluster.cluster.client.session.session
     changed.append((session, "random", session.random))
     session.random = Random(f"jitter {seed}")

@@ -9,11 +9,12 @@ A pure core. It is the second rule in docs/protocol.md that keeps a key's owner 
 
 from __future__ import annotations
 
+import math
 from enum import IntEnum
 
 from tiercluster.addresses import is_name
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of, serving_nodes
-from tiercluster.tiermap import Member, NodeState, TierMap
+from tiercluster.tiermap import STOPPED, Member, NodeState, TierMap
 
 
 class SlotState(IntEnum):
@@ -36,7 +37,8 @@ class SlotOwnership:
         self._confirmed: dict[str, tuple[str, int]] = {}
         self._ahead: dict[str, tuple[str, int]] = {}  # confirmed maps that are newer than ours
         self._required = 0  # the ring version that every other UP member must have applied
-        self._not_before = 0.0
+        self._awaited = 0  # a version that they must have applied, even if no slot settles
+        self._not_before = self._fills_since = 0.0
         self.leases_until = 0.0  # until then, leases may be longer than usual
         self._awaits_lease = False
         self._up_since = 0  # the version at which the newest of the UP members came
@@ -48,6 +50,12 @@ class SlotOwnership:
     def is_settled(self) -> bool:
         """Whether every slot of this node is served."""
         return self._required == 0
+
+    @property
+    def agreed_at(self) -> float:
+        """For a member that fills: from when nobody can serve a slot but its owner in this map.
+        Slots that it gained earlier would have to wait. Infinite while that is not known."""
+        return math.inf if self._awaited else max(self._not_before, self._fills_since)
 
     @property
     def ring_version(self) -> int:
@@ -66,9 +74,15 @@ class SlotOwnership:
         old, self._map = self._map, new
         self._catch_up_with_peers()
         if self._may_be_leased(old, new):
-            self._awaits_lease = True
+            self._awaits_lease, self._awaited = True, new.version
         self._up_since = max((m.since_version for m in new.members), default=0)
-        me = new.member(self._node)
+        me, was = new.member(self._node), old.member(self._node)
+        if me is not None and me.fills:
+            has_filled = was is not None and was.fills and was.incarnation == me.incarnation
+            if not has_filled:
+                self._fills_since = now
+            if not has_filled or new.ring_version != old.ring_version:
+                self._awaited = new.version
         if new.ring_version == old.ring_version and old.version:
             self._settle(now)
             return self._joined_without_serving(me)
@@ -101,16 +115,22 @@ class SlotOwnership:
 
     def _may_be_leased(self, old: TierMap, new: TierMap) -> bool:
         """Whether a member that is now out may still hold a lease after all others have confirmed.
-        Usually it cannot: those that voted it out had waited for their grants to end."""
+        Usually it cannot: those that voted it out had waited for their grants to end, or it had
+        stopped serving by itself."""
         if _somebody_moved(old, new):
             return True
         was = old.member(self._node)
+        stopped = {(m.id, m.incarnation) for m in new.members if _has_stopped(m)}
+
+        def may_serve(member: Member) -> bool:
+            return member.id != self._node and (member.id, member.incarnation) not in stopped
+
         if was is None or was.state is not NodeState.UP or not self._is_ours(was):
             # A newcomer cannot tell when members went out, or whether LEFT ones were UP then.
-            return any(m.state is not NodeState.UP and m.id != self._node for m in new.members)
+            return any(m.state is not NodeState.UP and may_serve(m) for m in new.members)
         up = {m.id for m in new.members if m.state is NodeState.UP}
         gone = [m for m in old.members if m.state is NodeState.UP and m.id not in up]
-        if all(m.id == self._node for m in gone):
+        if not any(map(may_serve, gone)):
             return False
         if any(m.id in up and m.since_version > old.version for m in new.members):
             return True  # a member that came at the same time may have voted
@@ -174,12 +194,16 @@ class SlotOwnership:
         # 3. A client with the old map reads that key at A, which has a lease and the old value.
         # A stops when it applies the map, so we wait until it says so. We ask all members,
         # because we may not know who served the slot last.
-        if not self._required or not all(map(self._has_confirmed, self._others())):
+        is_waiting = self._required or self._awaited
+        if not is_waiting or not all(map(self._has_confirmed, self._others())):
             return
+        self._awaited = 0
+        # From now on nobody grants to a member that is out. Its lease is waited out at once, even
+        # if no slot settles: else the next planned move would pay for it, hours later.
         if self._awaits_lease:
             self._awaits_lease = False
             self._not_before = max(now + self._lease_wait_s, self.leases_until)
-        if now < self._not_before:
+        if not self._required or now < self._not_before:
             return
         self._required = 0
         self.slots = self.slots.replace(bytes((SlotState.SETTLING,)), bytes((SlotState.SERVED,)))
@@ -189,7 +213,11 @@ class SlotOwnership:
 
     def _has_confirmed(self, member: Member) -> bool:
         incarnation, version = self._confirmed.get(member.id, ("", 0))
-        return incarnation == member.incarnation and version >= self._required
+        return incarnation == member.incarnation and version >= max(self._required, self._awaited)
+
+
+def _has_stopped(member: Member) -> bool:
+    return member.state is NodeState.DOWN and member.reason == STOPPED
 
 
 def _somebody_moved(old: TierMap, new: TierMap) -> bool:

@@ -199,6 +199,8 @@ class ReplicationReceiver:
         source.applied = message.seq
         self._messages += 1
         self._replica_state.witness.message_from(message.node, now)
+        if message.names != bytes(len(message.names)):  # those of a refill are NO_NAME
+            self._replica_state.witness.written_at = now
         columns, clear = self._apply_ops(message, body, now), None
         if message.cleared and message.prefix:
             table = enumerate(self._replica_state.table)

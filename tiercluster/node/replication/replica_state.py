@@ -14,7 +14,7 @@ owns the slot now and sends the other what it may lack (`tail`). Both keep their
 the other remembers of earlier writes no longer says what it holds.
 
 For the retry of a write (`shard.retries`) it also knows whether this node would have seen that
-write: `Witness` says so for a SET, and `is_new` for an INCR, ADD or CAS.
+write: `Witness` says so for a SET. For an INCR, ADD or CAS, `is_new` does, or `Witness.is_sure`.
 
 A pure core, and the last of the three rules in docs/protocol.md.
 """
@@ -31,6 +31,7 @@ from tiercluster.node.entries.store import NOBODYS, Completeness
 from tiercluster.tiermap import NodeState, TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
+WATCH_S = 1.0  # of the writes, before a member that fills takes over: a client's default timeout
 
 
 class ReplicaState:
@@ -280,6 +281,29 @@ class Witness:
         self._table: Choices = ((),) * SLOTS
         self._moved_at = [-math.inf] * SLOTS
         self._heard: set[str] = set()  # owners whose next message would change nothing
+        self._sole_since = [math.inf] * SLOTS  # nobody but its owner can have served it
+        self._sure_since = [math.inf] * SLOTS  # that, and ``since``, under its last owner
+        self._is_agreed = False  # no slot has changed owner since `owners_agreed`
+        self.written_at = -math.inf  # when a client's write last came in a stream
+
+    def ready_at(self, agreed_at: float) -> float:
+        """When a member that fills knows of all writes that may be under way."""
+        # With few entries, a refill is quicker than a slow call:
+        # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
+        # 2. We begin to fill, get the value without its name, and take the slot over.
+        # 3. The owner answers MOVED. We cannot tell whether the retry was applied, so it fails.
+        return max(agreed_at, min(agreed_at, self.written_at) + WATCH_S)
+
+    def owners_agreed(self, now: float) -> None:
+        """All members have applied the owners of the table, and no earlier one has a lease."""
+        if not self._is_agreed:
+            self._is_agreed = True
+            self._sole_since = [min(since, now) for since in self._sole_since]
+
+    def is_sure(self, slots: Iterable[int], began: float) -> bool:
+        """Whether only the last owner of these slots can have applied a write that was first sent
+        at ``began``, and this node was getting that owner's stream by then."""
+        return all(began > max(self._sure_since[slot], self.since[slot]) for slot in slots)
 
     def begin(self, slot: int) -> None:
         """Reset a slot that this node starts keeping from scratch."""
@@ -292,6 +316,8 @@ class Witness:
                 if was[:1] != kept_by[:1]:
                     self.since[slot] = max(self.since[slot], self._moved_at[slot])
                     self._moved_at[slot] = now
+                    self._sure_since[slot] = max(self.since[slot], self._sole_since[slot])
+                    self._sole_since[slot], self._is_agreed = math.inf, False
             self._table = table
             self._heard.clear()
         self.message_from(self._node, now)

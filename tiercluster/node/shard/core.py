@@ -181,11 +181,13 @@ class ShardCore:
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)
-            self._heartbeats.ping_due(now, self._pulse.due, self.engine.is_whole)
+            self._heartbeats.ping_due(now, self._pulse.due, self._is_whole(now))
             self._check_replication(now)
             self._ownership.tick(now)
             if self._ownership.is_settled:
                 self.engine.locks.table.settled(now)
+            if self._fills and now >= self._ownership.agreed_at:
+                self.engine.replica_state.witness.owners_agreed(now)
             self._report_serving(now)
         if now >= self._next_stats:
             self._next_stats = now + STATS_PERIOD_S
@@ -219,7 +221,7 @@ class ShardCore:
         confirm it to the other members; one ping covers all maps of the turn."""
         if self._has_new_ring:
             self._has_new_ring = False
-            self._heartbeats.ping_all(now, self.engine.is_whole)
+            self._heartbeats.ping_all(now, self._is_whole(now))
         self._sender.flush(now)
 
     def _check_replication(self, now: float) -> None:
@@ -363,6 +365,7 @@ class ShardCore:
                 self._lease.use_quorum(order.quorum)
             case HandOver():
                 self._heartbeats.hands_over = True
+                self._heartbeats.ping_all(now, self._is_whole(now))
             case StopServing(grace_s, is_last):
                 self._stop(grace_s, is_last, now)
 
@@ -373,7 +376,7 @@ class ShardCore:
         self.engine.locks.table.stop(now)
         self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
         self.engine.begin_stop(now, grace_s, is_last)
-        self._heartbeats.ping_all(now, self.engine.is_whole)
+        self._heartbeats.ping_all(now, self._is_whole(now))
 
     def _use_map(self, state: MapState, now: float) -> None:
         """Tiers, members, slots; then everything that follows from a change of slots."""
@@ -409,6 +412,16 @@ class ShardCore:
         """Open the gate if this node may serve, else shut it."""
         may_serve = self._heartbeats.may_grant and bool(self._ownership.incarnation)
         self._gate.open = may_serve and not self.engine.store.is_sealed
+
+    @property
+    def _fills(self) -> bool:
+        return self.view.me is not None and self.view.me.fills
+
+    def _is_whole(self, now: float) -> bool:
+        """A member that fills asks for its keys only when no call would notice the move.
+        Until then their present owners serve them."""
+        witness, agreed_at = self.engine.replica_state.witness, self._ownership.agreed_at
+        return self.engine.is_whole and (not self._fills or now >= witness.ready_at(agreed_at))
 
     def serving_state(self, now: float) -> tuple[bool, str]:
         """Whether this node serves, and the reason in words."""
@@ -454,7 +467,7 @@ class ShardCore:
         facts = (
             self._heartbeats.withheld,
             self.view.version,
-            self.engine.is_whole,
+            self._is_whole(now),
             self._unreachable(now),
         )
         is_full = self.engine.receiver.waits_for_room

@@ -16,6 +16,7 @@ In the last case, storing the value might overwrite a later write. Any other wri
     this node has its answer, and has kept the key since         the same answer
     applying it twice does no more than applying it once         apply it
     this node has not seen it, and has long kept the key         apply it
+    it has not, and had the only possible owner's stream         apply it
     anything else                                                unknown
 
 Decision 0034 says why these are two tables.
@@ -278,7 +279,10 @@ class Retries:
         # 2. It and its replica R lag behind that map. It applies an INCR, and sends it to R.
         # 3. We fetch the counter from R, without the name. Then the retry comes: first sent after
         #    we became the owner, and never seen here. It would count twice.
-        return _TOO_NEW if has_moved or self._state.is_new(slots, now) else None
+        # It does where we have filled behind the only node that could apply it, as after
+        # a restart. Otherwise every return would fail the INCRs that are under way.
+        is_sure = self._state.witness.is_sure(slots, request.began_ms / 1000)
+        return _TOO_NEW if has_moved or (self._state.is_new(slots, now) and not is_sure) else None
 
     def earlier_versions(
         self, request: Request, slots: Sequence[int], now: float

@@ -6,7 +6,7 @@ import pytest
 
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
-from tiercluster.tiermap import AdminState, Member, NodeState, TierMap
+from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, TierMap
 
 FENCE_S = 0.5
 
@@ -275,3 +275,33 @@ def test_the_slots_of_a_process_replaced_from_another_host_wait_for_its_lease(ad
     ownership.confirm("n2", "n2#0", 6, 1.0)
     ownership.confirm("n3", "new#1", 6, 1.0)
     assert waits(ownership, 1.0) is (address == "elsewhere:1")
+
+
+def stopped(one: Member) -> Member:
+    return replace(one, state=NodeState.DOWN, reason=STOPPED, since_version=2)
+
+
+def test_nobody_waits_for_the_leases_of_members_that_stopped_cleanly():
+    after = tier_map(2, THREE[0], *map(stopped, THREE[1:]))
+    for ownership in (settled("n1"), SlotOwnership("n1", "n1", FENCE_S)):
+        ownership.use_map(after, 5.0)
+        assert count(ownership, SlotState.SERVED) == SLOTS
+
+
+def test_a_member_voted_out_may_have_a_lease_from_one_that_stopped_in_the_same_map():
+    ownership = settled("n1")
+    down = replace(THREE[2], state=NodeState.DOWN, since_version=2)
+    ownership.use_map(tier_map(2, THREE[0], stopped(THREE[1]), down), 5.0)
+    assert waits(ownership, 5.0)
+
+
+def test_a_member_that_fills_waits_out_a_lease_before_it_gains_slots():
+    others = THREE[1], replace(THREE[2], state=NodeState.LEFT)
+    ownership = SlotOwnership("n1", "n1", FENCE_S)
+    ownership.use_map(tier_map(3, replace(THREE[0], filling=True), *others), 1.0)
+    assert ownership.agreed_at == float("inf")
+    ownership.confirm("n2", "n2#0", 3, 1.1)
+    assert ownership.agreed_at == 1.1 + FENCE_S
+    ownership.use_map(tier_map(4, THREE[0], *others), ownership.agreed_at)
+    ownership.confirm("n2", "n2#0", 4, 1.1 + FENCE_S)
+    assert count(ownership, SlotState.SERVED) > 0

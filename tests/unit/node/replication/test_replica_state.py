@@ -9,7 +9,7 @@ import pytest
 from tests.unit.node.maps import down, map_of
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of
 from tiercluster.node.entries.store import NOBODYS, Completeness
-from tiercluster.node.replication.replica_state import NEW_S, ReplicaState
+from tiercluster.node.replication.replica_state import NEW_S, WATCH_S, ReplicaState, Witness
 from tiercluster.tiermap import Member, TierMap
 
 
@@ -264,3 +264,27 @@ def test_a_slot_is_counted_as_lost_once_until_it_is_complete_again(is_refilled: 
         completeness.lose(shared)
     replica_state.use_map(map_of(2, down(N1, 2), N2, N3, N4))
     assert replica_state.slots_lost == len(shared) * (1 + is_refilled) > 0
+
+
+@pytest.mark.parametrize(
+    ("agreed_at", "heard_at", "is_sure"),
+    [(1.0, 1.0, True), (None, 1.0, False), (1.0, None, False), (2.5, 1.0, False)],
+)
+def test_an_unseen_write_was_not_applied_if_we_had_the_only_owners_stream(
+    agreed_at: float | None, heard_at: float | None, is_sure: bool
+) -> None:
+    witness = Witness("n1")
+    witness.use_table((("n2", "n1"),) * SLOTS, 0.5)
+    if heard_at:
+        witness.message_from("n2", heard_at)
+    if agreed_at:
+        witness.owners_agreed(agreed_at)
+    witness.use_table((("n1", "n2"),) * SLOTS, 3.0)
+    assert witness.is_sure([0], began=2.0) is is_sure
+
+
+def test_a_member_watches_the_writes_before_it_takes_over_unless_there_are_none() -> None:
+    witness = Witness("n1")
+    assert witness.ready_at(5.0) == 5.0
+    witness.written_at = 5.2
+    assert witness.ready_at(5.0) == 5.0 + WATCH_S
