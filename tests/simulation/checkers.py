@@ -112,8 +112,9 @@ class Checkers:
         if self._losses is not None:
             self._losses.use_map(new, self._loop.now)
         if isinstance(command, Restore):  # an operator asked for it: no hold-down
-            for tier in command.tiers:
-                self._out_since.pop(TierRef(command.node, tier), None)
+            for node in (command.node, *command.along):
+                for tier in command.tiers:
+                    self._out_since.pop(TierRef(node, tier), None)
         self._digests[new.version] = new.digest
         self._loop.note("map", f"{new.version}: {_brief(command)}")
         if isinstance(command, RecoverVoters) and new.version > old.version:

@@ -17,6 +17,7 @@ from tiercluster.codec import Range, Size
 from .types import (
     DEFAULT_MAX_UNAVAILABLE,
     DEFAULT_REPLICAS,
+    MAX_MEMBERS,
     MAX_REPLICAS,
     TIERS,
     Address,
@@ -112,10 +113,11 @@ class ReportReachable(CommandHeader):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RemoveNode(CommandHeader):
     """An operator removes a node for good (LEFT). It may join again only after a Restore of all its
-    tiers. Refused while it is UP unless ``force``."""
+    tiers. Refused while it is UP unless ``force``. ``along``: as for Drain."""
 
     node: NodeId
     force: bool = False
+    along: NodeIds = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -201,11 +203,13 @@ class TierRecovered(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Drain(CommandHeader):
-    """An operator takes tiers of one node out of service. Guarded unless ``force``."""
+    """An operator takes tiers of one node out of service. Guarded unless ``force``. ``along``:
+    further members, such as the other shards of its machine. It takes effect for all or none."""
 
     node: NodeId
     tiers: Tiers
     force: bool = False
+    along: NodeIds = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -222,10 +226,11 @@ class Drained(CommandHeader):
 class Restore(CommandHeader):
     """An operator puts tiers back into service. This ends a drain; a drained tier also gets a new
     generation, as its medium may have been replaced. Drained, latched and DOWN tiers become
-    RECOVERING and are probed again."""
+    RECOVERING and are probed again. ``along``: as for Drain."""
 
     node: NodeId
     tiers: Tiers
+    along: NodeIds = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -253,12 +258,16 @@ class Rebalanced(CommandHeader):
 class HandedOver(CommandHeader):
     """The node is about to stop (``stops``) or is drained, and all other serving members have the
     entries that they are to keep, as of version ``known``. From now on this node owns and
-    replicates nothing. Conditional on its incarnation."""
+    replicates nothing. Conditional on its incarnation.
+
+    ``along``: members of its machine, with their incarnations, that go for the same reason and in
+    the same step. Each slot has a holder that stays."""
 
     node: NodeId
     incarnation: Id
     known: Count
     stops: bool = False
+    along: Annotated[tuple[tuple[NodeId, Id], ...], Size(MAX_MEMBERS)] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

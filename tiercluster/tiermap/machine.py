@@ -22,7 +22,7 @@ import hashlib
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import assert_never
+from typing import TypeVar, assert_never
 
 from tiercluster.tiermap.encoding import encode_command
 
@@ -84,6 +84,8 @@ SLOW_LEAVES = 2  # tiers of the class that stay in service when a slow one is ta
 _ROUNDING = 1e-9  # a third of three is one, however the setting was rounded
 _MOVED_ON = "keys changed owner in version {}"
 
+_ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
+
 
 def apply(state: MapState, command: Command) -> MapState:
     """The state after ``command``; the same state if the command's id is among the outcomes
@@ -120,7 +122,7 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
         case ReportReachable():
             return report_reachable(tier_map, command)
         case RemoveNode():
-            return remove_node(tier_map, command)
+            return for_all(tier_map, command, remove_node)
         case ChangeVoters():
             return change_voters(tier_map, command)
         case VoterReady():
@@ -140,7 +142,7 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
         case Drained():
             return drained(tier_map, command)
         case Restore():
-            return restore(tier_map, command)
+            return for_all(tier_map, command, restore)
         case NodeFilled():
             return node_filled(tier_map, command)
         case Rebalanced():
@@ -288,6 +290,19 @@ def refused(reason: str, after: TierMap | None = None) -> Verdict:
 
 def unknown(node: str) -> Verdict:
     return Verdict(OutcomeCode.UNKNOWN, f"no node {node} in this cluster")
+
+
+def for_all(
+    tier_map: TierMap, command: _ForSeveral, judge: Callable[[TierMap, _ForSeveral], Verdict]
+) -> Verdict:
+    """The verdict on a command for its node and those ``along`` with it: for all, or for none."""
+    after = tier_map
+    for node in (*command.along, command.node):
+        verdict = judge(after, replace(command, node=node, along=()))
+        if verdict.code not in (OutcomeCode.DONE, OutcomeCode.NOOP):
+            return verdict
+        after = verdict.after or after
+    return verdict if after is tier_map else done(after)
 
 
 def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
@@ -730,24 +745,33 @@ def _current_record(
 
 
 def drain(tier_map: TierMap, command: Drain) -> Verdict:
-    member = present_member(tier_map, command.node)
-    if isinstance(member, Verdict):
-        return member
-    changed = _with_each_tier(member, command.tiers, lambda record: _drain(record, member, command))
-    if changed.is_going and command.force:
-        changed = replace(changed, handed_over=True)  # entries that only this node has are lost
-    if changed == member:
+    after, changed = tier_map, []
+    for node in (command.node, *command.along):
+        member = present_member(after, node)
+        if isinstance(member, Verdict):
+            return member
+        if (draining := _draining(member, command)) != member:
+            after = with_member(after, draining)
+            changed.append(draining)
+    if not changed:
         return noop(f"{_subject(command.node, command.tiers)} drained or draining already")
-    after = with_member(tier_map, changed)
     refusal = "" if command.force else _refusal_of_drain(tier_map, after, changed)
     if refusal:
         return refused(brief(f"refused by the guard: {refusal}; --force overrules it"))
     return done(after)
 
 
-def _refusal_of_drain(before: TierMap, after: TierMap, member: Member) -> str:
+def _draining(member: Member, command: Drain) -> Member:
+    changed = _with_each_tier(member, command.tiers, lambda record: _drain(record, member, command))
+    if changed.is_going and command.force:
+        return replace(changed, handed_over=True)  # entries that only this node has are lost
+    return changed
+
+
+def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) -> str:
     reasons = [Guard.of(before).refusal(before, after, is_planned=True)]
-    if member.is_going and before.copies == 1:
+    member = next((member for member in changed if member.is_going), None)
+    if member is not None and before.copies == 1:
         reasons.append(f"all entries of {member.id} would be lost, as no other node has copies")
     return "; ".join(filter(None, reasons))
 
@@ -898,29 +922,42 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
 
 
 def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
-    member = tier_map.member(command.node)
-    if member is None:
-        return unknown(command.node)
-    if member.incarnation != command.incarnation or member.state is not NodeState.UP:
-        return stale(f"{member.id} has joined as {member.incarnation}, and is {member.state}")
-    if member.handed_over:
-        return noop(f"{member.id} has handed over already")
-    if not command.stops and not member.is_going:
-        return stale(f"{member.id} is in service again")
+    after, serving = tier_map, set[str]()  # of those that go
+    for node, incarnation in ((command.node, command.incarnation), *command.along):
+        member = _member_to_hand_over(tier_map, node, incarnation, command.stops)
+        if isinstance(member, Verdict):
+            return member
+        after = with_member(after, replace(member, handed_over=True))
+        serving |= {member.id} if member.serves else set()
     if tier_map.copies == 1:
         return stale("the cluster has no replicas")
-    others = [m for m in tier_map.serving if m is not member]
-    if not member.serves:  # it has nothing that others lack
-        return done(with_member(tier_map, replace(member, handed_over=True)), f"{member.id} leaves")
+    who = command.node + (f" and {len(command.along)} more" if command.along else "")
+    if not serving:  # it has nothing that others lack
+        return done(after, f"{who} leaves")
+    others = after.serving
     if not others:
         return stale("nobody else serves")
-    if any(member.id in m.apart for m in others):
-        return stale(f"writes of {member.id} do not reach all others")
+    if any(serving.intersection(m.apart) for m in others):
+        return stale(f"writes of {who} do not reach all others")
     newest = max(tier_map.ring_version, *(m.apart_version for m in others))
     if newest > command.known:
         return stale(_MOVED_ON.format(newest))
-    after = with_member(tier_map, replace(member, handed_over=True))
-    return done(after, f"others have the keys of {member.id}")
+    return done(after, f"others have the keys of {who}")
+
+
+def _member_to_hand_over(
+    tier_map: TierMap, node: str, incarnation: str, stops: bool
+) -> Member | Verdict:
+    member = tier_map.member(node)
+    if member is None:
+        return unknown(node)
+    if member.incarnation != incarnation or member.state is not NodeState.UP:
+        return stale(f"{member.id} has joined as {member.incarnation}, and is {member.state}")
+    if member.handed_over:
+        return noop(f"{member.id} has handed over already")
+    if not stops and not member.is_going:
+        return stale(f"{member.id} is in service again")
+    return member
 
 
 def copies_apart(tier_map: TierMap, command: CopiesApart) -> Verdict:

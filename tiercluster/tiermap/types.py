@@ -290,6 +290,12 @@ class Member:
         return f"zone {self.zone}" if self.zone else self.machine
 
     @property
+    def first_shard(self) -> str:
+        """``n1`` for the shard ``n1.3``, by the ids that `start --shards` gives; else its id."""
+        first, _, number = self.id.rpartition(".")
+        return first if first and number.isdigit() and self.host else self.id
+
+    @property
     def votes(self) -> bool:
         """Whether it is a Raft voter."""
         return self.raft not in ("", ON_ETCD)

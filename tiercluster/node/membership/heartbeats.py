@@ -189,6 +189,7 @@ class Heartbeats:
                 ping.whole,
                 now + lease_s,
                 ping.lacking,
+                ping.hands_over,
             )
             self._outbox.append(ToControl(report))
             whole_in = ping.map_version if ping.whole and not ping.leaving else 0

@@ -330,3 +330,40 @@ def test_a_merely_late_member_is_not_voted_out_while_another_fills() -> None:
     assert member(filling, "n1").state is NodeState.UP
     filled = NodeFilled(id="f", by="n3", node="n3", incarnation="i2", known=filling.map.version)
     assert member(apply(filling, filled), "n1").state is NodeState.DOWN
+
+
+# --- several members at once ----------------------------------------------------------------------
+
+SIX = 6  # members, of which the guard lets two go
+
+
+def test_members_are_drained_and_hand_over_in_one_version_each() -> None:
+    before = cluster(count=SIX)
+    state = apply(before, replace(drain(), along=("n3",)))
+    state = handed_over(state, along=(("n3", "i1"),))
+    assert [m.id for m in state.map.members if not m.serves] == ["n2", "n3"]
+    assert state.map.version == before.map.version + 2
+
+
+@pytest.mark.parametrize(
+    ("command", "outcome"),
+    [
+        (replace(drain(), along=("n3", "n4")), OutcomeCode.REFUSED),
+        (replace(drain(), along=("n9",)), OutcomeCode.UNKNOWN),
+        (RemoveNode(id="r", by="op", node="n9", force=True, along=("n2",)), OutcomeCode.UNKNOWN),
+    ],
+)
+def test_a_command_for_several_members_changes_all_or_none(
+    command: Command, outcome: OutcomeCode
+) -> None:
+    before = cluster(count=SIX)
+    state = apply(before, command)
+    assert (code(state), state.map) == (outcome, before.map)
+
+
+@pytest.mark.parametrize("along", [("n4", "i1"), ("n3", "earlier")])
+def test_no_member_is_handed_over_that_is_in_service_or_has_restarted(
+    along: tuple[str, str],
+) -> None:
+    state = handed_over(cluster(replace(drain(), along=("n3",)), count=SIX), along=(along,))
+    assert (code(state), len(state.map.serving)) == (OutcomeCode.STALE, SIX)
