@@ -94,3 +94,4 @@ nav:
       - decisions/0038-computed-once.md
       - decisions/0039-local-node.md
       - decisions/0040-reads-from-disk.md
+      - decisions/0041-failure-domains.md

@@ -14,6 +14,8 @@ holders have been out since all of them last said that they are complete.
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
+Holders that share a zone, or a host, count as one if the copies could have been in another.
+
 Where the plan says that all values fit (`Plan.is_spacious`), no eviction excuses anything. Where it
 says that nothing may be lost (`Plan.is_roomy`), nothing does.
 """
@@ -58,6 +60,7 @@ class _Slot:
 
     out: set[str] = field(default_factory=set)
     copies: int = 2  # that it had when it was last complete
+    is_spread: tuple[bool, bool] = (False, False)  # it could be then: over domains, over machines
     has_fault: bool = False
     is_single: bool = False
     lost_at: float = -INF
@@ -198,9 +201,11 @@ class Excuses:
         out = self.faulty | {node.name for node in nodes if self._is_worked_on(node)}
         filled = self._ask(nodes) - out if clears else set()
         is_disturbed = now <= self._disturbed_until or self._plan.is_starved
-        is_single = self.map.copies == 1
+        is_single, is_spread = self.map.copies == 1, self._can_be_spread()
         for number, slot in self._slots.items():
             names = self.holders[number]
+            if self.map.old_ring or (self._plan.places and filled.issuperset(names)):
+                slot.is_spread = is_spread
             if slot.out and len(names) > 1 and filled.issuperset(names):
                 slot.out, slot.has_fault, slot.is_single = set(), False, False
                 slot.copies = max(2, min(self.map.copies, len(names)))
@@ -210,12 +215,24 @@ class Excuses:
             if not out.isdisjoint(names):
                 slot.out |= out.intersection(names)
                 slot.has_fault |= not self.faulty.isdisjoint(names)
-            if len(slot.out) >= (2 if slot.is_single else slot.copies) and (
-                slot.has_fault or slot.is_single
-            ):
+            are_all_out = len(slot.out) >= (2 if slot.is_single else slot.copies)
+            if are_all_out and (slot.has_fault or slot.is_single) and not self._is_one(slot):
                 self._may_lose(slot, names, out)
             if is_disturbed and len(slot.out) > (NOBODY in slot.out):
                 slot.unreachable_at = now
+
+    def _can_be_spread(self) -> tuple[bool, bool]:
+        """Whether members serve in several domains, and on several machines."""
+        serving = self.map.serving if self._plan.places and not self.map.old_ring else ()
+        return len({m.domain for m in serving}) > 1, len({m.machine for m in serving}) > 1
+
+    def _is_one(self, slot: _Slot) -> bool:
+        """Whether all that were out are one domain, beside which the slot must have had a copy."""
+        if not any(slot.is_spread) or slot.is_single or NOBODY in slot.out:
+            return False
+        out = [member for member in self.map.members if member.id in slot.out]
+        are_one = len({m.domain for m in out}) == 1, len({m.machine for m in out}) == 1
+        return any(map(all, zip(slot.is_spread, are_one, strict=True)))
 
     def _may_lose(self, slot: _Slot, names: tuple[str, ...], out: set[str]) -> None:
         """Only while a holder is out: what is written afterwards is on all that there are."""

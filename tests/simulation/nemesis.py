@@ -15,7 +15,7 @@ from .loop import Loop
 from .network import Network
 from .node_model import SimNode
 from .partitions import Paths, around, halves, one_way, pair
-from .plan import PAUSES_S, PLANNED, Plan
+from .plan import PAUSES_S, PLACES, PLANNED, Plan
 from .workload import TIMEOUTS_S, Operators
 
 MOMENTS = ("taken", "taken", "answered", "told")  # of a write
@@ -323,6 +323,13 @@ class Nemesis:
         for node in self._domain():
             node.stop()
             self._start_later(node, self._loop.uniform(0.5, 2.5))
+
+    def _move(self) -> None:
+        """A node starts again on another host."""
+        node = self._node()
+        node.crash()
+        node.move(self._loop.random.choice(PLACES))
+        self._start_later(node, self._loop.uniform(0.05, 1.5))
 
     def _start_later(self, node: SimNode, delay_s: float) -> None:
         self._loop.after(delay_s, lambda: node.start() if self._is_on and not node.is_up else None)

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from dataclasses import replace
 from random import Random
 from typing import Any
 
@@ -127,6 +128,12 @@ class SimNode:
         """``tell`` for messages to this process only."""
         boot = self.boot
         return lambda message: tell(message) if self.boot == boot and self.is_up else None
+
+    def move(self, place: str) -> None:
+        """Its next process runs in "ZONE/HOST"."""
+        zone, _, host = place.partition("/")
+        self._loop.note(self.name, f"moves to {place}")
+        self.settings = replace(self.settings, zone=zone, host=host)
 
     def crash(self) -> None:
         """kill -9: memory and connections are gone, the disk stays without a marker."""

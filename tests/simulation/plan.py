@@ -190,7 +190,8 @@ def usual_plan(seed: int) -> Plan:
 
 
 def sometimes_in_domains(plan: Plan) -> Plan:
-    """In a quarter of the worlds of each kind, the same nodes share hosts and zones by chance."""
+    """In a quarter of the worlds of each kind, the same nodes share hosts and zones by chance,
+    and some move to others."""
     if plan.seed // 16 % 4 != 3:
         return plan
     random = Random(f"places {plan.seed}")
@@ -198,7 +199,8 @@ def sometimes_in_domains(plan: Plan) -> Plan:
     return replace(
         plan,
         places=tuple(random.choices(PLACES, k=plan.nodes)),
-        faults=(*plan.faults, *OF_A_DOMAIN) if is_rough else plan.faults,
+        faults=(*plan.faults, *OF_A_DOMAIN, ("move", 6)) if is_rough else plan.faults,
+        work=(*plan.work, "move", "move") if plan.work else (),
     )
 
 
@@ -369,7 +371,7 @@ def domains_plan(plan: Plan) -> Plan:
     places = tuple(layout.split())
     rough = replace(rough_plan(plan.seed), replicas=plan.replicas, is_starved=False, late=0)
     if plan.seed % 2:
-        plan = replace(rough, faults=(*FAULTS, *OF_A_DOMAIN * 3), fault_every_s=0.8)
+        plan = replace(rough, faults=(*FAULTS, *OF_A_DOMAIN * 3, ("move", 10)), fault_every_s=0.8)
     else:
         plan = roomy_plan(rough)
         domains = [place.partition("/")[0] or place for place in places]

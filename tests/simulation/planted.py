@@ -34,6 +34,7 @@ from tiercluster.tiermap import machine
 from .copies import OLDER
 from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
 from .planted_copies import COPY_BUGS
+from .planted_domains import DOMAIN_BUGS
 from .planted_large import LARGE_BUGS
 from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
@@ -144,6 +145,7 @@ BUGS: dict[str, Bug] = (
     | PROBE_BUGS
     | LOCK_BUGS
     | LARGE_BUGS
+    | DOMAIN_BUGS
     | VOTER_BUGS
     | {
         "no settling": Bug(

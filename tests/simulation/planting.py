@@ -15,6 +15,7 @@ from .misses import COMPLETE, LOST, Misses
 from .plan import (
     SMALL_TIER_BYTES,
     Plan,
+    domains_plan,
     full_plan,
     idle_plan,
     large_plan,
@@ -106,8 +107,11 @@ class Bug(NamedTuple):
     is_idle: bool = False  # also in place of all of the above
     has_locks: bool = False  # likewise
     has_large_values: bool = False  # likewise
+    has_domains: bool = False  # likewise
 
     def plan(self, seed: int) -> Plan:
+        if self.has_domains:
+            return domains_plan(plan_of(seed))
         if self.has_large_values:
             return large_plan(plan_of(seed))
         if self.has_locks:

@@ -10,7 +10,7 @@ from tiercluster.tiermap import TIERS, AdminState, NodeState, Tier
 from .excuses import Excuses
 from .loop import Loop
 from .node_model import SimNode
-from .plan import Plan
+from .plan import PLACES, Plan
 from .workload import Operators
 
 LOOK_S = 0.1
@@ -70,6 +70,10 @@ class Rota:
         yield from self._until(lambda: not node.is_up)
         yield self._pause()
         node.start()
+
+    def _move(self, node: SimNode) -> Work:
+        node.move(self._random.choice(PLACES))
+        return self._restart(node)
 
     def _drain_node(self, node: SimNode) -> Work:
         return self._drain(node, tuple(TIERS))

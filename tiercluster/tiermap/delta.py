@@ -11,12 +11,12 @@ from .types import (
     Members,
     Name,
     NodeIds,
+    Places,
     Replicas,
     Share,
     TierMap,
     VoterChange,
     Voters,
-    Weights,
 )
 
 
@@ -36,7 +36,7 @@ class MapDelta:
     changed: Members = ()  # new or different
     gone: NodeIds = ()
     replicas: Replicas = 0
-    old_ring: Weights = ()
+    old_ring: Places = ()
     voters_since: Count = 0
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE

@@ -71,6 +71,7 @@ from .types import (
     NodeState,
     Outcome,
     OutcomeCode,
+    Places,
     Tier,
     TierMap,
     TierRecord,
@@ -877,7 +878,7 @@ def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
 # (`cluster/protocol/routing.py`). ``old_ring`` keeps them with their old owners until the new
 # owners have copies:
 #
-#     placed --a member is new, LEFT, or has another weight--> old_ring holds --Rebalanced--> placed
+#     placed --a member is new, LEFT, or changes weight or domain--> old_ring --Rebalanced--> placed
 #
 # New members serve from then on, too.
 #
@@ -915,7 +916,7 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
         return stale(f"{late} has changed since version {command.known}")
     if tier_map.ring_version > command.known:
         return stale(_MOVED_ON.format(tier_map.ring_version))
-    placed = {node for node, _ in tier_map.old_ring}
+    placed = {node for node, *_ in tier_map.old_ring}
     members = tuple(m if m.id in placed else replace(m, filling=False) for m in tier_map.members)
     after = replace(tier_map, old_ring=(), members=members)
     return done(after, "keys are placed among the present members")
@@ -1027,13 +1028,11 @@ def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
     return replace(after, members=members, old_ring=_old_ring(before, after, members))
 
 
-def _old_ring(
-    before: TierMap, after: TierMap, members: tuple[Member, ...]
-) -> tuple[tuple[str, float], ...]:
+def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> Places:
     """The ring in force until all members have the entries that the new ring assigns to them. Empty
     if the rings are equal, or if no member of the old ring serves."""
     ring = after.old_ring or before.new_ring
-    placed = {node for node, _ in ring}
+    placed = {node for node, *_ in ring}
     is_served = any(m.serves and m.id in placed for m in members)
     return ring if is_served and ring != after.new_ring else ()
 

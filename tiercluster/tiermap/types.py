@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated
@@ -92,7 +92,9 @@ Replicas = Annotated[int, Range(0, MAX_REPLICAS)]
 WallTime = Annotated[float, Range(-MAX_COUNT, MAX_COUNT)]  # seconds
 Weight = Annotated[float, Range(MIN_WEIGHT, MAX_WEIGHT)]
 Share = Annotated[float, Range(0, 1)]
-Weights = Annotated[tuple[tuple[NodeId, Weight], ...], Size(MAX_MEMBERS)]  # sorted
+DomainNumber = Annotated[int, Range(0, MAX_MEMBERS)]
+Place = tuple[NodeId, Weight, DomainNumber, DomainNumber]  # in a ring; then its zone and its host
+Places = Annotated[tuple[Place, ...], Size(MAX_MEMBERS)]  # sorted
 Voters = Annotated[tuple[tuple[NodeId, Address], ...], Size(MAX_MEMBERS)]  # with Raft ports, sorted
 Fact = tuple[str, str | int | float | bool]
 Evidence = Annotated[tuple[Fact, ...], Size(MAX_EVIDENCE_ITEMS), _check_evidence]
@@ -342,6 +344,28 @@ def _check_order(members: tuple[Member, ...]) -> None:
 Members = Annotated[tuple[Member, ...], Size(MAX_MEMBERS), _check_order]
 
 
+def places_of(members: Sequence[Member]) -> Places:
+    """The members as a ring. Their zones and hosts are numbered, because only who shares one
+    matters: no key moves when a container or a machine gets another name. A host that is in no
+    zone counts as one. All numbers are 0 if no two members are closer than any other two."""
+    known = {m.host: m.domain for m in members if m.host and m.zone}
+    zones = [m.domain if m.zone else known.get(m.host, m.domain) for m in members]
+    hosts = [f"{zone}/{m.machine}" for zone, m in zip(zones, members, strict=True)]
+    if {len(set(zones)), len(set(hosts))} <= {1, len(members)}:
+        return _without_domains(members)
+    numbered = zip(members, _numbers(zones), _numbers(hosts), strict=True)
+    return tuple([(m.id, m.weight, zone, host) for m, zone, host in numbered])
+
+
+def _without_domains(members: Sequence[Member]) -> Places:
+    return tuple([(m.id, m.weight, 0, 0) for m in members])
+
+
+def _numbers(names: list[str]) -> list[int]:
+    numbers: dict[str, int] = {}
+    return [numbers.setdefault(name, len(numbers)) for name in names]
+
+
 # --- The map --------------------------------------------------------------------------------------
 
 
@@ -409,8 +433,8 @@ class TierMap:
     ``recovered_in``: the last version that RecoverVoters or Overrule made, at least LEAP above the
     one before it. ``recovery``: the id of that command.
 
-    ``old_ring``: after members have joined or left for good, keys are still placed among these
-    nodes (with their weights) until all members have received their entries; empty otherwise.
+    ``old_ring``: after members have joined or left for good, or changed their weights or domains,
+    keys are still placed by this ring until all members have their entries; empty otherwise.
     """
 
     cluster: Name = ""
@@ -421,7 +445,7 @@ class TierMap:
     max_unavailable: Share = DEFAULT_MAX_UNAVAILABLE  # share of the tiers of a class, 0 to 1
     founded: Name = ""
     replicas: Replicas = 0
-    old_ring: Weights = ()
+    old_ring: Places = ()
     voters_since: Count = 0
     first_voters: Voters = ()
     voter_change: VoterChange = NO_CHANGE
@@ -475,14 +499,14 @@ class TierMap:
         return tuple([m for m in self.members if m.serves])
 
     @property
-    def new_ring(self) -> Weights:
-        """The members that have not LEFT, with their weights. Keys are placed among them as soon as
-        all have received their entries."""
-        return tuple((m.id, m.weight) for m in self.present)
+    def new_ring(self) -> Places:
+        """The members that have not LEFT, with their weights and, if there are copies to spread,
+        their domains. Keys are placed among them as soon as all have received their entries."""
+        return (places_of if self.copies > 1 else _without_domains)(self.present)
 
     @property
-    def ring(self) -> Weights:
-        """The nodes among which keys are placed now, with their weights."""
+    def ring(self) -> Places:
+        """The nodes among which keys are placed now, with their weights and domains."""
         return self.old_ring or self.new_ring
 
     @property

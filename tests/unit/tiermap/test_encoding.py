@@ -247,12 +247,13 @@ def test_a_map_or_a_command_with_an_invalid_share_is_refused(share: object) -> N
     map_fields = cbor2.loads(encode_map(TierMap()))
     join_fields = cbor2.loads(encode_command(join()))
     head, (limit, *tail) = map_fields[:7], map_fields[7:]
-    *join_head, join_limit, join_replicas, voters = join_fields
+    at = join_fields.index(1 / 3)
+    join_head, (join_limit, *join_tail) = join_fields[:at], join_fields[at:]
     assert limit == join_limit == 1 / 3
     with pytest.raises(ValueError, match=r"share|number"):
         decode_map(frame(*head, share, *tail))
     with pytest.raises(ValueError, match=r"share|number"):
-        decode_command(frame(*join_head, share, join_replicas, voters))
+        decode_command(frame(*join_head, share, *join_tail))
 
 
 @pytest.mark.parametrize(

@@ -5,7 +5,8 @@
 The preference list of a slot depends on which nodes exist, never on which of them are up. Its
 owner is the first node on it that serves. So after a failure a slot moves only to its next choice,
 which has a replica. When a node joins or leaves for good, a few slots also move between the other
-nodes: `TierMap.old_ring` says until when the old order holds.
+nodes: `TierMap.old_ring` says until when the old order holds. Zones and hosts take turns on the
+list (`domains`).
 
 If a tier is not usable, its work goes to the next lower usable tier of the owner; if there is no
 such tier, only the replicas have its entries. While all remaining tiers of an owner are draining,
@@ -31,11 +32,14 @@ from tiercluster.tiermap import (
     TIERS,
     Member,
     NodeState,
+    Places,
     Tier,
     TierMap,
     TierRecord,
     TierRef,
 )
+
+from .domains import EXTRA_HOLDERS, SPREAD, Domains
 
 SLOTS = 1024
 SLOT_MASK = SLOTS - 1
@@ -48,7 +52,6 @@ CACHED_RINGS = 4  # each with the order of all slots; 8 MiB with 1,000 nodes
 _BRACE = ord("{")  # searching bytes for an int is five times as fast as for a bytes object
 _FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
 
-Nodes = tuple[tuple[str, float], ...]  # (id, weight), in the order of ids
 Choices = tuple[tuple[str, ...], ...]  # for every slot some nodes, best first
 Apart = tuple[tuple[str, tuple[str, ...]], ...]  # members, and the owners they are apart from
 
@@ -92,23 +95,25 @@ class Ring:
     slot; the best scores are preferred (Thaler and Ravishankar 1998, weights as in Schindelhauer
     and Schomaker 2005). Once a node is the first choice of 1.05 times its fair share of all slots,
     it is passed over in the others. The same holds for second and third choices (Mirrokni, Thorup
-    and Zadimoghaddam 2018). docs/decisions/0013-placement.md has the figures.
+    and Zadimoghaddam 2018). docs/decisions/0013-placement.md has the figures. If nodes share
+    zones or hosts, the first choice is the same, and the next ones are in other domains.
 
     Equal rings give equal answers in every process. They also share their computed tables, in all
     threads."""
 
     __slots__ = ("nodes",)
 
-    def __init__(self, nodes: Iterable[tuple[str, float]]) -> None:
-        """``nodes``: (id, weight) in any order; ValueError for a duplicate id or a weight <= 0."""
-        self.nodes = tuple(sorted(nodes))
-        if len({node for node, _ in self.nodes}) < len(self.nodes):
+    def __init__(self, nodes: Iterable[tuple[str, float] | tuple[str, float, int, int]]) -> None:
+        """``nodes``: (id, weight) or as in `TierMap.ring`, in any order; ValueError for a duplicate
+        id or a weight <= 0."""
+        self.nodes: Places = tuple(sorted([(*n, 0, 0) if len(n) == 2 else n for n in nodes]))
+        if len({node for node, _, _, _ in self.nodes}) < len(self.nodes):
             raise ValueError("a node appears twice in the ring")
-        if not all(weight > 0 for _, weight in self.nodes):
+        if not all(weight > 0 for _, weight, _, _ in self.nodes):
             raise ValueError("a weight in the ring is not above 0")
 
     def __repr__(self) -> str:
-        return f"Ring({', '.join(f'{node}*{weight:g}' for node, weight in self.nodes)})"
+        return f"Ring({', '.join(f'{node}*{weight:g}' for node, weight, *_ in self.nodes)})"
 
     def __eq__(self, other: object) -> bool:
         return isinstance(other, Ring) and self.nodes == other.nodes
@@ -125,7 +130,8 @@ class Ring:
         return _owners(self.nodes, frozenset(serving))
 
     def best(self, among: Iterable[str], count: int) -> Choices:
-        """For every slot the best ``count`` of the nodes ``among``, or all if there are fewer."""
+        """For every slot the best ``count`` of the nodes ``among``, or all if there are fewer.
+        If those share a domain, and one of the next EXTRA_HOLDERS is in another: all up to it."""
         return _best(self.nodes, frozenset(among), count)
 
 
@@ -135,23 +141,32 @@ def ring_of(tier_map: TierMap) -> Ring:
 
 
 @lru_cache(CACHED_RINGS)
-def _choices(nodes: Nodes) -> Choices:
+def _choices(nodes: Places) -> Choices:
     if not nodes:
         return ((),) * SLOTS
-    names = [node for node, _ in nodes]
+    names, weights = [n[0] for n in nodes], [n[1] for n in nodes]
     scores = zip(*_columns(nodes), strict=True)
     ranked = [sorted(range(len(nodes)), key=row.__getitem__, reverse=True) for row in scores]
-    total = sum(weight for _, weight in nodes)
-    fair = [ceil(SLOTS * SPARE * weight / total) for _, weight in nodes]
-    for rank in range(min(LEVELLED, len(nodes))):
-        _choose(ranked, rank, list(fair))
+    total, domains = sum(weights), _domains(nodes)
+    fair = [ceil(SLOTS * SPARE * weight / total) for weight in weights]
+    for rank in range(min(SPREAD if domains else LEVELLED, len(nodes))):
+        if domains and rank:
+            domains.choose(ranked, rank, list(fair) if rank < LEVELLED else None)
+        else:
+            _choose(ranked, rank, list(fair))
     return tuple([tuple([names[i] for i in order]) for order in ranked])
 
 
-def _columns(nodes: Nodes) -> Iterable[Sequence[float]]:
+@lru_cache(CACHED_RINGS)
+def _domains(nodes: Places) -> Domains | None:
+    """None if there is nothing to spread over."""
+    return Domains(nodes) if any(host for _, _, _, host in nodes) else None
+
+
+def _columns(nodes: Places) -> Iterable[Sequence[float]]:
     """Each node's scores for all slots."""
-    has_equal_weights = len({weight for _, weight in nodes}) == 1
-    for node, weight in nodes:
+    has_equal_weights = len({weight for _, weight, _, _ in nodes}) == 1
+    for node, weight, _, _ in nodes:
         drawn = _drawn(node, SLOTS)
         if has_equal_weights:  # the score grows with u, so the hashes give the same order
             yield drawn
@@ -179,14 +194,17 @@ def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
 
 
 @lru_cache(CACHED)
-def _best(nodes: Nodes, among: frozenset[str], count: int) -> Choices:
-    same: dict[tuple[str, ...], tuple[str, ...]] = {}  # only a few are distinct
-    found = (tuple(islice(filter(among.__contains__, best), count)) for best in _choices(nodes))
-    return tuple([same.setdefault(one, one) for one in found])
+def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
+    domains = _domains(nodes) if count > 1 else None
+    most = count + EXTRA_HOLDERS if domains else count
+    found = [tuple(islice(filter(among.__contains__, best), most)) for best in _choices(nodes)]
+    # Only a few are distinct.
+    same = {one: one[: domains.needed(one, count)] if domains else one for one in set(found)}
+    return tuple(map(same.__getitem__, found))
 
 
 @lru_cache(CACHED)
-def _owners(nodes: Nodes, serving: frozenset[str]) -> tuple[str | None, ...]:
+def _owners(nodes: Places, serving: frozenset[str]) -> tuple[str | None, ...]:
     return tuple([best[0] if best else None for best in _best(nodes, serving, 1)])
 
 
@@ -207,9 +225,10 @@ def holders(tier_map: TierMap) -> Choices:
     """For every slot its owner, then its replicas; () if no member serves.
 
         serving, R best of the preference list ----------------------> owner, then replicas
+        serving, as far as it takes to reach other zones and hosts --> up to EXTRA_HOLDERS more
         not yet among the R best, but once all members are filled ---> one more replica, until then
 
-    The second kind are filling members and, while nodes join or leave for good, also serving ones.
+    The third kind are filling members and, while nodes join or leave for good, also serving ones.
     A member that fills during such a change first serves by the old order and later by the new one,
     so it takes copies for both. A member that an owner cannot reach (``Member.apart``) holds no
     replicas for that owner; the next node on the list does. That stand-in stays while members
@@ -244,6 +263,7 @@ def _holders(
     # Each owner reports an unreachable member in a separate map: recompute only affected slots.
     found = list(_holders(ring, upcoming, serving, filling, (), (), copies))
     unreached, lacking = _by_owner(apart), _by_owner(apart + catching_up)
+    domains, most = _domains(ring.nodes), copies + EXTRA_HOLDERS
     for slot, (nodes, order) in enumerate(zip(found, _choices(ring.nodes), strict=True)):
         # Earlier owners count, too:
         # 1. A is cut off from B and C, the next on the list. D stands in, and has the only copy.
@@ -253,9 +273,11 @@ def _holders(
         behind = {node for owner in owners for node in lacking.get(owner, ())}
         if not behind.isdisjoint(nodes):
             out = unreached.get(nodes[0], ())
+            sound = (n for n in order if n in serving and n not in behind)
+            count = domains.needed([*islice(sound, most)], copies) if domains else copies
             reached = (n for n in order if n in serving and n not in out)
             wanted = (n for n in (*soon[slot], *later[slot]) if n not in out)
-            found[slot] = tuple(dict.fromkeys((*_with_stand_ins(reached, behind, copies), *wanted)))
+            found[slot] = tuple(dict.fromkeys((*_with_stand_ins(reached, behind, count), *wanted)))
     return tuple(found)
 
 

@@ -24,7 +24,7 @@ GATHER_S = 1.0  # a shard that stops waits so long to hear that the others of it
 
 def is_newcomer(tier_map: TierMap, member: Member) -> bool:
     """Whether the member is still waiting for its first keys."""
-    return member.fills and all(node != member.id for node, _ in tier_map.ring)
+    return member.fills and all(node != member.id for node, *_ in tier_map.ring)
 
 
 class Rebalancer:

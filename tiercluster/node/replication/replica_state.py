@@ -241,11 +241,15 @@ class ReplicaState:
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
     """The first of a lost owner's replicas that was not catching up with it, or with an owner
-    before it; else the first of all."""
+    before it; else the first of all. Those in the owner's domain come last: they may be dead, too,
+    and not voted out yet."""
     order = ring_of(old).preference(slot)
     owners = set(order[: order.index(owner) + 1])
     behind = {m.id for m in old.members if not owners.isdisjoint(m.apart + m.catching_up)}
-    return min(replicas, key=behind.__contains__)
+    lost = old.member(owner)
+    beside = {m.id for m in old.members if lost and m.domain == lost.domain}
+    near = {m.id for m in old.members if lost and m.machine == lost.machine}
+    return min(replicas, key=lambda node: (node in behind, node in beside, node in near))
 
 
 def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:

@@ -127,8 +127,8 @@ def test_the_ring_of_a_map_has_every_member_that_has_not_left() -> None:
     )
     tier_map = TierMap(members=members)
     ring = ring_of(tier_map)
-    assert ring.nodes == (("n1", 2.0), ("n2", 1.0))
-    moving = TierMap(members=members, old_ring=(("n1", 2.0), ("n3", 1.0)))
+    assert ring.nodes == (("n1", 2.0, 0, 0), ("n2", 1.0, 0, 0))
+    moving = TierMap(members=members, old_ring=(("n1", 2.0, 0, 0), ("n3", 1.0, 0, 0)))
     assert ring_of(moving).nodes == moving.old_ring
     assert repr(ring) == "Ring(n1*2, n2*1)"
 

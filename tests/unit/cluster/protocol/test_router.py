@@ -130,7 +130,7 @@ def test_a_node_that_left_is_not_on_the_list() -> None:
 
 
 def test_a_node_of_the_old_ring_that_is_not_in_the_map_is_skipped() -> None:
-    ring = (("n1", 1.0), ("n2", 1.0), ("n3", 1.0))
+    ring = (("n1", 1.0, 0, 0), ("n2", 1.0, 0, 0), ("n3", 1.0, 0, 0))
     router = Router(TierMap(members=(node("n2"),), old_ring=ring))
     assert router.owner(SLOT) == "n2"
     assert router.route(SLOT).skipped["n1"] == "not in the map"

@@ -21,7 +21,7 @@ def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], mov
     rebalancer = Rebalancer("n1")
     for member in members:
         rebalancer.note(member.id, member.incarnation, 9, is_whole=True)
-    tier_map = TierMap("c", 9, 9, members, old_ring=(("n1", 1.0), ("n2", 1.0)))
+    tier_map = TierMap("c", 9, 9, members, old_ring=(("n1", 1.0, 0, 0), ("n2", 1.0, 0, 0)))
     assert bool(rebalancer.proposals(tier_map)) is moves
 
 

@@ -105,7 +105,7 @@ CASES: list[tuple[View, str, bool]] = [
         True,
     ),
     (view({"apart": ("n1",)}), "apart n2", True),
-    (view(old_ring=(("n1", 1.0),)), "moving", True),
+    (view(old_ring=(("n1", 1.0, 0, 0),)), "moving", True),
     (view(voter_change=VoterChange(8, "n2")), "voters_changing n2", True),
     (view(says={"counters": {"index_excess_bytes": 1}}), "index_too_large n2", False),
     (view(says={"counters": {"dropped_disk_too_slow": 1}}), "dropped n2", False),
