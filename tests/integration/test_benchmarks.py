@@ -30,6 +30,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "near_cache": ("--rounds", "1", "--writes", "20", "--seconds", "0.5"),
     "node_death": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
     "peers": ("--rounds", "1", "--seconds", "0.05"),
+    "placement": (),
     "policies": (str(TRACES),),
     "raft_commit": ("--commits", "20", "--failovers", "1"),
     "sick_stores": ("--only", "our log", "eio"),
