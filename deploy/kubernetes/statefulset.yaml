@@ -29,6 +29,13 @@ spec:
         fsGroup: 10001
         fsGroupChangePolicy: OnRootMismatch
         seccompProfile: {type: RuntimeDefault}
+      # Preferences, so that the pods also run where there are few zones or machines, or no labels.
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels: {app: tiercluster}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -70,6 +77,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
             - name: NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: TIERCLUSTER_HOST
+              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+            - name: TIERCLUSTER_ZONE  # Kubernetes 1.35 copies this label from the machine; else empty
+              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - {name: TIERCLUSTER_LISTEN, value: "0.0.0.0:7701"}
             - {name: TIERCLUSTER_ADVERTISE, value: "$(TIERCLUSTER_ID).tiercluster.$(NAMESPACE).svc:7701"}
             - {name: TIERCLUSTER_DIRECT, value: "0.0.0.0:7601"}
