@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cli.conftest import Run
 from tiercluster.cli.exit_codes import Stop
 from tiercluster.cli.lab.demo.command import HIGHEST_PORT
 from tiercluster.cli.run import dev
@@ -49,6 +50,34 @@ def test_only_the_first_five_nodes_vote() -> None:
     seven = plans(7, 7701, Path("/d"))
     assert [" ".join(p.arguments).count("--peer") for p in seven] == [4, 4, 4, 4, 4, 0, 0]
     assert all("--join" in p.arguments for p in seven[5:])
+
+
+@pytest.mark.parametrize(
+    ("flags", "places", "voters"),
+    [
+        ("--nodes 6 --zones 3", "h1z1 h2z2 h3z3 h4z1 h5z2 h6z3", 5),
+        ("--nodes 6 --hosts 3", "h1 h2 h3 h1 h2 h3", 3),
+        ("--nodes 5 --hosts 4 --zones 3", "h1z1 h2z2 h3z3 h4z1 h1z1", 3),
+        ("--hosts 2", "h1 h2 h1", 3),
+    ],
+)
+def test_nodes_and_votes_are_spread_over_the_pretended_domains(
+    run: Run, monkeypatch: pytest.MonkeyPatch, flags: str, places: str, voters: int
+) -> None:
+    made: list[dev.NodePlan] = []
+    monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
+    assert run("dev", *flags.split()).code == 0
+    assert " ".join(re.sub(r"\w+=| ", "", plan.domains) for plan in made) == places
+    assert ["--raft" in plan.arguments for plan in made] == [i < voters for i in range(len(made))]
+
+
+@pytest.mark.parametrize(
+    ("flags", "advice"),
+    [("--hosts 4", "--nodes 4"), ("--zones 4", "--nodes 4"), ("--hosts 2 --zones 3", "--hosts 3")],
+)
+def test_a_domain_without_a_node_is_refused(run: Run, flags: str, advice: str) -> None:
+    ran = run("dev", *flags.split())
+    assert (ran.code, advice in ran.err) == (2, True)
 
 
 def test_addresses_are_distinct_for_any_number_of_nodes() -> None:

@@ -17,6 +17,7 @@ import threading
 import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from pathlib import Path
 
 import click
@@ -31,7 +32,7 @@ from .config import load_or_stop
 
 HOST = "127.0.0.1"
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
-MAX_VOTERS = 5
+FEW_VOTERS, MAX_VOTERS = 3, 5
 READY_S = 60.0
 RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET = 100, 200, 300
 OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET
@@ -57,6 +58,12 @@ class NodePlan:
     @property
     def log(self) -> Path:
         return self.data / LOG
+
+    @property
+    def domains(self) -> str:
+        """``host=h1 zone=z1 ``, as far as they are pretended."""
+        flags = pairwise(self.arguments)
+        return "".join(f"{a[2:]}={b} " for a, b in flags if a in ("--host", "--zone"))
 
     @property
     def command(self) -> str:
@@ -175,10 +182,49 @@ def _how_it_ended(code: int) -> str:
     return f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
 
 
-def plans(nodes: int, port: int, data: Path, extra: Sequence[str] = ()) -> tuple[NodePlan, ...]:
-    """The nodes of a local cluster: the first MAX_VOTERS vote, the rest follow."""
-    voters = range(min(nodes, MAX_VOTERS))
-    return tuple(_plan(i, i in voters, voters, port, data, extra) for i in range(nodes))
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """The pretended hosts and zones; 0 for none. Nodes go to the hosts in turn, and hosts to the
+    zones, so the first nodes are as far apart as any."""
+
+    hosts: int = 0
+    zones: int = 0
+
+    def flags(self, i: int) -> list[str]:
+        if not self.hosts:
+            return []
+        host = i % self.hosts
+        zone = ["--zone", f"z{host % self.zones + 1}"] if self.zones else []
+        return ["--host", f"h{host + 1}", *zone]
+
+    def voters(self, nodes: int) -> int:
+        """With three hosts or more, so many that the quorum outlives any one."""
+        if self.hosts < FEW_VOTERS:
+            return min(nodes, MAX_VOTERS)
+        return MAX_VOTERS if self.hosts >= MAX_VOTERS else FEW_VOTERS
+
+
+ONE_MACHINE = Layout()
+
+
+def plans(
+    nodes: int, port: int, data: Path, extra: Sequence[str] = (), layout: Layout = ONE_MACHINE
+) -> tuple[NodePlan, ...]:
+    """The nodes of a local cluster: the first ones vote, the rest follow."""
+    voters = range(layout.voters(nodes))
+    return tuple(
+        _plan(i, i in voters, voters, port, data, (*layout.flags(i), *extra)) for i in range(nodes)
+    )
+
+
+def _layout(nodes: int, hosts: int | None, zones: int | None) -> Layout:
+    layout = Layout(hosts or (nodes if zones else 0), zones or 0)
+    if layout.hosts > nodes:
+        raise Stop(Code.USAGE, f"{hosts} hosts need as many nodes: add --nodes {hosts}")
+    if layout.zones > layout.hosts:
+        flag = "--hosts" if hosts else "--nodes"
+        raise Stop(Code.USAGE, f"{zones} zones need as many hosts: give {flag} {zones} or more")
+    return layout
 
 
 def _plan(
@@ -203,6 +249,18 @@ def _plan(
     "--nodes", type=click.IntRange(1, MAX_NODES), default=3, show_default=True, help="Node count."
 )
 @click.option(
+    "--hosts",
+    type=click.IntRange(1, MAX_NODES),
+    metavar="N",
+    help="Pretend that the nodes are on N machines: h1, h2, ... in turn.",
+)
+@click.option(
+    "--zones",
+    type=click.IntRange(1, MAX_NODES),
+    metavar="N",
+    help="Pretend that the hosts, or else the nodes, are in N zones: z1, z2, ... in turn.",
+)
+@click.option(
     "--port",
     type=click.IntRange(1, 65535 - REDIS_OFFSET - MAX_NODES),
     default=7701,
@@ -224,6 +282,8 @@ def _plan(
 def dev(
     ctx: click.Context,
     nodes: int,
+    hosts: int | None,
+    zones: int | None,
     port: int,
     data: Path | None,
     hot: str | None,
@@ -235,24 +295,28 @@ def dev(
     """Run a whole local cluster, with one process per node; ctrl-c stops all.
 
     Node i is called ni and listens on PORT+i-1 (clients), PORT+99+i (Raft), PORT+199+i (HTTP) and
-    PORT+299+i (Redis clients); its files and its log are in DIR/ni. The first five nodes vote and
-    the rest follow. A node that dies is reported and the others keep running: try kill -9 on one.
+    PORT+299+i (Redis clients); its files and its log are in DIR/ni. The first five nodes vote
+    (three on three or four hosts), and the rest follow. A node that dies is reported and the others
+    keep running: try kill -9 on one, or on all of a host or zone.
 
     \b
     Example:
       tiercluster dev
+      tiercluster dev --nodes 6 --zones 3
       tiercluster dev --nodes 5 --data ./cluster --cold 1GiB --allow-faults
     """
     flags = {"hot.size": hot, "warm.size": warm, "cold.size": cold, "replicas": replicas}
     given = {name: value for name, value in flags.items() if value is not None}
     # Report invalid settings once, before any node starts.
     load_or_stop(None, given)
+    layout = _layout(nodes, hosts, zones)
     extra = ["--allow-faults"] if allow_faults else []
     for name, value in given.items():
         extra += [f"--{name.removesuffix('.size')}", value]
     directory = data or Path(tempfile.mkdtemp(prefix="tiercluster-dev-"))
     try:
-        ctx.exit(run(plans(nodes, port, directory.resolve(), extra), is_kept=data is not None))
+        cluster = plans(nodes, port, directory.resolve(), extra, layout)
+        ctx.exit(run(cluster, is_kept=data is not None))
     finally:
         if data is None:
             shutil.rmtree(directory, ignore_errors=True)
@@ -281,7 +345,7 @@ def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool)
     for plan in cluster:
         pid = nodes.start(plan)
         where = f"listen={plan.listen} http={plan.http} redis={plan.redis}"
-        print_note(f"{plan.id} pid={pid} {where} log={plan.log}")
+        print_note(f"{plan.id} pid={pid} {plan.domains}{where} log={plan.log}")
     if nodes.wait_until_ready(cluster, READY_S):
         click.echo(_ready_line(cluster))
         sys.stdout.flush()
