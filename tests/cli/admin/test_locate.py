@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
 from tests.cli.conftest import Run
+from tests.harness.joins import joined
 from tests.harness.memory_cluster import failed
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
@@ -50,3 +52,13 @@ def test_locate_says_why_a_tier_is_passed_over(run: Run) -> None:
     out = run("locate", KEY).out
     assert "n2/cold" in out
     assert "DOWN: 15 of 15 operations failed: io_error" in out
+
+
+def test_locate_names_the_hosts_and_zones_of_the_holders(run: Run, served: ServedCluster) -> None:
+    assert "ZONE" not in run("locate", KEY).out
+    n3 = served.map.members[2]
+    again = replace(joined("n3"), id="again", cluster=served.map.cluster, address=n3.address)
+    served.commit(replace(again, incarnation="b", expected=n3.incarnation, host="h3", zone="z3"))
+    rows = [line.split() for line in run("locate", KEY).out.splitlines()]
+    assert ["n2", "-", "-"] in rows
+    assert ["n3", "h3", "z3"] in rows

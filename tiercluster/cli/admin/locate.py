@@ -41,6 +41,9 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     click.echo(f"preference: {', '.join(placement.preference)} (map version {placement.version})")
     click.echo()
     print_table(("tier", "stored in"), _rows(placement))
+    if placement.hosts or placement.zones:
+        click.echo()
+        print_table(("held by", "host", "zone"), _domains(placement))
     if placement.skipped:
         click.echo()
         print_table(("passed over", "because"), sorted(placement.skipped.items()))
@@ -66,3 +69,8 @@ def _document(key: str, placement: Any) -> dict[str, Any]:
 
 def _rows(placement: Any) -> list[tuple[str, str]]:
     return [(str(tier), placement.tiers.get(str(tier)) or "nowhere") for tier in TIERS]
+
+
+def _domains(placement: Any) -> list[tuple[str, str, str]]:
+    nodes = (placement.owner, *placement.copies)
+    return [(n, placement.hosts.get(n, "-"), placement.zones.get(n, "-")) for n in nodes]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Generic, NamedTuple, TypeVar
 
 T = TypeVar("T")
@@ -48,7 +48,8 @@ class Placement:
     - ``owner``: the owning node; "" if no member serves
     - ``tiers``: for each tier, the tier that takes its work; absent if there is none
     - ``skipped``: the nodes and tiers that were passed over, with the reason
-    - ``copies``: the replicas, which hold the same entries as the owner"""
+    - ``copies``: the replicas, which hold the same entries as the owner
+    - ``hosts``, ``zones``: those of the owner and the replicas, by node; absent if it has none"""
 
     owner: str
     preference: tuple[str, ...]
@@ -56,6 +57,8 @@ class Placement:
     version: int
     skipped: Mapping[str, str]
     copies: tuple[str, ...] = ()
+    hosts: Mapping[str, str] = field(default_factory=dict)
+    zones: Mapping[str, str] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,7 +27,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.routing import Router, SlotRoute, holders, slot_of
-from tiercluster.tiermap import Event, decode_event
+from tiercluster.tiermap import Event, Member, decode_event
 
 from .api import Api
 from .steps import Script
@@ -62,7 +62,8 @@ def fetch_events(since: int) -> Script[list[Event]]:
 def explain(api: Api, key: Key) -> Script[Placement]:
     slot = slot_of(api.space.wire(key))
     router = yield from fetch_map()
-    return placement(router.route(slot), holders(router.tier_map)[slot][1:])
+    members = map(router.tier_map.member, holders(router.tier_map)[slot])
+    return placement(router.route(slot), [member for member in members if member])
 
 
 def tiers(api: Api) -> Script[list[TierStatus]]:
@@ -93,15 +94,17 @@ def tiers(api: Api) -> Script[list[TierStatus]]:
     return statuses
 
 
-def placement(route: SlotRoute, copies: tuple[str, ...]) -> Placement:
-    """A route as users see it."""
+def placement(route: SlotRoute, kept_by: list[Member]) -> Placement:
+    """A route as users see it. ``kept_by``: the owner, then the replicas."""
     return Placement(
         owner=route.owner or "",
         preference=route.preference,
         tiers={str(tier): str(ref) for tier, ref in route.tiers.items() if ref is not None},
         version=route.version,
         skipped=dict(route.skipped),
-        copies=copies,
+        copies=tuple(m.id for m in kept_by[1:]),
+        hosts={m.id: m.host for m in kept_by if m.host},
+        zones={m.id: m.zone for m in kept_by if m.zone},
     )
 
 
