@@ -117,7 +117,8 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
     with open_admin(invocation_of(ctx)) as admin:
         member = proposals.find_member(admin.hello(), id_)
         if member.votes and member.state is NodeState.DOWN and not force:
-            text = f"{id_} has a vote, which would still be counted: first run {new_voter_for(id_)}"
+            advice = new_voter_for(admin.hello(), id_)
+            text = f"{id_} has a vote, which would still be counted: first run {advice}"
             raise Stop(Code.REFUSED, text)
         if member.state is NodeState.DOWN and not force:
             _check_loses_nothing(read_view(admin), id_)

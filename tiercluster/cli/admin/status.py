@@ -9,7 +9,7 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.node.health.findings import IDLE, FindingKind, awaited, findings
+from tiercluster.node.health.findings import IDLE, OF_LAYOUT, FindingKind, awaited, findings
 from tiercluster.node.health.view import View
 from tiercluster.units import short_size
 
@@ -84,8 +84,8 @@ def _idle(view: View) -> str:
 
 
 def notes(view: View) -> list[str]:
-    """One line for each finding that the table does not show."""
-    return [one.text for one in findings(view) if one.kind not in SHOWN]
+    """One line for each finding that the table does not show. `doctor` judges the layout."""
+    return [one.text for one in findings(view) if one.kind not in (*SHOWN, *OF_LAYOUT)]
 
 
 def tier_rows(view: View) -> list[tuple[object, ...]]:

@@ -14,6 +14,7 @@ from tiercluster.cli.options import DEFAULT_WAIT_S, Seconds, json_flag, reach_cl
 from tiercluster.cli.rendering import print_json
 from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, Unavailable
 from tiercluster.cluster.protocol.messages import Decided
+from tiercluster.node.health.findings import of_voters_together
 from tiercluster.tiermap import MAX_VOTERS, Barrier, ChangeVoters, NodeState, RecoverVoters, TierMap
 
 from . import proposals
@@ -286,6 +287,8 @@ def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
         yield "start more nodes with --join, then give each a vote: `tiercluster voter add NODE`"
     if len(tier_map.voters) == 2:
         yield "with two voters, losing either one loses the quorum: `tiercluster voter add NODE`"
+    if len({m.machine for m in tier_map.present}) > 1:
+        yield from (f"{one.text}; {one.advice}" for one in of_voters_together(tier_map))
     member = tier_map.member(old)
     if member is not None and member.state is NodeState.DOWN:
         yield f"if {old} does not come back: `tiercluster node remove {old}`"

@@ -22,12 +22,14 @@ from tiercluster.tiermap import (
     Member,
     NodeState,
     Tier,
+    TierMap,
     TierRecord,
     TierRef,
     TierState,
 )
 from tiercluster.units import short_size, short_time
 
+from . import domains
 from .view import RefillStatus, View
 
 
@@ -69,6 +71,9 @@ class FindingKind(StrEnum):
     DROPPED = auto()
     LOST = auto()
     WEAK_WRITES = auto()
+    COPIES_TOGETHER = auto()
+    VOTERS_TOGETHER = auto()
+    UNEVEN_DOMAINS = auto()
 
 
 class Runbook(StrEnum):
@@ -84,6 +89,7 @@ class Runbook(StrEnum):
     DISK_FULL = "disk-full"
     SLOW_DISK = "a-slow-disk"
     SIZES = "how-many-nodes-what-sizes"
+    DOMAINS = "hosts-and-zones"
     CLOCK = "a-clock-is-wrong"
     DIGESTS = "members-disagree"
 
@@ -130,7 +136,12 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
     FindingKind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
     FindingKind.WEAK_WRITES: Rule(Level.NOTE, "write_ack", None, is_awaited=False),
+    FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
+    FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
+    FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
 }
+# They follow from where the nodes were started, and hold for every cluster on one machine.
+OF_LAYOUT = (FindingKind.COPIES_TOGETHER, FindingKind.VOTERS_TOGETHER, FindingKind.UNEVEN_DOMAINS)
 # The node answers for no keys.
 IDLE = frozenset(
     {FindingKind.NOT_SERVING, FindingKind.NO_TIER, FindingKind.SYNCING, FindingKind.NODE_DRAINED}
@@ -166,6 +177,7 @@ class Finding:
 def findings(view: View) -> list[Finding]:
     """All that keeps the cluster from being entirely well, the worst first."""
     found = [*_of_cluster(view), *_of_votes(view), *_of_raft_members(view), *_of_digests(view)]
+    found += _of_domains(view.map)
     for member in view.map.present:
         found += _of_member(view, member)
     for node, status in view.statuses.items():
@@ -178,9 +190,11 @@ def awaited(view: View) -> list[Finding]:
     return [one for one in findings(view) if RULES[one.kind].is_awaited]
 
 
-def new_voter_for(node: str) -> str:
+def new_voter_for(tier_map: TierMap, node: str) -> str:
     """Advice for a voter that will not come back."""
-    return f"`tiercluster voter replace {node} NODE`, or `voter remove {node}`"
+    best = domains.best_new_voter(tier_map, node)
+    new = best.id if best else "NODE"
+    return f"`tiercluster voter replace {node} {new}`, or `voter remove {node}`"
 
 
 # --- the cluster --------------------------------------------------------------------------------
@@ -225,7 +239,7 @@ def _of_votes(view: View) -> Iterator[Finding]:
         node, status = member.id, view.statuses.get(member.id)
         if member.votes and member.state is NodeState.LEFT:
             text = f"{node} was removed and is still counted: the cluster is one vote short"
-            yield Finding(FindingKind.NO_VOTE, node, text, new_voter_for(node))
+            yield Finding(FindingKind.NO_VOTE, node, text, new_voter_for(view.map, node))
         elif status is None or status.voting:
             continue
         elif member.raft == ON_ETCD:
@@ -236,6 +250,31 @@ def _of_votes(view: View) -> Iterator[Finding]:
         elif member.votes:
             advice = "fix that: until then the cluster is one vote short"
             yield Finding(FindingKind.NO_VOTE, node, f"{node} does not vote: {status.note}", advice)
+
+
+def _of_domains(tier_map: TierMap) -> Iterator[Finding]:
+    if crowded := domains.slots_in_one_domain(tier_map):
+        (domain, slots), more = crowded[0], sum(slots for _, slots in crowded[1:])
+        text = f"all copies of {slots:,} slots are {domains.where(domain)}"
+        text += f", and those of {more:,} more each in one other domain" if more else ""
+        advice = "their values are lost with it: run nodes elsewhere, too (--host, --zone)"
+        yield Finding(FindingKind.COPIES_TOGETHER, "", text, advice)
+    yield from of_voters_together(tier_map)
+    if burden := domains.overloaded(tier_map):
+        text = f"{burden[0]} holds {burden[1]:.1f} times its share of the copies, so it fills first"
+        advice = "give the zones, or the hosts, about the same weight"
+        yield Finding(FindingKind.UNEVEN_DOMAINS, "", text, advice)
+
+
+def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
+    """A finding if the quorum depends on one host or zone that has several votes."""
+    if shared := domains.shared_votes(tier_map):
+        share = f"{len(shared.voters)} of {len(tier_map.raft_voters or tier_map.voters)} voters"
+        text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
+        advice = "it takes voters in three zones, or on three hosts, to outlive any one"
+        if shared.instead is not None:
+            advice = f"`tiercluster voter replace {shared.voters[-1].id} {shared.instead.id}`"
+        yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)
 
 
 def _of_raft_members(view: View) -> Iterator[Finding]:
@@ -272,7 +311,7 @@ def _of_member(view: View, member: Member) -> Iterator[Finding]:
     if member.state is NodeState.DOWN:
         advice = "check its log, and start it again with the same --id"
         if member.votes:
-            advice += f"; if it will not come back: {new_voter_for(node)}"
+            advice += f"; if it will not come back: {new_voter_for(view.map, node)}"
         yield Finding(
             FindingKind.NODE_DOWN, node, f"{node} is DOWN{_because(member.reason)}", advice
         )

@@ -37,10 +37,11 @@ def view(
     all_say: dict[str, Any] | None = None,
     silent: tuple[str, ...] = (),
     raft: str = "h:2",
+    hosts: str = "h1 h2 h3",
     **of_map: Any,
 ) -> View:
     """A healthy cluster, but for n2 in the map (``member``) and in its own status (``says``)."""
-    members = [Member(node, "h:1", raft) for node in NODES]
+    members = [Member(n, "h:1", raft, host=h) for n, h in zip(NODES, hosts.split(), strict=True)]
     members[1] = replace(members[1], **member or {})
     statuses = {node: replace(WELL, **all_say or {}) for node in NODES}
     statuses["n2"] = replace(statuses["n2"], **says or {})
@@ -111,6 +112,8 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"counters": {"dropped_disk_too_slow": 1}}), "dropped n2", False),
     (view(says={"counters": {"slots_lost": 1}}), "lost n2", False),
     (view(says={"write_ack": "owner"}), "weak_writes", False),
+    (view(hosts="h1 h1 h1"), "copies_together, voters_together", False),
+    (view(hosts="h1 h1 h2"), "voters_together, uneven_domains", False),
 ]
 
 

@@ -1,0 +1,85 @@
+"""What the loss of one host or zone would cost: copies and votes that share a failure domain."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from operator import attrgetter
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
+from tiercluster.tiermap import Member, NodeState, TierMap
+
+OVERLOAD = 1.4  # copies of a machine, as a multiple of its share by weight
+ROUNDING_SLOTS = 8  # so many more than that come about in large rings, too
+_LEVELS: tuple[Callable[[Member], str], ...] = (attrgetter("machine"), attrgetter("domain"))
+
+
+class SharedVotes(NamedTuple):
+    """``instead``: a member whose vote in place of one of the ``voters`` would help."""
+
+    domain: str
+    voters: Sequence[Member]
+    instead: Member | None
+
+
+def slots_in_one_domain(tier_map: TierMap) -> list[tuple[str, int]]:
+    """The machines, or else zones, that have all copies of some slots, and of how many; most
+    first. A slot with one copy does not count."""
+    members, found = {m.id: m for m in tier_map.members}, Counter[str]()
+    for nodes, slots in Counter(holders(tier_map)).items():
+        shared = ({level(members[node]) for node in nodes} for level in _LEVELS)
+        if len(nodes) > 1 and (names := next((s for s in shared if len(s) == 1), None)):
+            found[names.pop()] += slots
+    return sorted(found.items(), key=lambda one: (-one[1], one[0]))
+
+
+def overloaded(tier_map: TierMap) -> tuple[str, float] | None:
+    """The machine that the domains burden most when all members serve, and with what multiple of
+    its share; None if none has more than OVERLOAD."""
+    present, copies = tier_map.present, tier_map.copies
+    if tier_map.old_ring or not any(host for *_, host in tier_map.ring):
+        return None
+    machine_of = {m.id: m.machine for m in present}
+    table = ring_of(tier_map).best(machine_of, copies)
+    held = Counter(machine_of[node] for nodes in table for node in nodes)
+    total, shares = sum(m.weight for m in present), dict.fromkeys(held, 0.0)
+    for member in present:
+        if member.machine in shares:
+            shares[member.machine] += SLOTS * copies * member.weight / total
+    over = [
+        name for name, share in shares.items() if held[name] > OVERLOAD * share + ROUNDING_SLOTS
+    ]
+    return max(((name, held[name] / shares[name]) for name in over), key=_times, default=None)
+
+
+def _times(burden: tuple[str, float]) -> float:
+    return burden[1]
+
+
+def shared_votes(tier_map: TierMap) -> SharedVotes | None:
+    """The machine, or else zone, that has several votes, and without which there is no majority."""
+    voters = tier_map.voters
+    for level in _LEVELS:
+        votes = Counter(map(level, voters))
+        for name, count in votes.most_common(1):
+            if count > 1 and 2 * count >= len(tier_map.raft_voters or voters):
+                inside = [voter for voter in voters if level(voter) == name]
+                best = best_new_voter(tier_map, inside[-1].id)
+                helps = best is not None and votes[level(best)] + 1 < count
+                return SharedVotes(name, inside, best if helps else None)
+    return None
+
+
+def best_new_voter(tier_map: TierMap, instead_of: str) -> Member | None:
+    """A member that is UP on a machine without a vote, in a zone with the fewest votes."""
+    others = [voter for voter in tier_map.voters if voter.id != instead_of]
+    machines, votes = {m.machine for m in others}, Counter(m.domain for m in others)
+    free = (m for m in tier_map.members if m.state is NodeState.UP and not m.raft)
+    free = (m for m in free if m.machine not in machines)
+    return min(free, key=lambda m: votes[m.domain], default=None)
+
+
+def where(domain: str) -> str:
+    """``on host h1`` or ``in zone a``."""
+    return f"{'in' if domain.startswith('zone ') else 'on'} {domain}"
