@@ -20,3 +20,13 @@ def write_all(fd: int, data: bytes, at: int) -> None:
     while view:
         written = os.pwrite(fd, view, at)
         view, at = view[written:], at + written
+
+
+def replace_file(path: os.PathLike[str], data: bytes) -> None:
+    """Replace the file's content durably, fully or not at all."""
+    beside = f"{os.fspath(path)}.new"
+    with open(beside, "wb", buffering=0) as file:
+        write_all(file.fileno(), data, 0)
+        os.fsync(file.fileno())
+    os.replace(beside, path)
+    sync_directory(os.path.dirname(beside) or ".")

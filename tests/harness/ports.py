@@ -33,3 +33,11 @@ def is_free(port: int) -> bool:
         except OSError:
             return False
     return True
+
+
+def free_block(size: int) -> int:
+    """The first of so many free ports in a row."""
+    while True:
+        (first,) = free_ports(1)
+        if all(map(is_free, range(first, first + size))):
+            return first

@@ -279,6 +279,14 @@ class ConsensusReport:
 
 
 @dataclass(frozen=True, slots=True)
+class LendDisk:
+    """The cold tier may grow beyond its size, up to ``most_bytes``, while keys move between the
+    shards of a machine. 0 ends that: it shrinks again, and dead entries go first."""
+
+    most_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class HandOver:
     """Tell the other members that this node waits to stop until they have its entries."""
 
@@ -316,6 +324,7 @@ ShardOrder = (
     | RunProbe
     | AdminAnswer
     | ConsensusReport
+    | LendDisk
     | HandOver
     | StopServing
 )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tiercluster.addresses import is_wildcard
+from tiercluster.addresses import is_wildcard, split
 from tiercluster.tiermap import (
     DEFAULT_REPLICAS,
     MAX_REPLICAS,
@@ -17,6 +17,7 @@ from tiercluster.tiermap import (
 from tiercluster.units import check_tier_size
 
 MiB = 2**20
+OF_A_SHARD = {"is_derived": True}  # no setting: `start --shards` fills it in
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,9 +114,11 @@ class NodeSettings:
     redis: str = ""  # host:port for Redis clients; empty: off
     redis_secrets: Path | None = None  # directory with the password and the certificate
     data: Path = Path("tiercluster-data")
+    shards: str = ""  # member processes on this machine: a number or "auto"; empty: this one only
+    cold_dirs: tuple[Path, ...] = ()  # the disks; empty: below `data`
     cluster: str = "default"  # name; nodes of other clusters are refused
     peers: tuple[tuple[str, str], ...] = ()  # every other voter: (id, raft host:port)
-    join: str = ""  # client address of any member of a running cluster
+    join: str = ""  # client addresses of members of a running cluster, with commas between
     map: str = ""  # etcd://HOST:2379/NAME, to keep the map in etcd instead of Raft
     map_secrets: Path | None = None  # directory with the etcd credentials
     host: str = ""  # the name of its machine; empty: one of its own
@@ -135,6 +138,26 @@ class NodeSettings:
     recovery: RecoverySettings = field(default_factory=RecoverySettings)
     detector: DetectorSettings = field(default_factory=DetectorSettings)
     slowness: SlownessSettings = field(default_factory=SlownessSettings)
+    shard_of: str = field(default="", metadata=OF_A_SHARD)  # the id of its machine's first shard
+    shared_redis: str = field(default="", metadata=OF_A_SHARD)  # where all shards listen together
+
+    @property
+    def key_name(self) -> str:
+        """The node whose key this one uses: the shards of a machine share one."""
+        return self.shard_of or self.id
+
+    @property
+    def cold_directory(self) -> Path:
+        """The directory of a member, which has one disk."""
+        return self.cold_dirs[0] / self.id if self.cold_dirs else self.data / "cold"
+
+    @property
+    def redis_port(self) -> int:
+        """The port at the advertised host for Redis Cluster clients; 0: none."""
+        if not self.redis:
+            return 0
+        port = split(self.redis)[1] + split(self.address)[1] - split(self.listen)[1]
+        return port if 0 < port < 2**16 else 0
 
     @property
     def address(self) -> str:

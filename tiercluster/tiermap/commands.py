@@ -28,6 +28,7 @@ from .types import (
     Name,
     NodeId,
     NodeIds,
+    Port,
     Reason,
     Share,
     Tier,
@@ -76,6 +77,7 @@ class NodeJoined(CommandHeader):
     voters: Voters = ()
     host: DomainName = ""
     zone: DomainName = ""
+    redis_port: Port = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

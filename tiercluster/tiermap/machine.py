@@ -456,6 +456,7 @@ def _newcomer(command: NodeJoined) -> Member:
         reason="joined",
         host=command.host,
         zone=command.zone,
+        redis_port=command.redis_port,
     )
 
 
@@ -468,6 +469,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         weight=command.weight,
         host=command.host,
         zone=command.zone,
+        redis_port=command.redis_port,
         state=NodeState.UP,
         incarnation=command.incarnation,
         unreachable_by=(),

@@ -87,6 +87,7 @@ DomainName = Annotated[str, check_domain_name]  # of a host or a zone
 StateName = Annotated[str, Size(16)]
 Address = Annotated[str, Size(MAX_ADDRESS_BYTES)]
 Reason = Annotated[str, Size(MAX_REASON_BYTES)]
+Port = Annotated[int, Range(0, 2**16 - 1)]
 Count = Annotated[int, Range(0, MAX_COUNT)]
 Replicas = Annotated[int, Range(0, MAX_REPLICAS)]
 WallTime = Annotated[float, Range(-MAX_COUNT, MAX_COUNT)]  # seconds
@@ -272,6 +273,7 @@ class Member:
     catching_up: NodeIds = ()  # owners that it was apart from, and whose entries it still lacks
     host: DomainName = ""  # its machine; empty: one of its own
     zone: DomainName = ""  # the hosts that may fail together with its own; empty: not known
+    redis_port: Port = 0  # for Redis Cluster clients, at the host of ``address``; 0: none
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]

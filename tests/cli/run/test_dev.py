@@ -177,3 +177,9 @@ def test_a_port_in_use_is_reported_before_any_node_starts(monkeypatch: pytest.Mo
     monkeypatch.setattr(dev, "port_problem", lambda _: "address already in use;")
     with pytest.raises(Stop, match="address already in use"):
         dev.run(plans(1, 7701, Path("/d")), is_kept=True)
+
+
+def test_nodes_with_shards_have_room_for_their_ports() -> None:
+    n1, n2 = plans(2, 7701, Path("/d"), ["--shards", str(dev.MAX_SHARDS)])
+    assert (n2.listen, n2.redis) == ("127.0.0.1:7711", "127.0.0.1:8011")
+    assert "--peer n2=127.0.0.1:7811" in n1.command

@@ -25,10 +25,12 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, json_flag
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.net.curve_keys import check_directory
-from tiercluster.node.settings import NodeSettings
+from tiercluster.node.settings import OF_A_SHARD, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.tiermap import check_domain_name
 from tiercluster.units import exact_size, parse_size
+
+from . import layout
 
 ENV_PREFIX = "TIERCLUSTER_"
 MAX_FILE_BYTES = 2**20
@@ -52,7 +54,7 @@ OTHER_ENV = frozenset(
 _FOREIGN_ENV = re.compile(ENV_PREFIX + r"(SERVICE_\w+|PORT(_\w+)?)")
 
 # Setting names that users understand better than the field's name.
-_RENAMED = {"cluster": "cluster_name", "capacity_bytes": "size"}
+_RENAMED = {"cluster": "cluster_name", "capacity_bytes": "size", "cold_dirs": "cold_dir"}
 _SIZES = ("hot", "warm", "cold")
 
 
@@ -170,6 +172,28 @@ def read_address_or_none(value: Any) -> str:
     return read_address(value) if value != "" else ""
 
 
+def read_addresses(value: Any) -> str:
+    """Any number, with commas between."""
+    return ",".join(map(read_address, read_text(value).split(","))) if value != "" else ""
+
+
+def read_shards(value: Any) -> str:
+    """A number, ``auto``, or empty for a node without shards."""
+    text = str(value)
+    if text not in ("", layout.AUTO, *map(str, range(1, layout.MAX_SHARDS + 1))):
+        raise ValueError(f"auto or a number from 1 to {layout.MAX_SHARDS} is needed, not {value!r}")
+    return text
+
+
+def read_paths(value: Any) -> tuple[Path, ...]:
+    """``["/a", "/b"]`` or ``/a,/b``."""
+    if isinstance(value, str):
+        value = value.split(",") if value else []
+    if not isinstance(value, list | tuple):
+        raise ValueError(f"a list of directories is needed, not {value!r}")
+    return tuple(Path(os.path.abspath(read_path(one))) for one in value)
+
+
 def read_domain_name(value: Any) -> str:
     text = read_text(value)
     check_domain_name(text)
@@ -226,7 +250,9 @@ _READ_BY_NAME: dict[str, Callable[[Any], Any]] = {
     "raft": read_address_or_none,
     "http": read_address_or_none,
     "redis": read_address_or_none,
-    "join": read_address_or_none,
+    "join": read_addresses,
+    "shards": read_shards,
+    "cold_dir": read_paths,
     "map": read_map,
     "host": read_host,
     "zone": read_domain_name,
@@ -239,6 +265,8 @@ def _settings_of(cls: Any, prefix: tuple[str, ...] = ()) -> Iterable[Setting]:
     hints = get_type_hints(cls)
     for field in fields(cls):
         path = (*prefix, field.name)
+        if field.metadata == OF_A_SHARD:
+            continue
         if is_dataclass(hints[field.name]):
             yield from _settings_of(hints[field.name], path)
             continue
@@ -367,7 +395,7 @@ def combine(given: Mapping[str, Given]) -> Effective:
         values["raft"] = _raft_beside(values["listen"])
         origins["raft"] = "listen + 100"
     settings = _made(values)
-    problems = list(_conflicts(settings))
+    problems = list(_conflicts(settings)) or list(layout.problems(settings))
     if problems:
         raise ConfigError(problems)
     # All voters may share one list of peers, so it may include this node.
@@ -476,6 +504,8 @@ def _field(value: Any, path: tuple[str, ...]) -> Any:
 def _written(setting: Setting, value: Any) -> Any:
     if setting.read is read_size:
         return exact_size(value)
+    if setting.read is read_paths:
+        return list(map(str, value))
     if setting.read is read_peers:
         return [f"{node}={where}" for node, where in value]
     return str(value) if isinstance(value, Path) else value

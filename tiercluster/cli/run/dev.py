@@ -13,10 +13,9 @@ import signal
 import subprocess
 import sys
 import tempfile
-import threading
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
 
@@ -26,17 +25,18 @@ from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import DEFAULT_CLUSTER
 from tiercluster.cli.options import Location
-from tiercluster.node.inbox import Inbox
 
+from .children import Children, Ended, Ready, StopRequested, how_it_ended
 from .config import load_or_stop
 
 HOST = "127.0.0.1"
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
 FEW_VOTERS, MAX_VOTERS = 3, 5
+MAX_SHARDS = 9
+SHARD_PORTS = 10  # between two nodes with shards, whatever their number
 READY_S = 60.0
 RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET = 100, 200, 300
 OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET
-MAX_EVENTS = 1000  # unread messages; a node sends two
 STOP_S = 15.0  # for a clean stop; then the process is killed
 LOG = "log"
 LAST_BYTES = 64 * 1024  # read from the end of a log
@@ -72,60 +72,18 @@ class NodePlan:
         return shlex.join(("tiercluster", "start", *arguments))
 
 
-@dataclass(frozen=True, slots=True)
-class Ready:
-    """The node serves."""
-
-    node: str
-
-
-@dataclass(frozen=True, slots=True)
-class Ended:
-    """The node's process has ended; a negative code is the signal that killed it."""
-
-    node: str
-    code: int
-
-
-@dataclass(frozen=True, slots=True)
-class StopRequested:
-    """A signal asked us to stop."""
-
-
-ProcessEvent = Ready | Ended | StopRequested
-
-
 @dataclass(slots=True)
-class Nodes:
+class Nodes(Children):
     """The running node processes. ``command`` replaces COMMAND if it is given."""
 
     command: Sequence[str] = ()
-    events: Inbox[ProcessEvent] = field(default_factory=lambda: Inbox(MAX_EVENTS))
-    running: dict[str, subprocess.Popen[str]] = field(default_factory=dict)
 
     def start(self, plan: NodePlan) -> int:
         """Start the node's process and return its id; OSError if that fails."""
         plan.data.mkdir(parents=True, exist_ok=True)
         with plan.log.open("ab") as log:
-            process = subprocess.Popen(
-                [*(self.command or COMMAND), *plan.arguments],
-                stdin=subprocess.PIPE,
-                stdout=subprocess.PIPE,
-                stderr=log,
-                text=True,
-                start_new_session=True,
-            )
-        self.running[plan.id] = process
-        threading.Thread(target=self._read_output, args=(plan.id, process), daemon=True).start()
-        return process.pid
-
-    def _read_output(self, node: str, process: subprocess.Popen[str]) -> None:
-        assert process.stdout is not None
-        with process.stdout as lines:
-            for line in lines:
-                if line.startswith("ready "):
-                    self.events.tell(Ready(node))
-        self.events.tell(Ended(node, process.wait()))
+            command = [*(self.command or COMMAND), *plan.arguments]
+            return self.spawn(plan.id, command, stderr=log, start_new_session=True)
 
     def wait_until_ready(self, cluster: Sequence[NodePlan], timeout_s: float) -> bool:
         """True once these nodes serve, False if we are asked to stop. Stop if one ends first."""
@@ -137,7 +95,7 @@ class Nodes:
                     waiting.pop(node, None)
                 case Ended(node, code):
                     log = next(p.log for p in cluster if p.id == node)
-                    raise Stop(Code.FAILED, f"{node} {_how_it_ended(code)}: {_last_line(log)}")
+                    raise Stop(Code.FAILED, f"{node} {how_it_ended(code)}: {_last_line(log)}")
                 case StopRequested():
                     return False
                 case None:
@@ -157,7 +115,7 @@ class Nodes:
         return killed
 
 
-def _ended_by(process: subprocess.Popen[str], deadline: float) -> bool:
+def _ended_by(process: subprocess.Popen[bytes], deadline: float) -> bool:
     try:
         process.wait(max(0.0, deadline - time.monotonic()))
     except subprocess.TimeoutExpired:
@@ -176,10 +134,6 @@ def _last_line(log: Path) -> str:
     except OSError:
         return ""
     return next((line.strip() for line in reversed(lines) if line.strip()), "")
-
-
-def _how_it_ended(code: int) -> str:
-    return f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -231,14 +185,16 @@ def _plan(
     i: int, votes: bool, voters: range, port: int, data: Path, extra: Sequence[str]
 ) -> NodePlan:
     node, offsets = f"n{i + 1}", (0, HTTP_OFFSET, REDIS_OFFSET)
-    listen, http, redis = (f"{HOST}:{port + offset + i}" for offset in offsets)
+    step = SHARD_PORTS if "--shards" in extra else 1
+    listen, http, redis = (f"{HOST}:{port + offset + step * i}" for offset in offsets)
     arguments = ["--id", node, "--listen", listen, "--http", http, "--redis", redis]
     arguments += ["--data", str(data / node)]
     if votes:
-        arguments += ["--raft", f"{HOST}:{port + RAFT_OFFSET + i}"]
+        arguments += ["--raft", f"{HOST}:{port + RAFT_OFFSET + step * i}"]
         for other in voters:
             if other != i:
-                arguments += ["--peer", f"n{other + 1}={HOST}:{port + RAFT_OFFSET + other}"]
+                raft = port + RAFT_OFFSET + step * other
+                arguments += ["--peer", f"n{other + 1}={HOST}:{raft}"]
     else:
         arguments += ["--join", f"{HOST}:{port}"]
     return NodePlan(node, listen, http, redis, data / node, (*arguments, UNTIL_EOF, *extra))
@@ -273,6 +229,12 @@ def _plan(
     metavar="DIR",
     help="Data directory, kept at the end. [default: a temporary directory, removed]",
 )
+@click.option(
+    "--shards",
+    type=click.IntRange(1, MAX_SHARDS),
+    metavar="N",
+    help="Member processes of each node, which divide its sizes. [default: none]",
+)
 @click.option("--hot", metavar="SIZE", help="Memory of each hot tier.")
 @click.option("--warm", metavar="SIZE", help="Memory of each warm tier.")
 @click.option("--cold", metavar="SIZE", help="Disk of each cold tier.")
@@ -286,6 +248,7 @@ def dev(
     zones: int | None,
     port: int,
     data: Path | None,
+    shards: int | None,
     hot: str | None,
     warm: str | None,
     cold: str | None,
@@ -299,6 +262,8 @@ def dev(
     (three on three or four hosts), and the rest follow. A node that dies is reported and the others
     keep running: try kill -9 on one, or on all of a host or zone.
 
+    With --shards the nodes' ports are ten apart, and without --hosts each has a host of its own.
+
     \b
     Example:
       tiercluster dev
@@ -307,6 +272,10 @@ def dev(
     """
     flags = {"hot.size": hot, "warm.size": warm, "cold.size": cold, "replicas": replicas}
     given = {name: value for name, value in flags.items() if value is not None}
+    if shards is not None:
+        if nodes > (most := MAX_NODES // SHARD_PORTS):
+            raise Stop(Code.USAGE, f"with --shards there are ports for {most} nodes at most")
+        given["shards"], hosts = str(shards), hosts or nodes
     # Report invalid settings once, before any node starts.
     load_or_stop(None, given)
     layout = _layout(nodes, hosts, zones)
@@ -382,7 +351,7 @@ def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
             case Ended(node, code):
                 plan = alive.pop(node)
                 print_note(
-                    f"{node} {_how_it_ended(code)}; the others keep running. Its log: {plan.log}"
+                    f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}"
                 )
                 print_note(f"to start it again: {plan.command}")
             case StopRequested():

@@ -19,6 +19,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import StartError, WrongSettings, run_node
 
 from .config import exposed, load_or_stop, open_to_etcd, open_to_redis_clients
+from .machine import open_machine, supervise
 
 ON_QUORUM_LOSS = ("serve", "read_only", "fence")
 # Parameters whose name differs from that of their setting.
@@ -84,6 +85,17 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option("--hot", metavar="SIZE", help="Memory of the hot tier. [default: 64MiB]")
 @click.option("--warm", metavar="SIZE", help="Memory of the warm tier. [default: 64MiB]")
 @click.option("--cold", metavar="SIZE", help="Disk of the cold tier. [default: 256MiB]")
+@click.option(
+    "--cold-dir",
+    multiple=True,
+    metavar="DIR",
+    help="A disk for the cold tier; repeat for each. [default: below --data]",
+)
+@click.option(
+    "--shards",
+    metavar="N|auto",
+    help="Member processes, which divide the sizes; auto: one for each core. [default: none]",
+)
 @click.option("--http", metavar="HOST:PORT", help="/metrics, /healthz, /readyz. [default: off]")
 @click.option("--redis", metavar="HOST:PORT", help="For Redis clients. [default: off]")
 @click.option(
@@ -117,9 +129,13 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     TIERCLUSTER_* variables, then flags; later wins (docs/configuration.md). Once it serves it
     prints one line: ready, with its id and addresses.
 
+    With --shards it supervises that many members: ID, and ID.k at the ports + k. They share one
+    HTTP port and one Redis address. A start with another number moves the values between them.
+
     \b
     Example:
       tiercluster start
+      tiercluster start --shards auto --hot 32GiB --cold 2TB --cold-dir /mnt/a --cold-dir /mnt/b
       tiercluster start --id n1 --listen 10.0.0.1:7701 --keys keys \\
           --peer n2=10.0.0.2:7801 --peer n3=10.0.0.3:7801
       tiercluster start --id n9 --listen 0.0.0.0:7701 --advertise n9.example:7701 \\
@@ -131,20 +147,27 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     _refuse_exposed(settings)
     _refuse_open_etcd(settings)
     _refuse_open_redis(settings)
+    machine = open_machine(settings)
+    if machine is not None:
+        for shard in machine.shards.values():
+            _check_ports(shard)
+        _check_ports(settings)
+        ready = f"{ready_line(settings)} shards={machine.count}"
+        _watch_input(until_eof)
+        ctx.exit(supervise(machine, lambda: _print_ready(ready)))
     _check_ports(settings)
-    if until_eof:
-        threading.Thread(target=_stop_at_eof, name="stdin", daemon=True).start()
+    _watch_input(until_eof)
     try:
-        code = run_node(settings, lambda _: _print_ready(settings))
+        code = run_node(settings, lambda _: _print_ready(ready_line(settings)))
     except StartError as error:
         code = Code.USAGE if isinstance(error, WrongSettings) else Code.FAILED
         raise Stop(code, str(error)) from error
     ctx.exit(code)
 
 
-def _print_ready(settings: NodeSettings) -> None:
+def _print_ready(line: str) -> None:
     try:
-        click.echo(ready_line(settings))
+        click.echo(line)
         sys.stdout.flush()
     except OSError:  # a node serves even if nobody reads its output
         drop_output(sys.stdout)
@@ -201,7 +224,13 @@ def _check_ports(settings: NodeSettings) -> None:
     for flag, where in wanted.items():
         problem = port_problem(where) if where else ""
         if problem:
-            raise Stop(Code.FAILED, f"{flag} {where}: {problem}")
+            whose = f" of shard {settings.id}" if settings.shard_of else ""
+            raise Stop(Code.FAILED, f"{flag} {where}{whose}: {problem}")
+
+
+def _watch_input(until_eof: bool) -> None:
+    if until_eof:
+        threading.Thread(target=_stop_at_eof, name="stdin", daemon=True).start()
 
 
 def _stop_at_eof() -> None:

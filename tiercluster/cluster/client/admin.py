@@ -12,7 +12,7 @@ from tiercluster.cluster.client.calls.steps import Step, run
 from tiercluster.cluster.client.session.operations import MapOp, NodeOp, Operation
 from tiercluster.cluster.client.session.session import Pool
 from tiercluster.cluster.errors import DeadlineExceeded, Refused, Unavailable, UnknownRef
-from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.cluster.protocol.messages import (
     Decided,
     Fault,
@@ -51,9 +51,9 @@ class Admin:
         self,
         nodes: str | Iterable[str],
         timeout: float = 2.0,
-        keys: str | os.PathLike[str] | None = None,
+        keys: str | os.PathLike[str] | CurveKeys | None = None,
     ) -> None:
-        curve = load_client_keys(keys) if keys is not None else None
+        curve = keys if isinstance(keys, CurveKeys | None) else load_client_keys(keys)
         self._timeout = check_timeout(timeout)
         self._pool = Pool(parse_nodes(nodes), curve)
 

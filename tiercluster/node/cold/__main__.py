@@ -1,4 +1,4 @@
-"""The cold process: ``python -m tiercluster.node.cold COMMANDS FAULTS DIR``.
+"""The cold process: ``python -m tiercluster.node.cold COMMANDS FAULTS DIR DATA``.
 
 The first two arguments are socket descriptors. Only `node/workers/cold.py` starts it.
 """
@@ -22,9 +22,9 @@ def main() -> None:
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.SIG_IGN)
     keep_free_pages(BUFFER_BYTES)
-    commands, faults, directory = sys.argv[1:]
+    commands, faults, directory, data = sys.argv[1:]
     ends = socket(fileno=int(commands)), socket(fileno=int(faults))
-    worker = ColdWorker(directory, *ends)
+    worker = ColdWorker(directory, *ends, data)
     code = 1
     try:
         worker.run()

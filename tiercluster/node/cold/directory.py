@@ -1,7 +1,8 @@
 """A store's directory: its lock, its identity, its files, and whether it is still there.
 
-Once a disk has been mounted there, an empty file beside the directory says so. From then on no
-process opens the bare mount point, which is on the disk of the Raft journal.
+Once a disk has been mounted there, a file in the node's data directory says so, and names the mount
+point unless that is DATA/cold. From then on no process opens the bare mount point, which may be on
+the disk of the Raft journal.
 """
 
 from __future__ import annotations
@@ -12,8 +13,9 @@ import os
 import struct
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
-from tiercluster.files import sync_directory, write_all
+from tiercluster.files import replace_file, sync_directory, write_all
 
 from .disk import Damaged, drop_cached
 from .marker import MARKER_NAME
@@ -25,7 +27,7 @@ LOCK_PATIENCE_S = 2.0  # for a killed node's cold process to exit
 OURS = (".blocks", ".new", ".probe")
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
-MOUNTED = ".mounted"  # after the directory's own name
+MOUNTED = "cold.mounted"
 
 Inode = tuple[int, int]  # device and inode
 
@@ -33,10 +35,12 @@ Inode = tuple[int, int]  # device and inode
 class ColdDirectory:
     """An open directory, locked for this process. All methods raise OSError."""
 
-    def __init__(self, directory: str) -> None:
-        """Creates the directory if there is none, unless its disk is missing."""
+    def __init__(self, directory: str, data: str = "") -> None:
+        """Creates the directory if there is none, unless its disk is missing. ``data``: the node's
+        data directory, if that is not the parent."""
         self._directory = directory
-        _check_mount(directory)
+        absolute = Path(directory).absolute()
+        _check_mount(absolute, Path(data) if data else absolute.parent)
         os.makedirs(directory, exist_ok=True)
         path = os.path.join(directory, NAME)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -95,15 +99,17 @@ def _lock(fd: int, path: str) -> None:
         time.sleep(0.01)
 
 
-def _check_mount(directory: str) -> None:
-    """Remember a disk that is mounted there; FileNotFoundError if one was, and is not now."""
-    note = os.path.abspath(directory) + MOUNTED
-    was_mounted, is_now = os.path.exists(note), is_mounted(directory)
-    if was_mounted and not is_now:
+def _check_mount(directory: Path, data: Path) -> None:
+    """Remember a disk that is mounted at or above the directory, and does not hold ``data``, too;
+    FileNotFoundError if one was, and is not now."""
+    note = data / MOUNTED
+    was = data / os.fsdecode(note.read_bytes() or b"cold") if note.exists() else None
+    if was is not None and directory.is_relative_to(was) and not is_mounted(str(was)):
         raise gone(f"its disk is not mounted; to do without one, remove {note}")
-    if is_now and not was_mounted:
-        os.close(os.open(note, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600))
-        sync_directory(os.path.dirname(note))
+    own = (path for path in (directory, *directory.parents) if not data.is_relative_to(path))
+    point = next((path for path in own if is_mounted(str(path))), None)
+    if point is not None and point != was:
+        replace_file(note, b"" if point == data / "cold" else os.fsencode(point))
 
 
 def is_mounted(directory: str) -> bool:

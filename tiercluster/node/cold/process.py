@@ -47,13 +47,13 @@ NAP_S = 0.05  # how often an injected delay checks whether its fault has ended
 class ColdWorker:
     """Works for the node at the other end of the two sockets."""
 
-    def __init__(self, directory: str, commands: socket, faults: socket) -> None:
+    def __init__(self, directory: str, commands: socket, faults: socket, data: str = "") -> None:
         self._socket = commands
         self._commands = ColdFrameReader(commands)
         self._fault_socket = faults
         self._fault_frames = ColdFrameReader(faults)
         self._faults = Faults(self._delay)
-        self._store = ColdStore(directory, self._faults)
+        self._store = ColdStore(directory, self._faults, data)
         self._packer = Packer()
         self._gone: Failure | None = None
         self._next_check = 0.0

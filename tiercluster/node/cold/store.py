@@ -40,10 +40,11 @@ class Opened:
 
 
 class ColdStore:
-    """One store below ``directory``, used by one thread. Disk errors are returned, never raised."""
+    """One store below ``directory``, used by one thread. Disk errors are returned, never raised.
+    ``data``: the node's data directory, if that is not the parent."""
 
-    def __init__(self, directory: str, faults: Faults) -> None:
-        self._path = directory
+    def __init__(self, directory: str, faults: Faults, data: str = "") -> None:
+        self._path, self._data = directory, data
         self._faults = faults
         self._directory: ColdDirectory | None = None
         self._identity = (0, 0)
@@ -72,7 +73,7 @@ class ColdStore:
         return result
 
     def _open(self, wipe: bool) -> Opened:
-        self._directory = directory = ColdDirectory(self._path)
+        self._directory = directory = ColdDirectory(self._path, self._data)
         last, note = (None, "") if wipe else self._last_close(directory)
         if last is None:
             self._start_empty(directory)
@@ -229,14 +230,17 @@ class ColdStore:
     def _ensure_open(self) -> None:
         if self._directory is not None and self.check() is None:
             return
-        if not os.path.isdir(self._path):
-            raise gone(f"{self._path} is not there")
+        # On a disk of --cold-dir the store has a directory of its own, which a new disk lacks.
+        parent = os.path.dirname(self._path)
+        disk = self._path if self._data in ("", parent) else parent
+        if not os.path.isdir(disk):
+            raise gone(f"{disk} is not there")
         self._reopen()
 
     def _reopen(self) -> None:
         """Reopen, keeping the blocks only if it is the same store (remounted)."""
         self.release()
-        self._directory = directory = ColdDirectory(self._path)
+        self._directory = directory = ColdDirectory(self._path, self._data)
         try:
             if self._log is not None and self._is_same(directory):
                 remove_marker(self._path)

@@ -102,8 +102,8 @@ def barrier_frame(node: str, token: str) -> bytes:
 
 
 class Follower:
-    """``seed``: a member's address, empty if ``state`` names members to follow. ``first``: one to
-    try before it."""
+    """``seed``: members' addresses with commas between, empty if ``state`` names members to follow.
+    ``first``: one to try before them."""
 
     def __init__(
         self,
@@ -150,11 +150,12 @@ class Follower:
         self._renewed_at, self._is_ours = -math.inf, not self._followed.map.members
 
     def _seeds(self) -> tuple[str, ...]:
-        """The seed's addresses: one name may resolve to all members, including this node."""
-        if not self._seed:
-            return self._first
-        found = self._link.resolve(self._seed)
-        return self._first + (found if len(found) > 1 else (self._seed,))
+        """The seeds' addresses: one name may resolve to all members, including this node."""
+        seeds: tuple[str, ...] = self._first
+        for seed in filter(None, self._seed.split(",")):
+            found = self._link.resolve(seed)
+            seeds += found if len(found) > 1 else (seed,)
+        return seeds
 
     def _send(self, kind: Kind, fields: Fields) -> int:
         """The request's id; 0 if there is no connection. A proposal to a member that is not known

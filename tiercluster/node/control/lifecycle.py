@@ -205,6 +205,7 @@ class Lifecycle:
             voters=() if tier_map.raft_voters else settings.voters,
             host=settings.host,
             zone=settings.zone,
+            redis_port=settings.redis_port,
         )
         return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
 

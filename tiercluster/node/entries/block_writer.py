@@ -47,6 +47,7 @@ class BlockWriter:
         Does nothing while another message is in flight. ``takes_turns``: warm's blocks come
         first in every other message, or a steady flow of chunks would never let them go."""
         disk, is_open = self._packed.disk, COLD in self._store.tier_health.writable
+        disk.fit(is_calm=False)
         if self.blocks_under_way or now < self._pause_until or not is_open or disk.waits_for_hand:
             return
         chosen: _Chosen = []

@@ -428,8 +428,9 @@ class SecondChance:
         return self._disk.waits_for_hand and COLD in self._store.tier_health.writable
 
     def tick(self, now: float) -> None:
-        self._evict_large_values()
         disk = self._disk
+        disk.fit(self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased))
+        self._evict_large_values()
         if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
             return
         written, self._credited = self._writer.written - self._credited, self._writer.written

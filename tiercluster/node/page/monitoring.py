@@ -18,6 +18,7 @@ from tiercluster.node.health.view import WAITS, RefillStatus
 from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
 
 HUNG_S = 15.0  # a worker that is stuck for this long will not recover
+OWN_ONLY = "own"  # the query of /metrics that leaves out the states of all members and tiers
 
 # --- /healthz, /readyz and systemd ----------------------------------------------------------------
 
@@ -61,20 +62,24 @@ def readiness(view: NodeView) -> tuple[int, bytes]:
 # --- /metrics -------------------------------------------------------------------------------------
 
 
-def metrics_text(view: NodeView, own: Counter[str]) -> bytes:
-    """The body of /metrics. ``own``: the counters of the HTTP port."""
-    return generate_latest(_Scrape(view, own))
+def metrics_text(view: NodeView, own: Counter[str], with_states: bool = True) -> bytes:
+    """The body of /metrics. ``own``: the counters of the HTTP port. ``with_states``: of all members
+    and their tiers."""
+    return generate_latest(_Scrape(view, own, with_states))
 
 
 @dataclass(frozen=True)
 class _Scrape(Collector):
     view: NodeView
     own: Counter[str]
+    with_states: bool
 
     def collect(self) -> Iterator[Metric]:
         view = self.view
         yield _findings(view)
         yield from _map_metrics(view)
+        if self.with_states:
+            yield from _states(view)
         if view.stats is not None:
             yield from _tier_metrics(view)
             yield from _levels(dict(view.stats.counters))
@@ -106,6 +111,9 @@ def _map_metrics(view: NodeView) -> Iterator[Metric]:
     yield _gauge("quorum", "Whether this node sees a quorum of voters", view.leader_status.quorum)
     yield _gauge("leader", "Whether this node leads", view.leader_status.leader == view.node)
     yield _gauge("serving", "Whether this node answers data requests", view.serving)
+
+
+def _states(view: NodeView) -> Iterator[Metric]:
     state = GaugeMetricFamily(
         "tiercluster_tier_state", "1 for the state each tier is in", labels=("ref", "state")
     )

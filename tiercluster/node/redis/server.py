@@ -336,10 +336,10 @@ def cluster(client: ClientState, args: list[bytes]) -> Answer:
         case [b"INFO"]:
             return _cluster_info(server)
         case [b"SLOTS"]:
-            answer: Answer = [_range(server, *one) for one in _ranges(server)]
+            answer: Answer = [_range(*one) for one in _ranges(server)]
         case [b"SHARDS"]:
             owned = _owned(server)
-            answer = [_shard(server, m, owned[m.id]) for m in server.router.tier_map.serving]
+            answer = [_shard(m, owned[m.id]) for m in server.router.tier_map.serving]
         case [b"NODES"]:
             owned, members = _owned(server), server.router.tier_map.members
             answer = "".join(_node_line(server, m, owned[m.id]) for m in members).encode()
@@ -371,7 +371,7 @@ def check_owner(client: ClientState, command: Command, request: list[bytes]) -> 
     owner = server.router.sole_owner([checked_key(key) for key in keys]) if keys else server.node
     member = server.router.tier_map.member(owner) if owner else None
     if owner != server.node and member is not None:
-        host, port = _address(server, member)
+        host, port = _address(member)
         raise CommandError(f"MOVED {hash_slot(keys[0])} {join(host, port)}")
 
 
@@ -387,15 +387,13 @@ def _ranges(server: ServerState) -> Iterator[tuple[int, int, Member]]:
         first += count
 
 
-def _range(server: ServerState, first: int, last: int, owner: Member) -> Answer:
-    host, port = _address(server, owner)
+def _range(first: int, last: int, owner: Member) -> Answer:
+    host, port = _address(owner)
     return [first, last, [host.encode(), port, _id(owner.id), []]]
 
 
-def _address(server: ServerState, member: Member) -> tuple[str, int]:
-    """Redis ports are not in the tier map: all nodes have the same offset from the client port."""
-    host, port = split(member.address)
-    return host, port + server.port_offset
+def _address(member: Member) -> tuple[str, int]:
+    return split(member.address)[0], member.redis_port
 
 
 def _id(node: str) -> bytes:
@@ -411,8 +409,8 @@ def _owned(server: ServerState) -> defaultdict[str, list[tuple[int, int]]]:
     return owned
 
 
-def _shard(server: ServerState, member: Member, owned: list[tuple[int, int]]) -> Answer:
-    host, port = _address(server, member)
+def _shard(member: Member, owned: list[tuple[int, int]]) -> Answer:
+    host, port = _address(member)
     return {
         b"slots": [slot for bounds in owned for slot in bounds],
         b"nodes": [
@@ -430,7 +428,7 @@ def _shard(server: ServerState, member: Member, owned: list[tuple[int, int]]) ->
 
 
 def _node_line(server: ServerState, member: Member, owned: list[tuple[int, int]]) -> str:
-    host, port = _address(server, member)
+    host, port = _address(member)
     is_up = member.state is NodeState.UP
     flags = ("myself," if member.id == server.node else "") + ("master" if is_up else "master,fail")
     slots = " ".join(f"{first}-{last}" for first, last in owned)

@@ -44,13 +44,11 @@ class Command:
 
 @dataclass(slots=True)
 class ServerState:
-    """This node, as the commands see it. ``port_offset``: Redis port minus client port, the same
-    on every node."""
+    """This node, as the commands see it."""
 
     node: str
     wall_clock: Callable[[], float]
     password: bytes = b""
-    port_offset: int = 0
     router: Router = field(default_factory=lambda: Router(TierMap()))
     started_at: float = 0.0
     clients: dict[int, ClientState] = field(default_factory=dict)

@@ -38,6 +38,7 @@ from tiercluster.node.messages import (
     AdminRequested,
     ConsensusReport,
     HandOver,
+    LendDisk,
     RunProbe,
     ServingChanged,
     ShardOrder,
@@ -363,6 +364,8 @@ class ShardCore:
             case ConsensusReport():
                 self.reports.leader_status = order
                 self._lease.use_quorum(order.quorum)
+            case LendDisk(most_bytes):
+                self.engine.store.packed.disk.lend(most_bytes)
             case HandOver():
                 self._heartbeats.hands_over = True
                 self._heartbeats.ping_all(now, self._is_whole(now))

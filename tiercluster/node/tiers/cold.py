@@ -28,6 +28,8 @@ class ColdTier:
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity = capacity_bytes  # in force now
+        self._own = capacity_bytes
+        self._lent = self._fitted = 0
         self.largest = capacity_bytes // LARGEST_SHARE
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
         self.first = self.oldest = self.hand = 1
@@ -130,11 +132,35 @@ class ColdTier:
         self._trim(with_rows=True)
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = 0
 
+    def lend(self, most_bytes: int) -> None:
+        """Let the capacity follow the content up to ``most_bytes``; 0: back to its own size."""
+        self._lent = most_bytes
+        self.fit(is_calm=False)
+
+    def fit(self, is_calm: bool) -> None:
+        """Take a step after `lend`. ``is_calm``: dead entries are known as such, and those that the
+        hand has moved are on the disk again."""
+        if self.capacity < self._fitted:  # the disk was full
+            self._lent = 0
+        if self._lent:
+            self.capacity = max(self.capacity, min(self._lent, 2 * self.size_bytes))
+        elif self.capacity > self._own and is_calm and self.due_bytes <= 0:
+            # The limit sinks only as far as the store has shrunk, so each step is that of a full
+            # disk: the hand moves the live entries of one segment, and a write evicts it. At once,
+            # it would evict the oldest blocks with all that is alive in them.
+            if self.size_bytes > self._own:
+                self.longest = max(self.longest, self._segment_bytes)
+            self.capacity = max(self._own, min(self.capacity, self.size_bytes))
+        self._fitted = min(self.capacity, self._lent)
+
+    @property
+    def _segment_bytes(self) -> int:
+        return min(max(self.capacity // DUE_SHARE // 2, LEAST_SEGMENT_BYTES), MOST_SEGMENT_BYTES)
+
     @property
     def _margin(self) -> int:
         """The most that a write adds, and the most that the store evicts beyond its need."""
-        segment = min(max(self.capacity // DUE_SHARE // 2, LEAST_SEGMENT_BYTES), MOST_SEGMENT_BYTES)
-        return min(max(segment, self.longest), self.capacity // 8)
+        return min(max(self._segment_bytes, self.longest), self.capacity // 8)
 
     @property
     def due_bytes(self) -> int:

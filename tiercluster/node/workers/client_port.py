@@ -78,7 +78,7 @@ class ClientPort:
         self._caller = b"", b""  # the identity and the key of the last request
         self._log_full_at = 0.0
         self._access = (
-            Access(keys, UnknownKeys(settings.keys, settings.id))
+            Access(keys, UnknownKeys(settings.keys, settings.key_name))
             if keys and settings.keys
             else None
         )

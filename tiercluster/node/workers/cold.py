@@ -46,14 +46,17 @@ log = structlog.get_logger("tiercluster.cold")
 
 
 class ColdProcess:
-    """The cold process for ``directory``; the first ColdOpen starts it.
+    """The cold process for ``directory``; the first ColdOpen starts it. ``data``: the node's data
+    directory, if that is not the parent.
 
     It keeps its registration with ``poller`` current. When ``descriptor`` is ready, call `drain`.
     That changes with each process, and is -1 while none is running.
     """
 
-    def __init__(self, directory: Path, poller: zmq.Poller | None = None) -> None:
-        self._directory = directory
+    def __init__(
+        self, directory: Path, poller: zmq.Poller | None = None, data: Path | None = None
+    ) -> None:
+        self._directories = directory.absolute(), (data or directory.parent).absolute()
         self._poller = poller
         self._child: _Child | None = None
         self.descriptor = -1
@@ -128,7 +131,7 @@ class ColdProcess:
         """Start the process. Blocks for a few milliseconds, until its exec."""
         self._unreaped = [process for process in self._unreaped if process.poll() is None]
         try:
-            return _Child(self._directory)
+            return _Child(self._directories)
         except OSError as error:
             log.error("cold_process_not_started", error=str(error))
             return None
@@ -162,7 +165,7 @@ class ColdProcess:
 class _Child:
     """One running process and the sockets to it. OSError if it cannot be started."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directories: tuple[Path, Path]) -> None:
         self._socket, commands = socketpair()
         self._faults, faults = socketpair()
         with commands, faults:
@@ -170,7 +173,7 @@ class _Child:
                 end.setsockopt(SOL_SOCKET, SO_SNDBUF, SOCKET_BYTES)
                 end.setsockopt(SOL_SOCKET, SO_RCVBUF, SOCKET_BYTES)
             try:
-                self.process = _spawn(directory, commands, faults)
+                self.process = _spawn(directories, commands, faults)
             except OSError:
                 self.close()
                 raise
@@ -235,10 +238,12 @@ class _Child:
             self._waiting_bytes -= self._waiting.popleft()
 
 
-def _spawn(directory: Path, commands: socket, faults: socket) -> subprocess.Popen[bytes]:
+def _spawn(
+    directories: tuple[Path, Path], commands: socket, faults: socket
+) -> subprocess.Popen[bytes]:
     """Start the process with our own module path, skipping `site`."""
     ends = commands.fileno(), faults.fileno()
-    arguments = (*ends, directory.absolute())
+    arguments = (*ends, *directories)
     paths = [path or os.getcwd() for path in sys.path]
     return subprocess.Popen(
         [sys.executable, "-S", "-P", "-m", "tiercluster.node.cold", *map(str, arguments)],

@@ -32,11 +32,13 @@ from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Kind, Request
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.page.document import Changes, PageState, since_version, snapshot
-from tiercluster.node.page.monitoring import liveness, metrics_text, readiness
+from tiercluster.node.page.monitoring import OWN_ONLY, liveness, metrics_text, readiness
 from tiercluster.node.security import NodeKeys
 from tiercluster.tiermap import NodeState, TierMap
 
 GetView = Callable[[], NodeView]
+METRICS, TEXT = CONTENT_TYPE_LATEST, "text/plain; charset=utf-8"
+Response = tuple[int, bytes, str]  # status, body and its type
 REQUEST_TIMEOUT_S = 5.0  # for a whole request to arrive, and for its answer to be read
 MAX_HEAD_BYTES = 32 * 1024
 _END_OF_HEAD = re.compile(rb"\n\r?\n")
@@ -56,19 +58,17 @@ HEADERS = {
 log = structlog.get_logger("tiercluster.http")
 
 
-class HttpServer:
-    """Serves until stopped. ``is_alive``: whether no worker hangs."""
+class HttpPort:
+    """Serves until stopped. ``handler`` gets the counters of the port. OSError if the address
+    cannot be bound."""
 
     def __init__(
         self,
         address: str,
-        view: GetView,
-        keys: NodeKeys | None = None,
-        is_alive: Callable[[], bool] = lambda: True,
+        handler: Callable[[Counter[str]], type[BaseHTTPRequestHandler]],
+        tidy: Callable[[float], None] = lambda now: None,
     ) -> None:
-        self._page = StatusPage(view, MemberReports(view().node, keys))
-        self.use_keys = self._page.use_keys
-        self._server = _Server(address, view, self._page, is_alive)
+        self._server = _Server(address, handler, tidy)
         self._thread = threading.Thread(
             target=self._server.serve_forever, kwargs={"poll_interval": 0.2}, daemon=True
         )
@@ -84,6 +84,28 @@ class HttpServer:
     def stop(self) -> None:
         self._server.shutdown()
         self._server.server_close()
+
+
+class HttpServer(HttpPort):
+    """The port of one member. ``is_alive``: whether no worker hangs."""
+
+    def __init__(
+        self,
+        address: str,
+        view: GetView,
+        keys: NodeKeys | None = None,
+        is_alive: Callable[[], bool] = lambda: True,
+    ) -> None:
+        self._page = page = StatusPage(view, MemberReports(view().node, keys))
+        self.use_keys = page.use_keys
+        super().__init__(
+            address,
+            lambda counters: make_handler(view, page, counters, is_alive),
+            page.close_if_idle,
+        )
+
+    def stop(self) -> None:
+        super().stop()
         self._page.close()
 
 
@@ -94,16 +116,19 @@ class _Server(ThreadingHTTPServer):
     request_queue_size = MAX_CONNECTIONS
 
     def __init__(
-        self, address: str, view: GetView, page: StatusPage, is_alive: Callable[[], bool]
+        self,
+        address: str,
+        handler: Callable[[Counter[str]], type[BaseHTTPRequestHandler]],
+        tidy: Callable[[float], None],
     ) -> None:
-        self._page = page
+        self._tidy = tidy
         self._places = threading.BoundedSemaphore(MAX_CONNECTIONS)
         self._counters = Counter({REFUSED: 0})
         self.address_family, where = resolve(address)
-        super().__init__(where, make_handler(view, page, self._counters, is_alive))
+        super().__init__(where, handler(self._counters))
 
     def service_actions(self) -> None:
-        self._page.close_if_idle(time.monotonic())
+        self._tidy(time.monotonic())
 
     def process_request(self, request: Any, client_address: Any) -> None:
         if self._places.acquire(blocking=False):
@@ -131,12 +156,32 @@ def make_handler(
     counters: Counter[str],
     is_alive: Callable[[], bool] = lambda: True,
 ) -> type[BaseHTTPRequestHandler]:
-    """The class that answers one connection."""
+    """The class that answers one connection to a member."""
     scraping = threading.Lock()  # each thread that computes takes time from the shard's
 
-    def metrics() -> bytes:
-        with scraping:
-            return metrics_text(view(), counters)
+    def respond(path: str, query: str) -> Response:
+        match path:
+            case "/metrics":
+                with scraping:
+                    return 200, metrics_text(view(), counters, query != OWN_ONLY), METRICS
+            case "/healthz":
+                return *liveness(is_alive()), TEXT
+            case "/readyz":
+                return *readiness(view()), TEXT
+            case "/cluster.json":
+                return 200, page.document(since_version(query)), "application/json"
+            case _ if path in page.files:
+                return 200, page.files[path].body, page.files[path].kind
+            case _:
+                return 404, b"try /, /metrics, /healthz or /readyz\n", TEXT
+
+    return handler_of(respond, counters)
+
+
+def handler_of(
+    respond: Callable[[str, str], Response], counters: Counter[str]
+) -> type[BaseHTTPRequestHandler]:
+    """The class that answers one connection. ``respond`` gets the path and the query."""
 
     class Handler(BaseHTTPRequestHandler):
         timeout = REQUEST_TIMEOUT_S
@@ -176,23 +221,7 @@ def make_handler(
 
         def do_GET(self) -> None:
             path, _, query = self.path[:MAX_PATH].partition("?")
-            match path:
-                case "/metrics":
-                    self._respond(200, metrics(), CONTENT_TYPE_LATEST)
-                case "/healthz":
-                    self._respond(*liveness(is_alive()))
-                case "/readyz":
-                    self._respond(*readiness(view()))
-                case "/cluster.json":
-                    self._respond(200, page.document(since_version(query)), "application/json")
-                case _ if path in page.files:
-                    self._respond(200, page.files[path].body, page.files[path].kind)
-                case _:
-                    self._respond(404, b"try /, /metrics, /healthz or /readyz\n")
-
-        def _respond(
-            self, status: int, body: bytes, kind: str = "text/plain; charset=utf-8"
-        ) -> None:
+            status, body, kind = respond(path, query)
             self.send_response(status)
             self.send_header("Content-Type", kind)
             self.send_header("Content-Length", str(len(body)))

@@ -65,8 +65,8 @@ class NonBlockingStream:
         return text + (f'{{"event": "log_lines_dropped", "count": {dropped}}}\n' if dropped else "")
 
 
-def log_to_stderr() -> None:
-    """Log to stderr, because stdout is for `ready`."""
+def log_to_stderr(shard: str = "") -> None:
+    """Log to stderr, because stdout is for `ready`. Each line names the ``shard``, if any."""
     own: TextIO = sys.stderr
     with suppress(OSError):  # if it is no file
         # A write that hangs would hold the lock of sys.stderr, for which the exit waits.
@@ -77,6 +77,7 @@ def log_to_stderr() -> None:
     )
     structlog.configure(
         processors=[
+            *([lambda _logger, _level, line: {"shard": shard, **line}] if shard else []),
             structlog.processors.add_log_level,
             structlog.processors.TimeStamper(fmt="iso"),
             structlog.processors.format_exc_info,
@@ -84,4 +85,5 @@ def log_to_stderr() -> None:
         ],
         logger_factory=structlog.PrintLoggerFactory(stream),
     )
-    logging.basicConfig(stream=stream, level=logging.WARNING)
+    form = f"{shard}:{logging.BASIC_FORMAT}" if shard else logging.BASIC_FORMAT
+    logging.basicConfig(stream=stream, level=logging.WARNING, format=form)

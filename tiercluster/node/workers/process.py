@@ -26,7 +26,7 @@ from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Hello, Kind, 
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.heap import keep_free_pages, return_free_pages, share_one_heap
 from tiercluster.node.inbox import Inbox
-from tiercluster.node.messages import UseKeys, UseRedisSecrets
+from tiercluster.node.messages import LendDisk, UseKeys, UseRedisSecrets
 from tiercluster.node.resources import raise_limit
 from tiercluster.node.security import NodeKeys, Stamp, load_node_keys, load_redis_secrets, stamp
 from tiercluster.node.settings import NodeSettings
@@ -73,6 +73,10 @@ class WrongSettings(StartError):
     """This node can never start with these settings."""
 
 
+class Dismissed(StartError):
+    """The cluster no longer wants this node: it was removed, or its history was given up."""
+
+
 def run_node(
     settings: NodeSettings,
     announce: Callable[[str], None],
@@ -87,7 +91,7 @@ def run_node(
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
-    log_to_stderr()
+    log_to_stderr(settings.id if settings.shard_of else "")
     node = Node(settings, lambda: ready())
     supervisor = Supervisor(os.environ, node.control.life)
 
@@ -109,7 +113,7 @@ def run_node(
             node.close()
     finish = node.control.finish
     if finish.refusal:
-        raise StartError(finish.refusal)
+        raise Dismissed(finish.refusal)
     return 0 if finish.ok else 1
 
 
@@ -238,6 +242,15 @@ class Node:
         if not is_first:
             log.info("redis_secrets_renewed")
 
+    @property
+    def http_address(self) -> str:
+        """Where the HTTP port listens; empty if there is none."""
+        return self._http.address if self._http is not None else ""
+
+    def lend_disk(self, most_bytes: int) -> bool:
+        """See `LendDisk`; False if the shard has no room for the order."""
+        return self._shard.orders.tell(LendDisk(most_bytes))
+
     def stop(self) -> None:
         """Begin a clean stop; MainMessage.ENDED follows."""
         self.control.stop()
@@ -314,7 +327,7 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
     if settings.keys is None:
         return None
     try:
-        return load_node_keys(settings.keys, settings.id)
+        return load_node_keys(settings.keys, settings.key_name)
     except ValueError as error:
         raise WrongSettings(str(error)) from error
 
@@ -324,9 +337,8 @@ def _refuse_namesake(settings: NodeSettings, keys: NodeKeys | None) -> None:
     the map. A voter is refused by the others' Raft workers."""
     if not settings.follows:
         return
-    where = _namesake_at(
-        settings.id, settings.address, settings.follows, keys.for_links if keys else None
-    )
+    seed = settings.follows.partition(",")[0]
+    where = _namesake_at(settings.id, settings.address, seed, keys.for_links if keys else None)
     if where:
         raise StartError(
             f"{settings.id} is already running at {where}: stop that one first, or give this one "

@@ -11,7 +11,6 @@ from functools import partial
 
 import zmq
 
-from tiercluster.addresses import split
 from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import Context, Socket
@@ -49,10 +48,7 @@ class RedisSockets:
             opened=self._link_opened,
             closing=self._link_closing,
         )
-        offset = split(settings.redis)[1] - split(settings.listen)[1]
-        self._server = ServerState(
-            settings.id, time.time, port_offset=offset, started_at=time.time()
-        )
+        self._server = ServerState(settings.id, time.time, started_at=time.time())
         self.port = RedisPort(self._server, serve, self._session, time.monotonic, counters)
         strangers = Strangers[TcpClient](is_only_way=True) if settings.redis_secrets else None
         self.tcp = TcpPort(

@@ -75,7 +75,7 @@ class ShardWorker:
         self._poller = poller = Poller()
         poller.register(self.orders)
         self._ready: dict[Any, int] = {}  # in this turn
-        self._cold = ColdProcess(settings.data / "cold", poller)
+        self._cold = ColdProcess(settings.cold_directory, poller, settings.data)
         self.tell_cold = self._cold.tell
         self._core = core = ShardCore(settings, token, time.monotonic())
         counters, step = core.reports.counters, partial(drive, core, self)
@@ -110,7 +110,9 @@ class ShardWorker:
         )
         self._offer(self._direct_port)
         if self._redis is not None:
-            self._redis.tcp.listen(self._settings.redis)
+            self._redis.tcp.listen(settings.redis)
+            if settings.shared_redis:
+                self._redis.tcp.listen(settings.shared_redis, is_shared=True)
 
     def start(self) -> None:
         self._thread.start()

@@ -97,7 +97,7 @@ class TcpClient(Connection):
 
 
 class TcpPort:
-    """A listening socket and its connections. ``make_protocol`` makes the protocol of a new one."""
+    """Listeners and their connections. ``make_protocol`` makes the protocol of a new one."""
 
     def __init__(
         self,
@@ -125,7 +125,7 @@ class TcpPort:
         self._lobby: dict[TcpClient | None, None] = {}  # the line of strangers; None: the listener
         self._time_slice = time_slice
         self._chores_at = 0.0
-        self._listener: socket.socket | None = None
+        self._listeners: list[socket.socket] = []
         self._is_accept_paused = False  # until the next chores
         self.tls: ssl.SSLContext | None = None  # for new connections
         self._now = 0.0
@@ -135,12 +135,13 @@ class TcpPort:
         """How many are connected."""
         return len(self._clients)
 
-    def listen(self, address: str, port: int | None = None) -> int:
+    def listen(self, address: str, port: int | None = None, *, is_shared: bool = False) -> int:
         """Listen, and return the port. ``port`` overrides the one in ``address``; 0 picks a free
-        one. OSError if it cannot be bound."""
-        self._listener = _listener(address, port)
+        one. ``is_shared``: with other processes, among which Linux deals the connections. OSError
+        if it cannot be bound."""
+        self._listeners.append(_listener(address, port, is_shared))
         self._watch_listener(READ)
-        return int(self._listener.getsockname()[1])
+        return int(self._listeners[-1].getsockname()[1])
 
     # --- turns ----------------------------------------------------------------------------------
 
@@ -214,14 +215,17 @@ class TcpPort:
     # --- connections ----------------------------------------------------------------------------
 
     def _watch_listener(self, events: int) -> None:
-        assert self._listener is not None
-        self._poller.watch(self._listener.fileno(), events, self)
+        for listener in self._listeners:
+            self._poller.watch(listener.fileno(), events, self)
 
     def _accept(self, most: int) -> None:
-        assert self._listener is not None
+        for listener in self._listeners:
+            self._accept_at(listener, most)
+
+    def _accept_at(self, listener: socket.socket, most: int) -> None:
         for _ in range(most):
             try:
-                connection, where = self._listener.accept()
+                connection, where = listener.accept()
             except BlockingIOError:
                 return
             except OSError as error:  # most likely out of file descriptors
@@ -312,17 +316,17 @@ class TcpPort:
     def close(self) -> None:
         for client in self._clients:
             self.drop(client)
-        if self._listener is not None:
-            self._watch_listener(0)
-            self._listener.close()
-            self._listener = None
+        self._watch_listener(0)
+        while self._listeners:
+            self._listeners.pop().close()
 
 
-def _listener(address: str, port: int | None) -> socket.socket:
+def _listener(address: str, port: int | None, is_shared: bool) -> socket.socket:
     family, where = resolve(address)
     listener = socket.socket(family, socket.SOCK_STREAM)
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, is_shared)
         listener.bind(where if port is None else (where[0], port, *where[2:]))
         listener.listen(BACKLOG)
         listener.setblocking(False)

@@ -99,3 +99,23 @@ def test_the_failure_names_the_file_to_remove_if_there_is_no_disk_any_more(
     Path(failure.detail.partition("remove ")[2]).unlink()
     assert store.probe() is None
     store.close()
+
+
+def test_a_store_on_a_disk_of_its_own_waits_for_that_disk_and_takes_a_new_one(
+    tmp_path: Path, faults: Faults
+) -> None:
+    data, point = tmp_path / "data", tmp_path / "mnt"
+    data.mkdir()
+    store = ColdStore(str(point / "cache" / "n1.2"), faults, str(data))
+    mounted = patch("tiercluster.node.cold.directory.is_mounted", str(point).__eq__)
+    with mounted:
+        assert store.open(wipe=False) == Opened()
+        store.close()
+    point.rename(tmp_path / "away")
+    point.mkdir()
+    assert [kind_of(store.open(wipe=True)), kind_of(store.probe())] == [FailureKind.GONE] * 2
+    assert not list(point.iterdir())
+    (point / "cache").mkdir()
+    with mounted:
+        assert store.probe() is None
+    store.close()

@@ -219,3 +219,20 @@ def test_a_value_that_displaces_thousands_does_so_over_several_turns(
     world.run()
     assert world.answers[0][0] is Status.OK
     assert world.shard.store.hot.size_bytes <= MiB
+
+
+def test_a_disk_that_was_lent_room_returns_to_its_size_and_keeps_what_is_alive() -> None:
+    world = World(node_settings(cold=4 * MiB), is_alone=True)
+    disk = world.shard.store.packed.disk
+    disk.lend(16 * MiB)
+    fill(world, 400)
+    assert disk.size_bytes > 8 * MiB
+    for number in range(400):
+        if number % 10:
+            world.delete(number)
+    disk.lend(0)
+    for number in range(1000):
+        world.store(f"busy {number % 80}", noise(number))
+        world.tick()
+    assert disk.size_bytes <= disk.capacity == 4 * MiB
+    assert [number for number in range(0, 400, 10) if world.get(number) is None] == []

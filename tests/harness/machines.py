@@ -1,0 +1,108 @@
+"""A cluster of real `start --shards` supervisors on loopback, each on a pretended host."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import urllib.error
+import urllib.request
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from .cluster import ClusterUnderTest, NodePorts, wait_until
+from .ports import free_block
+from .process import PATIENCE_S
+
+MOST_SHARDS = 8
+RAFT, HTTP, REDIS = MOST_SHARDS, 2 * MOST_SHARDS, 2 * MOST_SHARDS + 1  # above the client port
+SIZES = {"hot": "16MiB", "warm": "16MiB", "cold": "256MiB"}
+
+
+class Machines(ClusterUnderTest):
+    """``shards`` and ``own_flags`` are by node, and may be changed between its starts; 0 shards is
+    a node without the flag."""
+
+    def __init__(self, directory: Path, nodes: int, shards: int, **options: Any) -> None:
+        super().__init__(directory, nodes=nodes, **{"sizes": SIZES, **options})
+        self.shards = dict.fromkeys(self.ids, shards)
+        self.own_flags: dict[str, list[str]] = {node: [] for node in self.ids}
+
+    def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
+        size = REDIS + MOST_SHARDS + 1
+        first = free_block(size * len(nodes))
+        blocks = range(first, first + size * len(nodes), size)
+        return {n: NodePorts(at, at + RAFT, at + HTTP) for n, at in zip(nodes, blocks, strict=True)}
+
+    def command(self, node: str) -> list[str]:
+        shards = [f"--shards={self.shards[node]}"] if self.shards[node] else []
+        own = [f"--host=host-of-{node}", f"--redis=127.0.0.1:{self.redis_port(node)}"]
+        return [*super().command(node), *shards, *own, *self.own_flags[node]]
+
+    def redis_port(self, node: str) -> int:
+        return self.ports[node].client + REDIS
+
+    def close(self) -> None:
+        for node in self.processes:
+            if self.is_alive(node):
+                self.kill_host(node)
+
+    def lines(self, node: str, event: str) -> list[dict[str, Any]]:
+        """The lines of the machine's log about this event, of all its starts."""
+        text = self.log(node).splitlines()
+        return [json.loads(line) for line in text if f'"event": "{event}"' in line]
+
+    def pids(self, node: str) -> dict[str, int]:
+        """The processes of the machine's shards that run now."""
+        newest = {line["shard"]: line["pid"] for line in self.lines(node, "shard_started")}
+        return {shard: pid for shard, pid in newest.items() if is_running(pid)}
+
+    def kill_host(self, node: str) -> None:
+        """kill -9 of the supervisor and of all its shards."""
+        self.freeze(node)
+        pids = self.pids(node).values()
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        self.kill(node)
+        wait_until(lambda: not any(map(is_running, pids)), "the shards have ended")
+
+    def get(self, node: str, path: str) -> tuple[int, str]:
+        """The status and the body at the machine's HTTP port."""
+        url = f"http://127.0.0.1:{self.ports[node].http}{path}"
+        try:
+            with urllib.request.urlopen(url, timeout=PATIENCE_S) as response:
+                return response.status, response.read().decode()
+        except urllib.error.HTTPError as error:
+            with error:
+                return error.code, error.read().decode()
+
+    def members(self) -> list[str]:
+        with self.admin() as admin:
+            return [member.id for member in admin.hello().present]
+
+    def wait_complete(self) -> None:
+        result = self.order("status", "--wait", "--timeout", str(PATIENCE_S))
+        assert result.code == 0, result.err
+
+    def wait_settled(self, node: str) -> None:
+        """Until the supervisor has recorded that the machine has its number of shards."""
+
+        def is_settled() -> bool:
+            record = json.loads((self.data(node) / "shards/record.json").read_text())
+            return bool(record["kept"] == len(record["disks"]) == max(1, self.shards[node]))
+
+        wait_until(is_settled, f"{node} has {self.shards[node]} shards")
+        self.wait_complete()
+
+
+def is_running(pid: int) -> bool:
+    """An orphan that nobody has reaped does not count."""
+    try:
+        os.kill(pid, 0)
+        stat = Path(f"/proc/{pid}/stat")
+        return not stat.exists() or stat.read_text().rpartition(") ")[2][:1] != "Z"
+    except (ProcessLookupError, FileNotFoundError):
+        return False

@@ -1,0 +1,205 @@
+"""The shards of a machine: their number, and the id, ports, disk and share of each.
+
+    shard 0    ID      the ports        DATA             the vote, if there is one
+    shard k    ID.k    the ports + k    DATA/shards/k    follows
+
+The Redis address is shared, so shard k has a port of its own at + 1 + k. A `Record` in the data
+directory keeps each shard on its disk, and names those that a lower number leaves over.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field, replace
+from itertools import combinations
+from pathlib import Path
+
+from tiercluster import addresses
+from tiercluster.node.resources import usable_cores
+from tiercluster.node.settings import MiB, NodeSettings, TierSettings
+from tiercluster.tiermap import MAX_NODE_ID_CHARS, MIN_WEIGHT
+
+AUTO = "auto"
+MAX_SHARDS = 100  # with more, the client ports would reach the Raft port
+BELOW_DATA = ""  # in place of a disk
+
+
+@dataclass(frozen=True, slots=True)
+class Record:
+    """``disks``: of each shard that may be a member, by its number. ``kept``: the shards below this
+    number have not been left over since the last change was complete. ``seeds``: the addresses of
+    the voters, as last seen."""
+
+    disks: Mapping[int, str] = field(default_factory=dict)
+    kept: int = 1
+    seeds: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class Layout:
+    """``shards``: the settings of each by its number; those from ``count`` on are left over.
+    ``before``: the record of the last run; ``record``: that of this one."""
+
+    settings: NodeSettings
+    count: int
+    shards: Mapping[int, NodeSettings]
+    before: Record
+    record: Record
+
+    @property
+    def is_supervised(self) -> bool:
+        return bool(self.settings.shards) or len(self.shards) > 1
+
+    def warnings(self) -> Iterator[str]:
+        for number, disk in self.record.disks.items():
+            if (was := self.before.disks.get(number, disk)) != disk:
+                node = self.shards[number].id
+                old = Path(was, node) if was else self.shards[number].data / "cold"
+                yield f"{node} has another disk, and begins with an empty cold tier: remove {old}"
+        used = {self.record.disks[number] for number in range(self.count)}
+        for idle in (disk for disk in self.settings.cold_dirs if str(disk) not in used):
+            yield f"no shard uses {idle}, as each keeps its disk: raise --shards"
+
+
+def count_of(settings: NodeSettings) -> int:
+    """The number of members. ``auto`` gives each disk the same number."""
+    disks = max(1, len(settings.cold_dirs))
+    if settings.shards == AUTO:
+        return max(1, min(usable_cores(), MAX_SHARDS) // disks) * disks
+    return int(settings.shards or disks)
+
+
+def problems(settings: NodeSettings) -> Iterator[str]:
+    """The reasons why these settings cannot be divided."""
+    disks, count = settings.cold_dirs, count_of(settings)
+    if any(a.is_relative_to(b) or b.is_relative_to(a) for a, b in combinations(disks, 2)):
+        yield "cold_dir names a directory twice, or one inside another"
+    elif len(disks) > MAX_SHARDS:
+        yield f"cold_dir: at most {MAX_SHARDS} disks can be used"
+    elif count < len(disks):
+        yield f"each shard has one disk: {len(disks)} disks need --shards {len(disks)} or more"
+    else:
+        try:
+            lay_out(settings, Record())
+        except ValueError as error:
+            yield str(error)
+
+
+def lay_out(settings: NodeSettings, before: Record) -> Layout:
+    """ValueError says why a shard cannot have its id, its ports or its sizes."""
+    count = count_of(settings)
+    disks = _dealt([str(disk) for disk in settings.cold_dirs] or [BELOW_DATA], count, before)
+    record = Record(disks, min(before.kept, count), before.seeds)
+    layout = Layout(settings, count, dict.fromkeys(disks, settings), before, record)
+    if not layout.is_supervised:
+        return layout
+    _check_ports(settings, max(disks) + 1)
+    on_disk = Counter(disks[number] for number in range(count))
+    shards = {
+        number: _sized(_placed(settings, number, disk), on_disk[disk], len(on_disk))
+        if number < count
+        else _left_over(_placed(settings, number, disk), len(disks))
+        for number, disk in disks.items()
+    }
+    return replace(layout, shards=shards)
+
+
+def _dealt(given: list[str], count: int, before: Record) -> dict[int, str]:
+    """A shard keeps its disk while that is given, or while it is left over. Any other gets the disk
+    with the fewest shards."""
+    disks = {n: disk for n, disk in before.disks.items() if disk in given or n >= count}
+    for number in range(count):
+        used = Counter(disk for n, disk in disks.items() if n < count)
+        disks.setdefault(number, min(given, key=used.__getitem__))
+    return dict(sorted(disks.items()))
+
+
+def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
+    first = replace(
+        settings,
+        shards="",
+        shard_of=settings.id,
+        cold_dirs=(Path(disk),) if disk else (),
+        http="",
+        redis=_above(settings.redis, 1 + number),
+        shared_redis=settings.redis,
+    )
+    if not number:
+        return first
+    if len(node := f"{settings.id}.{number}") > MAX_NODE_ID_CHARS:
+        raise ValueError(f"{node} would exceed {MAX_NODE_ID_CHARS} characters: shorten --id")
+    return replace(
+        first,
+        id=node,
+        data=settings.data / "shards" / str(number),
+        listen=_above(settings.listen, number),
+        advertise=_above(settings.advertise, number),
+        direct=_above(settings.direct, number),
+        raft=_above(settings.raft, number),
+        peers=(),
+        join="" if settings.map else local_address(settings),
+    )
+
+
+def _sized(shard: NodeSettings, on_its_disk: int, disks: int) -> NodeSettings:
+    """Each disk gets an equal part of the machine's keys and sizes, and its shards divide that."""
+    parts = on_its_disk * disks
+    hot, warm, cold = (_part(shard, tier, parts) for tier in ("hot", "warm", "cold"))
+    if shard.weight / parts < 2 * MIN_WEIGHT:
+        raise ValueError(f"weight {shard.weight:g} is too small for so many shards")
+    return replace(shard, hot=hot, warm=warm, cold=cold, weight=shard.weight / parts)
+
+
+def _part(settings: NodeSettings, name: str, parts: int) -> TierSettings:
+    tier: TierSettings = getattr(settings, name)
+    if tier.capacity_bytes < parts * MiB:
+        raise ValueError(
+            f"the shards divide --{name}, and each needs 1MiB: give {parts}MiB or more"
+        )
+    return replace(tier, capacity_bytes=tier.capacity_bytes // parts)
+
+
+def _left_over(shard: NodeSettings, parts: int) -> NodeSettings:
+    """With the least weight it gives up its keys, like any member whose weight has changed."""
+    hot, warm, cold = (
+        replace(tier, capacity_bytes=max(MiB, tier.capacity_bytes // parts))
+        for tier in (shard.hot, shard.warm, shard.cold)
+    )
+    return replace(shard, hot=hot, warm=warm, cold=cold, weight=MIN_WEIGHT, shared_redis="")
+
+
+def local_address(settings: NodeSettings) -> str:
+    """Where a process of the same machine reaches this node."""
+    host, port = addresses.split(settings.listen)
+    if addresses.is_wildcard(host):
+        host = "::1" if ":" in host else "127.0.0.1"
+    return addresses.join(host, port)
+
+
+def _above(address: str, by: int) -> str:
+    if not address:
+        return ""
+    host, port = addresses.split(address)
+    if port + by >= 2**16:
+        raise ValueError(f"the shards need {by} ports above {address}: choose a lower one")
+    return addresses.join(host, port + by)
+
+
+def _check_ports(settings: NodeSettings, count: int) -> None:
+    wanted = (
+        ("listen", settings.listen, count),
+        ("direct", settings.direct, count),
+        ("raft", settings.raft * settings.has_vote, 1),
+        ("http", settings.http, 1),
+        ("redis", settings.redis, count + 1),
+    )
+    spans = [(name, *addresses.split(where), size) for name, where, size in wanted if where]
+    spans.sort(key=lambda span: span[2])
+    for (name, host, first, size), (other, its_host, port, _) in combinations(spans, 2):
+        is_same = host == its_host or any(map(addresses.is_wildcard, (host, its_host)))
+        if is_same and port < first + size:
+            raise ValueError(
+                f"with {count} shards {name} takes the ports {first} to {first + size - 1}, and "
+                f"{other} is at {port}: move --{other} or --{name}"
+            )

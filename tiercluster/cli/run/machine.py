@@ -1,0 +1,281 @@
+"""`start --shards`: the supervisor's processes, signals, files and threads.
+
+`layout.py` says what the shards are, and `supervision.py` what to do about them.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import pickle
+import shutil
+import signal
+import sys
+import threading
+import time
+import uuid
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import asdict
+from functools import partial
+from pathlib import Path
+from typing import assert_never
+
+import structlog
+
+from tiercluster.addresses import split
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cluster.client.admin import Admin
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.files import replace_file
+from tiercluster.node.control.actions import Log
+from tiercluster.node.inbox import Inbox
+from tiercluster.node.page.monitoring import Life
+from tiercluster.node.resources import raise_limit
+from tiercluster.node.security import load_node_keys
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers import member
+from tiercluster.node.workers.http import HttpPort
+from tiercluster.node.workers.logs import log_to_stderr
+from tiercluster.node.workers.machine_http import ANSWER_S, ask_all, machine_handler
+from tiercluster.node.workers.supervisor import Supervisor
+from tiercluster.tiermap import TIERS, Command, RemoveNode, Restore
+from tiercluster.tiermap.raft import lock_directory
+
+from . import supervision as decided
+from .children import Children, Ended, StopRequested
+from .layout import BELOW_DATA, MAX_SHARDS, Layout, Record, lay_out
+from .supervision import Action, Checked, Deleted, MapSeen, Supervision
+
+RECORD = "shards/record.json"
+MAX_RECORD_BYTES = 2**20
+CHECK_S = 5.0  # between two health checks of the shards
+LOOK_S, CALM_LOOK_S = 0.25, 30.0  # between two looks at the map: during a change, and otherwise
+SYSTEMD = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")  # meant for the supervisor only
+
+log = structlog.get_logger("tiercluster.machine")
+
+
+def open_machine(settings: NodeSettings) -> Layout | None:
+    """Deal the shards to their disks, and record that. None if a single process will do: it has no
+    shards, and none are left over."""
+    try:
+        if not (settings.shards or settings.cold_dirs or os.path.exists(settings.data / RECORD)):
+            return None
+        lock_directory((settings.data / RECORD).parent)  # until this process ends
+        layout = lay_out(settings, _read_record(settings.data))
+        if not layout.is_supervised:
+            _write_record(settings.data, layout.record)
+    except BlockingIOError as error:
+        text = f"another node runs on --data {settings.data}: give this one a directory of its own"
+        raise Stop(Code.FAILED, text) from error
+    except OSError as error:
+        raise _unusable(settings.data, error) from error
+    except ValueError as error:
+        raise Stop(Code.USAGE, str(error)) from error
+    for warning in layout.warnings():
+        print_note(f"warning: {warning}")
+    return layout if layout.is_supervised else None
+
+
+def _unusable(data: Path, error: OSError) -> Stop:
+    return Stop(Code.FAILED, f"cannot use --data {data}: {error.strerror or error}")
+
+
+def _read_record(data: Path) -> Record:
+    try:
+        with (data / RECORD).open("rb") as file:
+            found = json.loads(file.read(MAX_RECORD_BYTES))
+        disks = {int(number): os.fspath(disk) for number, disk in found["disks"].items()}
+        if not all(0 <= number < MAX_SHARDS for number in disks):
+            raise ValueError
+        seeds = tuple(seed for seed in found["seeds"] if split(seed))
+        return Record(disks, max(1, int(found["kept"])), seeds)
+    except FileNotFoundError:
+        return Record({0: BELOW_DATA} if (data / "cold").exists() else {})
+    except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError) as error:
+        remedy = "remove it, and start with the --shards and --cold-dir of the first start"
+        raise Stop(Code.FAILED, f"{data / RECORD} is damaged: {remedy}") from error
+
+
+def _write_record(data: Path, record: Record) -> None:
+    replace_file(data / RECORD, json.dumps(asdict(record)).encode())
+
+
+def supervise(layout: Layout, announce: Callable[[], None]) -> int:
+    """Run the shards until all have ended. Calls ``announce`` once all serve. Stop if any has
+    failed to start or to stop, or if all were removed."""
+    settings = layout.settings
+    try:
+        if settings.keys is not None:
+            load_node_keys(settings.keys, settings.id)
+        _write_record(settings.data, layout.record)
+    except ValueError as error:
+        raise Stop(Code.USAGE, str(error)) from error
+    except OSError as error:
+        raise _unusable(settings.data, error) from error
+    raise_limit()
+    log_to_stderr()
+    core = Supervision(layout, time.monotonic())
+    Machine(layout, core, announce).run()
+    if core.error:
+        raise Stop(core.code, core.error)
+    return Code.DONE
+
+
+class Machine:
+    """The shell around `Supervision`. Its other threads only read what the main one publishes."""
+
+    def __init__(self, layout: Layout, core: Supervision, announce: Callable[[], None]) -> None:
+        self._layout, self._settings, self._core = layout, layout.settings, core
+        self._announce = announce
+        self._children = Children()
+        self._events = self._children.events
+        self._view, self._life = core.view(), Life(time.monotonic(), "starting")
+        self._seeds, self._is_changing = core.seeds, True
+        self._commands: Inbox[Command | None] = Inbox(2 * MAX_SHARDS)  # None: look at the map
+        self._systemd = Supervisor(os.environ, lambda: self._life)
+        self._is_asked_to_stop = False
+
+    def run(self) -> None:
+        self._handle_signals()
+        if self._settings.http:
+            HttpPort(self._settings.http, partial(machine_handler, lambda: self._view)).start()
+        for work in (self._watch_map, self._check_health):
+            threading.Thread(target=work, daemon=True).start()
+        self._systemd.start()
+        with self._events.woken_by_signals():
+            while not self._core.is_over:
+                pause_s = min(CHECK_S, max(0.0, self._core.due - time.monotonic()))
+                self._turn(self._events.receive(pause_s), time.monotonic())
+
+    def _turn(self, event: object, now: float) -> None:
+        if isinstance(event, Ended):
+            self._close_input(event.node)
+        for action in self._core.handle(event, now):
+            self._carry_out(action)
+        was_changing, self._is_changing = self._is_changing, self._core.is_changing
+        self._view, self._seeds = self._core.view(), self._core.seeds
+        running = f"{len(self._children.running)} of {len(self._view.ports)} shards run"
+        self._life = Life(now, f"stopping: {running}" if self._core.is_stopping else running)
+        if self._is_changing and not was_changing:
+            self._commands.tell(None)
+
+    def _carry_out(self, action: Action) -> None:
+        match action:
+            case decided.Spawn(settings, lent_bytes):
+                self._spawn(settings, lent_bytes)
+            case decided.Signal(node, number):
+                if process := self._children.running.get(node):
+                    process.send_signal(number)
+            case decided.EndLoan(node):
+                self._write(node, b"\n")
+            case decided.Remove(node):
+                self._propose(partial(RemoveNode, node=node))
+            case decided.TakeBack(node):
+                self._propose(partial(Restore, node=node, tiers=TIERS))
+            case decided.Delete(number):
+                threading.Thread(target=self._delete, args=(number,), daemon=True).start()
+            case decided.Save(record):
+                try:
+                    _write_record(self._settings.data, record)
+                except OSError as error:  # the older one leads to the same end
+                    log.error("shards_not_recorded", error=str(error))
+            case decided.Announce():
+                self._announce()
+                self._systemd.notify("READY=1")
+            case Log(level, event, facts):
+                getattr(log, level)(event, **dict(facts))
+            case _:
+                assert_never(action)
+
+    # --- processes ------------------------------------------------------------------------------
+
+    def _spawn(self, settings: NodeSettings, lent_bytes: int) -> None:
+        command = sys.executable, "-P", "-m", member.__name__, settings.id
+        environment = {name: value for name, value in os.environ.items() if name not in SYSTEMD}
+        environment["PYTHONPATH"] = os.pathsep.join(path or os.getcwd() for path in sys.path)
+        try:
+            pid = self._children.spawn(settings.id, command, env=environment, bufsize=0)
+        except OSError as error:
+            log.error("shard_not_started", shard=settings.id, error=str(error))
+            self._events.tell(Ended(settings.id, member.Exit.CANNOT_START))
+            return
+        self._write(settings.id, pickle.dumps((settings, lent_bytes)))
+        cold = str(settings.cold_directory)
+        log.info("shard_started", shard=settings.id, pid=pid, listen=settings.listen, cold=cold)
+
+    def _write(self, node: str, data: bytes) -> None:
+        process = self._children.running.get(node)
+        if process is not None and process.stdin is not None:
+            with suppress(OSError):  # it has ended, and `Ended` follows
+                process.stdin.write(data)
+
+    def _close_input(self, node: str) -> None:
+        process = self._children.running.pop(node, None)
+        if process is not None and process.stdin is not None:
+            process.stdin.close()
+
+    def _handle_signals(self) -> None:
+        """As a node without shards: the first stops cleanly, the second at once."""
+
+        def pass_on(number: int, frame: object = None) -> None:
+            for process in list(self._children.running.values()):
+                process.send_signal(number)
+
+        def stop(number: int, frame: object) -> None:
+            if self._is_asked_to_stop:
+                pass_on(signal.SIGKILL)
+                os._exit(128 + number)
+            self._is_asked_to_stop = True
+            self._systemd.notify("STOPPING=1")
+            self._events.tell(StopRequested())
+
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, stop)
+        if self._settings.keys or self._settings.redis_secrets or self._systemd.is_present:
+            signal.signal(signal.SIGHUP, pass_on)
+
+    # --- threads, for what may block ------------------------------------------------------------
+
+    def _check_health(self) -> None:
+        while True:
+            time.sleep(CHECK_S)
+            self._events.tell(Checked(ask_all(self._view.ports, "/healthz", ANSWER_S)))
+
+    def _propose(self, make: Callable[..., Command]) -> None:
+        by = f"the supervisor of {self._settings.id}"
+        self._commands.tell(make(id=uuid.uuid4().hex, by=by, time=time.time()))
+
+    def _watch_map(self) -> None:
+        """A command that fails is asked for again, for as long as the map does not show it."""
+        while True:
+            first = self._commands.receive(LOOK_S if self._is_changing else CALM_LOOK_S)
+            commands = [one for one in (first, *self._commands.drain()) if one is not None]
+            if self._seeds:
+                with suppress(TierclusterError, ValueError), self._admin() as admin:
+                    self._follow(admin, commands)
+
+    def _follow(self, admin: Admin, commands: list[Command]) -> None:
+        while True:
+            for command in commands:
+                admin.propose(command)
+            self._events.tell(MapSeen(admin.hello()))
+            if not self._is_changing:
+                return
+            time.sleep(LOOK_S)
+            commands = [one for one in self._commands.drain() if one is not None]
+
+    def _admin(self) -> Admin:
+        """With the keys as they are now."""
+        directory = self._settings.keys
+        keys = load_node_keys(directory, self._settings.id).for_links if directory else None
+        return Admin(self._seeds, keys=keys)
+
+    def _delete(self, number: int) -> None:
+        shard = self._layout.shards[number]
+        for directory in (shard.cold_directory, shard.data):
+            shutil.rmtree(directory, ignore_errors=True)
+            if os.path.exists(directory):
+                log.warning("directory_not_removed", shard=shard.id, directory=str(directory))
+        self._events.tell(Deleted(number))

@@ -1,0 +1,63 @@
+"""What a machine tells monitors: the answers of its shards, put together."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+
+Answers = Mapping[str, tuple[int, bytes] | None]  # status and body by shard; None: no answer
+# These describe the cluster and not the shard that says so. They get no label, and appear once.
+OF_THE_CLUSTER = frozenset(
+    ("tiercluster_finding", "tiercluster_tier_state", "tiercluster_node_state")
+)
+_HELP = "# HELP "
+_SAMPLE = re.compile(r"(\w+)(?:\{(.*)\})? (\S+)")
+
+
+def verdict(answers: Answers, is_possible: bool = True) -> tuple[int, bytes]:
+    """/healthz or /readyz: 200 if any shard says so, as a sick one must not take the others with
+    it. The body has a line for each."""
+    lines = (
+        node.encode() + b": " + (answer[1] if answer else b"does not answer\n")
+        for node, answer in answers.items()
+    )
+    is_well = is_possible and any(answer and answer[0] == 200 for answer in answers.values())
+    return 200 if is_well else 503, b"".join(lines)
+
+
+def merged_metrics(answers: Answers, restarts: Mapping[str, int], refused: int) -> bytes:
+    """/metrics: each family once, with the samples of all shards, which have the label ``shard``.
+    ``refused``: the connections that the machine's own port has turned away."""
+    families: dict[str, dict[str, None]] = {}
+    family = ""
+    for node, answer in answers.items():
+        for line in answer[1].decode().splitlines() if answer else ():
+            if line.startswith(_HELP):
+                family = line.split()[2]
+            is_plain = line.startswith("#") or family in OF_THE_CLUSTER
+            families.setdefault(family, {})[line if is_plain else _labelled(line, node)] = None
+    lines = [line for its in families.values() for line in its]
+    return "".join(f"{line}\n" for line in (*lines, *_own(answers, restarts, refused))).encode()
+
+
+def _labelled(line: str, node: str) -> str:
+    sample = _SAMPLE.fullmatch(line)
+    if sample is None:
+        return ""
+    name, labels, value = sample.groups()
+    return f'{name}{{shard="{node}"{"," if labels else ""}{labels or ""}}} {value}'
+
+
+def _own(answers: Answers, restarts: Mapping[str, int], refused: int) -> Iterator[str]:
+    yield from _head("shard_up", "gauge", "Whether this shard has answered")
+    for node, answer in answers.items():
+        yield f'tiercluster_shard_up{{shard="{node}"}} {int(answer is not None)}'
+    yield from _head("shard_restarts_total", "counter", "How often its process was started again")
+    for node in answers:
+        yield f'tiercluster_shard_restarts_total{{shard="{node}"}} {restarts.get(node, 0)}'
+    yield from _head("http_clients_refused_total", "counter", "At the limits of this port")
+    yield f"tiercluster_http_clients_refused_total {refused}"
+
+
+def _head(name: str, kind: str, text: str) -> tuple[str, str]:
+    return f"{_HELP}tiercluster_{name} {text}", f"# TYPE tiercluster_{name} {kind}"

@@ -1,0 +1,92 @@
+"""One shard of a machine: ``python -m tiercluster.node.workers.member ID``.
+
+An ordinary node, which only `cli/run/machine.py` starts. Its input begins with its settings, and
+with how much disk it is lent; a further byte ends that loan, and the end of the input stops it. Its
+output has a line ``http ADDRESS``, then ``ready``, or ``error TEXT``.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import signal
+import sys
+import threading
+import time
+from contextlib import suppress
+from dataclasses import replace
+from enum import IntEnum
+
+from tiercluster.node.settings import NodeSettings
+
+from .process import Dismissed, MainMessage, Node, StartError, WrongSettings, run_node
+
+HTTP = "127.0.0.1:0"  # for the supervisor only
+AGAIN_S = 0.1
+
+
+class Exit(IntEnum):
+    DONE = 0  # with its cluster, or with its supervisor
+    FAILED = 1
+    WRONG_SETTINGS = 2
+    CANNOT_START = 3
+    DISMISSED = 4
+    TERMINATED = 5  # cleanly, on SIGTERM
+
+
+def main() -> Exit:
+    # A terminal signals the whole group, and the supervisor passes on what it means.
+    for number in (signal.SIGINT, signal.SIGHUP):
+        signal.signal(number, signal.SIG_IGN)
+    try:
+        with open(0, "rb", buffering=0, closefd=False) as pipe:
+            settings, lent_bytes = pickle.load(pipe)  # noqa: S301 - from our parent
+    except (EOFError, pickle.UnpicklingError):  # the supervisor is gone
+        return Exit.DONE
+    try:
+        return _run(replace(settings, http=HTTP), lent_bytes)
+    except StartError as error:
+        _say(f"error {error}")
+        codes = {WrongSettings: Exit.WRONG_SETTINGS, Dismissed: Exit.DISMISSED}
+        return codes.get(type(error), Exit.CANNOT_START)
+
+
+def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
+    terminated = threading.Event()
+
+    def attend(node: Node) -> None:
+        # A second SIGTERM means nothing: systemd may signal the shards beside their supervisor.
+        def stop(number: int, frame: object) -> None:
+            if not node.control.is_stopping:
+                terminated.set()
+                node.stop()
+
+        def renew(number: int, frame: object) -> None:
+            if not node.inbox:
+                node.inbox.tell(MainMessage.RENEW_KEYS)
+
+        signal.signal(signal.SIGTERM, stop)
+        signal.signal(signal.SIGHUP, renew)
+        node.lend_disk(lent_bytes)
+        threading.Thread(target=_read_input, args=(node,), name="stdin", daemon=True).start()
+        _say(f"http {node.http_address}")
+
+    if run_node(settings, lambda _: _say("ready"), attend):
+        return Exit.FAILED
+    return Exit.TERMINATED if terminated.is_set() else Exit.DONE
+
+
+def _read_input(node: Node) -> None:
+    while os.read(0, 1):
+        while not node.lend_disk(0):
+            time.sleep(AGAIN_S)
+    node.stop()
+
+
+def _say(line: str) -> None:
+    with suppress(OSError):  # the supervisor is gone
+        os.write(1, f"{' '.join(line.split())}\n".encode(errors="replace"))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
