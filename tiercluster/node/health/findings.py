@@ -271,7 +271,7 @@ def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
     if shared := domains.shared_votes(tier_map):
         share = f"{len(shared.voters)} of {len(tier_map.raft_voters or tier_map.voters)} voters"
         text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
-        advice = "it takes voters in three zones, or on three hosts, to outlive any one"
+        advice = "spread three or five voters over at least three zones, or hosts"
         if shared.instead is not None:
             advice = f"`tiercluster voter replace {shared.voters[-1].id} {shared.instead.id}`"
         yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)

@@ -288,3 +288,19 @@ def test_a_member_watches_the_writes_before_it_takes_over_unless_there_are_none(
     assert witness.ready_at(5.0) == 5.0
     witness.written_at = 5.2
     assert witness.ready_at(5.0) == 5.0 + WATCH_S
+
+
+def test_a_new_owner_without_entries_relies_on_a_replica_outside_the_lost_host() -> None:
+    """n1 and n3 die together, and n1 is voted out first. Its successor, n2, was apart from it."""
+    one, three = (replace(m, host="a") for m in (N1, N3))
+    two, four = replace(N2, host="b", apart=("n1",)), replace(N4, host="b")
+    before = map_of(1, one, two, three, four)
+    state = state_after(before, node="n4")
+    slots = [
+        s for s in slots_where(state, "n1", "n3", "n4") if ring_of(before).preference(s)[1] == "n2"
+    ]
+    since = [state.since[slot] for slot in slots]
+    state.use_map(map_of(2, down(one, 2), replace(two, apart=(), catching_up=("n1",)), three, four))
+    assert slots
+    assert all(keeps(state, slot) for slot in slots)
+    assert [state.since[slot] for slot in slots] == since
