@@ -178,6 +178,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.PEER_RECOVERED: lambda: plain(wire.Recovered(TEXT, TEXT, 1, TEXT, 1)),
     Kind.REPLICATE: replicate,
     Kind.FILL: lambda: plain(wire.Fill("n2", "", "", SLOTS * 9)),
+    Kind.REPLICA_VERSIONS: lambda: plain(wire.ReplicaVersions(SLOTS * 9, 0, 0)),
     Kind.LOCKS_QUERY: lambda: plain(wire.LocksQuery(0)),
     Kind.LOCKS_REPORT: locks,
 }

@@ -70,6 +70,8 @@ KINDS = {
     "Scan": Kind.SCAN,
     "DeletePrefix": Kind.DELETE_PREFIX,
     "Fault": Kind.FAULT,
+    "ReplicaGet": Kind.REPLICA_GET,
+    "ReplicaKeys": Kind.REPLICA_KEYS,
 }
 
 

@@ -29,6 +29,7 @@ NODES = {
     Kind.PEER_PACE,
     Kind.REPLICA_GET,
     Kind.REPLICA_KEYS,
+    Kind.REPLICA_VERSIONS,
     Kind.REPLICATE,
     Kind.FILL,
     Kind.LOCKS_QUERY,

@@ -308,6 +308,18 @@ class ReplicaPage(Result):
 
 
 @message
+class Offer(Result):
+    """The ``versions`` of the entries on a replica's disk, ``counts`` of them for each of the
+    ``slots``, and where its next page begins; ``slot`` -1: the end."""
+
+    slots: Int32s
+    counts: Int32s
+    versions: Int64s
+    slot: int
+    word: Unsigned
+
+
+@message
 class Count(Result):
     count: int
     cursor: int
@@ -671,6 +683,8 @@ class Replicate(Fields):
     element per op; ``names`` has 20 bytes per op (client, request id, ms left) or is empty. After
     these ops, entries with ``prefix`` up to ``cleared_version`` are gone from the ``cleared``
     slots, and the ``filled`` slots have been sent completely, as asked for with ``ticket``.
+    ``kept``: versions of an `Offer` that are current after these ops, with their ``kept_ttls``.
+    ``kept_spans`` has four numbers for each run of them: slot, first and last word, and count.
     ``resync``: the receiver must discard its entries from this owner.
     ``sent_ms``: the time of sending on the receiver's clock, from which ``ttls`` count; 0 if
     unknown. ``position``: how many bytes the owner has queued for more than one replica so far;
@@ -697,6 +711,9 @@ class Replicate(Fields):
     ticket: Unsigned = 0
     position: Unsigned = 0
     settled: Unsigned = 0
+    kept: Int64s = ()
+    kept_ttls: Ttls = ()
+    kept_spans: Int64s = ()
 
     def check(self, body_bytes: int) -> None:
         count = len(self.keys)
@@ -708,6 +725,12 @@ class Replicate(Fields):
             raise WireError("a replicate with an unknown kind or invalid version")
         if len(self.names) not in (0, count * NAME_BYTES):
             raise WireError("a replicate whose names do not match")
+        if self.kept or self.kept_spans or self.kept_ttls:
+            counts, is_whole = self.kept_spans[3::4], len(self.kept_spans) % 4 == 0
+            if not (is_whole and _add_up(counts, len(self.kept))):
+                raise WireError("a replicate whose kept versions do not match their spans")
+            if len(self.kept) != len(self.kept_ttls):
+                raise WireError("a replicate whose kept versions do not match their times")
 
 
 @message
@@ -736,6 +759,15 @@ class ReplicaKeys(Fields):
     """A page of a replica's keys with this prefix and slots, from ``slot`` and ``word`` on."""
 
     prefix: bytes
+    slots: Int32s
+    slot: Unsigned
+    word: Unsigned
+
+
+@message
+class ReplicaVersions(Fields):
+    """A page of the versions on a replica's disk in these slots, from ``slot`` and ``word`` on."""
+
     slots: Int32s
     slot: Unsigned
     word: Unsigned
@@ -803,6 +835,7 @@ class Kind(IntEnum):
     NEAR_LEASE = 29, NearLease, NearGrant, Role.CLIENT, Route.NEAR_CACHE
     INVALIDATE = 30, None, Invalidated
     PEER_PING = 40, Ping, Pong, Role.NODE, Route.HEARTBEATS
+    REPLICA_VERSIONS = 41, ReplicaVersions, Offer, Role.NODE, Route.ENGINE
     REPLICA_GET = 42, ReplicaGet, Values, Role.NODE, Route.ENGINE
     REPLICA_KEYS = 43, ReplicaKeys, ReplicaPage, Role.NODE, Route.ENGINE
     REPLICATE = 44, Replicate, Confirmed, Role.NODE, Route.ENGINE

@@ -27,7 +27,9 @@ NO_BLOCK = 1 << 62
 
 class PackedEntries:
     """``unreleased``: rows that were cut from the index, but still count as alive in their blocks.
-    ``dropped_from``: the lowest block dropped from memory since the index was last pruned."""
+    ``dropped_from``: the lowest block dropped from memory since the index was last pruned.
+    ``unchecked``: the slots whose entries from before a gap wait for a check; in any other slot
+    the sweep removes them."""
 
     def __init__(self, settings: NodeSettings) -> None:
         self.packer = Packer()
@@ -40,6 +42,7 @@ class PackedEntries:
         self.index = PackedIndex(self.numbers)
         self.unreleased: deque[Part] = deque()
         self.dropped_from = NO_BLOCK
+        self.unchecked: set[int] = set()
 
     def locate(self, address: int) -> tuple[int, int, int]:
         """The entry's place (WARM, COLD or GONE), its block's serial (0: it is in memory), and the
@@ -80,6 +83,7 @@ class PackedEntries:
         """Forget everything in these slots, at once."""
         for slot in slots:
             self.unreleased += self.index.cut(slot, ALL_WORDS)
+            self.unchecked.discard(slot)
 
     def release(self, address: int) -> bool:
         """The entry is dead; False if it was already."""

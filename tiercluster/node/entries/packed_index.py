@@ -3,6 +3,7 @@
     word:     hash of the namespace (39 bits) | hash of the key (24)
     location: more of the key's hash (24)     | address (40)
     expiry:   monotonic seconds. It is stored nowhere else, so a touch needs no disk.
+              UNCHECKED hides a row, as if it had expired, until its owner gives it a time again.
 
 A slot's rows are sorted by word, so those of a namespace are neighbours. The key in the block is
 compared on every read: a row can be wrong about what is there, never about a value.
@@ -13,13 +14,14 @@ from __future__ import annotations
 import math
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from operator import attrgetter
 
 from xxhash import xxh3_64_intdigest
 
 from tiercluster.node.tiers.blocks import MOST_ENTRIES
+from tiercluster.node.tiers.entry import UNCHECKED
 from tiercluster.node.tiers.warm import Numbers
 
 WORD_BITS, TAG_BITS, ADDRESS_BITS = 63, 24, 40
@@ -144,6 +146,19 @@ class PackedIndex:
                 address = self.address(part.locations[at])
                 yield part.words[at], address, part.expiries[at] + self.shift_s
 
+    def doubt(self, slot: int) -> None:
+        """Make all rows of the slot unchecked."""
+        for part in self.parts.get(slot, ()):
+            part.earliest, part.expiries = UNCHECKED, array("d", (UNCHECKED,)) * len(part.words)
+
+    def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> None:
+        """Give rows in this range their expiries, by address."""
+        for part, start, stop in self._spans(slot, words):
+            for at in range(start, stop):
+                if (expires := expiries.get(self.address(part.locations[at]))) is not None:
+                    part.expiries[at] = expires - self.shift_s
+                    part.earliest = min(part.earliest, part.expiries[at])
+
     def cut(self, slot: int, words: range) -> list[Part]:
         """Remove the rows in this range at once, and return them."""
         if words == ALL_WORDS:
@@ -154,7 +169,13 @@ class PackedIndex:
         return gone
 
     def prune(
-        self, slot: int, part: Part, before: float, sure: range, is_dead: Callable[[int], bool]
+        self,
+        slot: int,
+        part: Part,
+        before: float,
+        sure: range,
+        is_dead: Callable[[int], bool],
+        spares_unchecked: bool = False,
     ) -> list[int]:
         """Remove the rows that expired ``before`` or are dead, and return their addresses. Those in
         the blocks ``sure`` are known not to be dead."""
@@ -164,7 +185,7 @@ class PackedIndex:
         gone = [
             at
             for at, (location, expires) in rows
-            if expires <= before
+            if (expires <= before and not (spares_unchecked and expires == UNCHECKED))
             or (location - first & _ADDRESS_MASK >= size and is_dead(self.address(location)))
         ]
         addresses = [self.address(part.locations[at]) for at in gone]

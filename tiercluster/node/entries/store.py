@@ -19,7 +19,7 @@ from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import COLD, GONE, HOT, WARM, Entry
+from tiercluster.node.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.tiers.eviction import MOST_FREQ
 from tiercluster.node.tiers.hot import HotTier
 
@@ -286,9 +286,14 @@ class EntryStore:
         directory = self.directory
         before, directory.floors, directory.era = directory.floors, list(floors), era
         directory.kept = [slot for slot, floor in enumerate(floors) if floor != NOBODYS]
-        hidden = [slot for slot, floor in enumerate(floors) if floor > before[slot]]
-        self.packed.forget_slots(hidden)
-        self.clears.forget_slots(hidden)
+        self.doubt([slot for slot, floor in enumerate(floors) if floor > before[slot]])
+
+    def doubt(self, slots: Sequence[int]) -> None:
+        """Hide the packed entries of these slots, until their owners say which are current."""
+        for slot in self.packed.index.parts.keys() & slots:
+            self.packed.index.doubt(slot)
+            self.packed.unchecked.add(slot)
+        self.clears.forget_slots(slots)
 
     def seal(self) -> None:
         """Keep the entries for the next process. This one owns no slot any more, so a write that
@@ -323,7 +328,9 @@ class EntryStore:
         """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""
         if row := self.directory.rows[slot].get(key):
             self.hot.expires[row] = expires
-        elif found := self.packed.index.find(key, slot):
+        # 1. We have x = 1 from before a gap, in which x = 2 was written.
+        # 2. A client touches x. With that time in its row, x = 1 would be visible again.
+        elif (found := self.packed.index.find(key, slot)) and found[1] != UNCHECKED:
             self.packed.index.put(key, slot, found[0], expires)
 
     def forget(self, key: bytes, slot: int) -> None:

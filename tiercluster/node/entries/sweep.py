@@ -90,7 +90,8 @@ class ExpirySweep:
                     if is_due and part in index.parts.get(slot, ()):
                         end = min(dropped_from, packed.numbers.last + 1)
                         sure = range(disk.lowest or packed.warm.blocks.first, end)
-                        gone = index.prune(slot, part, before, sure, packed.is_dead)
+                        spares = slot in packed.unchecked
+                        gone = index.prune(slot, part, before, sure, packed.is_dead, spares)
                         self.swept += sum(map(packed.release, gone))
                         rows = len(part.words) + DEAD_ROWS * len(gone)
                     yield PART_ROWS + rows

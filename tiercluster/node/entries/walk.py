@@ -7,7 +7,7 @@ entries of the prefix's namespace are read.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from heapq import merge, nsmallest
 from operator import itemgetter
@@ -48,6 +48,8 @@ class Listing:
     enough: int = PAGE
     most: int = PAGE
     gives_up: bool = True  # entries in a tier that is out; else the page is not known
+    until: int = END  # the latest end
+    skips: Container[object] = ()  # addresses
     end: int = END
     rounds: int = MOST_ROUNDS
     hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
@@ -79,6 +81,7 @@ class Walk:
                 then(now)
 
         self._choose(listing, now)
+        listing.end = min(listing.end, listing.until)
         unread = [below for below in listing.below if below.address not in listing.fetched]
         until = now + PATIENCE_S
         self._reads.start(Reading(unread, listing.fetched, arrived, until, listing.heads), now)
@@ -101,9 +104,12 @@ class Walk:
             hot = nsmallest(2 * listing.most, [one for one in hot if one[0] >= start])
             packed: Iterable[_Row] = store.packed.index.rows(slot, span)
             for word, which, expires in merge(hot, packed, key=itemgetter(0)):
-                if word != last and (count >= listing.most or size_bytes >= PORTION_BYTES):
+                is_full = word != last and (count >= listing.most or size_bytes >= PORTION_BYTES)
+                if is_full or base + word >= listing.until:
                     listing.end = base + word
                     return
+                if which in listing.skips:
+                    continue
                 count, last = count + 1, word
                 if isinstance(which, bytes):
                     listing.hot.append((slot, entry := store.hot.entry(rows[which])))

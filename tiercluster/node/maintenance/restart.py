@@ -2,7 +2,8 @@
 
     Shutdown: sweeping --> moving --all moved, or the grace is over--> settling --> closing --> over
     Startup:  opening --> waiting to be in the map --the marker is our predecessor's--> adopted
-                                                   --there is none, or another's--> wiped
+                                                   --another of this cluster--> adopted, unchecked
+                                                   --there is none, or a stranger's--> wiped
 
 The store is closed with a marker, which says that the index beside it is valid. The index has the
 slots that the node owned or replicated when its store was *sealed*: just before a map took them
@@ -251,7 +252,25 @@ class Startup:
 
     def _not_trusted(self, opened: ColdOpened, now: float) -> None:
         """The disk has no marker, or its entries may have changed since it was closed."""
-        self.wipe(now)
+        store, every = self._store, range(SLOTS)
+        is_of_use = self._may_be_checked(opened) and store.tier_health.tiers[COLD].is_usable
+        # A key that is in hot must have no row. One may be there if the disk has opened late.
+        if (
+            is_of_use
+            and not store.held
+            and restore(store, opened.index, every, self._wall.offset_s)
+        ):
+            store.doubt(every)
+        else:
+            self.wipe(now)
+
+    def _may_be_checked(self, opened: ColdOpened) -> bool:
+        """Whether the versions on the disk mean what they mean to the owners. A cluster that was
+        founded anew, or whose voters were recovered, may give them out a second time."""
+        if opened.marker is None:
+            return False
+        then, now = holding_in(opened.index).map, self._view.map
+        return (then.founded, then.recovery) == (now.founded, now.recovery)
 
     def adopt(self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float) -> None:
         """Restore the index of the entries on disk, except those in other nodes' slots. Call this
@@ -282,7 +301,7 @@ class Startup:
 
 # --- the saved index ------------------------------------------------------------------------------
 
-_ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares"
+_ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
 _COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
 _FIGURES = "size_bytes", "live_bytes", "ahead_bytes", "count", "first", "oldest", "hand", "longest"
 

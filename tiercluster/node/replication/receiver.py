@@ -5,11 +5,16 @@ new as the sender's and shows it as the owner. The changes go into the directory
 own entries, but clients cannot read them until this node owns the slot.
 
 For the slots that are incomplete here, it asks their owners for a `refill`; not for those in which
-it only stands in for a member that restarts (`StandIns`).
+it only stands in for a member that restarts (`StandIns`). Entries from before a gap wait for
+that refill, which may `check` them:
+
+    unchecked --the owner says that it is current--> visible
+        '--its slot is filled, or is not to be held, or nothing comes for UNCHECKED_S--> removed
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import repeat
@@ -34,10 +39,10 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Stored,
 )
-from tiercluster.cluster.protocol.routing import holders, ring_of, slots_of
+from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, slots_of
 from tiercluster.node.changes import BY_KEY, NO_NAME, Batch, read_name, sets_in
 from tiercluster.node.effects import Answer, Outbox, Remembered, ToPeer
-from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.store import NOBODYS, EntryStore
 from tiercluster.node.entries.sweep import Purge
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import integer_of
@@ -47,15 +52,17 @@ from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, TierMap
 
+from .check import Checks
 from .refill import Refill
 from .replica_state import ReplicaState
-from .stream import Op
+from .stream import Op, keeps_in
 from .tail import Tail
 
 REQUEST_AGAIN_S = 1.0  # for slots that have not been filled
 REQUEST_SOON_S = 0.1  # while no messages arrive
 RESTART_S = 90.0  # for so long a member is expected after a clean stop
 FILLED_S = 900.0  # and for so long if it is back, and fills
+UNCHECKED_S = 900.0  # without a step of any refill; then unchecked entries are given up
 
 _PUT, _DROP = int(OpKind.PUT), int(OpKind.DROP)
 _BEHIND = "this node has not applied that map yet"
@@ -92,6 +99,7 @@ class ReplicationReceiver:
         refill: Refill,
         contact: Contact,
         tail: Tail,
+        checks: Checks,
     ) -> None:
         self._node = node
         self._store = store
@@ -102,6 +110,8 @@ class ReplicationReceiver:
         self._refill = refill
         self._contact = contact
         self._tail = tail
+        self._checks = checks
+        self._checks_due = math.inf
         self._floors = list(replica_state.floors)  # when the tail was last compared with them
         self._stand_ins = StandIns(node)
         self._view = view
@@ -134,6 +144,21 @@ class ReplicationReceiver:
         if slots:
             state.doubt(slots, now)
             self._store.set_floors(state.floors, state.era)
+
+    def release_unchecked(self, now: float) -> None:
+        """Give up the unchecked entries for which no check will come."""
+        packed, floors, me = self._store.packed, self._store.directory.floors, self._view.me
+        if not packed.unchecked or self._store.is_sealed:
+            self._checks_due = math.inf
+            return
+        self._checks_due = min(self._checks_due, now + UNCHECKED_S)
+        is_late = now > self._checks_due
+        # A member that fills may get more slots, or get them back.
+        is_expected = me is not None and me.fills and not self._view.is_of_predecessor
+        others = {slot for slot in packed.unchecked if floors[slot] == NOBODYS}
+        if is_late or not is_expected:
+            packed.forget_slots(others)
+        packed.unchecked &= set() if is_late else others | self._store.completeness.incomplete
 
     # --- messages from owners -------------------------------------------------------------------
 
@@ -201,7 +226,13 @@ class ReplicationReceiver:
         self._replica_state.witness.message_from(message.node, now)
         if message.names != bytes(len(message.names)):  # those of a refill are NO_NAME
             self._replica_state.witness.written_at = now
-        columns, clear = self._apply_ops(message, body, now), None
+        sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
+        columns, clear = self._apply_ops(message, body, sent_at, now), None
+        for keep in keeps_in(message, sent_at) if message.kept else ():
+            if 0 <= keep.slot < SLOTS and self._replica_state.owner_of(keep.slot) == message.node:
+                self._checks.keep(keep)
+        if message.kept or message.filled:
+            self._checks_due = now + UNCHECKED_S
         if message.cleared and message.prefix:
             table = enumerate(self._replica_state.table)
             its = {s for s, who in table if who[:1] == (message.node,) and self._node in who}
@@ -214,18 +245,18 @@ class ReplicationReceiver:
             self._tail.settle(message.incarnation, message.settled)
         if message.filled:
             self._replica_state.filled(message.node, message.filled, message.ticket)
+            self._store.packed.unchecked.difference_update(message.filled)
             complete = set(message.filled) - self._store.completeness.incomplete
             for op in self._tail.pop_orphans(complete):
                 self._store.forget(op.key, op.slot)
         self._tiering.make_room(now)
 
-    def _apply_ops(self, message: Replicate, body: bytes, now: float) -> Batch:
+    def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
         tiering, slots, values = (
             self._tiering,
             slots_of(message.keys),
             values_of(body, message.sizes),
         )
-        sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         expiries = [NEVER] * len(slots)
         if message.ttls.count(None) < len(slots):
             expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.ttls]
@@ -280,6 +311,7 @@ class ReplicationReceiver:
     def tick(self, now: float) -> None:
         """Ask the owners for the entries of incomplete slots, if there is room for them."""
         me = self._view.me
+        self.release_unchecked(now)
         if self._replica_state.is_whole or me is None:
             self.is_asking = self.is_put_off = False
             return

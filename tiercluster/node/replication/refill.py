@@ -1,6 +1,6 @@
 """Makes slots complete, whatever made them incomplete (`Completeness`). The owner does it.
 
-    for a replica that asks:  a page of keys --> their entries --> into its stream
+    for a replica that asks:  what it has (`check`) --> a page of the other keys --> into its stream
     for itself:               a page of the replicas' keys --> those that it lacks --> stored
 
 Keys and entries are looked up as for a client, so an owner that is incomplete itself passes on what
@@ -26,6 +26,7 @@ from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import GONE, REMOTE
 
+from .check import Check, Checks, Same
 from .replica_reads import ReplicaReads
 from .sender import ReplicationSender
 
@@ -39,7 +40,8 @@ _SELF = ""  # in place of a node
 @dataclass(slots=True, eq=False)
 class _Fill:
     """The refill of one node. ``tickets``: by slot that is still to come. ``page``: the slots of
-    the page at work, which ends at ``position``; ``keys`` are left of it."""
+    the page at work, which ends at ``position``; ``keys`` are left of it. ``check``: of this page,
+    and perhaps of the next ones."""
 
     node: str
     epoch: int  # of the stream
@@ -48,6 +50,7 @@ class _Fill:
     position: int = 0
     keys: Keys = field(default_factory=list)
     seen: Fetched = field(default_factory=dict)
+    check: Check | None = None
     is_busy: bool = False
     due: float = 0.0
 
@@ -63,6 +66,7 @@ class Refill:
         walk: Walk,
         replicas: ReplicaReads,
         sender: ReplicationSender,
+        checks: Checks,
     ) -> None:
         self._store = store
         self._completeness = store.completeness
@@ -71,6 +75,7 @@ class Refill:
         self._walk = walk
         self._replicas = replicas
         self._sender = sender
+        self._checks = checks
         self._fills: dict[str, _Fill] = {}
         self._no_outage_at = 0.0  # when no tier with entries was out
         self.entries = self.bytes = 0
@@ -85,7 +90,8 @@ class Refill:
         # 1. A node asks for a slot, and gets the first half of its entries.
         # 2. It loses a tier, with some of them, and asks again with a newer ticket.
         # 3. The second half arrives. With the newer ticket the slot would count as complete.
-        fill.tickets.update(dict.fromkeys(set(slots).difference(fill.page), ticket))
+        begun = fill.page, fill.check.offered if fill.check else ()
+        fill.tickets.update(dict.fromkeys(set(slots).difference(*begun), ticket))
         self._sender.note_room(node)
 
     def stop(self) -> None:
@@ -139,15 +145,28 @@ class Refill:
 
     def _list(self, fill: _Fill, now: float) -> None:
         if not any(slot >= fill.position >> WORD_BITS for slot in fill.tickets):
-            fill.position = 0
+            fill.position, fill.check = 0, None
         fill.page = sorted(slot for slot in fill.tickets if slot >= fill.position >> WORD_BITS)
-        listing = Listing(b"", fill.page, fill.position, False, PORTION, PORTION)
-        listing.gives_up = self.gives_up(now)
-        listed = partial(self._listed, fill, listing.fetched)
-        if fill.node:
-            self._walk.keys(listing, listed, now)
+        check = fill.check
+        if not fill.node:
+            self._replicas.keys(b"", fill.page, fill.position, partial(self._listed, fill, {}), now)
+        elif check is None or not check.slots.issuperset(fill.page):
+            self._checks.ask(fill.node, fill.page, fill.position, partial(self._offered, fill), now)
+        elif check.position < check.end:
+            self._checks.compare(check, partial(self._compared, fill, check), now)
         else:
-            self._replicas.keys(b"", fill.page, fill.position, listed, now)
+            listing = Listing(b"", fill.page, fill.position, False, PORTION, PORTION)
+            listing.gives_up = self.gives_up(now)
+            listing.until, listing.skips = check.end, check.kept
+            self._walk.keys(listing, partial(self._listed, fill, listing.fetched), now)
+
+    def _offered(self, fill: _Fill, check: Check | None, now: float) -> None:
+        fill.check, fill.is_busy, fill.due = check, False, now if check else now + PAUSE_S
+
+    def _compared(self, fill: _Fill, check: Check, same: list[Same], now: float) -> None:
+        fill.is_busy = False
+        if self._fills.get(fill.node) is fill:
+            self._checks.vouch(check, same)
 
     def _listed(
         self, fill: _Fill, seen: Fetched, page: tuple[list[bytes], int] | None, now: float
@@ -177,12 +196,16 @@ class Refill:
         fill.is_busy = False
         if self._fills.get(fill.node) is not fill:
             return
-        keys, fill.keys = fill.keys, []
+        keys, fill.keys, check, same = fill.keys, [], fill.check, list[Same]()
         for (key, slot), one in zip(keys, outcomes, strict=True):
             if isinstance(one, Unknown):
                 fill.keys.append((key, slot))
+            elif one is not None and check and check.has(slot, one.version):
+                same.append((slot, one.version, one.expires))
             elif one is not None and (fill.node or one.place == REMOTE):
                 self._copy(fill.node, key, slot, one, now)
+        if check:
+            self._checks.vouch(check, same)
         self._tiering.make_room(now)
         if not fill.keys:
             self._end_page(fill)
@@ -200,6 +223,8 @@ class Refill:
     def _end_page(self, fill: _Fill) -> None:
         done = tuple(slot for slot in fill.page if slot + 1 << WORD_BITS <= fill.position)
         fill.page = fill.page[len(done) :]
+        if fill.check and fill.position >= fill.check.end:
+            fill.check = None
         fill.position %= END
         ticket = min(map(fill.tickets.pop, done), default=0)
         if fill.node:

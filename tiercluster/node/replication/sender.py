@@ -29,14 +29,15 @@ from tiercluster.node.membership.contact import Contact
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
-from .stream import OP_BYTES, HeldAnswers, Message, Op, Stream, cost_of, key_of
+from .stream import OP_BYTES, HeldAnswers, Keep, Message, Op, Stream, cost_of, key_of
 from .tail import Tail
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
 MOST_UNSETTLED_BYTES = 64 * 2**20  # that a replica may have and another lack; then writes are shed
 
 _PUT, _DROP, _TOUCH = map(int, (OpKind.PUT, OpKind.DROP, OpKind.TOUCH))
-_OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS))  # about slots that are not ours
+# About slots that are not ours.
+_OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
 _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
 
 
@@ -223,6 +224,10 @@ class ReplicationSender:
         ops = (op for message in self._unconfirmed() for op in message.ops)
         return [op.key for op in ops if op.kind == _PUT and op.slot in slots]
 
+    def unconfirmed_versions(self) -> set[int]:
+        """The versions of the values that some replica may not have yet, or not with their TTL."""
+        return {op.version for message in self._unconfirmed() for op in message.ops}
+
     def _unconfirmed(self) -> list[Message]:
         return [message for stream in self._streams.values() for message in stream.unconfirmed]
 
@@ -333,6 +338,12 @@ class ReplicationSender:
         """Send an existing entry to one node, as part of a refill."""
         if node in self._streams and self.owned.is_kept_by(node, slot):
             self._queue(Op(_PUT, slot, key, version, flags, expires, value, NO_NAME), (node,))
+
+    def keep(self, node: str, keeps: Sequence[Keep]) -> None:
+        """Tell one node, as part of a refill, which of the entries that it has are current."""
+        good = [keep for keep in keeps if self.owned.is_kept_by(node, keep.slot)]
+        if good and (stream := self._streams.get(node)):
+            stream.keep(good, self.now)
 
     def filled(self, node: str, slots: tuple[int, ...], ticket: int = 0) -> None:
         """Tell the node that it has been sent all entries of these slots."""

@@ -10,8 +10,8 @@ An answer waits for the newest message of every stream (`HeldAnswers`). Times ar
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
-from itertools import islice
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import chain, islice
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -31,6 +31,7 @@ REFUSED_SHARE = 0.25  # of the time refused so far, if that is longer; at most R
 RESEND_MESSAGES = 32  # at one time
 WINDOW = 100  # messages sent but not confirmed: fewer than the link's queue takes
 OP_BYTES = 64  # counted for each op in addition to its key and value
+KEPT_BYTES = 17  # counted for each entry that a replica is to keep
 
 
 class Op(NamedTuple):
@@ -45,6 +46,25 @@ class Op(NamedTuple):
     expires: float
     value: bytes
     name: bytes
+
+
+class Keep(NamedTuple):
+    """Entries among these words of a slot that the replica has already: their expiries, in
+    monotonic seconds, by version."""
+
+    slot: int
+    words: range
+    expiries: dict[int, float]
+
+
+def keeps_in(message: Replicate, sent_at: float) -> Iterator[Keep]:
+    """``sent_at``: the time from which the message's TTLs count."""
+    expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.kept_ttls]
+    entries, end = list(zip(message.kept, expiries, strict=True)), 0
+    for at in range(0, len(message.kept_spans), 4):
+        slot, first, last, count = message.kept_spans[at : at + 4]
+        start, end = end, end + count
+        yield Keep(slot, range(first, last + 1), dict(entries[start:end]))
 
 
 Clear = tuple[bytes, tuple[int, ...], int]  # prefix, slots, version
@@ -63,12 +83,24 @@ class Message:
     """One message; ``held`` are the answers that wait for its confirmation. ``position``: that of
     its stream when it was opened."""
 
-    __slots__ = ("clear", "filled", "held", "ops", "position", "sent_at", "seq", "size", "ticket")
+    __slots__ = (
+        "clear",
+        "filled",
+        "held",
+        "keeps",
+        "ops",
+        "position",
+        "sent_at",
+        "seq",
+        "size",
+        "ticket",
+    )
 
     def __init__(self, seq: int, position: int) -> None:
         self.seq, self.position = seq, position
         self.ops: list[Op] = []
         self.clear: Clear | None = None
+        self.keeps: Sequence[Keep] = ()
         self.filled: tuple[int, ...] = ()
         self.ticket = 0  # the lowest of the filled slots
         self.held: list[HeldAnswer] = []
@@ -77,7 +109,8 @@ class Message:
 
     @property
     def is_closed(self) -> bool:
-        return len(self.ops) >= MESSAGE_OPS or self.size >= MESSAGE_BYTES or self.clear is not None
+        is_full = len(self.ops) >= MESSAGE_OPS or self.size >= MESSAGE_BYTES
+        return is_full or self.clear is not None or bool(self.keeps)  # these come after its ops
 
 
 class Stream:
@@ -157,6 +190,13 @@ class Stream:
         self.size += cost
         self.ops += len(ops)
 
+    def keep(self, keeps: Sequence[Keep], now: float) -> None:
+        """Queue the word that these entries are current."""
+        message, cost = self.message(now), KEPT_BYTES * sum([len(one.expiries) for one in keeps])
+        message.keeps = keeps
+        message.size += cost
+        self.size += cost
+
     def forget(self, is_kept: Callable[[int], bool]) -> list[Op]:
         """Drop the ops of slots that the peer does not keep, so that they are not sent (again), and
         return them."""
@@ -169,6 +209,7 @@ class Stream:
                 self.size -= cost_of(gone)
                 self.ops -= len(gone)
                 all_gone += gone
+            message.keeps = [keep for keep in message.keeps if is_kept(keep.slot)]
             message.filled = tuple(filter(is_kept, message.filled))
         return all_gone
 
@@ -237,6 +278,7 @@ class Stream:
             message.ticket,
             position,
             settled,
+            *(_kept(message.keeps, now) if message.keeps else ((), (), ())),
         )
         return fields, values[0] if len(values) == 1 else b"".join(values)
 
@@ -282,6 +324,16 @@ class Stream:
             self.ops -= len(message.ops)
             popped.append(message)
         return popped
+
+
+def _kept(
+    keeps: Sequence[Keep], now: float
+) -> tuple[tuple[int, ...], tuple[float | None, ...], tuple[int, ...]]:
+    """The opposite of `keeps_in`."""
+    versions = tuple([version for keep in keeps for version in keep.expiries])
+    expiries = tuple([expires for keep in keeps for expires in keep.expiries.values()])
+    spans = [(slot, words[0], words[-1], len(its)) for slot, words, its in keeps]
+    return versions, _ttls(expiries, now), tuple(chain(*spans))
 
 
 def _ttls(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:

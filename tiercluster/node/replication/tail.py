@@ -117,6 +117,9 @@ class Tail:
     def is_orphan(self, key: bytes) -> bool:
         return key in self._ops and self._ops[key][1] is None
 
+    def slots_of_orphans(self) -> set[int]:
+        return {op.slot for op, part in self._ops.values() if not part}
+
     def pop_orphans(self, slots: Container[int]) -> list[Op]:
         """Remove and return the orphans in these slots."""
         keys = [key for key, (op, part) in self._ops.items() if not part and op.slot in slots]

@@ -21,6 +21,7 @@ from tiercluster.cluster.protocol.messages import (
     ReplicaGet,
     ReplicaKeys,
     Replicate,
+    ReplicaVersions,
     Request,
     Status,
 )
@@ -35,6 +36,7 @@ from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.sweep import ExpirySweep, Purge
 from tiercluster.node.entries.tiering import SecondChance, Tiering
 from tiercluster.node.entries.verbs import Verbs
+from tiercluster.node.entries.versions import Versions
 from tiercluster.node.entries.walk import Walk
 from tiercluster.node.failover.probes import Probes, ReadOnlyProber, RoutineProbes
 from tiercluster.node.failover.recovery import Recovery, Sized
@@ -48,6 +50,7 @@ from tiercluster.node.messages import ShardStats, TierStats
 from tiercluster.node.near_cache import InvalidationTable, first_subscription
 from tiercluster.node.peer_requests import PeerRequests
 from tiercluster.node.replication.auditor import Auditor
+from tiercluster.node.replication.check import Checks
 from tiercluster.node.replication.receiver import ReplicationReceiver
 from tiercluster.node.replication.refill import Refill
 from tiercluster.node.replication.replica_reads import ReplicaAnswers, ReplicaReads
@@ -92,7 +95,9 @@ class ShardEngine:
         walk = Walk(store, self._reads, replicas)
         self._purge = Purge(store, walk)
         self.verbs = Verbs(store, tiering, lookup, walk, self._purge, sender, outbox)
-        self._refill = Refill(store, tiering, lookup, walk, replicas, sender)
+        self._versions = Versions(store, queue)
+        self._checks = Checks(store, self._versions, sender, peers, outbox)
+        self._refill = Refill(store, tiering, lookup, walk, replicas, sender, self._checks)
         self.receiver = ReplicationReceiver(
             settings.id,
             self.view,
@@ -104,6 +109,7 @@ class ShardEngine:
             self._refill,
             self.sender.contact,
             self.sender.tail,
+            self._checks,
         )
         self._as_replica = ReplicaAnswers(
             lookup,
@@ -153,6 +159,7 @@ class ShardEngine:
         self.receiver.use_floors()
         self.sender.send_tail()
         self.receiver.use_owners(now)
+        self.receiver.release_unchecked(now)
         if is_new_table:
             self._refill.stop()
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
@@ -182,6 +189,8 @@ class ShardEngine:
                 return self._as_replica.get(request, origin, now)
             case ReplicaKeys():
                 return self._as_replica.keys(request, origin, now)
+            case ReplicaVersions():
+                return self._checks.offer(request, origin, self.receiver.may_answer, now)
             case Fill():
                 return self.receiver.fill(request)
             case LocksQuery():
@@ -263,6 +272,7 @@ class ShardEngine:
         self.peers.tick(now)
         self.receiver.tick(now)
         self._refill.tick(now)
+        self._versions.tick(now)
         self.sender.tick(now)
         self.auditor.tick(now)
         self.locks.table.tick(now)
@@ -307,6 +317,7 @@ class ShardEngine:
             self.sender,
             self.receiver,
             self._refill,
+            self._checks,
             self.auditor,
             self._collector,
             self._recovery,

@@ -9,6 +9,7 @@ written, and evicted. That is not the order of their numbers: large values overt
 
 from __future__ import annotations
 
+import math
 from array import array
 from bisect import bisect_right
 
@@ -19,6 +20,7 @@ LEAST_SEGMENT_BYTES, MOST_SEGMENT_BYTES = 2**16, 2**26  # the store evicts so mu
 # While less of the disk is alive, all live entries are moved. That writes each at most five times.
 CROWDED_SHARE = 0.8
 HEADER_BYTES = 24  # of a block in the store
+GROUP_BLOCKS = 1024  # whose versions are remembered in one array
 
 
 class ColdTier:
@@ -36,8 +38,12 @@ class ColdTier:
         self.live, self.read, self.stored = array("Q"), array("Q"), array("I")
         self.raw_kib, self.counts = array("H"), array("B")
         self.large, self.large_shares = array("Q"), array("B")  # see `Block`
+        self.versions = array("Q")  # of each block's first entry
         sizes = self.stored, self.raw_kib, self.counts, self.large, self.large_shares
-        self._rows = self.live, self.read, *sizes
+        self._rows = self.live, self.read, self.versions, *sizes
+        # By group: where the versions of each block begin, 0 if they are not known; then those.
+        self._learnt: dict[int, array[int]] = {}
+        self._learnt_bytes = 0
         self.run_numbers, self.run_serials, self.run_sizes = array("Q"), array("Q"), array("I")
         self._runs = self.run_numbers, self.run_serials, self.run_sizes
 
@@ -47,7 +53,8 @@ class ColdTier:
 
     @property
     def table_bytes(self) -> int:
-        return sum([len(column) * column.itemsize for column in self._rows + self._runs])
+        columns = self._rows + self._runs
+        return sum([len(column) * column.itemsize for column in columns]) + self._learnt_bytes
 
     @property
     def lowest(self) -> int:
@@ -74,7 +81,7 @@ class ColdTier:
         row = serial - self.first
         self.live[row], self.read[row], self.counts[row] = block.live, block.read, block.count
         self.stored[row] = HEADER_BYTES + len(block.data)
-        self.raw_kib[row] = block.raw_bytes // 1024 + 1
+        self.raw_kib[row], self.versions[row] = block.raw_bytes // 1024 + 1, block.version
         self.ahead_bytes += self.stored[row]
         self.large[row], self.large_shares[row] = block.large, block.large_share
         self._count(row, block.live, 1)
@@ -84,6 +91,36 @@ class ColdTier:
         else:
             for column, value in zip(self._runs, (number, serial, 1), strict=True):
                 column.insert(run, value)
+
+    def knows_versions(self, serial: int) -> bool:
+        return self.counts[serial - self.first] == 1 or self._learnt_at(serial) > 0
+
+    def _learnt_at(self, serial: int) -> int:
+        group = self._learnt.get(serial // GROUP_BLOCKS)
+        return group[serial % GROUP_BLOCKS] if group else 0
+
+    def version_of(self, serial: int, ordinal: int) -> int:
+        """The version of an entry on the disk; 0 if it is not known."""
+        if start := self._learnt_at(serial):
+            return self._learnt[serial // GROUP_BLOCKS][start + ordinal]
+        return 0 if ordinal else self.versions[serial - self.first]
+
+    def learn_versions(self, serial: int, versions: list[int]) -> None:
+        """Remember those of a block's entries, until its group is evicted or `forget_versions`."""
+        if serial < self.oldest or self._learnt_at(serial):
+            return
+        if (group := self._learnt.get(serial // GROUP_BLOCKS)) is None:
+            group = self._learnt[serial // GROUP_BLOCKS] = array("Q", (0,)) * GROUP_BLOCKS
+            self._learnt_bytes += GROUP_BLOCKS * group.itemsize
+        group[serial % GROUP_BLOCKS] = len(group)
+        group.extend(versions)
+        self._learnt_bytes += len(versions) * group.itemsize
+
+    def forget_versions(self, before: float = math.inf) -> None:
+        """Forget what was learnt of the groups that end before this serial."""
+        for number in [one for one in self._learnt if (one + 1) * GROUP_BLOCKS <= before]:
+            group = self._learnt.pop(number)
+            self._learnt_bytes -= len(group) * group.itemsize
 
     def release(self, row: int, bits: int) -> int:
         """These entries of a block are dead; return how many were alive."""
@@ -125,6 +162,7 @@ class ColdTier:
             for column in self._rows:
                 del column[: self.oldest - self.first]
             self.first = self.oldest
+            self.forget_versions(self.oldest)
 
     def clear(self) -> None:
         """The store has been emptied, or is no longer trusted."""

@@ -12,6 +12,7 @@ from .blocks import Record
 # entries (`benchmarks/policies.py --memory`), and the allocator's rounding.
 OVERHEAD_BYTES = 270
 NEVER = float("inf")
+UNCHECKED = -NEVER  # in place of the expiry of an entry that may have changed during a gap
 
 HOT, WARM, COLD, REMOTE = (int(p) for p in Place)
 GONE = -1  # the place of an entry that is in no tier

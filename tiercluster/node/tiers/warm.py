@@ -33,13 +33,15 @@ class Numbers:
 class Block:
     """``count`` entries of ``raw_bytes`` in all. ``live`` has a bit for each that can still be
     found, ``read`` for each that was read. ``data`` is empty while the block is open. ``large``
-    has a bit for each entry well above the mean size; they make up ``large_share`` / 256 of it."""
+    has a bit for each entry well above the mean size; they make up ``large_share`` / 256 of it.
+    ``version``: that of its first entry."""
 
-    __slots__ = ("count", "data", "large", "large_share", "live", "raw_bytes", "read")
+    __slots__ = ("count", "data", "large", "large_share", "live", "raw_bytes", "read", "version")
 
     def __init__(self) -> None:
         self.data = b""
         self.count = self.live = self.read = self.raw_bytes = self.large = self.large_share = 0
+        self.version = 0
 
 
 class Blocks:
@@ -92,7 +94,7 @@ class Blocks:
 
     def _pack(self, block: Block, records: list[Record]) -> None:
         self.size_bytes -= _size_of(block)
-        block.data = self._packer.pack(records)
+        block.data, block.version = self._packer.pack(records), records[0].version
         self.size_bytes += _size_of(block)
         sizes = [len(key) + len(value) for key, _, _, value in records]
         if max(sizes) > (least := 1.5 * sum(sizes) / len(sizes)):

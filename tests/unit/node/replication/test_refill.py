@@ -323,7 +323,8 @@ def test_a_restart_of_a_minute_copies_nothing_to_the_others() -> None:
     copied = sum(node.counter("filled_entries") for node in cluster.nodes.values())
     cluster.change("n1", filling=False)
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
-    assert copied == sum("n1" in cluster.holders(name) for name in values)
+    kept = cluster["n1"].counter("kept_entries")
+    assert copied + kept == sum("n1" in cluster.holders(name) for name in values)
 
 
 @pytest.mark.parametrize("why", ["it stays away", "another stops", "a tier is drained"])
