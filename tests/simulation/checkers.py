@@ -246,6 +246,9 @@ class Checkers:
             self.excuses.injected(node, fields)
         if isinstance(fields, Replicate) and fields.resync:
             self.excuses.struck(node.name)
+        if isinstance(fields, Replicate) and fields.kept:
+            self.reached.add("entries kept")
+            self.copies.checked(node)
         if request.kind in _OF_CLIENTS:
             client = _client_of(identity, node)
             self._loop.note(node.name, f"takes {request.kind.name} {client}/{request.rid}")
@@ -313,7 +316,7 @@ class Checkers:
             raise Violation("tiers as the map says", text)
 
     def peer_asked(self, node: SimNode, peer: str, request: Request) -> None:
-        if request.kind not in (Kind.REPLICA_GET, Kind.REPLICA_KEYS):
+        if request.kind not in (Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS):
             return
         member = self._me(node)[0].member(peer)
         if member is None or member.state is not NodeState.UP:

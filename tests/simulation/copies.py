@@ -32,7 +32,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.entries.store import Found
 from tiercluster.tiermap import NodeState, TierMap
 
-from .internals import last_version, visible
+from .internals import last_version, unchecked, visible
 from .promises import Violation
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ if TYPE_CHECKING:
 
 EACH = 32  # a node's steps between two checks of all its copies
 KEPT, OLDER, AGREE = "acknowledged means kept", "copies are never older", "copies agree"
+LEFT_OVER = "nothing stays unchecked"
 
 
 class ReplicationReceiver:
@@ -148,6 +149,10 @@ class ReplicationReceiver:
 
     # --- stored entries -------------------------------------------------------------------------
 
+    def checked(self, node: SimNode) -> None:
+        """Its next step may make unchecked entries visible, and is followed by a look at all."""
+        self._steps[node.name] = self._each - 1
+
     def looked_at(self, node: SimNode, has_new_map: bool) -> None:
         """Called after each step of a node."""
         if not self._least:
@@ -205,6 +210,14 @@ class ReplicationReceiver:
             if not shard.replica_state.is_whole or shard.sender.is_busy:
                 return f"{node.name} misses {shard.replica_state.missing} slots, or sends"
         return ""
+
+    def count_unchecked(self) -> int:
+        return sum(unchecked(node) for node in self.nodes if node.core is not None)
+
+    def judge_unchecked(self) -> None:
+        """All slots have been complete for a while."""
+        if count := self.count_unchecked():
+            raise Violation(LEFT_OVER, f"{count} entries")
 
     def compare(self, all_of_them: bool) -> None:
         """With no writes in flight, every copy equals its owner's entry. ``all_of_them``: no copy

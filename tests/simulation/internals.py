@@ -14,7 +14,7 @@ from tiercluster.node.entries.store import EntryStore, Found
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, Record, record_at
-from tiercluster.node.tiers.entry import GONE, HOT, WARM
+from tiercluster.node.tiers.entry import GONE, HOT, UNCHECKED, WARM
 from tiercluster.tiermap import TIERS
 
 if TYPE_CHECKING:
@@ -39,6 +39,17 @@ def uses_all_tiers(node: SimNode) -> bool:
 def is_sending(node: SimNode) -> bool:
     """Whether some of its writes are not confirmed by their replicas yet."""
     return bool(_engine(node).sender.is_busy)
+
+
+def is_checking(node: SimNode) -> bool:
+    """Whether it waits for owners to say which of its entries are current."""
+    return node.core is not None and bool(_engine(node).store.packed.unchecked)
+
+
+def unchecked(node: SimNode) -> int:
+    """How many unchecked entries take room in its index."""
+    index = _engine(node).store.packed.index
+    return sum(part.expiries.count(UNCHECKED) for parts in index.parts.values() for part in parts)
 
 
 def last_version(node: SimNode) -> int:

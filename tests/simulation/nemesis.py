@@ -7,6 +7,7 @@ from math import inf
 
 from tiercluster.node.tiers.injected_faults import FAULT_KINDS, FaultPlan
 
+from . import internals
 from .busy_host import BusyHost
 from .checkers import Checkers
 from .client_model import SimClient
@@ -21,6 +22,7 @@ from .workload import TIMEOUTS_S, Operators
 MOMENTS = ("taken", "taken", "answered", "told")  # of a write
 KILL_S = 0.002  # after that
 DOUBT_S = 1.5  # until a member learns the outcome of its report
+IN_A_CHECK = ("stop", "come_back", "crash", "disk", "cut")
 LOOK_S = 0.02  # between two checks of a condition
 
 
@@ -153,6 +155,25 @@ class Nemesis:
             self._loop.uniform(0.5, 2.0),
             lambda: node.start() if self._is_on and not node.is_up else None,
         )
+
+    def _come_back(self) -> None:
+        """A node stops, stays away for a while, and is started again. Something may befall it
+        while its disk is being checked."""
+        node = self._node()
+
+        def start() -> None:
+            if not self._is_on or node.is_up:
+                return
+            node.start()
+            self._once(lambda: internals.is_checking(node), strike)
+
+        def strike() -> None:
+            if self._is_on and internals.is_checking(node) and self._loop.chance(0.4):
+                getattr(self, f"_{self._loop.random.choice(IN_A_CHECK)}")()
+
+        if all(other.serves_on for other in self._nodes if other.boot) or self._loop.chance(0.2):
+            node.stop()
+            self._once(lambda: not node.is_up, lambda: self._heal_after(start, 1.0), inf)
 
     def _stop_all(self) -> None:
         """One after the other, as a whole cluster is shut down, and started again."""

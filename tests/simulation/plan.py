@@ -185,7 +185,7 @@ def plan_of(seed: int) -> Plan:
 
 def usual_plan(seed: int) -> Plan:
     """The world of a seed in a run without flags. The other kinds are made from `plan_of`."""
-    kind = {4: users_plan, 10: users_plan, 8: mixed_plan}.get(seed % 16)
+    kind = {4: users_plan, 10: users_plan, 8: mixed_plan, 13: returns_plan}.get(seed % 16)
     return sometimes_in_domains(kind(plan_of(seed)) if kind else plan_of(seed))
 
 
@@ -313,6 +313,23 @@ def users_plan(plan: Plan) -> Plan:
     # Several times what memory and its buffers hold, so that a refill can outrun the disk.
     largest = random.choice((900, 900, 5000))
     return replace(plan, stock=420, memory_bytes=18_000, largest_bytes=largest, cold_bytes=2**23)
+
+
+def returns_plan(plan: Plan) -> Plan:
+    """Nodes stop cleanly and return with their disks, again and again, while users change what is
+    on them. Even seeds are run by the book. The others have all faults, and stops at any time."""
+    if plan.seed % 2 == 0:
+        return replace(users_plan(plan), work=("restart",), rough_s=6.0, has_surges=False)
+    plan = replace(mixed_plan(plan), nodes=max(3, plan.nodes), replicas=max(2, plan.replicas))
+    often = sum(weight for _, weight in FAULTS)
+    return replace(
+        plan,
+        faults=(*FAULTS, ("come_back", often)),
+        fault_every_s=0.6,
+        rough_s=6.0,
+        stop_grace_s=8.0,
+        is_starved=False,
+    )
 
 
 def locks_plan(plan: Plan) -> Plan:

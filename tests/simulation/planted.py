@@ -39,6 +39,7 @@ from .planted_large import LARGE_BUGS
 from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
 from .planted_probes import PROBE_BUGS
+from .planted_returns import RETURN_BUGS
 from .planted_voters import VOTER_BUGS
 from .planting import (
     CAS,
@@ -146,6 +147,7 @@ BUGS: dict[str, Bug] = (
     | LOCK_BUGS
     | LARGE_BUGS
     | DOMAIN_BUGS
+    | RETURN_BUGS
     | VOTER_BUGS
     | {
         "no settling": Bug(

@@ -21,6 +21,7 @@ from .plan import (
     large_plan,
     locks_plan,
     plan_of,
+    returns_plan,
     roomy_plan,
     rough_plan,
     users_plan,
@@ -108,10 +109,13 @@ class Bug(NamedTuple):
     has_locks: bool = False  # likewise
     has_large_values: bool = False  # likewise
     has_domains: bool = False  # likewise
+    has_returns: bool = False  # likewise
 
     def plan(self, seed: int) -> Plan:
         if self.has_domains:
             return domains_plan(plan_of(seed))
+        if self.has_returns:
+            return returns_plan(plan_of(seed))
         if self.has_large_values:
             return large_plan(plan_of(seed))
         if self.has_locks:

@@ -25,6 +25,7 @@ from .plan import (
     mixed_plan,
     plan_of,
     planned_plan,
+    returns_plan,
     sometimes_in_domains,
     starved_plan,
     users_plan,
@@ -58,6 +59,7 @@ def main() -> int:
     parser.add_argument("--idle", action="store_true", help="tiers fail while nobody calls")
     parser.add_argument("--locks", action="store_true", help="clients take and extend locks")
     parser.add_argument("--large", action="store_true", help="values in chunks")
+    parser.add_argument("--returns", action="store_true", help="nodes return with their disks")
     parser.add_argument("--domains", action="store_true", help="whole hosts and zones fail")
     arguments = parser.parse_args()
     kinds = {
@@ -74,6 +76,7 @@ def main() -> int:
         arguments.idle: idle_plan,
         arguments.locks: locks_plan,
         arguments.large: large_plan,
+        arguments.returns: lambda plan: sometimes_in_domains(returns_plan(plan)),
         arguments.domains: domains_plan,
     }
     kind = kinds.get(True, _as_it_is)
@@ -138,7 +141,12 @@ def _run_many(first: int, count: int, kind: Kind) -> int:
 def never_reached(reached: set[str]) -> str:
     """Two lines: the caps and the kinds of requests that are not among these."""
     requests = [kind.name for kind in RequestKind if kind.name not in PUSHES]
-    requests += ["merged GET", "near hit", *(f"Redis {name}" for name in REDIS_COMMANDS)]
+    requests += [
+        "merged GET",
+        "entries kept",
+        "near hit",
+        *(f"Redis {name}" for name in REDIS_COMMANDS),
+    ]
     return "\n".join(
         f"{what} never reached: {', '.join(n for n in names if n not in reached) or 'none'}"
         for what, names in (("caps", list(CAPS)), ("requests", requests))

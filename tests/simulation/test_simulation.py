@@ -24,6 +24,7 @@ from .plan import (
     locks_plan,
     many_plan,
     plan_of,
+    returns_plan,
     voters_plan,
 )
 from .world import World
@@ -39,6 +40,7 @@ KINDS = {
     "idle": idle_plan,
     "locks": locks_plan,
     "large": large_plan,
+    "returns": returns_plan,
     "domains": domains_plan,
 }
 

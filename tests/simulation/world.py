@@ -50,6 +50,7 @@ STOPPED_S = 9.0  # until a stopping node has handed over its data
 CALM_S = 0.5
 OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
 AGREE_S = 3.0  # until all copies are there after the last change
+SWEPT_S = 2.5  # for two rounds of the sweep through the index
 APART_S = 2.5  # until nobody waits for a node that its owner does not reach
 
 
@@ -334,6 +335,9 @@ class World:
         self._wait(self._is_well, AGREE_S, "and stays so")
         self.checkers.promises.judge_counts()
         self.checkers.copies.compare(self.plan.is_roomy)
+        if self.checkers.copies.count_unchecked():
+            self.loop.run(self.loop.now + SWEPT_S)
+        self.checkers.copies.judge_unchecked()
 
     def _call_all(self, rounds: tuple[int, ...] = (0, 1)) -> None:
         if failed := self._try_all(rounds):
