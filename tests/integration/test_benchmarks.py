@@ -33,6 +33,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "placement": (),
     "policies": (str(TRACES),),
     "raft_commit": ("--commits", "20", "--failovers", "1"),
+    "returning_node": ("--node", "10MB"),
     "sick_stores": ("--only", "our log", "eio"),
     "speed": ("--rounds", "2"),
     "stores": ("--mib", "8"),
