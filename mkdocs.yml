@@ -95,4 +95,5 @@ nav:
       - decisions/0039-local-node.md
       - decisions/0040-reads-from-disk.md
       - decisions/0041-failure-domains.md
+      - decisions/0044-machines.md
       - decisions/0046-a-node-that-returns.md

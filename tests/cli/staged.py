@@ -6,7 +6,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from contextlib import nullcontext
 from copy import deepcopy
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from functools import cache
 from typing import Any
 
@@ -31,6 +31,8 @@ from tiercluster.tiermap import (
     Command,
     Drained,
     Event,
+    MapState,
+    Member,
     NodeStopped,
     OutcomeCode,
     TierMap,
@@ -107,6 +109,26 @@ class StagedCluster(MemoryCluster):
 
     def view(self) -> View:
         return read_view(StagedAdmin(self))
+
+
+def of_machines(count: int, shards: int) -> StagedCluster:
+    """The machines n1, n2, ... on the hosts h1, h2, ... in three zones. The first three vote."""
+    members = [
+        Member(
+            f"n{n}.{k}" if k else f"n{n}",
+            f"h{n}:{7701 + k}",
+            raft=f"h{n}:7801" if n <= len(NODES) and not k else "",
+            incarnation=f"n{n}.{k}-a",
+            host=f"h{n}",
+            zone=f"z{(n - 1) % 3 + 1}",
+        )
+        for n in range(1, count + 1)
+        for k in range(shards)
+    ]
+    cluster = StagedCluster()
+    members.sort(key=lambda member: member.id)
+    cluster.state = MapState(replace(cluster.map, members=tuple(members)))
+    return cluster
 
 
 def status_from(plain: dict[str, Any]) -> NodeStatus:

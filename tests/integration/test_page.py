@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from tests.cli.staged import of_machines
+from tests.fuzz.seeds import view
 from tests.harness.browser import FOUND, Browser
 from tests.harness.cluster import ClusterUnderTest
-from tiercluster.tiermap import TierFailed, TierRef
+from tiercluster.node.workers.http import HttpServer, MemberReports
+from tiercluster.tiermap import NodeState, TierFailed, TierRef
 
 pytestmark = [
     pytest.mark.slow,
@@ -66,3 +70,32 @@ def test_the_page_shows_what_is_out_why_and_what_to_do(tmp_path: Path) -> None:
         assert all(asked.startswith(address) for asked in browser.asked)
         cluster.kill("n1")
         browser.wait_for(f"{TEXT}.includes('n1 does not answer')")
+
+
+def test_the_page_has_a_row_for_each_machine_which_opens_to_its_shards(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = of_machines(3, 32)
+    members = (
+        replace(m, state=NodeState.DOWN) if m.host == "h2" or m.id == "n3.4" else m
+        for m in cluster.map.members
+    )
+    cluster.state = replace(cluster.state, map=replace(cluster.map, members=tuple(members)))
+    monkeypatch.setattr(
+        MemberReports, "collect", lambda _, up: {m.id: cluster.status(m.id) for m in up.members}
+    )
+    server = HttpServer("127.0.0.1:0", lambda: replace(view(), map=cluster.map))
+    server.start()
+    rows = "[...document.querySelectorAll('.node .name')].map((name) => name.textContent)"
+    try:
+        with Browser(tmp_path) as browser:
+            for width in (1280, 390):
+                browser.open(f"http://{server.address}/", width)
+                assert browser.wait_for(rows) == ["n1", "n1", "n2", "n3", "n3.4"]  # n1/warm fails
+                assert "n2 and n3.4 are down" in browser.run(HEADLINE)
+                assert not browser.run(IS_WIDER)
+            browser.run("document.querySelectorAll('.machine button')[1].click()")
+            assert len(browser.run(rows)) == 5 + 32
+            assert browser.problems == []
+    finally:
+        server.stop()

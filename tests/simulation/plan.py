@@ -136,6 +136,7 @@ class Plan:
     evicts_large_values: bool = False  # the disks are too small for them
     work: tuple[str, ...] = ()  # what operators do by the book, one thing after the other
     places: tuple[str, ...] = ()  # "ZONE/HOST" of each node; none: each has a machine of its own
+    has_shards: bool = False  # the further nodes of a host are named like the shards of its first
 
     @property
     def fillers(self) -> tuple[bytes, ...]:
@@ -158,7 +159,12 @@ class Plan:
 
     @property
     def names(self) -> tuple[str, ...]:
-        return tuple(f"n{i + 1}" for i in range(self.nodes))
+        return tuple(map(self._name, range(self.nodes)))
+
+    def _name(self, at: int) -> str:
+        place = self.places[at] if self.has_shards else "/"
+        shard = self.places[:at].count(place) if place != "/" else 0
+        return f"n{self.places.index(place) + 1}.{shard}" if shard else f"n{at + 1}"
 
 
 def plan_of(seed: int) -> Plan:

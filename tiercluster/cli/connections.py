@@ -17,13 +17,14 @@ from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.local_directory import START_S, LocalDirectory, default_parent
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.node.health.view import View
+from tiercluster.node.resources import raise_limit
 from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .exit_codes import Code, Stop
 from .invocation import AdminLike, ClientLike, Invocation
 
 CALL_S = 1.5  # per request: "no quorum" must be reported within two seconds
-MAX_CONCURRENT = 16  # STATUS requests
+MAX_CONCURRENT = 32  # STATUS requests: the shards of a silent machine take one timeout
 
 
 def open_admin(invocation: Invocation) -> AbstractContextManager[AdminLike]:
@@ -110,6 +111,7 @@ def read_statuses(admin: AdminLike, members: Iterable[Member]) -> dict[str, Node
     members = list(members)
     if not members:
         return {}
+    raise_limit()  # each member costs five descriptors
     with ThreadPoolExecutor(min(MAX_CONCURRENT, len(members))) as pool:
         statuses = list(pool.map(status_of, members))
     return {m.id: status for m, status in zip(members, statuses, strict=True) if status is not None}

@@ -80,7 +80,7 @@ def _widest(headings: Sequence[str], rows: Sequence[Sequence[object]]) -> int:
 
 def _is_whole(heading: str) -> bool:
     """True if the values in this column are never wrapped."""
-    return heading.startswith("#") or heading in ("ref", "id", "state")
+    return heading.startswith("#") or heading in ("ref", "id", "state", "machine")
 
 
 def records(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:

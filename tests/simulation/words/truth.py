@@ -56,7 +56,9 @@ class Truth:
             case ["tier" | "node" | "fault" as noun, verb, target, *_] if verb != "replace":
                 node, _, tier = target.partition("/")
                 tiers = TIERS if tier in ("", "*") else (Tier(tier),)
-                yield from self._of_tiers(f"{noun} {verb}", node, tiers, waits)
+                shards = [name for name in self._nodes if name.startswith(f"{node}.")]
+                for name in [node, *shards] if noun == "node" else [node]:
+                    yield from self._of_tiers(f"{noun} {verb}", name, tiers, waits)
             case ["voter", "add" | "remove" as verb, node, *_]:
                 yield from self._votes({node: verb == "add"})
             case [noun, "replace", old, new, *_]:

@@ -113,9 +113,13 @@ def scene_of(seed: int) -> Scene:
 
 
 def words_plan(seed: int, scene: Scene) -> Plan:
-    """Three voters, and a follower where the command needs one. No faults but that of the scene."""
+    """Three voters, and a follower where the command needs one, or as a second shard of n2. No
+    faults but that of the scene."""
     is_on_etcd = "etcd" in scene.fault
     has_follower = "n4" in scene.command or "voter" in scene.command
+    is_for_all = scene.command.startswith(("node drain", "node restore"))
+    has_shards = is_for_all and Random(f"words' shards {seed}").random() < 0.5
+    has_follower |= has_shards
     random = Random(f"words' plan {seed}")
     return Plan(
         seed=seed,
@@ -131,6 +135,8 @@ def words_plan(seed: int, scene: Scene) -> Plan:
         faults=(),
         memory_bytes=random.choice((SMALL_TIER_BYTES, SMALL_TIER_BYTES, 2**20)),
         is_on_etcd=is_on_etcd,
+        places=("/h1", "/h2", "/h3", "/h2") if has_shards else (),
+        has_shards=has_shards,
         voters=3 if has_follower and not is_on_etcd else 0,
     )
 
@@ -285,7 +291,7 @@ class WordsWorld(World):
             view = self._terminal.look(self._everybody)
         except TierclusterError:
             return
-        named = {one.subject for one in findings(view)}
+        named = {subject for one in findings(view) for subject in one.subjects}
         if not named and wrong:
             raise Violation(WELL, ", ".join(sorted(wrong)))
         heard = {f"{node}/{tier}" for node in view.statuses for tier in TIERS}

@@ -162,9 +162,10 @@ def _level(finding: Finding, of_tiers: PluginLevel) -> PluginLevel:
 
 def _out(view: View) -> int:
     found = findings(view)
-    down = {one.subject for one in found if one.kind is FindingKind.NODE_DOWN}
+    down = {node for one in found if one.kind is FindingKind.NODE_DOWN for node in one.subjects}
     with_nodes = (ref for ref, record in view.map.refs() if record.admin is not AdminState.OUT)
-    return sum(one.kind in TIER_OUT for one in found) + sum(ref.node in down for ref in with_nodes)
+    tiers = sum(len(one.subjects) for one in found if one.kind in TIER_OUT)
+    return tiers + sum(ref.node in down for ref in with_nodes)
 
 
 def _tiers(view: View) -> int:

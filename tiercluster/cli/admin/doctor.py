@@ -22,6 +22,7 @@ from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.run.config import ConfigError, exposed, load
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.node.health.findings import RULES, FindingKind, Level, Runbook, findings
+from tiercluster.node.health.machines import machines
 from tiercluster.node.health.view import View
 from tiercluster.node.resources import raise_limit
 from tiercluster.node.settings import NodeSettings
@@ -208,10 +209,13 @@ def diagnose_cluster(view: View, events: Iterable[Event], now: float) -> Iterato
 
 def _texts_if_well(view: View) -> dict[str, str]:
     """What to say of a topic without a finding."""
-    sick = {one.node for one in findings(view) if one.subject != one.node or one.kind in ASIDE}
+    found = findings(view)
+    sick = {node for one in found if "/" in one.subject or one.kind in ASIDE for node in one.nodes}
+    named = {node for one in found if RULES[one.kind].topic == "node {}" for node in one.nodes}
+    well = (one for one in machines(view.map) if named.isdisjoint(m.id for m in one.members))
     return {
         "quorum": f"yes, leader {view.leader or 'not known here'}",
-        **{f"node {member.id}": "UP and serving" for member in view.map.present},
+        **{f"node {machine.name}": "UP and serving" for machine in well},
         "map version": f"{view.map.version} everywhere",
         "agreement": "maps of equal versions are identical, and no copy was found stale",
         "tiers": f"all in service on {len(view.statuses.keys() - sick)} nodes",

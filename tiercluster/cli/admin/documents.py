@@ -5,10 +5,15 @@ Pure. The numbers of a node that did not answer are 0 in JSON, as the contract r
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import dataclass
 from typing import Any
 
+from tiercluster.node.health.machines import Machine
 from tiercluster.node.health.view import View
-from tiercluster.tiermap import AdminState, Member, NodeState, TierRecord, TierRef, TierState
+from tiercluster.tiermap import AdminState, Member, NodeState, Tier, TierRecord, TierRef, TierState
+
+SILENT = "no answer"  # the state of what is UP in the map and does not answer
 
 
 def state_of(member: Member, record: TierRecord) -> TierState:
@@ -24,14 +29,14 @@ def reason_of(member: Member, record: TierRecord) -> str:
     return f"{member.id} is {member.state}" + (f": {member.reason}" if member.reason else "")
 
 
-def cluster_document(view: View) -> dict[str, Any]:
-    """The output of `status --json`."""
+def cluster_document(view: View, only: Sequence[Member] | None = None) -> dict[str, Any]:
+    """The output of `status --json`, with all members or ``only`` these."""
     return {
         "cluster": view.map.cluster,
         "version": view.version,
         "leader": view.leader,
         "quorum": view.has_quorum,
-        "nodes": [node_document(view, member) for member in view.map.present],
+        "nodes": [node_document(view, member) for member in only or view.map.present],
     }
 
 
@@ -40,6 +45,8 @@ def node_document(view: View, member: Member) -> dict[str, Any]:
         "id": member.id,
         "state": str(member.state),
         "address": member.address,
+        "host": member.host,
+        "zone": member.zone,
         "tiers": [tier_document(view, member, record) for record in member.tiers],
     }
 
@@ -85,6 +92,8 @@ def node_list_document(view: View) -> list[dict[str, Any]]:
             "id": member.id,
             "state": str(member.state),
             "address": member.address,
+            "host": member.host,
+            "zone": member.zone,
             "raft": member.raft,
             "weight": member.weight,
             "reason": member.reason,
@@ -94,6 +103,51 @@ def node_list_document(view: View) -> list[dict[str, Any]]:
         }
         for member in view.map.present
     ]
+
+
+@dataclass(frozen=True, slots=True)
+class Sums:
+    """A machine's figures, of its members that answered. ``state``: what holds for all of it, else
+    UP. ``up``: its members that are UP and answer."""
+
+    state: str
+    up: int
+    tiers_up: int
+    entries: int
+    bytes: int
+    capacity_bytes: int
+    hits: int
+    misses: int
+
+
+def sums_of(view: View, machine: Machine) -> Sums:
+    up = [m for m in machine.members if m.state is NodeState.UP and m.id in view.statuses]
+    tiers = [view.tier(member.id, tier) for member in up for tier in Tier]
+    hot, hits = [view.tier(member.id, Tier.HOT) for member in up], sum(t.hits for t in tiers)
+    return Sums(
+        state=_state_of_machine(machine, bool(up)),
+        up=len(up),
+        tiers_up=sum(record.state is TierState.UP for m in up for record in m.tiers),
+        entries=sum(tier.entries for tier in tiers),
+        bytes=sum(tier.bytes for tier in tiers),
+        capacity_bytes=sum(tier.capacity_bytes for tier in tiers),
+        hits=hits,
+        misses=max(0, sum(tier.hits + tier.misses for tier in hot) - hits),  # all begin in hot
+    )
+
+
+def _state_of_machine(machine: Machine, answers: bool) -> str:
+    states = {state_of(member, record) for member in machine.members for record in member.tiers}
+    if len(states) == 1 and states != {TierState.UP}:
+        return str(states.pop())
+    if states == {TierState.DRAINING, TierState.DRAINED}:
+        return str(TierState.DRAINING)
+    return str(TierState.UP) if answers else SILENT
+
+
+def is_exception(state: str, sums: Sums) -> bool:
+    """Whether a tier in this state needs a line beside that of its machine."""
+    return state != TierState.UP and sums.state == TierState.UP
 
 
 def hit_ratio(hits: int, misses: int) -> str:

@@ -7,7 +7,7 @@ VOTE_TABLE does the same for votes.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from typing import NamedTuple
@@ -83,7 +83,7 @@ class Goal:
     """``version``: of the map in which the command was decided. ``is_new``: it changed that map."""
 
     intent: Intent
-    node: str
+    nodes: tuple[str, ...]
     tiers: tuple[Tier, ...]
     version: int
     is_new: bool
@@ -106,35 +106,37 @@ class Progress(NamedTuple):
 
 
 def judge(goal: Goal, view: View) -> Progress:
-    member = view.map.member(goal.node)
+    members = [member for member in view.map.members if member.id in goal.nodes]
     # The member that answers may lag, and show the wanted state for the wrong reason:
     #   1. A tier is UP in version 7, and DOWN in version 8.
     #   2. The operator's restore is decided in version 9. The probes have yet to succeed.
     #   3. We ask a member that still has version 7, find the tier UP, and would call it restored.
-    if view.map.version < goal.version or member is None:
+    if view.map.version < goal.version or len(members) < len(goal.nodes):
         return Progress(
             WAIT, (f"the member that answers has no map of version {goal.version} yet",)
         )
-    if goal.restores and member.state is NodeState.DOWN and not goal.is_new:
-        return Progress(FAIL, (f"{member.id} is DOWN: start it, and its tiers come back with it",))
+    down = [member.id for member in members if member.state is NodeState.DOWN]
+    if goal.restores and down and not goal.is_new:
+        return Progress(FAIL, (f"{down[0]} is DOWN: start it, and its tiers come back with it",))
     found = findings(view)
-    refs = [TierRef(goal.node, tier) for tier in goal.tiers]
-    conditions = {ref: _condition(view, member, ref, found) for ref in refs}
+    owners = {TierRef(member.id, tier): member for member in members for tier in goal.tiers}
+    conditions = {ref: _condition(view, member, ref, found) for ref, member in owners.items()}
+    refs = list(conditions)
     steps = {ref: TABLE[condition][goal.intent] for ref, condition in conditions.items()}
     step = max(steps.values())
     if step >= WAIT:
-        unmet = [_describe(ref, conditions[ref], found) for ref in refs if steps[ref] is step]
-        causes = _holding_up(goal, view, member) if step is WAIT else []
+        unmet = _describe_all({ref: conditions[ref] for ref in refs if steps[ref] is step}, found)
+        causes = _holding_up(goal, view, members[0]) if step is WAIT else []
         return Progress(step, tuple(dict.fromkeys([*unmet, *causes])))
     if goal.waits and (unsettled := [one.text for one in found if _is_unsettled(goal, one)]):
         return Progress(WAIT, tuple(unsettled))
     return Progress(step, probes=tuple(ref for ref in refs if steps[ref] is PROBE))
 
 
-def lacks_of_others(view: View, node: str) -> list[str]:
-    """The reasons why the other members cannot do without the entries of this one."""
+def lacks_of_others(view: View, nodes: Collection[str]) -> list[str]:
+    """The reasons why the other members cannot do without the entries of these."""
     kinds = UNSETTLED | {FindingKind.NO_ROOM}
-    return [one.text for one in findings(view) if one.kind in kinds and one.node not in ("", node)]
+    return [one.text for one in findings(view) if one.kind in kinds and one.nodes.difference(nodes)]
 
 
 def _condition(view: View, member: Member, ref: TierRef, found: list[Finding]) -> TierCondition:
@@ -148,16 +150,28 @@ def _condition(view: View, member: Member, ref: TierRef, found: list[Finding]) -
     if status is None or status.version < record.since_version:
         return TierCondition.UNCONFIRMED
     is_failing = any(
-        one.kind is FindingKind.TIER_FAILING and one.subject == str(ref) for one in found
+        one.kind is FindingKind.TIER_FAILING and str(ref) in one.subjects for one in found
     )
     return TierCondition.FAILING if is_failing else TierCondition.UP
+
+
+def _describe_all(
+    conditions: Mapping[TierRef, TierCondition], found: list[Finding]
+) -> Iterator[str]:
+    """One reason for each condition, if there are more tiers than a node has."""
+    for condition in dict.fromkeys(conditions.values()):
+        refs = [ref for ref, its in conditions.items() if its is condition]
+        if len(refs) <= len(Tier):
+            yield from (_describe(ref, condition, found) for ref in refs)
+        else:
+            yield f"{len(refs)} tiers, such as: {_describe(refs[0], condition, found)}"
 
 
 def _describe(ref: TierRef, condition: TierCondition, found: list[Finding]) -> str:
     match condition:
         case TierCondition.FAILING | TierCondition.DOWN:
             kinds = (FindingKind.TIER_FAILING, FindingKind.TIER_DOWN)
-            return next(one.text for one in found if one.subject == str(ref) and one.kind in kinds)
+            return next(one.text for one in found if str(ref) in one.subjects and one.kind in kinds)
         case TierCondition.UNCONFIRMED:
             return f"{ref} is UP in the map, which {ref.node} has not confirmed"
         case TierCondition.NODE_DOWN:
@@ -169,9 +183,8 @@ def _describe(ref: TierRef, condition: TierCondition, found: list[Finding]) -> s
 
 
 def _is_unsettled(goal: Goal, finding: Finding) -> bool:
-    is_left_out = (
-        goal.restores and finding.kind is FindingKind.NO_TIER and finding.node == goal.node
-    )
+    is_ours = not finding.nodes.isdisjoint(goal.nodes)
+    is_left_out = goal.restores and finding.kind is FindingKind.NO_TIER and is_ours
     return is_left_out or finding.kind in UNSETTLED
 
 
@@ -180,7 +193,7 @@ def _holding_up(goal: Goal, view: View, member: Member) -> list[str]:
     causes = [one.text for one in findings(view) if one.kind is FindingKind.NO_QUORUM]
     if goal.restores:
         return causes
-    return [*causes, *lacks_of_others(view, goal.node), *_earlier_drains(goal, view, member)]
+    return [*causes, *lacks_of_others(view, goal.nodes), *_earlier_drains(goal, view, member)]
 
 
 def _earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:
@@ -191,7 +204,8 @@ def _earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:
         f"{other.id}/{record.tier} is drained first"
         for other in view.map.serving
         for record in other.tiers
-        if other is not member and not member.is_going and record.state is TierState.DRAINING
+        if other.id not in goal.nodes and not member.is_going
+        if record.state is TierState.DRAINING
         if other.is_going or record.since_version < began
     ]
 

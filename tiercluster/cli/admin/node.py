@@ -10,6 +10,7 @@ from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.node.health.findings import new_voter_for
+from tiercluster.node.health.machines import listed
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import LEAST_FOR_COPIES, NodeState, OutcomeCode, RemoveNode
 
@@ -21,6 +22,9 @@ from .goals import Intent, lacks_of_others
 @click.group()
 def node() -> None:
     """Whole nodes: list them, take them out of service, put them back, replace or remove them.
+
+    For drain, restore and remove, NAME is a node with all its shards (n2 means n2, n2.1, ...),
+    or else a host with all that runs on it. n2.1 is that shard alone.
 
     \b
     Example:
@@ -44,19 +48,21 @@ def list_(ctx: click.Context, as_json: bool) -> None:
     if as_json:
         print_json(document)
         return
-    columns = ("id", "state", "address", "raft", "#weight", "hot", "warm", "cold", "reason")
-    print_table(columns, [_row(one) for one in document])
+    columns = ("id", "state", "address", "raft", "#weight", "hot", "warm", "cold")
+    places = [key for key in ("host", "zone") if len({one[key] for one in document}) > 1]
+    rows = [(*_row(one), *(one[key] or "-" for key in places), one["reason"]) for one in document]
+    print_table((*columns, *places, "reason"), rows)
 
 
 def _row(node: dict[str, object]) -> tuple[object, ...]:
     tiers = node["tiers"]
     assert isinstance(tiers, dict)
     named = (node["id"], node["state"], node["address"], node["raft"] or "follower")
-    return (*named, f"{node['weight']:g}", *tiers.values(), node["reason"])
+    return (*named, f"{node['weight']:g}", *tiers.values())
 
 
 @node.command()
-@click.argument("id_", metavar="ID")
+@click.argument("id_", metavar="NAME")
 @click.option("--force", is_flag=True, help="Even if the guard finds it unsafe.")
 @wait_flags
 @reach_cluster
@@ -65,38 +71,38 @@ def _row(node: dict[str, object]) -> tuple[object, ...]:
 def drain(
     ctx: click.Context, id_: str, force: bool, wait: bool, timeout: float, as_json: bool
 ) -> None:
-    """Take all tiers of a node out of service; its keys move to the other nodes.
+    """Take a node with all its shards, or a host, out of service; its keys move to the others.
 
-    It stays DRAINING until the other nodes are complete; --wait says what they lack.
+    It stays DRAINING until the other nodes are complete; --wait says what they lack. If the
+    cluster refuses (exit 6), nothing is drained.
 
     \b
     Example:
       tiercluster node drain n2 --wait
     """
     wait_s = timeout if wait else None
-    target = proposals.whole_node(id_)
-    proposals.drain(invocation_of(ctx), target, force=force, wait_s=wait_s, as_json=as_json)
+    proposals.drain(invocation_of(ctx), id_, force=force, wait_s=wait_s, as_json=as_json)
 
 
 @node.command()
-@click.argument("id_", metavar="ID")
+@click.argument("id_", metavar="NAME")
 @wait_flags
 @reach_cluster
 @json_flag
 @click.pass_context
 def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: bool) -> None:
-    """Put all tiers of a node back, through probes.
+    """Put a node with all its shards, or a host, back, through probes.
 
     \b
     Example:
       tiercluster node restore n2 --wait --timeout 30
     """
     wait_s = timeout if wait else None
-    proposals.restore(invocation_of(ctx), proposals.whole_node(id_), wait_s=wait_s, as_json=as_json)
+    proposals.restore(invocation_of(ctx), id_, wait_s=wait_s, as_json=as_json)
 
 
 @node.command()
-@click.argument("id_", metavar="ID")
+@click.argument("id_", metavar="NAME")
 @click.option(
     "--force", is_flag=True, help="Even while it is UP or has a vote, or values may be lost."
 )
@@ -106,7 +112,8 @@ def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: b
 def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
     """Take a node out of the cluster for good (LEFT); refused while it is UP or has a vote.
 
-    Its process cannot rejoin unless `node restore` allows it, and commands no longer list it.
+    That is all its shards, or all members of a host. Its process cannot rejoin unless
+    `node restore` allows it, and commands no longer list it.
     Two nodes keep no replicas, so one of three is not removed (exit 6) while the others lack
     copies.
 
@@ -115,33 +122,35 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
       tiercluster node remove n3           # after `voter replace n3 n4`, if it had a vote
     """
     with open_admin(invocation_of(ctx)) as admin:
-        member = proposals.find_member(admin.hello(), id_)
-        if member.votes and member.state is NodeState.DOWN and not force:
-            advice = new_voter_for(admin.hello(), id_)
-            text = f"{id_} has a vote, which would still be counted: first run {advice}"
-            raise Stop(Code.REFUSED, text)
-        if member.state is NodeState.DOWN and not force:
-            _check_loses_nothing(read_view(admin), id_)
-        command = RemoveNode(node=id_, force=force, **proposals.envelope())
-        decided, tier_map = proposals.achieve(
-            admin, command, proposals.whole_node(id_), Intent.REMOVE
+        tier_map = admin.hello()
+        target = proposals.whole_node(tier_map, id_)
+        down = [m for m in tier_map.members if m.id in target.nodes and m.state is NodeState.DOWN]
+        if not force and (voter_id := next((m.id for m in down if m.votes), "")):
+            text = f"{voter_id} has a vote, which would still be counted"
+            raise Stop(Code.REFUSED, f"{text}: first run {new_voter_for(tier_map, voter_id)}")
+        if down and not force:
+            _check_loses_nothing(read_view(admin), target.nodes)
+        command = RemoveNode(
+            node=target.node, force=force, along=target.along, **proposals.envelope()
         )
-    member = proposals.find_member(tier_map, id_)
+        decided, tier_map = proposals.achieve(admin, command, target, Intent.REMOVE)
+    state = proposals.find_member(tier_map, target.node).state
     already = decided.code == OutcomeCode.NOOP
     if as_json:
         version = {"version": decided.version, "already": already}
-        print_json({**version, "id": member.id, "state": str(member.state)})
+        print_json({**version, "id": id_, "state": str(state), "members": target.nodes})
         return
     word = "already " if already else ""
-    click.echo(f"{member.id} is {word}{member.state} (map version {decided.version})")
+    members = f" ({listed(target.nodes)})" if target.nodes != (id_,) else ""
+    click.echo(f"{id_}{members} is {word}{state} (map version {decided.version})")
 
 
-def _check_loses_nothing(view: View, node: str) -> None:
+def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:
     """A node that is down serves nothing, and while there are replicas, keys move only once they
     are copied. But a removal that ends replication drops the replicas, and with them whatever their
     owners lack."""
-    ends_replication = view.map.copies > 1 and len(view.map.present) == LEAST_FOR_COPIES
-    if ends_replication and (lacks := lacks_of_others(view, node)):
+    ends_replication = view.map.copies > 1 and len(view.map.present) - len(nodes) < LEAST_FOR_COPIES
+    if ends_replication and (lacks := lacks_of_others(view, nodes)):
         text = f"values may be lost, as two nodes keep no replicas: {'; '.join(lacks)}"
         raise Stop(Code.REFUSED, f"{text}; try again later, or overrule it with --force")
 

@@ -6,9 +6,11 @@ import getpass
 import socket
 import time
 import uuid
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypedDict
 
 import click
@@ -19,6 +21,7 @@ from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.rendering import print_json
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.cluster.protocol.messages import Decided
+from tiercluster.node.health.machines import listed, machines, members_named
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     TIERS,
@@ -40,26 +43,47 @@ from .goals import Goal, Intent, Step, judge
 MAX_WHO_BYTES = 120  # of user@host; a command takes 128
 CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and probes succeed
 POLL_S = 0.5  # between two checks of the cluster, unless the map changes
+MAX_REASONS = 8  # that a command which waits names at once
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The tiers of one node that a command acts on; ``is_node``: the user named the node."""
+    """The tiers of one node that a command acts on; ``along``: further members, whose same tiers
+    it acts on. ``name``: what the user called them, if that was a node or a host."""
 
     node: str
     tiers: tuple[Tier, ...]
-    is_node: bool = False
+    along: tuple[str, ...] = ()
+    name: str = ""
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return self.node, *self.along
 
     @property
     def refs(self) -> tuple[TierRef, ...]:
-        return tuple(TierRef(self.node, tier) for tier in self.tiers)
+        return tuple(TierRef(node, tier) for node in self.nodes for tier in self.tiers)
 
     def __str__(self) -> str:
+        if self.along:
+            return self.name
         return f"{self.node}/*" if len(self.tiers) > 1 else str(self.refs[0])
 
 
-def whole_node(node: str) -> Target:
-    return Target(node, TIERS, is_node=True)
+def whole_node(tier_map: TierMap, name: str) -> Target:
+    """All tiers of what `find_members` finds."""
+    first, *along = (member.id for member in find_members(tier_map, name))
+    return Target(first, TIERS, tuple(along), name)
+
+
+def find_members(tier_map: TierMap, name: str) -> list[Member]:
+    """A node with all its shards, or all members of a host; exit code 4 lists the known names."""
+    if members := members_named(tier_map, name):
+        return members
+    nodes = (member.first_shard for member in tier_map.members)
+    raise not_found(
+        "node", name, dict.fromkeys([*nodes, *(one.name for one in machines(tier_map))])
+    )
 
 
 def parse_target(text: str) -> Target:
@@ -82,9 +106,7 @@ def find_member(tier_map: TierMap, node: str) -> Member:
 
 
 def find_target(tier_map: TierMap, target: Target) -> Member:
-    """The member that has these tiers; exit code 4 lists the known tiers (or nodes)."""
-    if target.is_node:
-        return find_member(tier_map, target.node)
+    """The member that has these tiers; exit code 4 lists the known tiers."""
     member = tier_map.member(target.node)
     if member is None:
         raise not_found("tier", str(target), (str(ref) for ref, _ in tier_map.refs()))
@@ -124,15 +146,14 @@ def achieve(
 ) -> tuple[Decided, TierMap]:
     """Propose the command, and return once `goals` finds the intent fulfilled, with the map that
     shows it; Stop if it is not."""
-    decided = propose(admin, command, target.node if intent is Intent.REMOVE else str(target))
-    goal = Goal(
-        intent, target.node, target.tiers, decided.version, decided.code == OutcomeCode.DONE
-    )
+    decided = propose(admin, command, target.name if intent is Intent.REMOVE else str(target))
+    is_new = decided.code == OutcomeCode.DONE
+    goal = Goal(intent, target.nodes, target.tiers, decided.version, is_new)
 
     def missing(view: View) -> tuple[str, ...]:
         progress = judge(goal, view)
         if progress.step is Step.FAIL:
-            raise Stop(Code.FAILED, "; ".join(progress.reasons))
+            raise Stop(Code.FAILED, listed(progress.reasons, MAX_REASONS, "; "))
         errors = {ref: failure_of(admin.probe(ref.node, str(ref.tier))) for ref in progress.probes}
         failed = (f"{ref} fails its probe: {why}" for ref, why in errors.items() if why)
         return (*progress.reasons, *failed)
@@ -148,8 +169,8 @@ def failure_of(probed: Mapping[str, Any]) -> str:
 
 
 def states(tier_map: TierMap, target: Target) -> list[TierState]:
-    member = find_target(tier_map, target)
-    return [state_of(member, member.tier(tier)) for tier in target.tiers]
+    members = [find_member(tier_map, node) for node in target.nodes]
+    return [state_of(member, member.tier(tier)) for member in members for tier in target.tiers]
 
 
 def _print_result(tier_map: TierMap, target: Target, decided: Decided, as_json: bool) -> None:
@@ -160,52 +181,83 @@ def _print_result(tier_map: TierMap, target: Target, decided: Decided, as_json: 
         print_json({"version": tier_map.version, "already": already, "tiers": rows})
         return
     word = "already " if already else ""
+    if target.along:
+        counts = Counter(row["state"] for row in rows)
+        found = ", ".join(f"{count} {state}" for state, count in counts.items())
+        are = f"all are {word}{rows[0]['state']}" if len(counts) == 1 else found
+        what = f"{len(rows)} tiers of {listed(target.nodes)}"
+        click.echo(f"{target}: {what}: {are} (map version {tier_map.version})")
+        return
     for row in rows:
         click.echo(f"{row['ref']} is {word}{row['state']} (map version {tier_map.version})")
 
 
 def drain(
-    invocation: Invocation, target: Target, *, force: bool, wait_s: float | None, as_json: bool
+    invocation: Invocation,
+    target: Target | str,
+    *,
+    force: bool,
+    wait_s: float | None,
+    as_json: bool,
 ) -> None:
-    """`tier drain` and `node drain`."""
+    """`tier drain`, and `node drain` of a name."""
     intent = Intent.DRAIN if wait_s is None else Intent.DRAIN_AND_WAIT
-    _carry_out(invocation, target, drain_of(target, force=force), intent, wait_s, as_json)
+    _carry_out(invocation, target, partial(drain_of, force=force), intent, wait_s, as_json)
 
 
 def drain_of(target: Target, *, force: bool = False) -> Drain:
     """The command to drain these tiers."""
-    return Drain(node=target.node, tiers=target.tiers, force=force, **envelope())
+    return Drain(
+        node=target.node, tiers=target.tiers, force=force, along=target.along, **envelope()
+    )
 
 
-def restore(invocation: Invocation, target: Target, *, wait_s: float | None, as_json: bool) -> None:
-    """`tier restore` and `node restore`."""
+def restore(
+    invocation: Invocation, target: Target | str, *, wait_s: float | None, as_json: bool
+) -> None:
+    """`tier restore`, and `node restore` of a name."""
     intent = Intent.RESTORE if wait_s is None else Intent.RESTORE_AND_WAIT
-    _carry_out(invocation, target, restore_of(target), intent, wait_s, as_json)
+    _carry_out(invocation, target, restore_of, intent, wait_s, as_json)
 
 
 def restore_of(target: Target) -> Restore:
     """The command to restore these tiers."""
-    return Restore(node=target.node, tiers=target.tiers, **envelope())
+    return Restore(node=target.node, tiers=target.tiers, along=target.along, **envelope())
 
 
 def _carry_out(
     invocation: Invocation,
-    target: Target,
-    command: Command,
+    asked: Target | str,
+    command_of: Callable[[Target], Command],
     intent: Intent,
     wait_s: float | None,
     as_json: bool,
 ) -> None:
     """Propose, check the result for up to ``wait_s`` if given, and print the states."""
     with open_admin(invocation) as admin:
-        find_target(admin.hello(), target)
+        tier_map = admin.hello()
+        target = whole_node(tier_map, asked) if isinstance(asked, str) else asked
+        find_target(tier_map, target)
         timeout_s = CONFIRM_S if wait_s is None else wait_s
-        decided, tier_map = achieve(admin, command, target, intent, timeout_s)
+        decided, tier_map = achieve(admin, command_of(target), target, intent, timeout_s)
     _print_result(tier_map, target, decided, as_json)
     for ref in target.refs:
         record = tier_map.record(ref)
         if record and (left := dict(record.evidence).get("left_behind")):
             text = f"{ref} left {left} entries behind; those that no other node has are lost"
+            click.echo(f"warning: {text}", err=True)
+    if intent in (Intent.DRAIN, Intent.DRAIN_AND_WAIT) and target.tiers == TIERS:
+        _warn_of_the_rest(tier_map, target)
+
+
+def _warn_of_the_rest(tier_map: TierMap, target: Target) -> None:
+    """Whoever has drained a member may be about to turn its machine off."""
+    for machine in machines(tier_map):
+        rest = [m.id for m in machine.members if m.has_usable and m.id not in target.nodes]
+        if rest and any(member.id == target.node for member in machine.members):
+            name = machine.name if machine.name != target.name else rest[0]
+            advice = f"`tiercluster node drain {name}` before you turn it off"
+            text = f"still in service on the same machine: {listed(rest)}; {advice}"
             click.echo(f"warning: {text}", err=True)
 
 
@@ -226,7 +278,7 @@ def wait_until_none(
     while True:
         try:
             view = read_view(admin)
-            text = "; ".join(missing(view))
+            text = listed(missing(view), MAX_REASONS, "; ")
             if not text:
                 return view
         except (Unavailable, DeadlineExceeded) as error:

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import NamedTuple
+
 import click
 
 from tiercluster.cli.connections import fetch_view, open_admin
@@ -10,29 +13,47 @@ from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.node.health.findings import IDLE, OF_LAYOUT, FindingKind, awaited, findings
+from tiercluster.node.health.machines import FEW_MEMBERS, Machine, is_grouped, listed, machines
 from tiercluster.node.health.view import View
+from tiercluster.tiermap import Member, NodeState
 from tiercluster.units import short_size
 
-from .documents import cluster_document, hit_ratio
-from .proposals import wait_until_none
+from .documents import Sums, cluster_document, hit_ratio, is_exception, sums_of, tier_document
+from .proposals import find_members, wait_until_none
 
 # The headline or the table says these.
 SHOWN = (FindingKind.NO_QUORUM, FindingKind.DRAINING, FindingKind.TIER_DRAINED)
 # With one more column they still fit into 80 characters.
 TIER_COLUMNS = ("ref", "state", "#gen", "#entries", "#size", "#of", "#hit ratio")
+MACHINE_COLUMNS = ("machine", "zone", "state", "#up", "#tiers", "#entries", "#size", "#of", "#hits")
+MAX_NOTES = 12
+MAX_EXCEPTIONS = 24  # tiers that are listed below the machines
+
+
+class Tables(NamedTuple):
+    """The rows of MACHINE_COLUMNS and of TIER_COLUMNS; either may have none. ``hint``: a line about
+    the tiers that were left out."""
+
+    machines: list[tuple[object, ...]]
+    tiers: list[tuple[object, ...]]
+    hint: str = ""
 
 
 @click.command()
+@click.argument("name", required=False)
 @wait_flags
 @reach_cluster
 @json_flag
 @click.pass_context
-def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> None:
+def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_json: bool) -> None:
     """Nodes, tiers, states, sizes, hit ratios, leader, map version and quorum.
 
     The map comes from any member that answers, the numbers from each node that is UP. Nodes that do
     not answer show zeros. Unless a member sees a quorum, the last agreed map is shown, and the exit
     code is 3.
+
+    Machines with shards or zones get a line each, with their sums. A large cluster lists only the
+    tiers that are out; NAME, a node or a host, lists all of that machine.
 
     With --wait it returns once the next node may be stopped or drained without loss: all members
     serve, all tiers work unless they are DRAINED, and no slot lacks a copy. Meanwhile it prints
@@ -41,6 +62,7 @@ def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> Non
     \b
     Example:
       tiercluster status
+      tiercluster status n2
       tiercluster status --wait --timeout 300    # between two nodes of a rolling restart
       tiercluster status --json | jq -r '.nodes[].tiers[] | select(.state != "UP") | .ref'
     """
@@ -50,8 +72,9 @@ def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> Non
             view = wait_until_none(lambda view: [one.text for one in awaited(view)], admin, timeout)
     else:
         view = fetch_view(invocation)
+    only = find_members(view.map, name) if name else None
     if as_json:
-        print_json(cluster_document(view))
+        print_json(cluster_document(view, only))
     else:
         click.echo(headline(view))
         found = notes(view)
@@ -59,8 +82,13 @@ def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> Non
             click.echo(note)
         if found:
             click.echo("`tiercluster doctor` says what to do")
-        click.echo()
-        print_table(TIER_COLUMNS, tier_rows(view))
+        shown = Tables([], tier_rows(view, only)) if only else tables(view)
+        for columns, rows in ((MACHINE_COLUMNS, shown.machines), (TIER_COLUMNS, shown.tiers)):
+            if rows:
+                click.echo()
+                print_table(columns, rows)
+        if shown.hint:
+            click.echo(shown.hint)
     if not view.has_quorum:
         ctx.exit(Code.UNREACHABLE)
 
@@ -68,33 +96,61 @@ def status(ctx: click.Context, wait: bool, timeout: float, as_json: bool) -> Non
 def headline(view: View) -> str:
     """The first line of the status; it names nodes that serve no keys. A node that does not answer
     is not counted as UP: without a quorum, the map cannot record that it is down."""
-    document = cluster_document(view)
-    nodes = document["nodes"]
-    up = sum(node["state"] == "UP" and node["id"] in view.statuses for node in nodes)
+    nodes = view.map.present
+    up = sum(node.state is NodeState.UP and node.id in view.statuses for node in nodes)
     return (
-        f"cluster {document['cluster']}   map version {document['version']}   "
-        f"leader {document['leader'] or 'none'}   quorum {'yes' if document['quorum'] else 'NO'}   "
+        f"cluster {view.map.cluster}   map version {view.version}   "
+        f"leader {view.leader or 'none'}   quorum {'yes' if view.has_quorum else 'NO'}   "
         f"nodes {up}/{len(nodes)} UP{_idle(view)}"
     )
 
 
 def _idle(view: View) -> str:
-    idle = [one.subject for one in findings(view) if one.kind in IDLE]
-    return f", {', '.join(idle)} not serving" if idle else ""
+    idle = [one.who for one in findings(view) if one.kind in IDLE]
+    return f", {listed(idle)} not serving" if idle else ""
 
 
 def notes(view: View) -> list[str]:
     """One line for each finding that the table does not show. `doctor` judges the layout."""
-    return [one.text for one in findings(view) if one.kind not in (*SHOWN, *OF_LAYOUT)]
+    texts = [one.text for one in findings(view) if one.kind not in (*SHOWN, *OF_LAYOUT)]
+    return listed(texts, MAX_NOTES, "\n").splitlines()
 
 
-def tier_rows(view: View) -> list[tuple[object, ...]]:
+def tables(view: View) -> Tables:
+    found = machines(view.map)
+    if not is_grouped(found):
+        return Tables([], tier_rows(view, view.map.present))
+    sums = [sums_of(view, machine) for machine in found]
+    rows = list(map(_machine_row, found, sums))
+    if len(view.map.present) <= FEW_MEMBERS:
+        return Tables(rows, tier_rows(view, [m for one in found for m in one.members]))
+    out = [
+        row
+        for machine, its in zip(found, sums, strict=True)
+        for row in tier_rows(view, machine.members)
+        if is_exception(str(row[1]), its)
+    ]
+    more = f"and {len(out) - MAX_EXCEPTIONS} more; " if len(out) > MAX_EXCEPTIONS else ""
+    hint = f"{more}`tiercluster status {found[0].name}` lists all tiers of that machine"
+    return Tables(rows, out[:MAX_EXCEPTIONS], hint)
+
+
+def _machine_row(machine: Machine, sums: Sums) -> tuple[object, ...]:
+    count = len(machine.members)
+    ups = f"{sums.up}/{count}", f"{sums.tiers_up}/{3 * count}"
+    sizes = short_size(sums.bytes), short_size(sums.capacity_bytes)
+    numbers = (sums.entries, *sizes, hit_ratio(sums.hits, sums.misses)) if sums.up else ("-",) * 4
+    return machine.name, machine.zone or "-", sums.state, *ups, *numbers
+
+
+def tier_rows(view: View, members: Sequence[Member]) -> list[tuple[object, ...]]:
     """The rows of TIER_COLUMNS; unknown numbers are dashes."""
     rows: list[tuple[object, ...]] = []
-    for node in cluster_document(view)["nodes"]:
-        for tier in node["tiers"]:
+    for member in members:
+        for record in member.tiers:
+            tier = tier_document(view, member, record)
             numbers: tuple[object, ...] = ("-",) * 4
-            if node["id"] in view.statuses:
+            if member.id in view.statuses:
                 numbers = (
                     tier["entries"],
                     short_size(tier["bytes"]),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import os
 import time
 from collections.abc import Iterable
@@ -38,6 +39,7 @@ from tiercluster.tiermap import (
 from .options import check_timeout, parse_nodes
 
 STATUS_TIMEOUT_S = 1.0
+MAP_KEPT_S = 1.0  # for `status_of`: each of a thousand members must not cost another map
 MAX_MEMBERS_TRIED = 5  # for one proposal
 
 
@@ -46,6 +48,8 @@ class Admin:
 
     ``nodes``: ``"h:p,h:p"`` or an iterable; one reachable member is enough. ``timeout``: seconds
     for one call. Calls raise Unavailable or DeadlineExceeded if no member answers."""
+
+    _kept: tuple[float, TierMap] = (-math.inf, TierMap())  # the last map fetched, and when
 
     def __init__(
         self,
@@ -75,6 +79,7 @@ class Admin:
         newest = MapOp()
         self._pool.call(newest, self._timeout)
         assert newest.router is not None
+        self._kept = time.monotonic(), newest.router.tier_map
         return newest.router.tier_map, newest.answered_by
 
     def propose(self, command: Command) -> Decided:
@@ -102,7 +107,9 @@ class Admin:
         """The status report of the member at this address. None if it does not answer, or if the
         map has no such member."""
         try:
-            tier_map = self.hello()
+            at, tier_map = self._kept
+            if time.monotonic() > at + MAP_KEPT_S:
+                tier_map = self.hello()
             node = next((m.id for m in tier_map.members if m.address == address), None)
             if node is None:
                 return None

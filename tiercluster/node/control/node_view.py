@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from tiercluster.cluster.protocol.node_status import NodeStatus
-from tiercluster.node.health.findings import Finding, FindingKind, findings
+from tiercluster.node.health.findings import Finding, findings
 from tiercluster.node.health.view import View, node_status
 from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings
@@ -27,14 +27,17 @@ class NodeView:
     is_alone: bool = False
     settings: NodeSettings = field(default_factory=NodeSettings)
 
-    def beside(self, others: Mapping[str, NodeStatus]) -> View:
+    def beside(
+        self, others: Mapping[str, NodeStatus], unasked: frozenset[str] = frozenset()
+    ) -> View:
         """The cluster, by this node's own status and those of the others."""
         reason = "starting" if self.serving and not self.ready else self.serving_reason
         serves = self.serving and self.ready
         serving = ServingChanged(serves, reason, self.map.version, self.is_alone)
         own = node_status(self.settings, self.map, self.leader_status, serving, self.stats)
-        return View(self.map, {**others, self.node: own})
+        return View(self.map, {**others, self.node: own}, unasked)
 
     def findings(self) -> list[Finding]:
         """What this node can tell without asking anybody."""
-        return [one for one in findings(self.beside({})) if one.kind is not FindingKind.SILENT]
+        others = frozenset(m.id for m in self.map.members if m.id != self.node)
+        return findings(self.beside({}, others))

@@ -10,7 +10,7 @@ way, when the guard refuses it, and for as long as there is no quorum. So both a
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import IntEnum, StrEnum, auto
 from typing import NamedTuple
 
@@ -30,6 +30,7 @@ from tiercluster.tiermap import (
 from tiercluster.units import short_size, short_time
 
 from . import domains
+from .machines import Machine, listed, machines
 from .view import RefillStatus, View
 
 
@@ -153,21 +154,36 @@ TIER_OUT = frozenset({FindingKind.TIER_DOWN, FindingKind.TIER_FAILING, FindingKi
 @dataclass(frozen=True, slots=True)
 class Finding:
     """``subject``: a node or a tier's ref; empty for the whole cluster. ``text`` is a sentence that
-    names it. ``runbook``: in place of that of its kind."""
+    names it. ``runbook``: in place of that of its kind.
+
+    If several members of a machine have the same finding, it is one. Its subject has the machine's
+    name, ``of`` has theirs, and ``share`` says how many they are, unless they are all."""
 
     kind: FindingKind
     subject: str
     text: str
     advice: str
     runbook: Runbook | None = None
+    of: tuple[str, ...] = ()
+    share: str = ""
+
+    @property
+    def subjects(self) -> tuple[str, ...]:
+        """The members or tiers that it is about."""
+        return self.of or (self.subject,)
+
+    @property
+    def nodes(self) -> set[str]:
+        return {subject.partition("/")[0] for subject in self.subjects if subject}
+
+    @property
+    def who(self) -> str:
+        """The subject, in a way that a part of a machine is not taken for all of it."""
+        return f"{self.subject} ({self.share})" if self.share else self.subject
 
     @property
     def level(self) -> Level:
         return RULES[self.kind].level
-
-    @property
-    def node(self) -> str:
-        return self.subject.partition("/")[0]
 
     @property
     def see(self) -> Runbook | None:
@@ -180,9 +196,10 @@ def findings(view: View) -> list[Finding]:
     found += _of_domains(view.map)
     for member in view.map.present:
         found += _of_member(view, member)
+    members = {member.id: member for member in view.map.members}
     for node, status in view.statuses.items():
-        found += _of_status(view, node, status)
-    return sorted(found, key=lambda one: -one.level)
+        found += _of_status(view, members.get(node), node, status)
+    return sorted(_by_machine(view, found), key=lambda one: -one.level)
 
 
 def awaited(view: View) -> list[Finding]:
@@ -195,6 +212,50 @@ def new_voter_for(tier_map: TierMap, node: str) -> str:
     best = domains.best_new_voter(tier_map, node)
     new = best.id if best else "NODE"
     return f"`tiercluster voter replace {node} {new}`, or `voter remove {node}`"
+
+
+# --- one finding for a machine --------------------------------------------------------------------
+
+
+def _by_machine(view: View, found: list[Finding]) -> Iterator[Finding]:
+    places = {m.id: (one, at) for one in machines(view.map) for at, m in enumerate(one.members)}
+    groups: dict[object, list[tuple[int, Finding]]] = {}
+    for number, one in enumerate(found):
+        node, _, tier = one.subject.partition("/")
+        machine, at = places.get(node, (None, 0))
+        key = (one.kind, machine.members[0].id, tier, one.see) if machine else number
+        groups.setdefault(key, []).append((at, one))
+    for group in groups.values():
+        alike = [one for _, one in sorted(group, key=lambda placed: placed[0])]
+        node = alike[0].subject.partition("/")[0]
+        machine, _ = places.get(node, (None, 0))
+        if machine and len({one.subject for one in alike}) > 1:
+            yield _merged(machine, alike)
+        elif machine and machine.name == node and machine.members[1:]:
+            # "n1 is drained", said of its first shard alone, would be taken for the machine.
+            yield from (_merged(machine, [one]) for one in alike)
+        else:
+            yield from alike
+
+
+def _merged(machine: Machine, alike: list[Finding]) -> Finding:
+    """The words are those of the first. Where the others have their own figures, it is named as an
+    example."""
+    first, subjects = alike[0], tuple(dict.fromkeys(one.subject for one in alike))
+    _, slash, tier = first.subject.partition("/")
+    subject, count = machine.name + slash + tier, f"{len(machine.members)} {machine.parts}"
+    share = "" if len(subjects) == len(machine.members) else f"{len(subjects)} of {count}"
+    which = listed(one.partition("/")[0] for one in subjects)
+    who = f"{subject} ({share}: {which})" if share else f"{subject} (all {count})"
+    claims = {one.text.replace(one.subject, "").partition(":")[0] for one in alike}
+    is_same = len(claims) == 1
+    text = first.text.replace(first.subject, who, 1) if is_same else f"{who}, such as: {first.text}"
+    advice = first.advice
+    if first.kind is FindingKind.NODE_DRAINED and not share:
+        advice = advice.replace(f"restore {first.subject}", f"restore {subject}")
+    elif alike[1:] and all(one.subject in one.advice for one in alike):
+        advice += "; likewise for the others"
+    return replace(first, subject=subject, text=text, advice=advice, of=subjects, share=share)
 
 
 # --- the cluster --------------------------------------------------------------------------------
@@ -213,7 +274,7 @@ def _of_cluster(view: View) -> Iterator[Finding]:
     weak = [node for node, status in view.statuses.items() if status.write_ack == "owner"]
     if weak and view.map.copies > 1:
         text = (
-            f"write_ack is owner at {', '.join(weak)}: recent writes may be lost, and older values "
+            f"write_ack is owner at {listed(weak)}: recent writes may be lost, and older values "
             "read, when another node takes over"
         )
         yield Finding(FindingKind.WEAK_WRITES, "", text, "set write_ack to all if that matters")
@@ -298,7 +359,7 @@ def _of_digests(view: View) -> Iterator[Finding]:
         seen.setdefault(status.version, {}).setdefault(status.digest, []).append(node)
     for version, digests in seen.items():
         if len(digests) > 1:
-            parties = " against ".join(", ".join(nodes) for nodes in digests.values())
+            parties = " against ".join(listed(nodes, 7) for nodes in digests.values())
             text = f"the map digest differs at version {version}: {parties}"
             yield Finding(FindingKind.DISAGREE, "", text, _NEVER)
 
@@ -316,7 +377,7 @@ def _of_member(view: View, member: Member) -> Iterator[Finding]:
             FindingKind.NODE_DOWN, node, f"{node} is DOWN{_because(member.reason)}", advice
         )
         return
-    if node not in view.statuses:
+    if node not in view.statuses and node not in view.unasked:
         text = f"{node} does not answer at {member.address}, although it is UP in the map"
         yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member))
     yield from _of_role(view, member)
@@ -329,8 +390,10 @@ def _of_member(view: View, member: Member) -> Iterator[Finding]:
 
 def _advice_on_silence(view: View, member: Member) -> str:
     advice = "check its process, its log and the network between here and there"
+    if not member.unreachable_by:
+        return advice
     up = sum(m.state is NodeState.UP for m in view.map.members)
-    if member.unreachable_by and 2 * len(view.statuses) <= up and view.has_quorum:
+    if 2 * len(view.statuses) <= up and view.has_quorum:
         way_out = f"`tiercluster node remove {member.id} --force`"
         return f"{advice}; too few are left to mark it DOWN, so if it is dead: {way_out}"
     return advice
@@ -381,7 +444,7 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
         progress = "" if refill.waits_for or member.filling else _progress(view, node)
         yield Finding(FindingKind.LACKS_COPIES, node, f"{node} {refill.text}{progress}", _HOLD_ON)
     if member.apart:
-        text = f"{node} is not replicating the keys of {', '.join(member.apart)} yet"
+        text = f"{node} is not replicating the keys of {listed(member.apart)} yet"
         yield Finding(FindingKind.APART, node, text, "it retries by itself within a minute")
 
 
@@ -483,12 +546,14 @@ WHEN_ALONE = {
 }
 
 
-def _of_status(view: View, node: str, status: NodeStatus) -> Iterator[Finding]:
-    yield from _of_serving(view.map.member(node), node, status)
+def _of_status(
+    view: View, member: Member | None, node: str, status: NodeStatus
+) -> Iterator[Finding]:
+    yield from _of_serving(member, node, status)
     if not status.hears_quorum or status.is_alone:
         advice = "fix the network between it and the other members"
         yield Finding(FindingKind.CUT_OFF, node, _cut_off(node, status), advice)
-    if status.version != view.map.version:
+    if status.version != view.map.version and node not in view.unasked:
         text = f"{node} has version {status.version} of the map, not {view.map.version}"
         advice = "normal for a moment after a change; if it persists, a member is cut off"
         yield Finding(FindingKind.OTHER_VERSION, node, text, advice)

@@ -23,10 +23,12 @@ WAITS = {
 @dataclass(frozen=True, slots=True)
 class View:
     """The cluster at one moment. ``statuses``: by node, of those that answered. The map includes
-    the members that have LEFT."""
+    the members that have LEFT. ``unasked``: members that were not asked just now. They are not
+    called silent, and a status of theirs is an earlier one."""
 
     map: TierMap
     statuses: Mapping[str, NodeStatus] = field(default_factory=dict)
+    unasked: frozenset[str] = frozenset()
 
     @property
     def version(self) -> int:

@@ -15,6 +15,7 @@ from tiercluster import __version__
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.health.findings import Finding, findings
+from tiercluster.node.health.machines import Machine, is_grouped, machines
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import MAX_EVENTS, Event, Member, TierRecord, event_to_json
 
@@ -62,16 +63,21 @@ def since_version(query: str) -> int:
 
 
 def snapshot(
-    view: NodeView, others: Mapping[str, NodeStatus], changes: Changes, wall: float, has_keys: bool
+    view: NodeView,
+    others: Mapping[str, NodeStatus],
+    changes: Changes,
+    wall: float,
+    has_keys: bool,
+    unasked: frozenset[str] = frozenset(),
 ) -> PageState:
-    """``others``: the STATUS of the other members that answered; ``wall``: seconds since 1970."""
-    return PageState(_json(_head(view, others, wall, has_keys)), changes.use(view.events))
+    """``others``: the STATUS of the other members that answered; ``wall``: seconds since 1970;
+    ``unasked``: as in `View`."""
+    head = _head(view, view.beside(others, unasked), wall, has_keys)
+    return PageState(_json(head), changes.use(view.events))
 
 
-def _head(
-    own: NodeView, others: Mapping[str, NodeStatus], wall: float, has_keys: bool
-) -> dict[str, Any]:
-    view = own.beside(others)
+def _head(own: NodeView, view: View, wall: float, has_keys: bool) -> dict[str, Any]:
+    found = machines(view.map)
     return {
         "node": own.node,
         "time": wall,
@@ -85,13 +91,19 @@ def _head(
         "has_keys": has_keys,
         "max_events": MAX_EVENTS,
         "findings": [_finding(one) for one in findings(view)],
+        "machines": list(map(_machine, found)) if is_grouped(found) else [],
         "nodes": [_node(view, member) for member in view.map.present],
     }
 
 
-def _finding(one: Finding) -> dict[str, str]:
-    level = one.level.name.lower()
-    return {"kind": one.kind, "level": level, "subject": one.subject, "text": one.text}
+def _finding(one: Finding) -> dict[str, Any]:
+    about = {"subject": one.subject, "subjects": one.subjects, "who": one.who}
+    return {"kind": one.kind, "level": one.level.name.lower(), **about, "text": one.text}
+
+
+def _machine(machine: Machine) -> dict[str, Any]:
+    nodes = [member.id for member in machine.members]
+    return {"name": machine.name, "host": machine.host, "zone": machine.zone, "nodes": nodes}
 
 
 def _node(view: View, member: Member) -> dict[str, Any]:
@@ -99,9 +111,11 @@ def _node(view: View, member: Member) -> dict[str, Any]:
     return {
         "id": member.id,
         "address": member.address,
+        "host": member.host,
+        "zone": member.zone,
         "state": str(member.state),
         "reason": member.reason,
-        "answers": status is not None,
+        "answers": None if status is None and member.id in view.unasked else status is not None,
         "serving": status is not None and status.serving,
         "serving_reason": status.serving_reason if status else "",
         "slots_to_fill": refill.slots if status else None,

@@ -54,7 +54,7 @@ def readiness(view: NodeView) -> tuple[int, bytes]:
     """The status and body of /readyz: only whether this node answers for keys. A sick tier must not
     take the others with it."""
     for one in view.findings():
-        if one.subject == view.node and (one.kind in IDLE or one.kind is FindingKind.NODE_DOWN):
+        if view.node in one.subjects and (one.kind in IDLE or one.kind is FindingKind.NODE_DOWN):
             return 503, f"{one.text}\n".encode()
     return 200, f"{view.serving_reason}\n".encode()
 

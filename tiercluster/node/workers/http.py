@@ -33,6 +33,7 @@ from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.page.document import Changes, PageState, since_version, snapshot
 from tiercluster.node.page.monitoring import OWN_ONLY, liveness, metrics_text, readiness
+from tiercluster.node.page.turns import Turns
 from tiercluster.node.security import NodeKeys
 from tiercluster.tiermap import NodeState, TierMap
 
@@ -243,7 +244,7 @@ IDLE_S = 30.0  # without a reader; then the connections to other members are clo
 ANSWER_S = 0.25  # for all members together
 CONNECT_S = 1.0  # the same for new connections
 KEPT_S = 3.0  # a late member's last answer is shown for this long
-MAX_MEMBERS = 100  # that are asked
+MAX_MEMBERS = 100  # that are asked at a time
 RESEND_S = 0.02  # between two tries to send
 CONTENT_TYPES = {
     "html": "text/html; charset=utf-8",
@@ -264,6 +265,7 @@ class StatusPage:
     def __init__(self, view: Callable[[], NodeView], members: MemberReports) -> None:
         self._view = view
         self._members = members
+        self._turns = Turns(view().node, MAX_MEMBERS)
         self._lock = threading.Lock()
         self._snapshot = PageState()
         self._changes = Changes()
@@ -285,9 +287,11 @@ class StatusPage:
 
     def _make(self) -> None:
         view = self._view()
-        statuses = self._members.collect(view.map)
+        turns, has_keys = self._turns, self._members.has_keys
+        asked = turns.due(view.map)
+        turns.answered(asked, self._members.collect(asked))
         self._snapshot = snapshot(
-            view, statuses, self._changes, time.time(), self._members.has_keys
+            view, turns.statuses, self._changes, time.time(), has_keys, turns.unasked
         )
         self._changes = self._snapshot.changes
         self._made_at = time.monotonic()

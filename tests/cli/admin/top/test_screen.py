@@ -19,11 +19,11 @@ from typing import BinaryIO, NamedTuple
 import pytest
 from textual.events import Key
 
-from tests.cli.staged import NODES, StagedAdmin, StagedCluster
+from tests.cli.staged import NODES, StagedAdmin, StagedCluster, of_machines
 from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import failed
 from tests.harness.process import environment
-from tiercluster.cli.admin.top.rows import SILENT
+from tiercluster.cli.admin.documents import SILENT
 from tiercluster.cli.admin.top.screen import KEYS, MAX_FILTER, MAX_TASKS, Top
 from tiercluster.cli.admin.top.tasks import TASKS, Task, TaskResult, carry_out
 
@@ -302,3 +302,12 @@ def test_a_key_that_is_not_utf_8_is_passed_over() -> None:
     with top_on_a_terminal() as (_, terminal):
         terminal.write("äGd".encode("latin-1"))
         wait_for_text(terminal, b"Drain n3/cold?")
+
+
+def test_a_machine_is_one_row_that_enter_opens_and_no_key_drains() -> None:
+    closed = pressed("down d y", of_machines(3, 4))
+    assert (closed.chosen, closed.orders) == ("n2", [])
+    assert "n2: zone z2, host h2, 4 of 4 shards up" in closed.lines
+    assert pressed("down enter down down down down r", of_machines(3, 4)).orders == [
+        "restore n2.1/hot"
+    ]

@@ -8,10 +8,11 @@ from dataclasses import replace
 from importlib.resources import files
 from typing import Any
 
-from tests.cli.staged import status_from
+from tests.cli.staged import of_machines, status_from
 from tests.fuzz.seeds import view
 from tiercluster.node.health.findings import FindingKind
 from tiercluster.node.page.document import Changes, snapshot
+from tiercluster.node.page.turns import Turns
 from tiercluster.tiermap import Event
 
 EVENTS = tuple(
@@ -73,3 +74,22 @@ def test_a_node_tells_how_many_slots_lack_copies_and_why() -> None:
     assert (nodes[VIEW.node]["slots_to_fill"], nodes[VIEW.node]["refill"]) == (0, "")
     assert nodes[OTHERS[0]]["slots_to_fill"] == 7
     assert "7 slots, and has no room" in nodes[OTHERS[0]]["refill"]
+
+
+def test_members_of_a_large_cluster_take_turns_and_are_silent_only_once_they_were_asked() -> None:
+    cluster, turns = of_machines(3, 3), Turns("n1", most=3)
+    own = replace(VIEW, map=cluster.map)
+    for silent in ([], ["n2.2"], ["n2.2"], ["n2.2"]):
+        asked = turns.due(cluster.map)
+        assert len(asked.members) <= 3
+        turns.answered(asked, {m.id: cluster.status(m.id) for m in asked.members if m.id != "n2.2"})
+        body = snapshot(own, turns.statuses, Changes(), 200.0, False, turns.unasked).body(0)
+        told = json.loads(body)
+        assert [one["subject"] for one in told["findings"] if one["kind"] == "silent"] == silent
+    assert sum(node["answers"] for node in told["nodes"]) == 8
+    assert told["machines"][1] == {
+        "name": "n2",
+        "host": "h2",
+        "zone": "z2",
+        "nodes": ["n2", "n2.1", "n2.2"],
+    }

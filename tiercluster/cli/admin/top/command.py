@@ -7,11 +7,11 @@ import time
 from collections.abc import Iterator
 
 import click
-from rich.console import Group
+from rich.console import Group, RenderableType
 from rich.text import Text
 
 from tiercluster.cli.admin.documents import cluster_document
-from tiercluster.cli.admin.status import TIER_COLUMNS, headline, notes, tier_rows
+from tiercluster.cli.admin.status import MACHINE_COLUMNS, TIER_COLUMNS, headline, notes, tables
 from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.invocation import AdminLike, invocation_of
@@ -42,6 +42,7 @@ def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -
     """A live view of the cluster, with keys to drain, restore, probe and explain tiers.
 
     Arrows or j and k select a tier, ? lists all keys, q quits. Draining asks for confirmation.
+    A large cluster has a line for each machine, which enter opens.
     Without a terminal it prints the last frame; with --json, one status document per line.
 
     \b
@@ -106,13 +107,17 @@ def _print_frames(admin: AdminLike, interval: float, count: int | None) -> None:
 
 
 def frame(view: View, rates: dict[str, float], problem: str = "") -> Group:
-    """One frame: headline, notes and tiers."""
-    rows = [(*row, _rate(rates.get(str(row[0])))) for row in tier_rows(view)]
+    """One frame: headline, notes, machines and tiers."""
+    shown = tables(view)
     lines = [Text(headline(view), style="bold")]
     lines += [Text(note, style="yellow") for note in notes(view)]
     if problem:
         lines.append(Text(problem, style="bold red"))
-    return Group(*lines, Text(""), table((*TIER_COLUMNS, "#lookups/s"), rows))
+    parts: list[RenderableType] = []
+    for columns, rows in ((MACHINE_COLUMNS, shown.machines), (TIER_COLUMNS, shown.tiers)):
+        with_rates = [(*row, _rate(rates.get(str(row[0])))) for row in rows]
+        parts += [Text(""), table((*columns, "#lookups/s"), with_rates)] if rows else []
+    return Group(*lines, *parts)
 
 
 def _rate(rate: float | None) -> str:

@@ -30,6 +30,7 @@ from textual.widget import Widget
 from textual.widgets import Static
 from textual.worker import Worker
 
+from tiercluster.cli.admin.documents import SILENT
 from tiercluster.cli.admin.status import headline, notes
 from tiercluster.cli.connections import read_view
 from tiercluster.cli.invocation import AdminLike
@@ -37,7 +38,7 @@ from tiercluster.cli.rendering import STYLES
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.node.health.view import View
 
-from .rows import COLUMNS, SILENT, Column, Row, lookups_per_s, rows_of, shown
+from .rows import COLUMNS, Column, Row, lookups_per_s, rows_of, shown
 from .tasks import TASKS, Task, carry_out, drain_question
 
 MAX_TASKS = 4  # at once; asyncio has at least five threads, which leaves one for refreshes
@@ -60,7 +61,7 @@ KEYS = (
     Binding("d", "confirm", "drain", tooltip="take the tier out of service; asks first"),
     Binding("r", "do('restore')", "restore", tooltip="put it back, through probes"),
     Binding("p", "do('probe')", "probe", tooltip="write, read and delete an entry there now"),
-    Binding("w,enter", "do('why')", "why", tooltip="the decisions about it, with their evidence"),
+    Binding("w,enter", "do('why')", "why", tooltip="the decisions about it; a machine: its tiers"),
     Binding("s,right", "sort(1)", "sort", tooltip="sort by the next column"),
     Binding("left", "sort(-1)", tooltip="sort by the previous column"),
     Binding("i", "reverse", tooltip="reverse the sort order"),
@@ -257,13 +258,25 @@ class Top(App[Exception]):
 
     def action_confirm(self) -> None:
         # A refresh may sort another tier under the cursor before the answer, so this one is kept.
-        if row := self.table.row:
+        if row := self._chosen_tier("drain"):
             self.mode, self.to_drain = Mode.CONFIRM, row.ref
             self._write("prompt", drain_question(row), style="bold")
 
     def action_do(self, task: str) -> None:
-        if row := self.table.row:
+        row = self.table.row
+        if row and row.is_machine and task == "why":
+            self.table.opened ^= {row.ref}
+        elif row := self._chosen_tier(task):
             self._do(task, row.ref)
+
+    def _chosen_tier(self, task: str) -> Row | None:
+        """One key must not act on a whole machine."""
+        row = self.table.row
+        if row is None or not row.is_machine:
+            return row
+        whole = f"; `tiercluster node {task} {row.ref}` takes all" * (task in ("drain", "restore"))
+        self.message = f"{row.ref} is a machine: enter lists its tiers{whole}"
+        return None
 
     # --- the cluster ----------------------------------------------------------------------------
 
@@ -326,16 +339,18 @@ def printable(text: str) -> str:
 
 class Table(Widget):
     """The tiers, sorted and filtered, with a cursor that stays on its tier. ``chosen``: the ref
-    under the cursor. ``wanted``: the filter. ``column``: the sorted one."""
+    under the cursor. ``wanted``: the filter. ``column``: the sorted one. ``opened``: the machines
+    whose tiers are all listed."""
 
     rows: tuple[Row, ...] = ()
     chosen = wanted = ""
     column = 0
     is_reversed = False
+    opened: frozenset[str] = frozenset()
 
     @property
     def shown(self) -> tuple[Row, ...]:
-        return shown(self.rows, self.wanted, self.column, self.is_reversed)
+        return shown(self.rows, self.wanted, self.column, self.is_reversed, self.opened)
 
     @property
     def row(self) -> Row | None:
@@ -347,7 +362,8 @@ class Table(Widget):
     def summary(self) -> str:
         order = COLUMNS[self.column].name + (", reversed" if self.is_reversed else "")
         matching = f" with '{self.wanted}'" if self.wanted else ""
-        return f"{len(self.shown)} of {len(self.rows)} tiers{matching}, by {order}"
+        some, every = (sum(not r.is_machine for r in rows) for rows in (self.shown, self.rows))
+        return f"{some} of {every} tiers{matching}, by {order}"
 
     def move(self, step: int) -> None:
         if row := self.row:

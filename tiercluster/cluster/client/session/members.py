@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
+from functools import lru_cache
 
 import zmq
 
@@ -60,6 +61,8 @@ PROBE_EVERY_S = 1.0
 PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
 ANYBODY = ""  # instead of a node: the whole cluster
 PATIENCE_S = 5.0  # for one node: the others may need this long to take over its keys
+
+_decoded = lru_cache(1)(decode_map)  # every member's welcome brings the same map
 
 
 class Members:
@@ -195,7 +198,7 @@ class Members:
         """Apply a member's map. Another cluster's map is accepted only if none of our members is
         left, which means that the whole cluster, not just this member, was recreated."""
         try:
-            tier_map = decode_map(welcome.map)
+            tier_map = _decoded(welcome.map)
         except ValueError as error:
             raise ProtocolError(f"cannot decode the tier map: {error}") from None
         link.node, link.cluster = welcome.node, tier_map.identity

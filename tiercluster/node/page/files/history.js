@@ -93,10 +93,14 @@ export function aside(tiers) {
 
 /** The findings about a node and its tiers, but for mere notes that have no word. */
 export function troubles(findings, node) {
-  return findings.filter((one) => one.subject.split("/")[0] === node && isTold(one));
+  return findings.filter((one) => isTold(one) && subjects(one).some((s) => nodeOf(s) === node));
 }
 
-const isTold = (one) => one.kind in WORDS || one.level !== "note";
+/** The nodes or tiers that a finding is about: several, if they are of one machine. */
+export const subjects = (one) => one.subjects ?? [one.subject];
+export const nodeOf = (subject) => subject.split("/")[0];
+
+export const isTold = (one) => one.kind in WORDS || one.level !== "note";
 
 /** The cluster in one sentence. `findings` come with the worst first. */
 export function headline(findings, tiers) {
@@ -105,13 +109,13 @@ export function headline(findings, tiers) {
   for (const one of findings.filter(isTold)) {
     if (one.kind === "cut_off" && !has_quorum) continue; // all of them are
     const word = WORDS[one.kind];
-    if (word) groups.set(word, new Set(groups.get(word)).add(one.subject));
+    if (word) groups.set(word, new Set(groups.get(word)).add(one.who ?? one.subject));
     else groups.set(one.text.replace(/^there/, "There"), null);
   }
-  const words = [...groups].map(([word, subjects]) => {
-    if (!subjects) return word;
-    const named = subjects.size > 3 ? `${subjects.size} nodes or tiers` : listed([...subjects]);
-    return `${named} ${subjects.size > 1 ? "are" : "is"} ${word}`;
+  const words = [...groups].map(([word, names]) => {
+    if (!names) return word;
+    const named = names.size > 3 ? `${names.size} nodes or tiers` : listed([...names]);
+    return `${named} ${names.size > 1 ? "are" : "is"} ${word}`;
   });
   const more = words.length > MOST_WORDS ? [`${words.length - MOST_WORDS} more`] : [];
   if (words.length) return [...words.slice(0, MOST_WORDS), ...more].join(", ");

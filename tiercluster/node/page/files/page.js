@@ -4,6 +4,7 @@ import { Card } from "./card.js";
 import { h, put } from "./dom.js";
 import { clock, day, eventItem, moment } from "./events.js";
 import { count, headline, percent, ticks } from "./history.js";
+import { MachineRow, indexed, isUp } from "./machines.js";
 import { NodeRow, head } from "./rows.js";
 
 const EACH_MS = 1000;
@@ -11,7 +12,7 @@ const PATIENCE_MS = 4000;
 const FEW = 12; // decisions shown at first
 const RANGES = { "10 min": 600, "1 h": 3600, "1 day": 86400, all: Infinity };
 const LEAST_S = 60;
-const MANY = 8; // with more nodes, the healthy ones can be hidden
+const MANY = 8; // with more nodes, the healthy ones can be hidden, and machines begin closed
 
 const $ = (id) => document.getElementById(id);
 const card = new Card($("card"));
@@ -68,8 +69,9 @@ function show(told) {
   const began = shown.events[0]?.time ?? to;
   const from = Math.min(Math.max(began, to - shown.range), to - LEAST_S);
   const address = told.nodes.find((n) => n.id === told.node)?.address ?? "";
-  const view = { events: shown.events, from, to, address };
-  rows(told.nodes).forEach((row, i) => row.update(told.nodes[i], told, view));
+  const view = { events: shown.events, from, to, address, index: indexed(told) };
+  const items = told.machines.length ? told.machines : told.nodes;
+  rows(items, told).forEach((row, i) => row.update(items[i], told, view));
   $("only").hidden = told.nodes.length <= MANY;
   drawAxis(from, to);
   const sentence = headline(told.findings, 3 * told.nodes.length);
@@ -80,11 +82,13 @@ function show(told) {
   showEvents(told);
 }
 
-/** The rows of these nodes; the table is rebuilt when a node comes or goes. */
-function rows(nodes) {
-  const ids = nodes.map((node) => node.id);
+/** The rows of these machines or nodes; the table is rebuilt when one comes or goes. */
+function rows(items, told) {
+  const ids = items.map((item) => item.id ?? `${item.name} ${item.nodes[0]}`);
+  const made = (item) =>
+    item.id ? new NodeRow(item.id, card) : new MachineRow(item.name, card, told.nodes.length <= MANY);
   if (ids.join("/") !== [...shown.rows.keys()].join("/")) {
-    shown.rows = new Map(ids.map((id) => [id, shown.rows.get(id) ?? new NodeRow(id, card)]));
+    shown.rows = new Map(ids.map((id, i) => [id, shown.rows.get(id) ?? made(items[i])]));
     $("tiers").replaceChildren(head(axis), ...[...shown.rows.values()].map((row) => row.element));
   }
   return [...shown.rows.values()];
@@ -106,7 +110,7 @@ function drawAxis(from, to) {
 function showTotals(told) {
   const sum = (name) =>
     [...shown.rows.values()].reduce((total, row) => total + row.figures[name], 0);
-  const up = told.nodes.filter((node) => node.state === "UP" && node.answers).length;
+  const up = told.nodes.filter(isUp).length;
   const totals = {
     nodes: `${up} of ${told.nodes.length} up`,
     quorum: told.quorum

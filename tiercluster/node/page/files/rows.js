@@ -13,13 +13,14 @@ import {
   sampled,
   size,
   spans,
+  subjects,
   troubles,
 } from "./history.js";
 
-const WINDOW_S = 60; // of the hit ratio and the lookups per second
+export const WINDOW_S = 60; // of the hit ratio and the lookups per second
 const CELLS = ["entries", "size", "hits", "rate", "pace"];
 
-const cells = () =>
+export const cells = () =>
   Object.fromEntries(CELLS.map((name) => [name, h("span", { role: "cell", class: name })]));
 
 export function head(axis) {
@@ -53,7 +54,7 @@ export class NodeRow {
 
   update(node, told, view) {
     const found = troubles(told.findings, node.id);
-    const ills = found.filter((one) => one.subject === node.id && one.level !== "note");
+    const ills = found.filter((one) => subjects(one).includes(node.id) && one.level !== "note");
     put(this.text, about(node, ills, told, view));
     this.row.classList.toggle("ill", ills.length > 0);
     this.element.classList.toggle("well", found.length === 0);
@@ -129,7 +130,7 @@ class TierRow {
     this.now = this.spans.at(-1).state ?? tier.state;
     this.latest = { node, tier, told, view };
     const word = this.now.toLowerCase();
-    const fails = told.findings.some((f) => f.kind === "tier_failing" && f.subject === this.ref);
+    const fails = told.findings.some((f) => f.kind === "tier_failing" && subjects(f).includes(this.ref));
     put(this.state, fails ? `${word}, failing` : word);
     this.state.className = `state ${word}${fails ? " suspect" : ""}`;
     this.draw(view);

@@ -1,0 +1,83 @@
+"""The members of a cluster by machine, as people see them and name them (decision 0044)."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+
+from tiercluster.tiermap import Member, NodeState, TierMap
+
+FEW_MEMBERS = 8  # with more, only the tiers that are not well are listed below their machines
+MANY_MACHINES = 16  # with more, each gets one line, even if it has one member
+
+
+@dataclass(frozen=True, slots=True)
+class Machine:
+    """``name``: the id of its node, or its host if it runs several. Shards are in their order."""
+
+    name: str
+    members: tuple[Member, ...]
+
+    @property
+    def host(self) -> str:
+        return self.members[0].host
+
+    @property
+    def zone(self) -> str:
+        return self.members[0].zone
+
+    @property
+    def parts(self) -> str:
+        """What its members are called."""
+        return "shards" if self.name == self.members[0].first_shard else "nodes"
+
+
+def machines(tier_map: TierMap) -> list[Machine]:
+    """Those of the members that have not LEFT. If all share one host, as with `dev`, each node
+    counts as a machine: one line for all would say nothing."""
+    present, hosts = tier_map.present, {m.id: m.host for m in tier_map.members}
+    is_one_host = len({m.host for m in present}) == 1
+    groups: dict[str, list[Member]] = {}
+    for member in sorted(present, key=_order):
+        key = _node_of(member, hosts) if is_one_host else member.machine
+        groups.setdefault(key, []).append(member)
+    return [Machine(_name(members, hosts), tuple(members)) for members in groups.values()]
+
+
+def is_grouped(found: Sequence[Machine]) -> bool:
+    """Whether the machines say more than a list of their members does."""
+    return len(found) > MANY_MACHINES or any(one.zone or one.members[1:] for one in found)
+
+
+def members_named(tier_map: TierMap, name: str) -> list[Member]:
+    """What an operator means by a name: a node with all its shards, else all members of a host.
+    Members that have LEFT count only if all have, and then those that left last: a machine may have
+    had more shards once."""
+    hosts = {m.id: m.host for m in tier_map.members}
+    named = [m for m in tier_map.members if name in (m.id, _node_of(m, hosts))]
+    named = named or [m for m in tier_map.members if name and m.host == name]
+    last = max((m.since_version for m in named), default=0)
+    present = [m for m in named if m.state is not NodeState.LEFT]
+    return sorted(present or [m for m in named if m.since_version == last], key=_order)
+
+
+def listed(names: Iterable[str], most: int = 3, between: str = ", ") -> str:
+    """The first of these, and how many more there are."""
+    names = list(names)
+    more = [f"and {len(names) - most} more"] if len(names) > most else []
+    return between.join([*names[:most], *more])
+
+
+def _node_of(member: Member, hosts: dict[str, str]) -> str:
+    """The id that it was started with. An id like 10.0.0.2 only looks like that of a shard."""
+    first = member.first_shard
+    return first if hosts.get(first) == member.host else member.id
+
+
+def _name(members: list[Member], hosts: dict[str, str]) -> str:
+    nodes = {_node_of(member, hosts) for member in members}
+    return nodes.pop() if len(nodes) == 1 else members[0].host
+
+
+def _order(member: Member) -> tuple[str, int, str]:
+    return member.first_shard, len(member.id), member.id

@@ -1,0 +1,38 @@
+"""Which members the page asks for their figures: in a large cluster they take turns. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from tiercluster.cluster.protocol.node_status import NodeStatus
+from tiercluster.tiermap import NodeState, TierMap
+
+
+class Turns:
+    """``node`` is this node's id, and ``most`` members are asked at a time. ``statuses``: what each
+    said in its last turn. ``unasked``: as in `View`."""
+
+    def __init__(self, node: str, most: int) -> None:
+        self._node, self._most = node, most
+        self._next = 0
+        self._silent: set[str] = set()  # in their last turn
+        self.statuses: dict[str, NodeStatus] = {}
+        self.unasked: frozenset[str] = frozenset()
+
+    def due(self, tier_map: TierMap) -> TierMap:
+        """The map with only those members whose turn it is."""
+        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
+        first = self._next if self._next < len(others) else 0
+        self._next = first + self._most
+        due = others[first : self._next]
+        rest = {m.id for m in others} - {m.id for m in due}
+        self._silent &= rest
+        self.statuses = {node: said for node, said in self.statuses.items() if node in rest}
+        self.unasked = frozenset(rest - self._silent)
+        return replace(tier_map, members=tuple(due))
+
+    def answered(self, asked: TierMap, statuses: Mapping[str, NodeStatus]) -> None:
+        """Take the answers of the members that `due` has named."""
+        self.statuses |= statuses
+        self._silent |= {m.id for m in asked.members} - statuses.keys()
