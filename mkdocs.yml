@@ -49,6 +49,7 @@ nav:
       - deployment.md
       - operations.md
       - page.md
+      - usage.md
       - gameday.md
       - configuration.md
       - cli.md
@@ -97,3 +98,4 @@ nav:
       - decisions/0041-failure-domains.md
       - decisions/0044-machines.md
       - decisions/0046-a-node-that-returns.md
+      - decisions/0047-who-fills-the-cache.md

@@ -140,7 +140,7 @@ def test_an_empty_argument_is_wrong_usage(
 
 
 @pytest.mark.parametrize(
-    ("typed", "meant"), [("sett", "set"), ("del", "delete"), ("keys", "scan"), ("statsu", "status")]
+    ("typed", "meant"), [("sett", "set"), ("del", "delete"), ("ls", "scan"), ("statsu", "status")]
 )
 def test_an_unknown_command_gets_a_suggestion(run: Run, typed: str, meant: str) -> None:
     ran = run(typed, "key")

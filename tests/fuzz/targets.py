@@ -32,6 +32,7 @@ from tiercluster.cluster.protocol.keys import decode_text, encode_text
 from tiercluster.cluster.protocol.messages import MapUpdate, Report, WireError
 from tiercluster.cluster.protocol.node_status import decode_status, encode_status
 from tiercluster.cluster.protocol.serialization import ValueCodec
+from tiercluster.cluster.protocol.usage import decode_usage, encode_usage
 from tiercluster.node.cold import marker
 from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.failures import Failure, FailureKind
@@ -111,6 +112,7 @@ def plain(data: bytes) -> None:
     with contextlib.suppress(ProtocolError):
         report_of(Report(data))
     _round_trip(decode_status, encode_status, Report(data), ProtocolError)
+    _round_trip(decode_usage, encode_usage, Report(data), ProtocolError)
 
 
 def command(data: bytes) -> None:

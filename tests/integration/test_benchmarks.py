@@ -38,6 +38,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "speed": ("--rounds", "2"),
     "stores": ("--mib", "8"),
     "switch_interval": (),
+    "usage": ("--entries", "20000"),
     "bulk_load": ("--mb", "2"),
     "hierarchy": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
     "tiers": ("--entries", "5000", "--small", "5000"),

@@ -168,6 +168,8 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.SUBSCRIBE: lambda: plain(wire.Subscribe(1, True)),
     Kind.HELLO: lambda: plain(wire.Hello()),
     Kind.STATUS: lambda: plain(wire.StatusQuery()),
+    Kind.USAGE: lambda: plain(wire.UsageQuery(True)),
+    Kind.TOP_KEYS: lambda: plain(wire.TopKeysQuery(True)),
     Kind.EVENTS: lambda: plain(wire.EventsQuery(0)),
     Kind.PROPOSE: lambda: plain(wire.Propose(TEXT.encode())),
     Kind.PROBE: lambda: plain(wire.Probe(TEXT)),

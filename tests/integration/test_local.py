@@ -161,6 +161,8 @@ def test_commands_reach_it_by_its_directory(
     cache.set("command", "hello")
     assert command("get", "command", "--local", place) == (0, "hello\n")
     assert json.loads(command("status", "--json", "--local", place)[1])["cluster"] == "local"
+    assert "command" in command("keys", "--hot", "--local", place)[1]
+    assert json.loads(command("namespaces", "--json", "--local", place)[1])["namespaces"]
     assert command("status", "--local", place / "typo")[0] == 4
     assert command("status", "--local", place, "--cluster", "a:1")[0] == 2
     assert not (place / "typo").exists()

@@ -24,6 +24,8 @@ TEXT = "document.body.innerText"
 HAS_RATES = "/[0-9]/.test(document.querySelector('.tier .rate')?.textContent)"
 FOCUSED = "document.activeElement.closest('.tier') !== null"
 OPEN = "document.querySelector('[aria-expanded=true]') !== null"
+NAMESPACES = "document.getElementById('namespaces').textContent"
+HOSTILE = "<img src=x>" + "w" * 150
 IS_WIDER = "document.documentElement.scrollWidth > innerWidth"
 
 
@@ -54,12 +56,17 @@ def test_the_page_shows_what_is_out_why_and_what_to_do(tmp_path: Path) -> None:
         Browser(tmp_path / "profile") as browser,
     ):
         cluster.settled()
+        with cluster.client() as client:
+            client.namespaced(HOSTILE).set("secret", bytes(9000))
+            client.namespaced(HOSTILE).get("secret")
         break_tiers(cluster)
         address = f"http://127.0.0.1:{cluster.ports['n1'].http}/"
         for width, is_dark in ((1280, False), (390, True)):
             browser.open(address, width, is_dark=is_dark)
             browser.wait_for(HAS_RATES)
             assert browser.run(HEADLINE) == "n2/cold is down, n3/warm is drained"
+            browser.wait_for(f"{NAMESPACES}.includes('{HOSTILE}') && /KiB/.test({NAMESPACES})")
+            assert "secret" not in browser.run(TEXT)
             assert not browser.run(IS_WIDER)
         while not browser.run(FOCUSED):
             press(browser, "Tab")

@@ -138,6 +138,25 @@ def test_no_secret_is_shown_by_a_running_cluster_or_its_commands(
     assert len(seen.texts) > len(asked)
 
 
+def test_the_keys_of_entries_are_listed_only_for_the_operator_and_never_over_http(
+    cluster: ClusterUnderTest, keys: Path
+) -> None:
+    def fetch(page: str) -> str:
+        with urllib.request.urlopen(f"http://127.0.0.1:{cluster.ports['n1'].http}/{page}") as got:
+            return got.read().decode()
+
+    web = keys / "clients" / "web"
+    with cluster.client(keys=web, namespace="logins") as client:
+        client.set("4f9a-session", "alice")
+        client.get("4f9a-session")
+    assert "4f9a-session" in cluster.cli("keys", "--big").out
+    assert cluster.cli("keys", "--hot", "--keys", str(web)).code == 6
+    assert "logins" in cluster.cli("namespaces", "--keys", str(web)).out
+    wait_until(lambda: 'bytes{name="logins"}' in fetch("metrics"), "the namespace is shown")
+    assert "logins" in fetch("usage.json")
+    assert "4f9a-session" not in "".join(map(fetch, ("metrics", "usage.json", "cluster.json")))
+
+
 def test_the_search_for_secrets_finds_each_form_of_a_secret(keys: Path) -> None:
     seen = Seen()
     secret = secrets_of(keys)[0]

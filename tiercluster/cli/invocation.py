@@ -19,8 +19,9 @@ from tiercluster.addresses import join, split
 if TYPE_CHECKING:
     from io import BufferedIOBase
 
-    from tiercluster.cluster.protocol.messages import Decided
+    from tiercluster.cluster.protocol.messages import Decided, TopKeysQuery, UsageQuery
     from tiercluster.cluster.protocol.node_status import NodeStatus
+    from tiercluster.cluster.protocol.usage import NodeUsage
     from tiercluster.tiermap import Command, Event, TierMap
 
 DEFAULT_PORT = 7701
@@ -37,6 +38,8 @@ class AdminLike(Protocol):
     def propose(self, command: Command) -> Decided: ...
 
     def status_of(self, address: str) -> NodeStatus | None: ...
+
+    def usage_of(self, node: str, query: UsageQuery | TopKeysQuery) -> NodeUsage | None: ...
 
     def events(self, since: int) -> list[Event]: ...
 

@@ -206,6 +206,10 @@ class LockTable:
     def count(self) -> int:
         return sum(map(len, self._open.values()))
 
+    def keys(self, slot: int, now: float) -> list[bytes]:
+        """The locks that are held in a slot, as far as this node has been asked about them."""
+        return list(alive(self._open[slot], now)) if slot in self._open else []
+
     # --- requests, each after `prepare` ---------------------------------------------------------
 
     def add(self, key: bytes, slot: int, holder: int, ttl: float, now: float) -> int | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from tiercluster.cluster.protocol.messages import Request, Result, Status
+from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
 
 from .failures import Failure, FailureKind
@@ -176,6 +177,7 @@ class ShardStats:
     counters: tuple[tuple[str, int], ...]
     breakers: tuple[str, ...]  # closed, open, half_open in the order of TIERS
     paces: tuple[tuple[Pace, Pace], ...] = (IDLE,) * len(TIERS)  # reads, writes
+    usage: NodeUsage | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,6 +72,8 @@ KINDS = {
     "Fault": Kind.FAULT,
     "ReplicaGet": Kind.REPLICA_GET,
     "ReplicaKeys": Kind.REPLICA_KEYS,
+    "UsageQuery": Kind.USAGE,
+    "TopKeysQuery": Kind.TOP_KEYS,
 }
 
 

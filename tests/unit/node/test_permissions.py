@@ -21,9 +21,10 @@ EVERYBODY = {
     Kind.SUBSCRIBE,
     Kind.STATUS,
     Kind.EVENTS,
+    Kind.USAGE,
     Kind.NEAR_LEASE,
 }
-ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT}
+ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT, Kind.TOP_KEYS}
 NODES = {
     Kind.PEER_PING,
     Kind.PEER_PACE,

@@ -24,8 +24,11 @@ from tiercluster.cluster.protocol.messages import (
     Propose,
     Result,
     StatusQuery,
+    TopKeysQuery,
+    UsageQuery,
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
+from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
 from tiercluster.tiermap import (
     Command,
     Event,
@@ -115,6 +118,15 @@ class Admin:
                 return None
             timeout = min(self._timeout, STATUS_TIMEOUT_S)
             return decode_status(self._request(node, Kind.STATUS, StatusQuery(), timeout))
+        except (Unavailable, DeadlineExceeded):
+            return None
+
+    def usage_of(self, node: str, query: UsageQuery | TopKeysQuery) -> NodeUsage | None:
+        """A member's figures by namespace; None if it does not answer. Unauthorized if anybody but
+        an operator asks for its keys."""
+        kind = Kind.USAGE if isinstance(query, UsageQuery) else Kind.TOP_KEYS
+        try:
+            return decode_usage(self._request(node, kind, query))
         except (Unavailable, DeadlineExceeded):
             return None
 

@@ -77,6 +77,12 @@ def lease_of(chunk: bytes) -> bytes:
     return chunk[:_LEASE_BYTES]
 
 
+def number_of(chunk: bytes) -> int:
+    """The number in the key of a chunk; 0 if no client of ours has made that key."""
+    digits = chunk[_LEASE_BYTES + 1 :]
+    return int(digits) if digits.isdigit() and len(digits) < 10 else 0
+
+
 def is_chunk_key(key: bytes) -> bool:
     return len(key) > _LEASE_BYTES and key.startswith(PREFIX)
 

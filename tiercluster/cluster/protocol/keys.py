@@ -61,6 +61,18 @@ def encode_namespace(namespace: str) -> bytes:
     return encoded
 
 
+def is_internal(wire: bytes) -> bool:
+    """Whether a wire key is one of the cache's own: a lock, a tag, a rate limit or a chunk."""
+    return wire[0] > 0 and wire[1] == 0
+
+
+def namespace_of(wire: bytes) -> bytes:
+    """The namespace of a wire key; for a lock, a tag or a rate limit, the one that it is for."""
+    name = wire[1 : 1 + wire[0]]
+    is_companion = name.startswith((LOCKS_MARK, TAGS_MARK, RATES_MARK))
+    return name.partition(b":")[2] if is_companion else name
+
+
 # Separates keys that are encoded at once. If a key contains it, they are encoded one by one.
 _BETWEEN = "\x1e"
 

@@ -355,7 +355,7 @@ class Decided(Result):
 
 @message
 class Report(Result):
-    """A cbor2 map of plain values: the `status` of this node, or the result of one probe."""
+    """Plain values in CBOR: the status of this node, its usage, or the result of one probe."""
 
     data: bytes
 
@@ -568,6 +568,21 @@ class Propose(Fields):
 @message
 class StatusQuery(Fields):
     """Answered with a `node_status.NodeStatus` in a Report."""
+
+
+@message
+class UsageQuery(Fields):
+    """Answered at once, with the last `usage.NodeUsage` in a Report. ``recount``: also begin a new
+    count; ask again without it until that is over."""
+
+    recount: bool = False
+
+
+@message
+class TopKeysQuery(Fields):
+    """Like UsageQuery, with the hot and the large keys. The latter are found by its recount."""
+
+    recount: bool = False
 
 
 @message
@@ -834,6 +849,8 @@ class Kind(IntEnum):
     NODE_FAULT = 28, NodeFault, Ack, Role.ADMIN, Route.PROCESS
     NEAR_LEASE = 29, NearLease, NearGrant, Role.CLIENT, Route.NEAR_CACHE
     INVALIDATE = 30, None, Invalidated
+    USAGE = 37, UsageQuery, Report, Role.CLIENT, Route.ENGINE
+    TOP_KEYS = 38, TopKeysQuery, Report, Role.ADMIN, Route.ENGINE
     PEER_PING = 40, Ping, Pong, Role.NODE, Route.HEARTBEATS
     REPLICA_VERSIONS = 41, ReplicaVersions, Offer, Role.NODE, Route.ENGINE
     REPLICA_GET = 42, ReplicaGet, Values, Role.NODE, Route.ENGINE

@@ -68,7 +68,7 @@ class PackedEntries:
         address = self.leaving.add(record) if is_for_disk else self.warm.store(record)
         if isinstance(address, Failure):
             return address
-        self.index.put(record.key, slot, address, expires)
+        self.index.put(record.key, slot, address, expires, len(record.key) + len(record.value))
         return None
 
     def forget(self, key: bytes, slot: int) -> None:

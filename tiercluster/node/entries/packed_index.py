@@ -1,9 +1,10 @@
-"""The index of the packed entries: a row of 24 bytes for each, without its key.
+"""The index of the packed entries: a row of 25 bytes for each, without its key.
 
     word:     hash of the namespace (39 bits) | hash of the key (24)
     location: more of the key's hash (24)     | address (40)
     expiry:   monotonic seconds. It is stored nowhere else, so a touch needs no disk.
               UNCHECKED hides a row, as if it had expired, until its owner gives it a time again.
+    size:     of key and value, to within 3.2 %, as a position in SIZES. Only for figures of usage.
 
 A slot's rows are sorted by word, so those of a namespace are neighbours. The key in the block is
 compared on every read: a row can be wrong about what is there, never about a value.
@@ -26,9 +27,11 @@ from tiercluster.node.tiers.warm import Numbers
 
 WORD_BITS, TAG_BITS, ADDRESS_BITS = 63, 24, 40
 ALL_WORDS = range(1 << WORD_BITS)
-ROW_BYTES = 26  # includes the arrays' spare capacity
+ROW_BYTES = 27  # includes the arrays' spare capacity
 PART_BYTES = 400
 MOST_ROWS = 2048  # in a part: an insertion moves half of them
+SIZES_AN_OCTAVE = 11  # so that the largest entry has the last
+SIZES = tuple(2 ** (at / SIZES_AN_OCTAVE) for at in range(256))
 
 _TAG_MASK, _ADDRESS_MASK = (1 << TAG_BITS) - 1, (1 << ADDRESS_BITS) - 1
 _first = attrgetter("first")
@@ -56,12 +59,13 @@ class Part:
     words: array[int] = field(default_factory=lambda: array("Q"))
     locations: array[int] = field(default_factory=lambda: array("Q"))
     expiries: array[float] = field(default_factory=lambda: array("d"))
+    sizes: array[int] = field(default_factory=lambda: array("B"))
 
     def cut(self, start: int, stop: int) -> Part:
         """Remove these rows, and return them."""
         rows = slice(start, stop)
-        columns = self.words[rows], self.locations[rows], self.expiries[rows]
-        del self.words[rows], self.locations[rows], self.expiries[rows]
+        columns = self.words[rows], self.locations[rows], self.expiries[rows], self.sizes[rows]
+        del self.words[rows], self.locations[rows], self.expiries[rows], self.sizes[rows]
         return Part(columns[0][0], self.earliest, *columns)
 
 
@@ -104,8 +108,8 @@ class PackedIndex:
                 return self.address(part.locations[at]), part.expiries[at] + self.shift_s
         return None
 
-    def put(self, key: bytes, slot: int, address: int, expires: float) -> None:
-        """Add the key's row, or overwrite it."""
+    def put(self, key: bytes, slot: int, address: int, expires: float, size_bytes: int = 1) -> None:
+        """Add the key's row, or change its address and its expiry."""
         parts = self.parts.get(slot) or self.parts.setdefault(slot, [Part()])
         part, at, word, check, is_there = self._search(parts, key)
         location, expires = check << ADDRESS_BITS | address & _ADDRESS_MASK, expires - self.shift_s
@@ -116,6 +120,7 @@ class PackedIndex:
         part.words.insert(at, word)
         part.locations.insert(at, location)
         part.expiries.insert(at, expires)
+        part.sizes.insert(at, round(SIZES_AN_OCTAVE * math.log2(size_bytes)))
         self.count += 1
         size = len(part.words)
         if size > MOST_ROWS and (middle := bisect_left(part.words, part.words[size // 2])):
@@ -126,7 +131,7 @@ class PackedIndex:
         if parts := self.parts.get(slot):
             part, at, _, _, is_there = self._search(parts, key)
             if is_there:
-                del part.words[at], part.expiries[at]
+                del part.words[at], part.expiries[at], part.sizes[at]
                 self.count -= 1
                 return self.address(part.locations.pop(at))
         return 0
@@ -190,7 +195,7 @@ class PackedIndex:
         ]
         addresses = [self.address(part.locations[at]) for at in gone]
         for at in reversed(gone):
-            del part.words[at], part.locations[at], part.expiries[at]
+            del part.words[at], part.locations[at], part.expiries[at], part.sizes[at]
         self.count -= len(gone)
         part.earliest = min(part.expiries, default=math.inf)
         if part.first and not part.words:

@@ -48,6 +48,7 @@ from tiercluster.node.changes import NO_NAME, Batch, Replication, name_of
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
+from tiercluster.node.usage.reads import ReadCounts
 
 from .block_reads import PORTION_BYTES
 from .clears import MOST_MARKS, Mark
@@ -83,7 +84,8 @@ Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from i
 
 
 class Verbs:
-    """``hits`` are counted by place; ``misses`` are keys answered without a value."""
+    """``hits`` are counted by place; ``misses`` are keys answered without a value. ``reads`` has
+    both by namespace."""
 
     def __init__(
         self,
@@ -104,6 +106,7 @@ class Verbs:
         self._outbox = outbox
         self._counting: dict[int, Mark] = {}  # the newest marks, by version
         self.hits = [0, 0, 0, 0]
+        self.reads = ReadCounts()
         self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
 
     def handle(
@@ -157,6 +160,7 @@ class Verbs:
             # A miss counts as -1 in the sum.
             if (not misses or self._store.is_all_in_hot) and sum(sizes) + misses <= MAX_READ_BYTES:
                 self.misses += misses
+                self.reads.note(args.keys, sizes)
                 return OK, Values(tuple(sizes), bytes(flags)), b"".join(values)
         return self._gather(Gathering(args.meta, sizes, flags, values), args, slots, origin, now)
 
@@ -190,7 +194,9 @@ class Verbs:
                     self._tiering.promote(key, slot, one, now)
                 if one.flags == CHUNK:
                     self._store.chunks.note_read(key, now)
-            return gathering.answer(now, MAX_READ_BYTES)
+            answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
+            self.reads.note(args.keys, gathering.sizes)
+            return answered
 
         until, rounds = (now + until_of(origin, now)) / 2, 0 if args.at_once else MOST_ROUNDS
         query = Query(wanted, answer, origin, until, rounds=rounds, most_bytes=MAX_READ_BYTES)

@@ -382,14 +382,15 @@ def _plain_holding(holding: Holding) -> tuple[object, ...]:
 
 
 def _plain(part: Part) -> tuple[object, ...]:
-    columns = part.words, part.locations, part.expiries
+    columns = part.words, part.locations, part.expiries, part.sizes
     return part.first, part.earliest, *(column.tobytes() for column in columns)
 
 
 def _part(plain: list[Any]) -> Part:
     part = Part(*plain[:2])
-    words, locations, expiries = plain[2:]
+    words, locations, expiries, sizes = plain[2:]
     part.words.frombytes(words)
     part.locations.frombytes(locations)
     part.expiries.frombytes(expiries)
+    part.sizes.frombytes(sizes)
     return part

@@ -13,14 +13,17 @@ from typing import Any
 
 from tiercluster import __version__
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
+from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.health.findings import Finding, findings
 from tiercluster.node.health.machines import Machine, is_grouped, machines
 from tiercluster.node.health.view import View
+from tiercluster.node.usage.summary import namespaces_document, summarize
 from tiercluster.tiermap import MAX_EVENTS, Event, Member, TierRecord, event_to_json
 
 FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses", "reads_p95_s", "writes_p95_s")
 MAX_VERSION_CHARS = 18
+MAX_NAMESPACES = 20  # that the page names
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +77,13 @@ def snapshot(
     ``unasked``: as in `View`."""
     head = _head(view, view.beside(others, unasked), wall, has_keys)
     return PageState(_json(head), changes.use(view.events))
+
+
+def usage_document(view: NodeView, others: Mapping[str, NodeUsage]) -> bytes:
+    """The body of /usage.json. ``others``: the USAGE of the other members that answered."""
+    own = {view.node: view.stats.usage} if view.stats and view.stats.usage else {}
+    summary = summarize(view.map, {**others, **own}, MAX_NAMESPACES)
+    return json.dumps(namespaces_document(summary)).encode()  # in ASCII: a name may not be UTF-8
 
 
 def _head(own: NodeView, view: View, wall: float, has_keys: bool) -> dict[str, Any]:

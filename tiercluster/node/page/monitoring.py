@@ -11,10 +11,12 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metri
 from prometheus_client.registry import Collector
 
 from tiercluster import __version__
+from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.control.slow_tiers import WORK
 from tiercluster.node.health.findings import IDLE, FindingKind
 from tiercluster.node.health.view import WAITS, RefillStatus
+from tiercluster.node.usage.summary import label_of
 from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
 
 HUNG_S = 15.0  # a worker that is stuck for this long will not recover
@@ -84,6 +86,7 @@ class _Scrape(Collector):
             yield from _tier_metrics(view)
             yield from _levels(dict(view.stats.counters))
             yield from _counters(view, self.own)
+            yield from _namespace_metrics(view.stats.usage or NodeUsage())
 
 
 def _gauge(name: str, text: str, value: float) -> Metric:
@@ -180,6 +183,24 @@ def _tier_metrics(view: NodeView) -> Iterator[Metric]:
     for tier, state in zip(TIERS, view.stats.breakers, strict=True):
         breaker.add_metric((str(tier), state), 1)
     yield breaker
+
+
+def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
+    """The label is not `namespace`, which Prometheus sets itself on Kubernetes."""
+    for kind, name, field, usages, text in (
+        (GaugeMetricFamily, "entries", "entries", usage.held, "Entries that this node owns"),
+        (GaugeMetricFamily, "bytes", "size_bytes", usage.held, "Their keys and values, unpacked"),
+        (CounterMetricFamily, "hits", "hits", usage.read, "Reads that found an entry"),
+        (CounterMetricFamily, "misses", "misses", usage.read, "Reads that found none"),
+    ):
+        family = kind(f"tiercluster_namespace_{name}", text, labels=("name",))
+        for one in usages:
+            family.add_metric((label_of(one.namespace),), getattr(one, field))
+        yield family
+    largest = max((one.largest_bytes for one in usage.held), default=0)
+    yield _gauge("largest_entry_bytes", "The largest entry, with all its chunks", largest)
+    hottest = max((one.hottest_per_s for one in usage.read), default=0.0)
+    yield _gauge("hottest_key_reads_per_second", "Of the most read key, lately", hottest)
 
 
 # Among a shard's counters, but they fall as well as rise.

@@ -9,6 +9,7 @@ nothing, so the simulation runs it unchanged.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import replace
 from typing import Protocol
 
 from tiercluster.cluster.protocol.messages import (
@@ -194,7 +195,7 @@ class ShardCore:
             self._next_stats = now + STATS_PERIOD_S
             self._count_caps()
             stats = self.reports.counted(self.engine.stats(now))
-            self._outbox.append(ToControl(stats))
+            self._outbox.append(ToControl(replace(stats, usage=self.engine.usage(now))))
             self._heartbeats.send_latencies(stats)
         is_untidy = now >= self._next_tidy
         if is_untidy:

@@ -11,6 +11,8 @@ parts at once. ``now`` is in monotonic seconds.
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tiercluster.cluster.protocol.messages import (
     Ack,
     Fault,
@@ -24,7 +26,10 @@ from tiercluster.cluster.protocol.messages import (
     ReplicaVersions,
     Request,
     Status,
+    TopKeysQuery,
+    UsageQuery,
 )
+from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
 from tiercluster.node.cold_messages import ColdAnswer, ColdBlocks, ColdFault
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.entries.block_reads import BlockReads
@@ -59,6 +64,7 @@ from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.tiers.injected_faults import FaultPlan
+from tiercluster.node.usage.census import Census, Wish
 from tiercluster.tiermap import MapState, Tier, TierMap
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
@@ -121,6 +127,7 @@ class ShardEngine:
         )
         self.auditor = Auditor(view, store, self.replica_state, peers)
         self.locks = LockRequests(settings.id, view, store.directory, peers)
+        self._census = Census(store, self._reads, self.locks.table)
         self.probes = Probes(store, queue, recovery, settings, outbox)
         self._routine = RoutineProbes(store, queue, recovery, settings)
         self._readonly = ReadOnlyProber(store, queue, recovery, settings)
@@ -180,7 +187,7 @@ class ShardEngine:
     # --- events -----------------------------------------------------------------------------------
 
     def handle(self, request: Request, origin: Origin, now: float) -> Answer | None:
-        """Answer a request that does not pass the gate: a peer's, or the injection of a fault. None
+        """Answer a request that does not pass the gate: a peer's, or an operator's. None
         if a `LateAnswer` with ``origin`` will follow."""
         match args := request.fields:
             case Replicate():
@@ -198,6 +205,8 @@ class ShardEngine:
             case Locks():
                 self.locks.table.receive(args, now)
                 return _ACK
+            case UsageQuery() | TopKeysQuery():
+                return Status.OK, encode_usage(self._usage_for(args, now)), b""
             case Fault():
                 return self._inject(args, now) if self._settings.allow_faults else _NO_FAULTS
             case _:
@@ -250,7 +259,7 @@ class ShardEngine:
             and (self._refill.is_idle and not self.receiver.is_asking)
             and (self._drains.is_idle and self._routine.is_idle)
         )
-        return not is_idle or self.shutdown.is_begun
+        return not is_idle or self.shutdown.is_begun or self._census.is_hurried
 
     def is_ready(self, now: float) -> bool:
         """True if background work waits only for the next turn."""
@@ -279,6 +288,8 @@ class ShardEngine:
         self.sweep.tick(now)
         if not self.shutdown.is_begun:
             self._collector.tick(now)
+            self._census.tick(now)
+        self.verbs.reads.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
         self.tiering.tick(now)
@@ -295,6 +306,19 @@ class ShardEngine:
             # Hot and warm answer within the request, as fast as the process runs.
             paces=(IDLE, IDLE, self.cold_queue.paces(now)),
         )
+
+    def usage(self, now: float) -> NodeUsage:
+        """The figures by namespace, without any key."""
+        read, ring_version = self.verbs.reads.usages(now), self.view.map.ring_version
+        return replace(self._census.report(now), read=read, ring_version=ring_version)
+
+    def _usage_for(self, query: UsageQuery | TopKeysQuery, now: float) -> NodeUsage:
+        has_keys = isinstance(query, TopKeysQuery)
+        if query.recount:
+            self._census.recount(Wish.KEYS if has_keys else Wish.FIGURES)
+        if not has_keys:
+            return self.usage(now)
+        return replace(self.usage(now), hot=self.verbs.reads.hot_keys(now), big=self._census.big)
 
     def _tier_stats(self, place: int) -> TierStats:
         store, hits = self.store, self.verbs.hits

@@ -15,9 +15,10 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 import structlog
 import zmq
@@ -28,10 +29,25 @@ from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import Context, new_context
 from tiercluster.cluster.protocol.codec import encode_request
-from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Kind, Request, StatusQuery
+from tiercluster.cluster.protocol.messages import (
+    CLIENT_ID_BYTES,
+    Fields,
+    Kind,
+    Request,
+    Result,
+    StatusQuery,
+    UsageQuery,
+)
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
+from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
 from tiercluster.node.control.node_view import NodeView
-from tiercluster.node.page.document import Changes, PageState, since_version, snapshot
+from tiercluster.node.page.document import (
+    Changes,
+    PageState,
+    since_version,
+    snapshot,
+    usage_document,
+)
 from tiercluster.node.page.monitoring import OWN_ONLY, liveness, metrics_text, readiness
 from tiercluster.node.page.turns import Turns
 from tiercluster.node.security import NodeKeys
@@ -171,6 +187,8 @@ def make_handler(
                 return *readiness(view()), TEXT
             case "/cluster.json":
                 return 200, page.document(since_version(query)), "application/json"
+            case "/usage.json":
+                return 200, page.usage(), "application/json"
             case _ if path in page.files:
                 return 200, page.files[path].body, page.files[path].kind
             case _:
@@ -240,6 +258,7 @@ def handler_of(
 # --- the status page ------------------------------------------------------------------------------
 
 FRESH_S = 1.0  # a document is cached for this long
+USAGE_FRESH_S = 4.0  # and the figures by namespace for this long
 IDLE_S = 30.0  # without a reader; then the connections to other members are closed
 ANSWER_S = 0.25  # for all members together
 CONNECT_S = 1.0  # the same for new connections
@@ -252,6 +271,9 @@ CONTENT_TYPES = {
     "js": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
 }
+
+
+T = TypeVar("T")
 
 
 class File(NamedTuple):
@@ -269,7 +291,8 @@ class StatusPage:
         self._lock = threading.Lock()
         self._snapshot = PageState()
         self._changes = Changes()
-        self._made_at = self._read_at = -math.inf
+        self._usage = b""
+        self._made_at = self._read_at = self._usage_at = -math.inf
         self.files = {
             f"/{file.name}": File(CONTENT_TYPES[file.name.rpartition(".")[2]], file.read_bytes())
             for file in (files("tiercluster.node.page") / "files").iterdir()
@@ -284,6 +307,16 @@ class StatusPage:
                 self._make()
             made = self._snapshot
         return made.body(since)
+
+    def usage(self) -> bytes:
+        """The cluster's namespaces as JSON."""
+        with self._lock:
+            self._read_at = time.monotonic()
+            if self._read_at - self._usage_at >= USAGE_FRESH_S:
+                view = self._view()
+                self._usage = usage_document(view, self._members.usages(view.map))
+                self._usage_at = time.monotonic()
+            return self._usage
 
     def _make(self) -> None:
         view = self._view()
@@ -315,7 +348,7 @@ class StatusPage:
 
 
 class MemberReports:
-    """Asks the other members for their STATUS, as long as somebody looks at this node's page. For
+    """Asks the other members for their figures, as long as somebody looks at this node's page. For
     one thread at a time. Holds no sockets before `collect` or after `close`."""
 
     def __init__(self, node: str, keys: NodeKeys | None) -> None:
@@ -325,7 +358,7 @@ class MemberReports:
         self._rid = 0
         self._context: Context | None = None
         self._links: dict[str, Link] = {}  # by address
-        self._statuses: dict[str, tuple[float, NodeStatus]] = {}  # by address
+        self._answers: dict[str, dict[Kind, tuple[float, Result]]] = {}  # by address
 
     @property
     def has_keys(self) -> bool:
@@ -339,13 +372,27 @@ class MemberReports:
     def close(self) -> None:
         for link in self._links.values():
             link.close()
-        self._links, self._statuses = {}, {}
+        self._links, self._answers = {}, {}
         if self._context is not None:
             self._context.term()
             self._context = None
 
     def collect(self, tier_map: TierMap) -> dict[str, NodeStatus]:
         """The STATUS of each other member that is UP and answers in time, by node."""
+        return self._ask(tier_map, Kind.STATUS, StatusQuery(), decode_status, KEPT_S)
+
+    def usages(self, tier_map: TierMap) -> dict[str, NodeUsage]:
+        """The same for their USAGE."""
+        return self._ask(tier_map, Kind.USAGE, UsageQuery(), decode_usage, 2 * USAGE_FRESH_S)
+
+    def _ask(
+        self,
+        tier_map: TierMap,
+        kind: Kind,
+        fields: Fields,
+        decode: Callable[[Result], T],
+        kept_s: float,
+    ) -> dict[str, T]:
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         addresses = {m.address for m in others[:MAX_MEMBERS]}
         patience_s = ANSWER_S if addresses <= self._links.keys() else CONNECT_S
@@ -353,23 +400,27 @@ class MemberReports:
             self._connect(addresses)
         except (zmq.ZMQError, TierclusterError):  # no descriptor is left
             self.close()
-        self._gather(time.monotonic() + patience_s)
-        least = time.monotonic() - KEPT_S
-        kept = {where: status for where, (at, status) in self._statuses.items() if at > least}
-        return {m.id: kept[m.address] for m in others if m.address in kept}
+        self._gather(kind, fields, time.monotonic() + patience_s)
+        least, decoded = time.monotonic() - kept_s, {}
+        for member in others:
+            at, answer = self._answers.get(member.address, {}).get(kind, (least, Result()))
+            if at > least:
+                with suppress(TierclusterError):  # a refusal, or malformed
+                    decoded[member.id] = decode(answer)
+        return decoded
 
     def _connect(self, addresses: set[str]) -> None:
         for gone in self._links.keys() - addresses:
             self._links.pop(gone).close()
-            self._statuses.pop(gone, None)
+            self._answers.pop(gone, None)
         for new in addresses - self._links.keys():
             self._context = self._context or new_context()
             self._links[new] = Link(self._context, new, self._keys)
 
-    def _gather(self, until: float) -> None:
+    def _gather(self, kind: Kind, fields: Fields, until: float) -> None:
         """Ask all members, and collect answers until all have arrived or time is up."""
         self._rid += 1
-        request = Request(Kind.STATUS, self._rid, 0, 0, self._client, False, StatusQuery())
+        request = Request(kind, self._rid, 0, 0, self._client, False, fields)
         frames = encode_request(request)
         unsent, waiting = set(self._links), dict(self._links)
         while waiting and (now := time.monotonic()) < until:
@@ -387,7 +438,7 @@ class MemberReports:
         """Keep the newest answer; True if it answers the latest request."""
         try:
             while (reply := link.receive(now)) is not None:
-                self._statuses[link.address] = now, decode_status(reply.fields)
+                self._answers.setdefault(link.address, {})[reply.kind] = now, reply.fields
                 if reply.rid == self._rid:
                     return True
         except (ValueError, TierclusterError):  # a malformed reply

@@ -1,0 +1,105 @@
+"""What the figures by namespace cost, and how far off they are: `python benchmarks/usage.py`.
+
+Works on the parts of one shard, without sockets or a disk, and measures CPU time. The index is
+filled with `--entries` rows of namespaces that differ in size by factors of ten, beside `--others`
+small ones. A tenth of the rows have expired, and sizes vary widely. A row takes some 40 bytes.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gc
+import random
+import time
+import timeit
+from collections import Counter
+
+from tiercluster.cluster.protocol.messages import Get, Kind, Request, UsageQuery, wire_key
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.node.changes import Batch
+from tiercluster.node.effects import Origin
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.shard.engine import ShardEngine
+from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record
+from tiercluster.node.tiers.entry import NEVER
+from tiercluster.node.tiers.warm import Block
+from tiercluster.node.usage.reads import ReadCounts
+from tiercluster.node.workers.process import GC_THRESHOLDS
+from tiercluster.tiermap import MapState, Member, TierMap
+
+SHARES = {b"large": 0.5, b"medium": 0.05, b"small": 0.005}  # of the entries
+TICK_S = 0.01
+
+
+def cost_of_reads() -> None:
+    keys = [wire_key(b"sessions", b"user:%d" % n) for n in range(100_000)]
+    for size in (1, 100):
+        reads, sizes = ReadCounts(), [1] * size
+        gets = [Get(tuple(keys[at : at + size])) for at in range(0, len(keys), size)]
+
+        def note(
+            reads: ReadCounts = reads, gets: list[Get] = gets, sizes: list[int] = sizes
+        ) -> None:
+            for get in gets:
+                reads.note(get.keys, sizes)
+
+        seconds = min(timeit.repeat(note, timer=time.process_time, number=1, repeat=5))
+        print(f"counting a GET of {size:3} keys: {seconds / len(gets) * 1e6:.2f} us")
+
+
+def filled(entries: int, others: int) -> tuple[ShardEngine, Counter[bytes], Counter[bytes]]:
+    """A shard, and the true entries and bytes of each namespace."""
+    shard, rng = ShardEngine(NodeSettings(id="n1"), "t"), random.Random(1)
+    shard.use_map(MapState(TierMap("c", 1, 1, (Member("n1", "h:1"),), "")), 0.0)
+    shard.store.set_slots(1, [0] * SLOTS, 0, bytes((1,)) * SLOTS)
+    shard.sweep.tick = lambda now: None  # the expired rows stay
+    packed, block, counts, sizes = shard.store.packed, Block(), Counter(), Counter()
+    block.count, block.live = MOST_ENTRIES, 2**MOST_ENTRIES - 1
+    for name in (*SHARES, *(b"%d" % n for n in range(min(others, 200)))):  # names need no disk
+        key = wire_key(name, b"hot")
+        shard.store.put_hot(Batch.of(Record(key, 1, 1, b""), slot_of(key), NEVER))
+    names, weights = [*SHARES, b""], [*SHARES.values(), 1 - sum(SHARES.values())]
+    for first in range(0, entries, MOST_ENTRIES):
+        packed.disk.add(number := packed.numbers.next(), packed.disk.reserve(1), block)
+        for at, name in enumerate(rng.choices(names, weights, k=MOST_ENTRIES)):
+            key = wire_key(name or b"%d" % rng.randrange(others), b"%d" % (first + at))
+            size, is_alive = min(20 + int(rng.lognormvariate(6, 1.5)), 2**23), at % 10 > 0
+            address = number * MOST_ENTRIES + at
+            packed.index.put(key, slot_of(key), address, NEVER if is_alive else 0.0, size)
+            counts[name] += is_alive
+            sizes[name] += is_alive * size
+    return shard, counts, sizes
+
+
+def cost_of_a_count(entries: int, others: int) -> None:
+    shard, counts, sizes = filled(entries, others)
+    query = Request(Kind.USAGE, 1, 1, 0, bytes(8), False, UsageQuery(recount=True))
+    now, turns = 1.0, []
+    shard.handle(query, Origin(b"", 1, Kind.USAGE), now)
+    while shard.usage(now).is_counting:
+        now, began = now + TICK_S, time.process_time()
+        shard.tick(now)
+        turns.append(time.process_time() - began)
+    print(
+        f"counting {entries:,} entries: {sum(turns):.2f} s in {len(turns)} turns, "
+        f"the longest {max(turns) * 1000:.1f} ms"
+    )
+    held = {usage.namespace: usage for usage in shard.usage(now).held}
+    for name, share in SHARES.items():
+        count, size = held[name].entries / counts[name], held[name].size_bytes / sizes[name]
+        print(f"  namespace with {share:5.1%}: entries {count - 1:+.1%}, bytes {size - 1:+.1%}")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--entries", type=int, default=1_000_000)
+    parser.add_argument("--others", type=int, default=1, help="namespaces beside the three")
+    asked = parser.parse_args()
+    gc.freeze()  # as a node does
+    gc.set_threshold(*GC_THRESHOLDS)
+    cost_of_reads()
+    cost_of_a_count(asked.entries, asked.others)
+
+
+if __name__ == "__main__":
+    main()

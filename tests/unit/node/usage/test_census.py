@@ -1,0 +1,247 @@
+"""What one node counts in its tiers, how far off it may be, and what it costs."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from random import Random
+
+import pytest
+
+from tests.unit.node.maintenance.test_shutdown import restarted, stop
+from tests.unit.node.shard_world import NOISE, World, settings
+from tiercluster.cluster.protocol.chunks import chunk_key, head_for, lease_key
+from tiercluster.cluster.protocol.keys import Space, namespace_of
+from tiercluster.cluster.protocol.messages import (
+    Delete,
+    DeletePrefix,
+    Mode,
+    Store,
+    TopKeysQuery,
+    UsageQuery,
+    wire_key,
+)
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of
+from tiercluster.cluster.protocol.serialization import CHUNK
+from tiercluster.cluster.protocol.usage import (
+    MOST_KEYS,
+    MOST_NAMESPACES,
+    NodeUsage,
+    Usage,
+    decode_usage,
+)
+from tiercluster.node.cold_messages import ColdRead
+from tiercluster.node.failures import FailureKind
+from tiercluster.node.settings import MiB
+from tiercluster.node.tiers.entry import COLD, HOT, WARM
+from tiercluster.node.usage import census
+from tiercluster.node.usage.census import PERIOD_S, SETTLE_S
+from tiercluster.tiermap import Tier
+
+
+class Filled(World):
+    """``sizes``: of the values that were stored, by key."""
+
+    def __init__(self) -> None:
+        super().__init__(settings(cold=256 * MiB), is_alone=True)
+        self.sizes: dict[bytes, int] = {}
+
+    def put(self, sizes: Iterable[tuple[bytes, int]], ttl: float | None = None) -> None:
+        pairs = list(sizes)
+        for at in range(0, len(pairs), 100):
+            keys, its = zip(*pairs[at : at + 100], strict=True)
+            body = b"".join([NOISE[n * 4001 :][:size] for n, size in enumerate(its)])
+            self.send(Store(0, keys, its, b"\1" * len(keys), (ttl,)), body)
+            self.tick(0.001)
+        self.sizes.update(pairs)
+
+    def counted(self, kind: type[UsageQuery | TopKeysQuery] = UsageQuery) -> NodeUsage:
+        self.ask(kind(recount=True))
+        while self.shard.usage(self.now).is_counting:
+            self.tick()
+        return decode_usage(self.ask(kind()))
+
+    def held(self) -> dict[bytes | None, Usage]:
+        return {one.namespace: one for one in self.counted().held if one != Usage(None)}
+
+    def assert_near(self, entries: float, size: float) -> None:
+        """The figures of each namespace are off by no more than these shares."""
+        count, total = Counter[bytes](), Counter[bytes]()
+        for key, size_bytes in self.sizes.items():
+            count[namespace_of(key)] += 1
+            total[namespace_of(key)] += len(key) + size_bytes
+        held = self.held()
+        assert {n: one.entries for n, one in held.items()} == pytest.approx(count, rel=entries)
+        assert {n: one.size_bytes for n, one in held.items()} == pytest.approx(total, rel=size)
+
+
+def some(namespace: bytes, count: int, size: int) -> list[tuple[bytes, int]]:
+    return [(wire_key(namespace, b"%d-%d" % (size, n)), size) for n in range(count)]
+
+
+def in_all_tiers() -> Filled:
+    """The namespace `old` is only on disk."""
+    world, mixed = Filled(), some(b"web", 1500, 200) + some(b"", 1500, 2000)
+    Random(1).shuffle(mixed)
+    world.put(some(b"old", 20, 50_000) + mixed)
+    assert all(map(world.shard.store.count, (HOT, WARM, COLD)))
+    return world
+
+
+def test_entries_in_all_tiers_are_counted_exactly_and_their_bytes_within_4_percent() -> None:
+    world = in_all_tiers()
+    world.assert_near(entries=0, size=0.04)
+    assert not world.counted().is_sampled
+
+
+def test_the_next_process_finds_the_names_on_the_disk() -> None:
+    world = in_all_tiers()
+    stop(world)
+    restarted(world).shard.store.set_slots(1, [0] * SLOTS, 0, bytes((1,)) * SLOTS)
+    world.assert_near(entries=0, size=0.04)
+
+
+def test_what_is_overwritten_deleted_cleared_or_expired_is_not_counted() -> None:
+    world = Filled()
+    world.put(some(b"brief", 20, 50_000), ttl=1.0)
+    world.put(some(b"cleared", 20, 50_000) + some(b"kept", 60, 50_000) * 2)
+    world.put(some(b"brief", 5, 10), ttl=1.0)
+    world.send(Delete(tuple(key for key, _ in some(b"kept", 10, 50_000))))
+    world.send(DeletePrefix(wire_key(b"cleared", b""), 0))
+    world.now += 1.0
+    assert {name: one.entries for name, one in world.held().items()} == {b"kept": 50}
+
+
+def test_only_owned_slots_are_counted_and_a_count_of_other_slots_is_not_shown() -> None:
+    world = in_all_tiers()
+    world.counted()
+    world.shard.store.set_slots(2, [1] * SLOTS, 1, bytes(slot % 2 for slot in range(SLOTS)))
+    assert world.shard.usage(world.now).held == ()
+    world.sizes = {key: size for key, size in world.sizes.items() if slot_of(key) % 2}
+    world.assert_near(entries=0, size=0.04)
+
+
+def test_tags_and_rate_limits_on_disk_count_for_their_namespace() -> None:
+    world, space = Filled(), Space(b"a:b")
+    world.put(some(space.tags().name, 3, 8) + some(space.rates().name, 4, 1))
+    world.put(some(b"filler", 100, 50_000))
+    assert world.held()[b"a:b"].entries == 7
+
+
+def test_a_sample_misses_neither_a_small_namespace_nor_a_few_large_values(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Hash tags crowd the keys into a few slots, as if the index were a hundred times as large."""
+    monkeypatch.setattr(census, "SAMPLE_ROWS", 500)
+    world, rng = Filled(), Random(2)
+    sizes = [(b"web", rng.randrange(150, 250)) for _ in range(9000)] + [(b"tiny", 200)] * 3
+    sizes = [(b"web", 400_000 + n) for n in range(5)] + sizes[::-1]
+    world.put(
+        (wire_key(name, b"{%d}%d" % (n % 4, n)), size) for n, (name, size) in enumerate(sizes)
+    )
+    owned = {slot_of(key) for key in world.sizes}
+    world.shard.store.set_slots(2, [1] * SLOTS, 1, bytes(slot in owned for slot in range(SLOTS)))
+    world.assert_near(entries=0, size=0.04)
+    report = world.counted(TopKeysQuery)
+    assert report.is_sampled
+    assert sorted(size for _, size in report.big)[-5:] == [400_000 + n for n in range(5)]
+    assert len(report.big) == MOST_KEYS
+
+
+@pytest.mark.slow
+def test_the_error_of_a_sample_among_many_namespaces_and_expired_rows(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Each of the two has some 300 samples of living rows: 15 % is three standard errors."""
+    monkeypatch.setattr(census, "SAMPLE_ROWS", 1000)
+    world, brief = Filled(), some(b"a", 2000, 301)
+    world.put(brief, ttl=5.0)
+    world.put(some(b"a", 4000, 300) + some(b"b", 4000, 900))
+    world.put((wire_key(b"%d" % n, b"k"), 300) for n in range(4000))
+    world.now += 5.0
+    monkeypatch.setattr(world.shard.sweep, "tick", lambda now: None)
+    held = world.held()
+    assert [held[name].entries for name in (b"a", b"b")] == pytest.approx([4000] * 2, rel=0.15)
+    assert held[b"b"].size_bytes == pytest.approx(4000 * 910, rel=0.15)
+
+
+def test_countless_namespaces_are_summed_up_and_the_large_one_is_still_named(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(census, "MOST_TALLIED", 512)
+    world = Filled()
+    world.put([(wire_key(b"%d" % n, b"k"), 500) for n in range(3000)] + some(b"large", 900, 500))
+    held = world.held()
+    assert held.keys() == {b"large", None}
+    assert held[b"large"].entries == pytest.approx(900, rel=0.02)
+    assert held[b"large"].entries + held[None].entries == 3900
+
+
+def test_a_node_names_its_largest_namespaces() -> None:
+    world = Filled()
+    world.put((wire_key(b"%d" % n, b"k"), 10 * n) for n in range(MOST_NAMESPACES + 10))
+    held = world.held()
+    assert (len(held), held[None].entries, b"9" in held) == (MOST_NAMESPACES + 1, 10, False)
+
+
+def test_chunks_with_odd_keys_or_heads_do_no_harm() -> None:
+    world, head = Filled(), head_for(wire_key(b"web", b"k"))
+    for n, (end, body) in enumerate(((b":x", head), (b":" + b"9" * 900, head), (b":0", b"?"))):
+        key = lease_key(bytes((n,)) * 16) + end
+        world.send(Store(Mode.SET, (key,), (len(body),), bytes((CHUNK,)), (None,)), body)
+    world.put([(lease_key(bytes(16)), 0), (chunk_key(lease_key(bytes(16)), 7), 5)])
+    assert world.held().keys() == {b"web"}
+    assert all(size < 1024 for _, size in world.counted(TopKeysQuery).big)
+
+
+def test_a_tier_that_is_out_is_not_read_and_the_count_says_that_it_lacks_entries() -> None:
+    world = in_all_tiers()
+    world.fail(Tier.COLD)
+    world.hold_cold = True
+    report = world.counted(TopKeysQuery)
+    assert report.is_lacking
+    assert not [one for one in world.cold_waiting if isinstance(one, ColdRead) and one.numbers]
+    assert 0 < sum(one.entries for one in report.held) < len(world.sizes)
+
+
+def test_a_name_that_could_not_be_read_is_found_by_a_later_count() -> None:
+    world = in_all_tiers()
+    world.cold.failing = FailureKind.IO_ERROR
+    assert world.held()[None].entries == 20
+    world.cold.failing = None
+    world.tick(0.25, round(8 * PERIOD_S))
+    assert b"old" in [one.namespace for one in world.shard.usage(world.now).held]
+
+
+def test_a_count_takes_many_turns_and_goes_on_while_the_store_changes(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(census, "SAMPLE_ROWS", 500)
+    monkeypatch.setattr(census, "STEP_US", 50)
+    world = in_all_tiers()
+    world.ask(TopKeysQuery(recount=True))
+    for turn in range(10_000):
+        world.put(some(b"new%d" % (turn // 9), 2, 30_000 + turn))
+        if turn % 9 == 0:
+            world.send(DeletePrefix(wire_key(b"new%d" % (turn // 9 - 2), b""), 0))
+        world.tick()
+        if not world.shard.usage(world.now).is_counting:
+            break
+    assert 50 < turn < 9999
+
+
+def test_a_node_counts_by_itself_but_only_after_a_change(monkeypatch: pytest.MonkeyPatch) -> None:
+    def entries() -> int:
+        return sum(one.entries for one in world.shard.usage(world.now).held)
+
+    world = Filled()
+    world.put(some(b"web", 3, 10))
+    world.tick(0.25, round(8 * SETTLE_S))
+    assert entries() == 3
+    world.put(some(b"web", 4, 10))
+    assert world.shard.usage(world.now).age_s
+    world.tick(0.25, round(4 * PERIOD_S))
+    assert entries() == 4
+    monkeypatch.setattr(world.shard.store, "visible_rows", None)  # a count would call it
+    world.tick(1.0, round(2 * PERIOD_S))
+    assert world.shard.usage(world.now).age_s == 0

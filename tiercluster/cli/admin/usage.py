@@ -1,0 +1,171 @@
+"""`tiercluster namespaces` and `tiercluster keys`: who fills the cache, and who reads it."""
+
+from __future__ import annotations
+
+import time
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from functools import partial
+
+import click
+
+from tiercluster.cli.connections import MAX_CONCURRENT, open_admin, up_members
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.invocation import AdminLike, invocation_of
+from tiercluster.cli.options import Seconds, json_flag, reach_cluster
+from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cluster.protocol.keys import decode_text, namespace_of
+from tiercluster.cluster.protocol.messages import TopKeysQuery, UsageQuery
+from tiercluster.cluster.protocol.usage import MOST_KEYS, NodeUsage, Usage
+from tiercluster.node.usage.summary import (
+    Summary,
+    label_of,
+    namespaces_document,
+    printable,
+    summarize,
+)
+from tiercluster.units import short_size
+
+from .documents import hit_ratio
+
+POLL_S = 0.1
+COLUMNS = ("namespace", "#entries", "#size", "#largest", "#hits", "#misses", "#hit ratio")
+
+Query = UsageQuery | TopKeysQuery
+
+timeout_flag = click.option(
+    "--timeout",
+    type=Seconds(min=0),
+    default=30.0,
+    show_default=True,
+    metavar="S",
+    help="Seconds to wait for the nodes to count; then their last figures are shown.",
+)
+
+
+@click.command()
+@click.option(
+    "--limit",
+    type=click.IntRange(min=1),
+    default=50,
+    show_default=True,
+    metavar="N",
+    help="Namespaces to list; the rest are summed up as (other).",
+)
+@timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) -> None:
+    """Entries, bytes, hits and misses by namespace, the largest first.
+
+    Each entry counts once, in whatever tier it is and however many replicas it has. Sizes are those
+    of keys and values before compression. Hits and misses count from the start of each node. Keys
+    without a namespace, such as those of Redis clients, are in (default).
+
+    A note on stderr says if the figures are sampled, or partial because a node is down.
+
+    \b
+    Example:
+      tiercluster namespaces
+      tiercluster namespaces --json | jq -r '.namespaces[0].namespace'
+    """
+    summary = _summary(ctx, UsageQuery(recount=True), limit, timeout)
+    if as_json:
+        print_json(namespaces_document(summary))
+    else:
+        print_table(COLUMNS, [_row(usage) for usage in summary.usages if usage != Usage(None)])
+    if summary.is_sampled:
+        print_note("entries and sizes are estimated from a sample")
+
+
+def _row(usage: Usage) -> tuple[object, ...]:
+    sizes = short_size(usage.size_bytes), short_size(usage.largest_bytes)
+    reads = usage.hits, usage.misses, hit_ratio(usage.hits, usage.misses)
+    return label_of(usage.namespace), usage.entries, *sizes, *reads
+
+
+@click.command()
+@click.option("--hot", is_flag=True, help="The keys that were read most in the last minute.")
+@click.option("--big", is_flag=True, help="The keys with the largest values.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1, MOST_KEYS),
+    default=20,
+    show_default=True,
+    metavar="N",
+    help="Keys to list.",
+)
+@timeout_flag
+@reach_cluster
+@json_flag
+@click.pass_context
+def keys(
+    ctx: click.Context, hot: bool, big: bool, limit: int, timeout: float, as_json: bool
+) -> None:
+    """The most read keys, or the largest, of all namespaces.
+
+    Reads are sampled, and include misses. A value that is stored in chunks is listed once, with its
+    whole size. Keys may be secrets, so in a cluster with --keys this takes the operator's.
+
+    \b
+    Example:
+      tiercluster keys --hot
+      tiercluster keys --big --limit 5 --json | jq -r '.keys[].key'
+    """
+    if hot == big:
+        raise click.UsageError("give either --hot or --big; `tiercluster scan` lists all keys")
+    summary = _summary(ctx, TopKeysQuery(recount=big), limit, timeout)
+    found = [(namespace_of(k), k[1 + k[0] :], n) for k, n in (summary.hot if hot else summary.big)]
+    if as_json:
+        figure = "reads_per_s" if hot else "bytes"
+        listed = [
+            {"namespace": decode_text(namespace), "key": decode_text(key), figure: round(n, 2)}
+            for namespace, key, n in found
+        ]
+        print_json({"keys": listed, "partial": list(summary.gaps)})
+        return
+    heading, show = ("#reads/s", "{:.2f}".format) if hot else ("#size", short_size)
+    rows = [(show(n), label_of(namespace), printable(key)) for namespace, key, n in found]
+    print_table((heading, "namespace", "key"), rows)
+
+
+def _summary(ctx: click.Context, query: Query, limit: int, timeout_s: float) -> Summary:
+    """Ask all nodes, and say on stderr what their figures lack."""
+    until = time.monotonic() + timeout_s
+    with open_admin(invocation_of(ctx)) as admin:
+        tier_map = admin.hello()
+        while True:  # a failover meanwhile voids the counts of all nodes
+            reports = _reports(admin, [m.id for m in up_members(tier_map)], query, until)
+            ring_version, tier_map = tier_map.ring_version, admin.hello()
+            if tier_map.ring_version == ring_version or time.monotonic() >= until:
+                break
+    if not reports:
+        raise Stop(Code.UNREACHABLE, "no node has answered; `tiercluster doctor` says why")
+    summary = summarize(tier_map, reports, limit)
+    if not query.recount:  # only reads are wanted
+        summary = replace(summary, count_gaps=())
+    elif any(report.is_counting for report in reports.values()):
+        late = "some nodes are still counting, and show older figures or none: raise --timeout"
+        summary = replace(summary, count_gaps=(*summary.count_gaps, late))
+    for gap in summary.gaps:
+        print_note(f"partial figures: {gap}")
+    return summary
+
+
+def _reports(
+    admin: AdminLike, nodes: list[str], query: Query, until: float
+) -> dict[str, NodeUsage]:
+    """The last answer of each node. After a recount, they are asked until they have counted."""
+    answers: dict[str, NodeUsage | None] = {}
+    waits = query.recount
+    with ThreadPoolExecutor(MAX_CONCURRENT) as pool:
+        while True:
+            ask = partial(admin.usage_of, query=query)
+            answers.update(zip(nodes, pool.map(ask, nodes), strict=True))
+            reports = {node: report for node, report in answers.items() if report is not None}
+            nodes = [node for node, report in reports.items() if report.is_counting]
+            if not (waits and nodes) or time.monotonic() >= until:
+                return reports
+            query = type(query)(recount=False)
+            time.sleep(POLL_S)

@@ -1,0 +1,72 @@
+"""What a node says about its namespaces (USAGE), and about its hot and large keys (TOP_KEYS)."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Annotated
+
+from tiercluster.cluster.errors import ProtocolError
+from tiercluster.codec import Size, Unsigned, dumps, from_plain, loads, to_plain
+
+from .messages import MAX_HEADER_BYTES, MAX_NAMESPACE_BYTES, Report, WireKey
+
+MOST_NAMESPACES = 100  # that a node names by their size, and as many by their reads
+MOST_KEYS = 50  # hot ones, and as many large ones
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """One namespace; None stands for all that are not named. Sizes are those of keys and values,
+    before compression. ``hottest_per_s``: the recent reads of its most read key."""
+
+    namespace: Annotated[bytes, Size(MAX_NAMESPACE_BYTES)] | None
+    entries: Unsigned = 0
+    size_bytes: Unsigned = 0
+    largest_bytes: Unsigned = 0
+    hits: Unsigned = 0
+    misses: Unsigned = 0
+    hottest_per_s: float = 0.0
+
+    def __add__(self, other: Usage) -> Usage:
+        return Usage(
+            self.namespace,
+            self.entries + other.entries,
+            self.size_bytes + other.size_bytes,
+            max(self.largest_bytes, other.largest_bytes),
+            self.hits + other.hits,
+            self.misses + other.misses,
+            max(self.hottest_per_s, other.hottest_per_s),
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class NodeUsage:
+    """``held``: the entries of the slots that the node owns under ``ring_version``, as they were
+    ``age_s`` ago; None if it has not counted them yet. ``is_lacking``: some were in a tier that
+    is out, or only on a replica. ``is_counting``: a count that somebody has asked for is not over.
+    ``read``: the reads that it has answered. ``hot`` (reads a second) and ``big`` (bytes of the
+    value) are empty in the answer to USAGE."""
+
+    ring_version: Unsigned = 0
+    age_s: float | None = None
+    is_counting: bool = False
+    is_sampled: bool = False
+    is_lacking: bool = False
+    held: Annotated[tuple[Usage, ...], Size(MOST_NAMESPACES + 1)] = ()
+    read: Annotated[tuple[Usage, ...], Size(MOST_NAMESPACES + 1)] = ()
+    hot: Annotated[tuple[tuple[WireKey, float], ...], Size(MOST_KEYS)] = ()
+    big: Annotated[tuple[tuple[WireKey, Unsigned], ...], Size(MOST_KEYS)] = ()
+
+
+def encode_usage(usage: NodeUsage) -> Report:
+    return Report(dumps(to_plain(usage)))
+
+
+def decode_usage(result: object) -> NodeUsage:
+    """ProtocolError unless ``result`` is a Report with valid figures."""
+    if not isinstance(result, Report):
+        raise ProtocolError("the answer is not a report of usage")
+    try:
+        return from_plain(NodeUsage, loads(result.data, MAX_HEADER_BYTES))
+    except ValueError as error:
+        raise ProtocolError(f"cannot decode a report of usage: {error}") from None

@@ -1,0 +1,61 @@
+// The section "Namespaces": who fills the cache. Its document has no keys.
+
+import { command, h, put } from "./dom.js";
+import { count, duration, percent, size } from "./history.js";
+
+const EACH_MS = 5000;
+const PATIENCE_MS = 4000;
+const OLD_S = 60; // from here on, the age of the figures is shown
+
+const $ = (id) => document.getElementById(id);
+
+async function look() {
+  if (!document.hidden) {
+    try {
+      const answer = await fetch("usage.json", { signal: AbortSignal.timeout(PATIENCE_MS) });
+      show(await answer.json());
+    } catch {
+      // The header says that the node does not answer.
+    }
+  }
+  setTimeout(look, EACH_MS);
+}
+
+function show(told) {
+  const { other } = told;
+  const all = [...told.namespaces, ...(other.bytes || other.hits || other.misses ? [other] : [])];
+  const total = all.reduce((sum, one) => sum + one.bytes, 0);
+  $("namespaces").replaceChildren(...all.map((one) => row(one, total)));
+  put($("usage-partial"), told.partial.length ? `Partial figures. ${told.partial.join("; ")}.` : "");
+  const notes = [
+    all.length || told.partial.length ? "" : "The cache is empty.",
+    told.sampled ? "Entries and sizes are estimated from a sample." : "",
+    told.age_s > OLD_S ? `Counted up to ${duration(told.age_s)} ago.` : "",
+  ];
+  put($("usage-note"), notes.join(" ").trim());
+}
+
+function row(one, total) {
+  const share = h("i");
+  share.style.width = `${total && (100 * one.bytes) / total}%`;
+  const hottest = one.hottest_reads_per_s;
+  return h(
+    "tr",
+    {},
+    h("th", { scope: "row" }, one.label),
+    h("td", { class: "share wide" }, share),
+    h("td", {}, size(one.bytes)),
+    h("td", {}, count(one.entries)),
+    h("td", { class: "wide" }, size(one.largest_bytes || null)),
+    h("td", { class: "wide" }, count(one.hits + one.misses)),
+    h("td", {}, percent(one.hits, one.hits + one.misses)),
+    h("td", { class: "wide" }, hottest && hottest < 1 ? "< 1" : count(hottest || null)),
+  );
+}
+
+$("usage-keys").append(
+  command("Hottest", "tiercluster keys --hot"),
+  command("Largest", "tiercluster keys --big"),
+);
+
+look();

@@ -1,0 +1,1 @@
+"""Who fills the cache, and who reads it: figures by namespace, hot keys and large keys."""

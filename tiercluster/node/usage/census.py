@@ -1,0 +1,400 @@
+"""Counts this node's entries by namespace, a little at a time, from what the store has.
+
+    hot:    every key
+    packed: the rows of the index, in which those of a namespace are neighbours. In a large index
+            only a sample is checked for being alive
+    chunks: their table, which knows the key of each large value
+    names:  a row has only a hash of its namespace, so one entry of each is read
+
+No write keeps any book for this. Only owned slots are counted, so the nodes' figures add up to one
+copy of each entry. The reasons are in docs/decisions/0047-who-fills-the-cache.md.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from collections import defaultdict
+from collections.abc import Generator, Iterator, Sequence
+from dataclasses import dataclass, replace
+from enum import IntEnum
+from heapq import heappop, heappush
+from itertools import compress, count
+from math import ceil, inf
+from typing import NamedTuple
+
+from tiercluster.cluster.protocol import chunks
+from tiercluster.cluster.protocol.keys import is_internal, namespace_of
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
+from tiercluster.cluster.protocol.usage import MOST_KEYS, MOST_NAMESPACES, NodeUsage, Usage
+from tiercluster.node.entries.block_reads import BlockReads, Reading
+from tiercluster.node.entries.chunks import LargeValue
+from tiercluster.node.entries.cold_queue import PATIENCE_S
+from tiercluster.node.entries.packed_index import SIZES, TAG_BITS, Part, word_of
+from tiercluster.node.entries.store import EntryStore, Fetched, NeedsFetch
+from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.locks import LockTable
+from tiercluster.node.tiers.blocks import Record
+from tiercluster.node.tiers.entry import COLD, GONE
+
+SAMPLE_ROWS = 50_000  # of the index; a smaller one is counted row by row
+MOST_TALLIED = 2048  # namespaces; then the smaller half loses its names
+MOST_NAMED = 2 * MOST_NAMESPACES  # some turn out to be the tags or rate limits of others
+NAMED_SHARE = 1000  # among still more, only those with 1 / NAMED_SHARE of the bytes are named
+
+# Work is measured in microseconds, as estimated from the number of things looked at.
+STEP_US = 2000  # in one turn
+KEY_US, ROW_US, SUMMED_US = 1, 5, 0.06
+PIECE = 1000  # keys that are looked at together
+HURRIED_PAUSE_S, PAUSE_S = 0.008, 0.1  # between two steps, with and without somebody who waits
+PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
+PERIOD_A_US_S = 200e-6  # and so that they take half a percent of the time
+SETTLE_S = 2.0  # from a change of the owned slots to the next count
+
+_CHUNKS = word_of(chunks.PREFIX) >> TAG_BITS
+
+Steps = Generator[float, None, None]  # yields its work; inf while it waits for the disk
+
+
+class Wish(IntEnum):
+    """What somebody waits for; each includes those before it."""
+
+    NOTHING = 0
+    FIGURES = 1
+    KEYS = 2
+
+
+class Census:
+    """Counts when it is asked to, and otherwise now and then if the store has changed.
+
+    ``big``: the largest values with their bytes, from the last count that was asked for keys."""
+
+    def __init__(self, store: EntryStore, reads: BlockReads, locks: LockTable) -> None:
+        self._store = store
+        self._reads = reads
+        self._locks = locks
+        self._owned = b""
+        self._count: _Count | None = None  # under way
+        self._wish = Wish.NOTHING  # for the next count
+        self._step_at = self._due = 0.0
+        self._names: dict[int, bytes] = {}
+        self._result: NodeUsage | None = None
+        self._counted_at, self._counted_state = 0.0, self._state
+        self.big: tuple[tuple[bytes, int], ...] = ()
+
+    @property
+    def is_hurried(self) -> bool:
+        return bool(self._wish or (self._count and self._count.wish))
+
+    @property
+    def _state(self) -> object:
+        """Changes whenever a count would, if a little later for what expires."""
+        store = self._store
+        changes = store.directory.version, store.held, store.clears.count, self._locks.count
+        return changes, len(store.completeness.incomplete), *store.tier_health.live
+
+    def recount(self, wish: Wish) -> None:
+        """Count at once. One that is under way has missed what its asker has just written: it is
+        given up, unless somebody else waits for it."""
+        self._wish = max(self._wish, wish)
+        if self._count and not self._count.wish:
+            self._count = None
+
+    def report(self, now: float) -> NodeUsage:
+        """The last count, if it is one of the slots that this node owns now."""
+        if self._result is None or self._owned != self._store.directory.owned:
+            return NodeUsage(is_counting=self.is_hurried)
+        age_s = 0.0 if self._counted_state == self._state else now - self._counted_at
+        return replace(self._result, age_s=age_s, is_counting=self.is_hurried)
+
+    def tick(self, now: float) -> None:
+        if self._owned != self._store.directory.owned:
+            self._owned, self._due = self._store.directory.owned, now + SETTLE_S
+            self._wish = max(self._wish, self._count.wish if self._count else Wish.NOTHING)
+            self._count, self._result, self.big = None, None, ()
+        if self._count is None and (self._wish or self._is_due(now)):
+            parts = self._store, self._reads, self._locks
+            self._count = _Count(*parts, self._names, self._wish, self._state, now)
+            self._wish, self._step_at = Wish.NOTHING, min(self._step_at, now + HURRIED_PAUSE_S)
+        if self._count and now >= self._step_at:
+            self._step_at = now + (HURRIED_PAUSE_S if self._count.wish else PAUSE_S)
+            if self._count.step(now):
+                self._finish(self._count)
+
+    def _is_due(self, now: float) -> bool:
+        return now >= self._due and (self._result is None or self._counted_state != self._state)
+
+    def _finish(self, done: _Count) -> None:
+        self._count, self._result, self._names = None, done.result(), done.names
+        self._counted_at, self._counted_state = done.began, done.state
+        self._due = done.began + max(PERIOD_S, done.work_us * PERIOD_A_US_S)
+        if done.wish is Wish.KEYS:
+            self.big = done.big
+
+
+@dataclass(slots=True)
+class _Sum:
+    """``example``: the namespace's smallest packed entry, after its position in SIZES."""
+
+    entries: int = 0
+    size_bytes: float = 0.0
+    largest_bytes: float = 0.0
+    name: bytes | None = None
+    example: tuple[int, NeedsFetch] | None = None
+
+    def add(self, entries: int, size_bytes: float, largest_bytes: float) -> None:
+        self.entries += entries
+        self.size_bytes += size_bytes
+        self.largest_bytes = max(self.largest_bytes, largest_bytes)
+
+    def usage(self) -> Usage:
+        return Usage(self.name, self.entries, round(self.size_bytes), round(self.largest_bytes))
+
+
+class _Candidate(NamedTuple):
+    """A large value. Without a key it is packed, and its size is an estimate."""
+
+    size_bytes: float
+    key: bytes = b""
+    packed: NeedsFetch = NeedsFetch(0, 0)
+
+
+class _Count:
+    """One count. The store goes on changing between its steps, so none of them keeps a position
+    in anything that may move. ``names``: of namespaces, by their hash in the index."""
+
+    def __init__(
+        self,
+        store: EntryStore,
+        reads: BlockReads,
+        locks: LockTable,
+        names: dict[int, bytes],
+        wish: Wish,
+        state: object,
+        now: float,
+    ) -> None:
+        self._store = store
+        self._packed = store.packed
+        self._reads = reads
+        self._locks = locks
+        self.names, self.wish, self.state = names, wish, state
+        self.began = self._now = now
+        self.work_us = 0.0
+        self.big: tuple[tuple[bytes, int], ...] = ()
+        self._slots = list(compress(range(SLOTS), store.directory.owned))
+        out = [place for place, live in enumerate(store.tier_health.live) if live == NOT_LIVE]
+        is_complete = store.completeness.incomplete.isdisjoint(self._slots)
+        self._is_lacking = not is_complete or any(map(store.count, out))
+        self._stride = ceil(store.packed.index.count / SAMPLE_ROWS) or 1
+        self._is_sampled = self._stride > 1
+        self._sums: dict[int, _Sum] = {}  # by the hash of the namespace
+        self._other = _Sum()
+        self._candidates: list[_Candidate] = []  # a heap
+        self._big_bytes = -1.0 if wish is Wish.KEYS else inf  # what a candidate has to exceed
+        self._steps = self._all_steps()
+
+    def step(self, now: float) -> bool:
+        """Do the work of one turn; True if the count is over."""
+        self._now, until_us = now, self.work_us + STEP_US
+        for work_us in self._steps:
+            self.work_us += work_us if work_us < inf else 0
+            if work_us == inf or self.work_us >= until_us:
+                return False
+        return True
+
+    def _all_steps(self) -> Steps:
+        for slot in self._slots:
+            yield from self._count_hot(slot)
+            yield from self._count_packed(slot)
+            yield from self._count_locks(slot)
+        # Not the OrderedDict's own view, which takes ten times as long.
+        for value in list(dict.values(self._store.chunks.values)):
+            yield from self._count_chunks(value)
+        yield from self._find_names()
+        if self.wish is Wish.KEYS:
+            yield from self._find_big_keys()
+
+    # --- sums -------------------------------------------------------------------------------------
+
+    def _sum(self, hashed: int) -> _Sum:
+        if hashed == _CHUNKS:  # the lease of a writer, which is nobody's entry
+            return _Sum()
+        if hashed not in self._sums:
+            if len(self._sums) >= MOST_TALLIED:
+                self._is_sampled = True  # one that is met again lacks what it had
+                self._keep_largest(MOST_TALLIED // 2)
+            self._sums[hashed] = _Sum(name=self.names.get(hashed))
+        return self._sums[hashed]
+
+    def _sum_of(self, key: bytes) -> _Sum:
+        found = self._sum(word_of(key) >> TAG_BITS)
+        found.name = namespace_of(key)
+        return found
+
+    def _keep_largest(self, most: int, least_bytes: float = 0.0) -> None:
+        ranked = sorted(self._sums.items(), key=lambda pair: -pair[1].size_bytes)
+        self._sums = {hashed: one for hashed, one in ranked[:most] if one.size_bytes >= least_bytes}
+        for _, one in ranked[len(self._sums) :]:
+            self._other.add(one.entries, one.size_bytes, one.largest_bytes)
+
+    def _note_big(self, candidate: _Candidate) -> None:
+        if candidate.size_bytes > self._big_bytes:
+            heappush(self._candidates, candidate)
+            if len(self._candidates) > MOST_KEYS:
+                self._big_bytes = heappop(self._candidates).size_bytes
+
+    def result(self) -> NodeUsage:
+        by_name: dict[bytes | None, Usage] = {None: self._other.usage()}
+        for one in self._sums.values():
+            by_name[one.name] = by_name.get(one.name, Usage(one.name)) + one.usage()
+        other = by_name.pop(None)
+        ranked = sorted(by_name.values(), key=lambda usage: -usage.size_bytes)
+        held = *ranked[:MOST_NAMESPACES], sum(ranked[MOST_NAMESPACES:], other)
+        return NodeUsage(is_sampled=self._is_sampled, is_lacking=self._is_lacking, held=held)
+
+    # --- entries whose keys are in memory ---------------------------------------------------------
+
+    def _count_hot(self, slot: int) -> Steps:
+        store = self._store
+        for keys in _pieces(list(store.directory.rows[slot])):
+            sizes, values = defaultdict[bytes, list[int]](list), store.hot.values
+            rows = store.visible_rows(keys, [slot] * len(keys), self._now)
+            found = [(len(values[row]), key) for key, row in zip(keys, rows, strict=True) if row]
+            for size_bytes, key in found:
+                sizes[key[: 1 + key[0]]].append(size_bytes + len(key))
+            for prefix, its in sizes.items():
+                self._sum_of(prefix).add(len(its), sum(its), max(its))
+            for size_bytes, key in found:
+                if size_bytes > self._big_bytes and not is_internal(key):
+                    self._note_big(_Candidate(size_bytes, key))
+            yield KEY_US * len(keys) + ROW_US * len(sizes)
+
+    def _count_locks(self, slot: int) -> Steps:
+        for keys in _pieces(self._locks.keys(slot, self._now), PIECE // ROW_US):
+            for key in keys:
+                self._sum_of(key).add(1, len(key), 0)
+            yield ROW_US * len(keys)
+
+    def _count_chunks(self, value: LargeValue) -> Steps:
+        """All chunks but a value's last are equally large. So a chunk's number says how large the
+        value is at least, and the node that has the last one knows its size."""
+        if not (value.key and value.chunks) or self._store.tier_health.live[COLD] == NOT_LIVE:
+            yield KEY_US
+            return
+        owned, head_bytes = self._store.directory.owned, len(chunks.head_for(value.key))
+        each_bytes, mine, last = chunks.CHUNK_BYTES - head_bytes, 0, (0, b"")
+        for keys in _pieces(list(value.chunks)):
+            mine += sum([owned[slot] for slot in slots_of(keys)])
+            last = max(last, *zip(map(len, keys), keys, strict=True))
+            yield KEY_US * len(keys)
+        chunk, slot = last[1], slot_of(last[1])
+        row = self._packed.index.find(chunk, slot)
+        stored_bytes = self._packed.locate(row[0])[2] if row else 0  # finer than the row's size
+        last_bytes = min(max(stored_bytes - len(chunk) - head_bytes, 0), each_bytes)
+        size_bytes = chunks.number_of(chunk) * each_bytes + last_bytes
+        here_bytes = mine * each_bytes - owned[slot] * (each_bytes - last_bytes)
+        if stored_bytes or mine:
+            self._sum_of(value.key).add(0, here_bytes, size_bytes)
+            self._note_big(_Candidate(size_bytes, value.key))
+        yield 3 * ROW_US
+
+    # --- packed entries ---------------------------------------------------------------------------
+
+    def _count_packed(self, slot: int) -> Steps:
+        cuts = SAMPLE_ROWS // len(self._slots)
+        for part in self._packed.index.parts.get(slot, [])[:]:
+            stretches, cuts = self._stretches(part, cuts)
+            for start, end in stretches:
+                self._count_stretch(slot, part, start, end)
+            larger = self._find_candidates(slot, part) if self.wish is Wish.KEYS else 0
+            yield ROW_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(part.words)
+
+    def _stretches(self, part: Part, cuts: int) -> tuple[list[tuple[int, int]], int]:
+        """Divide the rows, and return the ``cuts`` that are left. While there are any, a stretch
+        ends with its namespace, so that even the smallest one has stretches of its own."""
+        words, start, stretches = part.words, 0, []
+        while start < len(words):
+            end, hashed = min(start + self._stride, len(words)), words[start] >> TAG_BITS
+            if cuts and hashed != words[end - 1] >> TAG_BITS:
+                end, cuts = bisect_left(words, hashed + 1 << TAG_BITS, start, end), cuts - 1
+            stretches.append((start, end))
+            start = end
+        return stretches, cuts
+
+    def _count_stretch(self, slot: int, part: Part, start: int, end: int) -> None:
+        """One row says for all whether they are alive, and whose they are if that differs. Sizes
+        are summed where possible: a sample would miss the few that may take most of the room."""
+        words, rows = part.words, end - start
+        at = start + words[start] % rows  # a word ends in a hash
+        if not (address := self._address_of(part, at)):
+            return
+        is_mixed = words[start] >> TAG_BITS != words[end - 1] >> TAG_BITS
+        sizes = part.sizes[at : at + 1] if is_mixed else part.sizes[start:end]
+        found = self._sum(words[at] >> TAG_BITS)
+        found.add(rows, sum(map(SIZES.__getitem__, sizes)) * rows / len(sizes), SIZES[max(sizes)])
+        if found.name is None and (found.example is None or part.sizes[at] < found.example[0]):
+            found.example = part.sizes[at], NeedsFetch(slot, address)
+
+    def _find_candidates(self, slot: int, part: Part) -> int:
+        """Note the part's large values; return how many rows that took."""
+        least = bisect_right(SIZES, self._big_bytes)
+        if max(part.sizes, default=0) < least:
+            return 0
+        larger = list(compress(count(), map(least.__le__, part.sizes)))
+        for at in larger:
+            size_bytes = SIZES[part.sizes[at]]
+            if size_bytes > self._big_bytes and (address := self._address_of(part, at)):
+                self._note_big(_Candidate(size_bytes, packed=NeedsFetch(slot, address)))
+        return len(larger)
+
+    def _address_of(self, part: Part, at: int) -> int:
+        """0 unless the row's entry can be read; also for a chunk, which its table counts."""
+        index = self._packed.index
+        if part.expiries[at] + index.shift_s <= self._now or part.words[at] >> TAG_BITS == _CHUNKS:
+            return 0
+        address = index.address(part.locations[at])
+        place = self._packed.locate(address)[0]
+        return 0 if place == GONE or self._store.tier_health.live[place] == NOT_LIVE else address
+
+    # --- what has to be read ----------------------------------------------------------------------
+
+    def _find_names(self) -> Steps:
+        if len(self._sums) > MOST_NAMED:
+            # Among countless small ones, chance would choose others each time: each a read from
+            # disk, and a new series for monitors.
+            total = sum([one.size_bytes for one in (self._other, *self._sums.values())])
+            self._keep_largest(MOST_NAMED, total / NAMED_SHARE)
+        unnamed = {hashed: one for hashed, one in self._sums.items() if one.name is None}
+        wanted = {hashed: one.example[1] for hashed, one in unnamed.items() if one.example}
+        fetched = yield from self._read([*wanted.values()], heads=True)
+        for hashed, below in wanted.items():
+            if isinstance(record := fetched[below.address], Record):
+                self._sums[hashed].name = namespace_of(record.key)
+            else:
+                self.state = None  # so the next count is not left out
+        self.names = {h: one.name for h, one in self._sums.items() if one.name is not None}
+
+    def _find_big_keys(self) -> Steps:
+        """One at a time, to leave the disk to the clients."""
+        sizes: dict[bytes, int] = {}
+        for size_bytes, key, below in sorted(self._candidates):
+            if key:
+                sizes[key] = round(size_bytes)
+                continue
+            record = (yield from self._read([below], heads=False))[below.address]
+            if isinstance(record, Record):
+                sizes[record.key] = max(len(record.value), sizes.get(record.key, 0))
+                yield KEY_US * len(record.value) / 1024
+        self.big = tuple(pair for pair in sizes.items() if not is_internal(pair[0]))
+
+    def _read(self, wanted: list[NeedsFetch], heads: bool) -> Generator[float, None, Fetched]:
+        fetched: Fetched = {}
+        ended: list[float] = []
+        reading = Reading(wanted, fetched, ended.append, self._now + PATIENCE_S, heads)
+        self._reads.start(reading, self._now)
+        while not ended:
+            yield inf
+        return fetched
+
+
+def _pieces(items: Sequence[bytes], size: int = PIECE) -> Iterator[Sequence[bytes]]:
+    return (items[at : at + size] for at in range(0, len(items), size))

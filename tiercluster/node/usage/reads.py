@@ -1,0 +1,140 @@
+"""Counts hits and misses by namespace, and samples the keys that are read.
+
+Reads of the cache's own keys (tags, rate limits, chunks) are not counted: each is part of a call
+that has been counted already, or is no lookup.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from tiercluster.cluster.protocol.keys import is_internal, namespace_of
+from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS
+from tiercluster.cluster.protocol.usage import MOST_KEYS, MOST_NAMESPACES, Usage
+
+QUIET_S = 600.0  # a namespace that was not read for this long gives way to others
+MOST_RETIRED = 4096  # namespaces that have given way, and whose counts go on if they return
+
+WINDOW_S = 30.0  # a key's rate is that of this window and the one before
+DENSE_READS = 2048  # in a window; after each so many, the mean gap between two samples grows by 1
+LONGEST_GAP = 64  # reads, on average
+MOST_SAMPLED = 512  # keys in a window; then the less read half is forgotten
+
+_Counts = list[int]  # hits, misses
+
+
+class ReadCounts:
+    """The first MOST_NAMESPACES namespaces that are read have counts of their own, and all others
+    share one. A read is counted in one place and stays there, so no count ever falls or jumps."""
+
+    def __init__(self) -> None:
+        self._counts: dict[bytes, _Counts] = {}  # by the prefix of the namespace's keys
+        self._other: _Counts = [0, 0]
+        self._retired: dict[bytes, _Counts] = {}  # the oldest first
+        self._totals: dict[bytes, int] = {}  # when it was last seen who is quiet
+        self._look_at = 0.0
+        self._is_crowded = False
+        self._hot = HotKeys()
+
+    def note(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
+        """Count the answer to a GET; ``sizes`` are those of `Values`."""
+        if len(keys) == 1:
+            key, size = keys[0], sizes[0]
+            if size != LEFT_OUT:
+                prefix = key[: 1 + key[0]]
+                (self._counts.get(prefix) or self._admit(prefix))[size == MISS] += 1
+        elif keys:
+            self._note_many(keys, sizes)
+        hot = self._hot
+        hot.skip -= len(keys)
+        if hot.skip < 0:
+            hot.sample(keys, sizes)
+
+    def _note_many(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
+        first = min(keys)
+        prefix = first[: 1 + first[0]]
+        if max(keys).startswith(prefix):  # then so do all between them
+            counts, misses = self._counts.get(prefix) or self._admit(prefix), sizes.count(MISS)
+            counts[0] += len(keys) - misses - sizes.count(LEFT_OUT)
+            counts[1] += misses
+            return
+        for key, size in zip(keys, sizes, strict=True):
+            prefix = key[: 1 + key[0]]
+            (self._counts.get(prefix) or self._admit(prefix))[size == MISS] += size != LEFT_OUT
+
+    def _admit(self, prefix: bytes) -> _Counts:
+        """Where to count the reads of a namespace that has no counts of its own."""
+        if is_internal(prefix):
+            return [0, 0]
+        if len(self._counts) >= MOST_NAMESPACES:
+            self._is_crowded = True
+            return self._other
+        counts = self._counts[prefix] = self._retired.pop(prefix, [0, 0])
+        return counts
+
+    def tick(self, now: float) -> None:
+        self._hot.tick(now)
+        if now >= self._look_at:
+            if self._is_crowded:
+                self._retire_quiet()
+            self._totals = {prefix: sum(counts) for prefix, counts in self._counts.items()}
+            self._look_at, self._is_crowded = now + QUIET_S, False
+
+    def _retire_quiet(self) -> None:
+        for prefix, total in self._totals.items():
+            if sum(self._counts[prefix]) == total:
+                self._retired[prefix] = self._counts.pop(prefix)
+        for prefix in list(self._retired)[:-MOST_RETIRED]:
+            del self._retired[prefix]
+
+    def usages(self, now: float) -> tuple[Usage, ...]:
+        hottest: dict[bytes | None, float] = {}
+        for key, rate in self._hot.rates(now):
+            prefix = key[: 1 + key[0]]
+            hottest.setdefault(namespace_of(key) if prefix in self._counts else None, rate)
+        named = [(namespace_of(prefix), counts) for prefix, counts in self._counts.items()]
+        return tuple(
+            Usage(name, hits=hits, misses=misses, hottest_per_s=hottest.get(name, 0.0))
+            for name, (hits, misses) in (*named, (None, self._other))
+        )
+
+    def hot_keys(self, now: float) -> tuple[tuple[bytes, float], ...]:
+        return tuple(self._hot.rates(now)[:MOST_KEYS])
+
+
+class HotKeys:
+    """A sample of the recent reads. Each sample stands for the reads since the one before. The gaps
+    vary, or a client that reads a few keys in turn would always be met at the same one.
+
+    ``skip``: the reads before the next sample."""
+
+    def __init__(self) -> None:
+        self.skip, self._gap, self._dice = 0, 1, 1
+        self._reads = 0  # in this window
+        self._window, self._before = Counter[bytes](), Counter[bytes]()
+        self._began: tuple[float, ...] = ()  # the window before, if any, and this one
+
+    def sample(self, keys: Sequence[bytes], sizes: Sequence[int]) -> None:
+        """Take the samples that are due among these reads, which ``skip`` has passed already."""
+        while self.skip < 0:
+            if sizes[self.skip] != LEFT_OUT and not is_internal(keys[self.skip]):
+                self._window[keys[self.skip]] += self._gap
+            if len(self._window) > MOST_SAMPLED:
+                self._window = Counter(dict(self._window.most_common()[: MOST_SAMPLED // 2]))
+            self._reads += self._gap
+            self._dice = self._dice * 48271 % (2**31 - 1)  # Park and Miller's generator
+            mean = min(1 + self._reads // DENSE_READS, LONGEST_GAP)
+            self._gap = 1 + self._dice % (2 * mean - 1)
+            self.skip += self._gap
+
+    def tick(self, now: float) -> None:
+        if not self._began or now >= self._began[-1] + WINDOW_S:
+            self._began = *self._began[-1:], now
+            self._before, self._window = self._window, Counter()
+            self.skip, self._gap, self._reads = 0, 1, 0
+
+    def rates(self, now: float) -> list[tuple[bytes, float]]:
+        """Keys with their reads a second, the most read first."""
+        seconds = max(now - min(self._began, default=now), 1.0)
+        return [(key, n / seconds) for key, n in (self._before + self._window).most_common()]

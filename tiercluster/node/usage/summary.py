@@ -1,0 +1,140 @@
+"""The nodes' reports of usage, put together for the command line and the page."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from tiercluster.cluster.protocol.keys import decode_text
+from tiercluster.cluster.protocol.usage import NodeUsage, Usage
+from tiercluster.tiermap import Member, NodeState, TierMap
+
+DEFAULT, OTHER = "(default)", "(other)"
+MOST_LISTED = 5  # nodes in one sentence
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """``usages``: the largest first, and that of all other namespaces last. ``age_s``: of the
+    oldest count. ``read_gaps``, ``count_gaps``: in words, the nodes that have told nothing, and
+    those whose entries are not all counted. ``hot`` and ``big``: wire keys with their reads a
+    second and their bytes, the highest first."""
+
+    usages: tuple[Usage, ...]
+    is_sampled: bool
+    age_s: float
+    read_gaps: tuple[str, ...]
+    count_gaps: tuple[str, ...]
+    hot: tuple[tuple[bytes, float], ...]
+    big: tuple[tuple[bytes, int], ...]
+
+    @property
+    def gaps(self) -> tuple[str, ...]:
+        return self.read_gaps + self.count_gaps
+
+
+def summarize(tier_map: TierMap, reports: Mapping[str, NodeUsage], limit: int) -> Summary:
+    """``reports``: of the nodes that answered. ``limit``: the namespaces to name, and the keys."""
+    # Under another ring a node has counted slots that others have counted, too.
+    counts = [one for one in reports.values() if one.ring_version == tier_map.ring_version]
+    by_name = {None: Usage(None)} | _sums(
+        *(one.held for one in counts), *(one.read for one in reports.values())
+    )
+    other = by_name.pop(None)
+    ranked = sorted(
+        by_name.values(), key=lambda u: (-u.size_bytes, -u.hits - u.misses, u.namespace)
+    )
+    hot: dict[bytes, float] = {}
+    for key, rate in (pair for one in reports.values() for pair in one.hot):
+        hot[key] = hot.get(key, 0.0) + rate
+    # Each node that has chunks of a value names it; the one with the last chunk knows its size.
+    big = dict(sorted((pair for one in counts for pair in one.big), key=lambda pair: pair[1]))
+    return Summary(
+        usages=(*ranked[:limit], sum(ranked[limit:], other)),
+        is_sampled=any(one.is_sampled for one in counts),
+        age_s=max((one.age_s or 0.0 for one in counts), default=0.0),
+        read_gaps=_in_words({m.id: _silence(m) for m in tier_map.present if m.id not in reports}),
+        count_gaps=_in_words({n: _gap(one, tier_map) for n, one in sorted(reports.items())}),
+        hot=tuple(sorted(hot.items(), key=lambda pair: (-pair[1], pair[0]))[:limit]),
+        big=tuple(sorted(big.items(), key=lambda pair: (-pair[1], pair[0]))[:limit]),
+    )
+
+
+def _sums(*lists: Iterable[Usage]) -> dict[bytes | None, Usage]:
+    sums: dict[bytes | None, Usage] = {}
+    for usage in (usage for usages in lists for usage in usages):
+        name = usage.namespace
+        sums[name] = sums[name] + usage if name in sums else usage
+    return sums
+
+
+def _silence(member: Member) -> str:
+    if member.state is NodeState.UP:
+        return "no answer, so the entries and reads there are missing"
+    return "down, so the reads that were answered there are missing"
+
+
+def _gap(report: NodeUsage, tier_map: TierMap) -> str:
+    if report.age_s is None or report.ring_version != tier_map.ring_version:
+        return "not counted yet, so the entries there are missing"
+    return "some entries are in a failed tier, or still being copied" if report.is_lacking else ""
+
+
+def _in_words(gaps: Mapping[str, str]) -> tuple[str, ...]:
+    """One sentence for all nodes that have the same gap."""
+    nodes: dict[str, list[str]] = {}
+    for node, gap in gaps.items():
+        nodes.setdefault(gap, []).append(node)
+    return tuple(f"{_listed(ids)}: {gap}" for gap, ids in nodes.items() if gap)
+
+
+def _listed(ids: list[str]) -> str:
+    more = f" and {len(ids) - MOST_LISTED} more" if ids[MOST_LISTED:] else ""
+    return ", ".join(ids[:MOST_LISTED]) + more
+
+
+def namespaces_document(summary: Summary) -> dict[str, Any]:
+    """For `tiercluster namespaces --json` and the page. It has no keys."""
+    *named, other = summary.usages
+    return {
+        "namespaces": [
+            {"namespace": decode_text(usage.namespace or b""), **_figures(usage)} for usage in named
+        ],
+        "other": _figures(other),
+        "sampled": summary.is_sampled,
+        "age_s": round(summary.age_s, 1),
+        "partial": list(summary.gaps),
+    }
+
+
+def _figures(usage: Usage) -> dict[str, Any]:
+    return {
+        "label": label_of(usage.namespace),
+        "entries": usage.entries,
+        "bytes": usage.size_bytes,
+        "largest_bytes": usage.largest_bytes,
+        "hits": usage.hits,
+        "misses": usage.misses,
+        "hottest_reads_per_s": round(usage.hottest_per_s, 2),
+    }
+
+
+def label_of(namespace: bytes | None) -> str:
+    """A namespace for people and monitors. No two have the same label."""
+    if not namespace:
+        return OTHER if namespace is None else DEFAULT
+    label = printable(namespace)
+    return f"\\x28{label[1:]}" if label.startswith("(") else label
+
+
+def printable(name: bytes) -> str:
+    r"""Any bytes as one line of visible text: backslashes, control characters, bytes that are not
+    UTF-8 and spaces at either end are written as ``\xNN``."""
+    text = decode_text(name)
+    hidden = "\\" if text == text.strip(" ") else "\\ "
+    return "".join([c if c.isprintable() and c not in hidden else _escaped(c) for c in text])
+
+
+def _escaped(character: str) -> str:
+    return "".join([f"\\x{byte:02x}" for byte in character.encode("utf-8", "surrogateescape")])
