@@ -30,6 +30,7 @@ from tiercluster.node.membership.slots import SlotOwnership
 from tiercluster.node.replication.receiver import UNCHECKED_S
 from tiercluster.node.settings import MiB
 from tiercluster.node.shard.engine import ShardEngine
+from tiercluster.node.usage.census import Census
 from tiercluster.tiermap import STOPPED, NodeState, Tier
 
 LARGE, SMALL = 70_000, 600  # too large for memory; many in a block
@@ -123,7 +124,8 @@ def test_only_what_was_written_meanwhile_is_sent_and_what_was_deleted_goes(size:
     assert cluster["n1"].counter("cold_bytes_written") == 0
 
 
-def test_no_disk_is_read_to_check_large_values() -> None:
+def test_no_disk_is_read_to_check_large_values(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Census, "tick", lambda self, now: None)  # it reads the namespaces' names
     cluster = Returning()
     cluster.start()
     cluster.finish()
