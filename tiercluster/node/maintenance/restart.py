@@ -265,12 +265,14 @@ class Startup:
             self.wipe(now)
 
     def _may_be_checked(self, opened: ColdOpened) -> bool:
-        """Whether the versions on the disk mean what they mean to the owners. A cluster that was
-        founded anew, or whose voters were recovered, may give them out a second time."""
-        if opened.marker is None:
+        """Whether a refill is to come, and the versions on the disk mean what they mean to the
+        owners. A cluster that was founded anew, whose voters were recovered, or whose map comes
+        from a backup, may give them out a second time."""
+        if opened.marker is None or self._view.me is None or not self._view.me.fills:
             return False
         then, now = holding_in(opened.index).map, self._view.map
-        return (then.founded, then.recovery) == (now.founded, now.recovery)
+        is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
+        return is_same_history and then.version < now.version
 
     def adopt(self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float) -> None:
         """Restore the index of the entries on disk, except those in other nodes' slots. Call this

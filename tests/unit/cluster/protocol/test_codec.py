@@ -108,6 +108,8 @@ def replicates(draw: st.DrawFn) -> tuple[Replicate, bytes]:
         flags=draw(st.binary(min_size=n, max_size=n)),
         ttls=tuple(draw(st.lists(TTLS, min_size=n, max_size=n))),
         names=draw(st.sampled_from([b"", bytes(n * NAME_BYTES)])),
+        kept_ttls=tuple(draw(TTLS) for _ in plain.kept),
+        kept_spans=(5, 0, 2**63 - 1, len(plain.kept)) if plain.kept else (),
     )
     return replicate, b"".join(values)
 
@@ -406,6 +408,20 @@ def test_a_header_of_millions_of_items_is_refused_before_they_are_built() -> Non
     fields = wire.Replicate("n2", "", "", 1, 1, False, *changes, b"", 0)
     request = Request(Kind.REPLICATE, 1, 1, 0, b"12345678", False, fields)
     assert decode_request(encode_request(request)) == request
+
+
+@pytest.mark.parametrize(
+    ("ttls", "spans"),
+    [((), (5, 0, 9, 1)), ((None,), ()), ((None,), (5, 0, 9, 2)), ((None,), (5, 0, 9, 1, 6))],
+)
+def test_kept_versions_must_match_their_times_and_spans(
+    ttls: tuple[None, ...], spans: tuple[int, ...]
+) -> None:
+    empty = wire.Replicate("n2", "", "", 1, 1, False, b"", (), (), (), b"", (), b"", 0)
+    fields = replace(empty, kept=(7,), kept_ttls=ttls, kept_spans=spans)
+    request = Request(Kind.REPLICATE, 1, 1, 0, b"12345678", False, fields)
+    with pytest.raises(WireError, match="kept versions"):
+        decode_request(encode_request(request))
 
 
 @pytest.mark.parametrize(

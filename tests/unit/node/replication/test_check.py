@@ -293,13 +293,18 @@ def test_being_put_apart_in_the_middle_costs_no_entries() -> None:
     assert cluster["n1"].counter("cold_bytes_written") == 0
 
 
-@pytest.mark.parametrize("other", [{"founded": "another"}, {"recovery": "r1"}])
-def test_the_disk_of_another_history_is_emptied(other: dict[str, str]) -> None:
+@pytest.mark.parametrize("other", [{"founded": "another"}, {"recovery": "r1"}, {"version": 0}])
+def test_the_disk_of_another_history_is_emptied(other: dict[str, object]) -> None:
     cluster = Returning()
     cluster.map = replace(cluster.map, **other)  # type: ignore[arg-type]
     cluster.start()
     assert not cluster["n1"].cold.blocks
-    cluster.finish()
+
+
+def test_the_disk_of_a_node_that_is_not_to_be_refilled_is_emptied() -> None:
+    cluster = Returning()
+    cluster.start(before_open=lambda: cluster.change("n1", filling=False))
+    assert not cluster["n1"].cold.blocks
 
 
 def test_a_disk_that_opens_after_the_first_write_is_emptied() -> None:
