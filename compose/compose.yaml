@@ -29,7 +29,7 @@ x-image: &image
 x-node: &node
   <<: *image
   init: true
-  restart: on-failure
+  restart: on-failure  # not `always`, which would undo `tiercluster stop`
   read_only: true
   tmpfs: ["/tmp"]
   cap_drop: [ALL]

@@ -89,6 +89,8 @@ spec:
               value: "tiercluster-0=tiercluster-0.tiercluster:7801,\
                 tiercluster-1=tiercluster-1.tiercluster:7801,\
                 tiercluster-2=tiercluster-2.tiercluster:7801"
+            # A container that exits is started again, which would undo `tiercluster stop`.
+            - {name: TIERCLUSTER_STAY_AFTER_STOP, value: "true"}
             - {name: TIERCLUSTER_DATA, value: /data}
             - {name: TIERCLUSTER_KEYS, value: /keys}
             - {name: TIERCLUSTER_HOT_SIZE, value: 256MiB}

@@ -43,6 +43,7 @@ from tiercluster.node.tiers.blocks import Packer, Record
 from tiercluster.node.tiers.injected_faults import Faults
 from tiercluster.tiermap import (
     TIERS,
+    AwaitDisks,
     Barrier,
     ChangeVoters,
     Command,
@@ -50,13 +51,17 @@ from tiercluster.tiermap import (
     Drained,
     MapState,
     NodeJoined,
+    NodeSaved,
     NodeStopped,
+    NodeStopping,
     Overrule,
     RecoverVoters,
     RemoveNode,
     ReportReachable,
     ReportUnreachable,
     Restore,
+    ResumeCluster,
+    StopCluster,
     Tier,
     TierFailed,
     TierRecovered,
@@ -166,7 +171,7 @@ def _commands() -> tuple[Command, ...]:
             weight=1.0,
             expected="",
             incarnation=f"i{n}",
-            keep_cold=False,
+            disk_of="n1#0",
             max_unavailable=0.4,
             **who,
         )
@@ -189,6 +194,11 @@ def _commands() -> tuple[Command, ...]:
         RecoverVoters(id="x", node="n3", raft="n3:7801", known=4, survivors=("n3",), **who),
         Overrule(id="o", since=4, known=5, **who),
         VoterReady(id="w", node="n3", incarnation="n3#1", since=4, **who),
+        NodeStopping(id="s1", node="n3", incarnation="n3#1", **who),
+        StopCluster(id="s2", **who),
+        AwaitDisks(id="s3", known=4, **who),
+        NodeSaved(id="s4", node="n3", incarnation="n3#1", entries=7, lost=1, **who),
+        ResumeCluster(id="s5", since=4, late=("n3",), **who),
         Barrier(id="b", **who),
     )
 

@@ -64,7 +64,7 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
         weight=st.sampled_from([1.0, 1.0, 2.0]),
         expected=incarnations,
         incarnation=st.sampled_from(["i1", "i2", "i3"]),
-        keep_cold=flags,
+        disk_of=incarnations,
         max_unavailable=shares,
         replicas=st.sampled_from([1, 2, 2, 3]),
     ),

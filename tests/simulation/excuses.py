@@ -10,11 +10,12 @@ holders have been out since all of them last said that they are complete.
 | memory let entries go, above a disk that is full, sick or out | any miss in that node's slots |
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
 | the holders of all its copies were out, at least one through a fault | any miss in the slot |
-| the last member that served has stopped, and others serve before it is back | any miss |
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
 Holders that share a zone, or a host, count as one if the copies could have been in another.
+
+A stop of the whole cluster takes no node out, unless that loses its disk or is late for the start.
 
 Where the plan says that all values fit (`Plan.is_spacious`), no eviction excuses anything. Where it
 says that nothing may be lost (`Plan.is_roomy`), nothing does.
@@ -34,6 +35,7 @@ from tiercluster.tiermap import (
     Drain,
     Health,
     Member,
+    NodeJoined,
     NodeState,
     RemoveNode,
     TierMap,
@@ -85,7 +87,6 @@ class Excuses:
         self._sick_tiers: defaultdict[str, set[str]] = defaultdict(set)
         self._forced: set[str] = set()
         self._stopped: set[str] = set()  # by the book, and not back yet
-        self._last_serving: set[str] = set()
         self._spills: dict[str, int] = {}
         self._disturbed_until = self._cut_until = -INF
 
@@ -135,20 +136,33 @@ class Excuses:
             self._forced.add(command.node)
         old, before = self.map, self.holders
         self.map = new
+        if old.is_stopped or new.is_stopped:
+            self._note_stop(command, old, new)
         self.look(clears=False)  # who held the slots until now
+        if old.is_stopped and new.is_stopped:
+            return
         self.holders = holders(new)
-        serving = {member.id for member in new.serving}
-        is_passed_over = bool(serving) and serving.isdisjoint(self._last_serving)
-        self._last_serving = serving or self._last_serving
         for number, slot in self._slots.items():
             is_single = slot.is_single or old.copies == 1 or new.copies == 1
-            if is_passed_over or (is_single and before[number][:1] != self.holders[number][:1]):
+            if is_single and before[number][:1] != self.holders[number][:1]:
                 slot.lost_at = self._loop.now
         self.look(clears=False)
+
+    def _note_stop(self, command: Command, old: TierMap, new: TierMap) -> None:
+        """Members that stop with the cluster do so by the book. One that is late, or whose disk is
+        out, loses its keys through a fault. Not so one that merely joins without its disk."""
+        running = {node.name for node in self.nodes if node.is_settled_process}
+        self._stopped |= {m.id for m in new.members if m.stopping and m.id in running}
+        for was in () if isinstance(command, NodeJoined) else old.members:
+            member = new.member(was.id)
+            if member and not member.disk_of and (was.disk_of if old.is_stopped else was.has_tier):
+                self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
 
     def applied(self, node: SimNode, old: TierMap, new: TierMap) -> None:
         """A process takes writes for a slot until it learns that the slot has moved, or ends."""
         me = old.member(node.name)
+        if old.is_stopped or new.is_stopped:
+            return
         if old.copies == 1 and me is not None and me.process == node.token:
             before, after = holders(old), holders(new)
             for number, slot in self._slots.items():
@@ -286,7 +300,9 @@ class Excuses:
 
     def _is_worked_on(self, node: SimNode) -> bool:
         member = self.map.member(node.name)
-        if member is None or node.core is None or node.is_stopping:
+        if member is not None and self.map.is_stopped:
+            return not all(record.is_usable for record in member.tiers)
+        if member is None or node.core is None or internals.has_let_go(node):
             return True
         return not (_is_in_service(member) and internals.uses_all_tiers(node))
 

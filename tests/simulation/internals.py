@@ -36,6 +36,11 @@ def uses_all_tiers(node: SimNode) -> bool:
     return len(_engine(node).tier_health.writable) == len(TIERS)
 
 
+def has_let_go(node: SimNode) -> bool:
+    """Whether it stops, and takes no more changes."""
+    return bool(_engine(node).store.is_sealed)
+
+
 def is_sending(node: SimNode) -> bool:
     """Whether some of its writes are not confirmed by their replicas yet."""
     return bool(_engine(node).sender.is_busy)

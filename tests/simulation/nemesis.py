@@ -6,12 +6,14 @@ from collections.abc import Callable
 from math import inf
 
 from tiercluster.node.tiers.injected_faults import FAULT_KINDS, FaultPlan
+from tiercluster.tiermap import Tier
 
 from . import internals
 from .busy_host import BusyHost
 from .checkers import Checkers
 from .client_model import SimClient
 from .consensus_model import ETCD, USUAL_LAGS, Consensus
+from .full_stops import FullStop, Work
 from .loop import Loop
 from .network import Network
 from .node_model import SimNode
@@ -176,9 +178,14 @@ class Nemesis:
             self._once(lambda: not node.is_up, lambda: self._heal_after(start, 1.0), inf)
 
     def _stop_all(self) -> None:
-        """One after the other, as a whole cluster is shut down, and started again."""
+        """By a command, at once or one after the other, while other faults go on. Each node is
+        started again, whatever the others are doing."""
+        spread_s = self._loop.random.choice((0.05, 0.05, 1.5))
+        if self._loop.chance(0.3):
+            self._operators.stop_cluster()
+            spread_s = 1.5
         for node in self._nodes:
-            at_s, boot = self._loop.uniform(0.0, 1.5), node.boot
+            at_s, boot = self._loop.uniform(0.0, spread_s), node.boot
             self._loop.after(at_s, self._stop_one, node, boot)
             self._loop.after(
                 at_s + self._loop.uniform(0.5, 2.5),
@@ -385,24 +392,24 @@ class Nemesis:
             self._start_when_over(node, node.boot)
 
     def _restart_all(self) -> None:
-        """All are stopped at about the same time, and started together when the last has ended.
-        Operators do nothing else meanwhile, and every disk is in service."""
-        tiers = [tier for member in self._consensus.state.map.members for tier in member.tiers]
-        is_calm = all(n.serves_on and n.is_serving for n in self._nodes)
-        if not is_calm or not all(tier.is_usable for tier in tiers):
-            return
-        self.is_restarting = True
-        for node in self._nodes:
-            self._loop.after(self._loop.uniform(0.0, 0.05), self._stop_one, node, node.boot)
-        self._once(lambda: not any(node.is_up for node in self._nodes), self._start_all, inf)
+        """All are stopped, in any way, and started when the last has ended. Operators begin nothing
+        else meanwhile, and every node that has keys has its disk in service."""
+        tier_map = self._consensus.state.map
+        are_up = all(node.is_up and not node.is_stopping for node in self._nodes if node.boot)
+        has_disks = all(
+            member.handed_over or member.tier(Tier.COLD).is_readable for member in tier_map.members
+        )
+        is_calm = all(node.serves_on and node.is_serving for node in self._nodes)
+        if are_up and has_disks and (is_calm or not self._plan.has_locks):
+            self.is_restarting = True
+            parts = self._loop, self._nodes, self._operators, self._checkers.excuses
+            self._go_on(FullStop(*parts, self._loop.random).run())
 
-    def _start_all(self) -> None:
-        def end() -> None:
-            self.is_restarting = False
-
-        for node in self._nodes:
-            node.start()
-        self._once(lambda: all(node.is_serving for node in self._nodes), end, inf)
+    def _go_on(self, restart: Work) -> None:
+        pause_s = next(restart, None)
+        self.is_restarting = pause_s is not None
+        if pause_s is not None:
+            self._loop.after(pause_s, self._go_on, restart)
 
     def _start_when_over(self, node: SimNode, boot: int) -> None:
         if not node.is_up:

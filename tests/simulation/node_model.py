@@ -272,6 +272,8 @@ class SimNode:
         messages, self._to_control = self._to_control, deque()
         loop.turn(messages, now, self.wall())
         self._control_at = now + loop.pause_s(now)
+        coordinator = self.control.coordinator
+        self._is_asked_to_stop |= coordinator.is_stopping and coordinator.state.map.stop.ordered > 0
         if loop.finish is not None:
             self.ended()
 

@@ -40,8 +40,8 @@ NAMESPACES = (b"", b"a", b"users")
 FILLERS = 30  # filler keys per node: they push the others out of memory
 GROUPS = 12  # prefixes of the users' keys, in each namespace
 SLOW_DISK = 3e5  # bytes a second
-WORK = ("restart", "restart", "drain_node", "drain_tier", "drain_tier", "remove")
-MISHAPS = ("crash", "sicken", "sicken", "sicken_heir", "sicken_heir")
+WORK = ("restart", "restart", "stop_all", "drain_node", "drain_tier", "drain_tier", "remove")
+MISHAPS = ("crash", "stop_all_badly", "sicken", "sicken", "sicken_heir", "sicken_heir")
 PAUSES_S = (0.05, 0.3, 0.7, 1.5, 4.0)  # how long a process is stopped by a signal
 FAULTS = (
     ("crash", 10),
@@ -67,8 +67,8 @@ FAULTS = (
 OF_ONE_NODE = ("crash", "pause", "isolate", "stop", "cut_client", "kill")
 OF_A_BUSY_HOST = tuple(fault for fault in FAULTS if fault[0] in ("crash", "kill", "stop"))
 ALL_STOP = (*FAULTS, ("stop_all", 10))
-PLANNED = (("drain", 10), ("roll", 10))
-PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 10))
+PLANNED = (("drain", 10), ("roll", 10), ("restart_all", 3))
+PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 7))
 RARE = (("alone", 10), ("doubt", 10))  # scenarios that take thousands of worlds to arise by chance
 # the methods of `trials.Trials`
 TRIALS = ("stuck", "walled_in", "most_die", "minority", "recovery", "recovery_after_a_cut")
@@ -338,6 +338,25 @@ def returns_plan(plan: Plan) -> Plan:
     )
 
 
+def stops_plan(plan: Plan) -> Plan:
+    """A cluster of any shape that is run by the book, and stopped as a whole again and again. In
+    worlds with odd seeds something befalls one node meanwhile."""
+    random = Random(f"stops' plan {plan.seed}")
+    nodes, voters = random.choice(((1, 0), (2, 0), (2, 1), (3, 0), (3, 0), (3, 0), (4, 1), (4, 3)))
+    return replace(
+        users_plan(plan),
+        nodes=nodes,
+        voters=voters,
+        late=0,
+        is_on_etcd=not voters and random.random() < 0.2,
+        replicas=random.choice((1, 2, 2, 2, 3)),
+        stock=60,
+        disk_bytes_per_s=random.choice((math.inf, 2e6)),
+        has_surges=False,
+        work=("stop_all_badly",) if plan.seed % 2 else ("stop_all",),
+    )
+
+
 def locks_plan(plan: Plan) -> Plan:
     """Clients use locks, and little else. Worlds with odd seeds have planned work only. No minority
     serves, because both sides would grant."""
@@ -533,6 +552,8 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         replicas=plan.replicas,
         write_ack=plan.write_ack,
         stop_grace_s=plan.stop_grace_s,
+        stop_together_s=0.5,
+        start_wait_s=3.0,
         hot=tiers[0],
         warm=tiers[1],
         cold=tiers[2],

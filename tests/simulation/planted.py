@@ -40,6 +40,7 @@ from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
 from .planted_probes import PROBE_BUGS
 from .planted_returns import RETURN_BUGS
+from .planted_stops import STOP_BUGS
 from .planted_voters import VOTER_BUGS
 from .planting import (
     CAS,
@@ -148,6 +149,7 @@ BUGS: dict[str, Bug] = (
     | LARGE_BUGS
     | DOMAIN_BUGS
     | RETURN_BUGS
+    | STOP_BUGS
     | VOTER_BUGS
     | {
         "no settling": Bug(

@@ -24,6 +24,7 @@ from .plan import (
     returns_plan,
     roomy_plan,
     rough_plan,
+    stops_plan,
     users_plan,
     voters_plan,
 )
@@ -110,8 +111,11 @@ class Bug(NamedTuple):
     has_large_values: bool = False  # likewise
     has_domains: bool = False  # likewise
     has_returns: bool = False  # likewise
+    has_stops: bool = False  # likewise
 
     def plan(self, seed: int) -> Plan:
+        if self.has_stops:
+            return stops_plan(plan_of(seed))
         if self.has_domains:
             return domains_plan(plan_of(seed))
         if self.has_returns:

@@ -8,6 +8,7 @@ from random import Random
 from tiercluster.tiermap import TIERS, AdminState, NodeState, Tier
 
 from .excuses import Excuses
+from .full_stops import MISHAPS, FullStop
 from .loop import Loop
 from .node_model import SimNode
 from .plan import PLACES, Plan
@@ -29,7 +30,7 @@ class Rota:
         self._loop, self._plan, self._nodes = loop, plan, nodes
         self._operators, self._excuses = operators, excuses
         self._random = Random(f"rota {plan.seed}")
-        self._is_on = bool(plan.work)
+        self._is_on, self.is_restarting = bool(plan.work), False
         loop.after(BEGIN_S, self._go_on, self._all())
 
     def stop(self) -> None:
@@ -45,7 +46,9 @@ class Rota:
             name = self._random.choice(self._plan.work)
             node = self._random.choice([node for node in self._nodes if node.boot])
             self._loop.note("-", f"work: {name} {node.name}")
+            self.is_restarting = name.startswith("stop_all")
             yield from getattr(self, f"_{name}")(node)
+            self.is_restarting = False
             yield LOOK_S
 
     def _until(self, is_so: Callable[[], bool], longest_s: float = float("inf")) -> Work:
@@ -74,6 +77,10 @@ class Rota:
     def _move(self, node: SimNode) -> Work:
         node.move(self._random.choice(PLACES))
         return self._restart(node)
+
+    def _stop_all(self, node: SimNode, mishap: str = "") -> Work:
+        parts = self._loop, self._nodes, self._operators, self._excuses
+        return FullStop(*parts, self._random, mishap).run()
 
     def _drain_node(self, node: SimNode) -> Work:
         return self._drain(node, tuple(TIERS))
@@ -108,6 +115,9 @@ class Rota:
         node.crash()
         yield 2 * self._pause()
         node.start()
+
+    def _stop_all_badly(self, node: SimNode) -> Work:
+        return self._stop_all(node, self._random.choice(MISHAPS))
 
     def _sicken(self, node: SimNode) -> Work:
         tier = self._random.choice((*TIERS, Tier.HOT))

@@ -28,6 +28,7 @@ from .plan import (
     returns_plan,
     sometimes_in_domains,
     starved_plan,
+    stops_plan,
     users_plan,
     usual_plan,
     voters_plan,
@@ -61,6 +62,7 @@ def main() -> int:
     parser.add_argument("--large", action="store_true", help="values in chunks")
     parser.add_argument("--returns", action="store_true", help="nodes return with their disks")
     parser.add_argument("--domains", action="store_true", help="whole hosts and zones fail")
+    parser.add_argument("--stops", action="store_true", help="the whole cluster stops and starts")
     arguments = parser.parse_args()
     kinds = {
         arguments.starved: starved_plan,
@@ -77,6 +79,7 @@ def main() -> int:
         arguments.locks: locks_plan,
         arguments.large: large_plan,
         arguments.returns: lambda plan: sometimes_in_domains(returns_plan(plan)),
+        arguments.stops: stops_plan,
         arguments.domains: domains_plan,
     }
     kind = kinds.get(True, _as_it_is)

@@ -26,6 +26,7 @@ from tiercluster.tiermap import (
     Drain,
     RemoveNode,
     Restore,
+    StopCluster,
     Tier,
     encode_command,
     outcome_of,
@@ -261,6 +262,9 @@ class Operators:
 
     def remove(self, node: str) -> None:
         self.propose(RemoveNode(**self._envelope(), node=node))
+
+    def stop_cluster(self) -> None:
+        self.propose(StopCluster(**self._envelope()))
 
     def inject(self, node: str, tier: Tier, kind: str) -> None:
         """Every access to the tier fails in this way; ``kind`` "" ends that."""

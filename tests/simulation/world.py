@@ -169,7 +169,11 @@ class World:
             lockers, large_users = self._lockers(), self._large_users()
             nemesis.start()
             self.loop.run(self.loop.now + self.plan.rough_s)
-            self._wait(lambda: not nemesis.is_restarting, BUSY_JOIN_S, "a restart of all")
+            self._wait(
+                lambda: not (nemesis.is_restarting or rota.is_restarting),
+                BUSY_JOIN_S,
+                "a restart of all",
+            )
             nemesis.stop()
             rota.stop()
             workload.stop()

@@ -55,6 +55,7 @@ COMMANDS: dict[str, LazyCommand] = {
     for name, path, short_help in (
         ("start", "run.start:start", "Run one node in the foreground."),
         ("dev", "run.dev:dev", "Run a whole local cluster in one command."),
+        ("stop", "admin.stop:stop", "Stop the whole cluster, and keep its values."),
         ("demo", "lab.demo.command:demo", "Watch a tier fail over and recover on a real cluster."),
         (
             "status",

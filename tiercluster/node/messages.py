@@ -181,6 +181,14 @@ class ShardStats:
 
 
 @dataclass(frozen=True, slots=True)
+class StoreClosed:
+    """A stop has saved so many ``entries`` for the next process, and could not save ``lost``."""
+
+    entries: int
+    lost: int
+
+
+@dataclass(frozen=True, slots=True)
 class ShardStopped:
     """The shard's last message."""
 
@@ -202,6 +210,7 @@ ShardReport = (
     | ColdReady
     | ServingChanged
     | ShardStats
+    | StoreClosed
     | ShardStopped
 )
 
@@ -297,11 +306,14 @@ class HandOver:
 class StopServing:
     """Answer no more data requests, say goodbye to the peers, move what fits to cold within
     ``grace_s``, close the cold store with a clean marker, and end with ShardStopped.
-    ``is_last``: no other member can take over its keys, so the next process may use the disk.
     The grace begins anew whenever entries have moved."""
 
     grace_s: float
-    is_last: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class Dismiss:
+    """The other members of a stopped cluster no longer need this one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -329,4 +341,5 @@ ShardOrder = (
     | LendDisk
     | HandOver
     | StopServing
+    | Dismiss
 )

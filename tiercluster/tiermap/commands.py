@@ -57,9 +57,9 @@ class NodeJoined(CommandHeader):
     """A node starts, restarts, or comes back after it was voted out.
 
     Conditional: the map's incarnation of the node is ``expected`` ("" if it has none). Raises the
-    generation of hot and warm. Cold keeps its generation only with ``keep_cold``, and only if no
-    other node can have served its keys since that incarnation (so a cluster of one that stopped
-    cleanly keeps its cold tier).
+    generation of hot and warm. Cold keeps its generation only if ``disk_of``, the incarnation that
+    closed the disk, was the last to hold these keys: the cluster is stopped and awaits that disk,
+    or that incarnation still serves in the map.
 
     ``voters``: as this node was configured, if it is one of them. The first such list becomes the
     map's. From then on the map says who votes, and ``raft`` only says where."""
@@ -71,13 +71,54 @@ class NodeJoined(CommandHeader):
     weight: Weight = 1.0
     expected: Name = ""
     incarnation: Id
-    keep_cold: bool = False
+    disk_of: Name = ""
     max_unavailable: Share = DEFAULT_MAX_UNAVAILABLE  # becomes the cluster's if it is the first
     replicas: Annotated[int, Range(1, MAX_REPLICAS)] = DEFAULT_REPLICAS  # likewise
     voters: Voters = ()
     host: DomainName = ""
     zone: DomainName = ""
     redis_port: Port = 0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeStopping(CommandHeader):
+    """The node was asked to stop. Once all members that are UP were, the cluster stops."""
+
+    node: NodeId
+    incarnation: Id
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class StopCluster(CommandHeader):
+    """An operator asks all members to stop."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AwaitDisks(CommandHeader):
+    """A starting node finds that the last serving members have gone while there was no quorum to
+    say so. The cluster counts as stopped. Stale if the ring has changed since version ``known``."""
+
+    known: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class NodeSaved(CommandHeader):
+    """The node has closed its disk while the cluster is stopped, with ``entries`` on it and without
+    ``lost`` others. The stopping members go DOWN together when all have."""
+
+    node: NodeId
+    incarnation: Id
+    entries: Count
+    lost: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ResumeCluster(CommandHeader):
+    """Ends the stop of version ``since``. Stale if any awaited member is not back, other than the
+    ``late`` ones. Those are given up."""
+
+    since: Count
+    late: NodeIds = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -299,6 +340,11 @@ class Barrier(CommandHeader):
 
 Command = (
     NodeJoined
+    | NodeStopping
+    | StopCluster
+    | AwaitDisks
+    | NodeSaved
+    | ResumeCluster
     | NodeStopped
     | ReportUnreachable
     | ReportReachable

@@ -7,6 +7,8 @@ from typing import Any
 
 from .types import (
     NO_CHANGE,
+    NO_STOP,
+    ClusterStop,
     Count,
     Members,
     Name,
@@ -42,6 +44,7 @@ class MapDelta:
     voter_change: VoterChange = NO_CHANGE
     recovered_in: Count = 0
     recovery: Name = ""
+    stop: ClusterStop = NO_STOP
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:

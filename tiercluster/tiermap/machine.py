@@ -27,6 +27,7 @@ from typing import TypeVar, assert_never
 from tiercluster.tiermap.encoding import encode_command
 
 from .commands import (
+    AwaitDisks,
     Barrier,
     ChangeVoters,
     Command,
@@ -37,7 +38,9 @@ from .commands import (
     HandedOver,
     NodeFilled,
     NodeJoined,
+    NodeSaved,
     NodeStopped,
+    NodeStopping,
     Overrule,
     Rebalanced,
     RecoverVoters,
@@ -45,12 +48,15 @@ from .commands import (
     ReportReachable,
     ReportUnreachable,
     Restore,
+    ResumeCluster,
+    StopCluster,
     TierFailed,
     TierRecovered,
     TierRecovering,
     VoterReady,
 )
 from .types import (
+    CLUSTER,
     DEFAULT_MAX_UNAVAILABLE,
     FORCED,
     LEAP,
@@ -60,9 +66,11 @@ from .types import (
     MAX_RIVAL_VERSION,
     MAX_VOTERS,
     NO_CHANGE,
+    NO_STOP,
     STOPPED,
     TIERS,
     AdminState,
+    ClusterStop,
     Event,
     Evidence,
     Health,
@@ -72,6 +80,7 @@ from .types import (
     Outcome,
     OutcomeCode,
     Places,
+    Saved,
     Tier,
     TierMap,
     TierRecord,
@@ -84,6 +93,7 @@ DIGEST_CHARS = 32
 SLOW_LEAVES = 2  # tiers of the class that stay in service when a slow one is taken out
 _ROUNDING = 1e-9  # a third of three is one, however the setting was rounded
 _MOVED_ON = "keys changed owner in version {}"
+_MOVE_KEYS = Drain, Drained, NodeFilled, Rebalanced, HandedOver, CopiesApart, CopiesTogether
 
 _ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
 
@@ -113,9 +123,21 @@ def outcome_of(state: MapState, command_id: str) -> Outcome | None:
 
 
 def _judge(tier_map: TierMap, command: Command) -> Verdict:
+    if tier_map.is_stopped and isinstance(command, _MOVE_KEYS):
+        return stale(tier_map.why_stopped)
     match command:
         case NodeJoined():
             return node_joined(tier_map, command)
+        case NodeStopping():
+            return node_stopping(tier_map, command)
+        case StopCluster():
+            return stop_cluster(tier_map)
+        case AwaitDisks():
+            return await_disks(tier_map, command)
+        case NodeSaved():
+            return node_saved(tier_map, command)
+        case ResumeCluster():
+            return resume_cluster(tier_map, command)
         case NodeStopped():
             return node_stopped(tier_map, command)
         case ReportUnreachable():
@@ -165,10 +187,11 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     if verdict.after is None or verdict.after == before:
         return before
     version = max(before.version + 1, verdict.after.recovered_in)
-    settled = settle_replicas(before, settle_reports(verdict.after), version)
+    settled = settle_stop(before, settle_reports(verdict.after), version)
     earlier = {member.id: member for member in before.members}
     members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in settled.members)
     is_new_ring = (before.ring, _serving(before.members)) != (settled.ring, _serving(members))
+    is_new_ring |= before.is_stopped != settled.is_stopped
     return replace(
         settled,
         version=version,
@@ -214,16 +237,28 @@ def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event
         return
     earlier = {member.id: member for member in before.members}
     evidence: Evidence = getattr(command, "evidence", ())
+    if before.is_stopped != after.is_stopped:
+        yield _stop_event(before, after, command)
     for member in after.members:
         old = earlier.get(member.id)
         if _is_new_incarnation(old, member):
-            was = old.state if old else NodeState.LEFT
-            yield _event(after, command, member.id, was, member.state, member.reason, evidence)
+            was, saved = old.state if old else NodeState.LEFT, after.stop.report_of(member)
+            facts = (("saved", saved.entries), ("lost", saved.lost)) if saved else evidence
+            yield _event(after, command, member.id, was, member.state, member.reason, facts)
         if after.voters_since == after.version and old and bool(old.raft) != bool(member.raft):
             yield _vote_event(after, command, old, member)
         for record, new in zip(old.tiers if old else (), member.tiers, strict=False):
             if (record.state, record.suspect) != (new.state, new.suspect):
                 yield _tier_event(after, command, member.id, record, new)
+
+
+def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
+    if after.is_stopped:
+        why = "asked to stop" if after.stop.ordered else "all members have stopped, or are stopping"
+        return _event(after, command, CLUSTER, "RUNNING", "STOPPED", why, ())
+    lacking = ", ".join(m.id for m in after.present if not m.disk_of)
+    why = brief(f"without the disks of {lacking}") if lacking else "with all disks"
+    return _event(after, command, CLUSTER, "STOPPED", "RUNNING", why, ())
 
 
 def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:
@@ -461,7 +496,7 @@ def _newcomer(command: NodeJoined) -> Member:
 
 
 def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
-    keeps_cold = command.keep_cold and _cold_is_current(tier_map, member)
+    keeps_cold = command.disk_of == _valid_disk(tier_map, member) != ""
     return replace(
         member,
         address=command.address,
@@ -475,28 +510,22 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         unreachable_by=(),
         lost_by=(),
         apart_version=0,
+        stopping=False,
+        disk_of=command.disk_of if keeps_cold else "",
         reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
         tiers=tuple(_after_restart(r, keeps_cold) for r in member.tiers),
     )
 
 
-def _cold_is_current(tier_map: TierMap, member: Member) -> bool:
-    """Whether no other node can have owned the member's keys, or changed them without it, since its
-    last incarnation served."""
+def _valid_disk(tier_map: TierMap, member: Member) -> str:
+    """The incarnation whose disk the member may use again; "" for none."""
     # A disk that was closed cleanly may still be out of date:
     #   1. A stops, with a key on its disk. B owns the key from then on, and overwrites it.
     #   2. A comes back, and gets the key back. If it kept its disk, the old value would be there.
-    if member.apart_version or member.handed_over:
-        return False
-    if member.state is NodeState.UP:
-        return True
-    nobody_serves = not any(m.serves for m in tier_map.members)
-    # It was the last member that served, and none has served since.
-    return (
-        member.state is NodeState.DOWN
-        and nobody_serves
-        and tier_map.ring_version == member.since_version
-    )
+    # While A serves in the map, B waits for A's word before it takes over, and A has given none.
+    if tier_map.is_stopped:
+        return member.disk_of
+    return member.incarnation if member.serves else ""
 
 
 def _after_restart(record: TierRecord, keeps_cold: bool) -> TierRecord:
@@ -525,6 +554,8 @@ def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
         return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is {member.state} already")
+    if tier_map.up == (member,) and not tier_map.is_stopped:
+        return node_stopped(_stopped(tier_map), command)
     return done(with_member(tier_map, _gone(member, NodeState.DOWN, STOPPED)))
 
 
@@ -657,7 +688,7 @@ def _gone(member: Member, state: NodeState, reason: str) -> Member:
         for r in member.tiers
         if r.admin is AdminState.DRAINING
     )
-    out = replace(member, state=state, reason=reason, unreachable_by=(), lost_by=())
+    out = replace(member, state=state, reason=reason, unreachable_by=(), lost_by=(), stopping=False)
     return with_records(out, *records)
 
 
@@ -1041,7 +1072,7 @@ def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> P
 
 def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Member:
     """Clear ``handed_over`` after a restart, or once one of the member's tiers is usable again."""
-    is_back = member.has_usable and not (was is not None and was.has_usable)
+    is_back = member.has_usable and not (was is not None and was.has_usable) and not member.stopping
     if member.handed_over and (member.id in joined or is_back):
         return replace(member, handed_over=False)
     return member
@@ -1077,6 +1108,117 @@ def _with_replication_state(
         catching_up=tuple(a for a in owners if a not in apart),
         apart_version=version if is_further else member.apart_version,
     )
+
+
+# --- A stop of the whole cluster (decision 0045) --------------------------------------------------
+#
+#     running --StopCluster, all UP members are stopping, or AwaitDisks--> stopped
+#        ^--------------------------ResumeCluster----------------------------+
+#
+# While the cluster is stopped, members go and come, but their roles and the ring stay as they were.
+# So the stop and the start are one step from one running map to the next. Members that bring their
+# disks go on in it as if nothing had happened, and the others as if they had crashed.
+
+
+def node_stopping(tier_map: TierMap, command: NodeStopping) -> Verdict:
+    member = _up_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    if member.stopping:
+        return noop(f"{member.id} is stopping already")
+    return done(with_member(tier_map, replace(member, stopping=True)), f"{member.id} is stopping")
+
+
+def stop_cluster(tier_map: TierMap) -> Verdict:
+    after = _stopped(tier_map)
+    members = tuple(replace(m, stopping=m.state is NodeState.UP) for m in after.members)
+    stop = replace(after.stop, ordered=tier_map.version + 1)
+    return done(replace(after, members=members, stop=stop), "the cluster is stopping")
+
+
+def await_disks(tier_map: TierMap, command: AwaitDisks) -> Verdict:
+    if tier_map.is_stopped:
+        return noop(tier_map.why_stopped)
+    if tier_map.ring_version > command.known:
+        return stale(_MOVED_ON.format(tier_map.ring_version))
+    return done(_stopped(tier_map))
+
+
+def _stopped(tier_map: TierMap) -> TierMap:
+    """The map, stopped in the next version unless it is already."""
+    if tier_map.is_stopped:
+        return tier_map
+    members = (replace(m, disk_of=m.incarnation if m.has_tier else "") for m in tier_map.members)
+    return replace(tier_map, members=tuple(members), stop=ClusterStop(tier_map.version + 1))
+
+
+def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
+    member = _up_member(tier_map, command.node, command.incarnation)
+    if isinstance(member, Verdict):
+        return member
+    if not tier_map.is_stopped:
+        return stale("the cluster is running")
+    known = {m.id for m in tier_map.members}
+    reports = {one.node: one for one in tier_map.stop.saved if one.node in known}
+    reports[member.id] = Saved(member.id, member.incarnation, command.entries, command.lost)
+    stop = replace(tier_map.stop, saved=tuple(reports[node] for node in sorted(reports)))
+    return done(replace(tier_map, stop=stop), f"{member.id} has closed its disk")
+
+
+def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
+    if not tier_map.is_stopped or tier_map.stop.since != command.since:
+        return stale("that stop is over")
+    # A process from before the stop may not know of it, and serve. It has to be voted out first.
+    missing = {m.id for m in tier_map.up if not tier_map.is_back(m)}
+    if missing := missing | set(tier_map.awaited).difference(command.late):
+        return stale(f"{min(missing)} is not back")
+    members = tuple(map(_at_resumption, tier_map.members))
+    # To the rules of replication, the members without their disks join now, and no others.
+    earlier = (m if m.disk_of or m.state is not NodeState.UP else _unknown(m) for m in members)
+    after = replace(tier_map, members=members, stop=NO_STOP)
+    before = replace(after, members=tuple(earlier))
+    return done(settle_replicas(before, after, tier_map.version + 1))
+
+
+def _at_resumption(member: Member) -> Member:
+    if member.state is NodeState.UP:
+        return member
+    reason = "not back in time when the cluster started" if member.disk_of else member.reason
+    return _gone(replace(member, disk_of=""), member.state, reason)
+
+
+def _unknown(member: Member) -> Member:
+    return replace(member, incarnation="")
+
+
+def settle_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
+    """`settle_replicas` while the cluster runs. It stops when all that are UP are stopping."""
+    if not after.is_stopped:
+        after = settle_replicas(before, after, version)
+        if not after.up or not all(m.stopping for m in after.up):
+            return after
+        after = _stopped(replace(after, version=version - 1))
+    elif before.is_stopped:
+        after = replace(after, old_ring=before.ring if before.ring != after.new_ring else ())
+    earlier = {m.id: m for m in before.members}
+    are_done = all(after.stop.report_of(m) for m in after.members if m.stopping)
+    members = (
+        _gone(m, NodeState.DOWN, STOPPED) if m.stopping and are_done else m for m in after.members
+    )
+    return replace(after, members=tuple(_while_stopped(earlier.get(m.id), m) for m in members))
+
+
+def _while_stopped(was: Member | None, member: Member) -> Member:
+    """Drains go on after the start, and a disk counts only while it is in service."""
+    if was is None:
+        return member
+    if (was.state, member.state) == (NodeState.UP, NodeState.DOWN) and member.disk_of:
+        member = replace(member, tiers=was.tiers)
+    cold = member.tier(Tier.COLD)
+    is_same = cold.generation == was.tier(Tier.COLD).generation
+    if is_same and cold.is_readable and member.state is not NodeState.LEFT:
+        return member
+    return replace(member, disk_of="")
 
 
 # --- Voters ---------------------------------------------------------------------------------------
@@ -1185,15 +1327,13 @@ def _leap(
 ) -> Verdict:
     """Begin a new log, far above version ``past``, and give up all members but the survivors."""
     version = past + LEAP
-    members = tuple(
-        m if m.id in survivors else _given_up(m, version, why) for m in tier_map.members
-    )
+    members = tuple(m if m.id in survivors else _given_up(m, why) for m in tier_map.members)
     after = replace(tier_map, members=members, recovered_in=version, recovery=recovery)
     return done(_with_new_voters(after, version), _voters_text(after))
 
 
-def _given_up(member: Member, version: int, why: str) -> Member:
-    member = replace(member, apart_version=version)  # so that its cold tier is not kept
+def _given_up(member: Member, why: str) -> Member:
+    member = replace(member, disk_of="")
     return _gone(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
 
 

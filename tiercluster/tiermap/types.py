@@ -46,6 +46,7 @@ LEAST_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
 FORCED = "drain forced"  # reason of a DRAINING tier that waits for no other copies
 LEAP = 10_000  # versions, at a recovery: more than the lost voters can have decided unseen
+CLUSTER = "cluster"  # in place of a node, in the events of a stop and a start of all
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
 
 _NODE_ID = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NODE_ID_CHARS - 1}}}", re.ASCII)
@@ -274,6 +275,8 @@ class Member:
     host: DomainName = ""  # its machine; empty: one of its own
     zone: DomainName = ""  # the hosts that may fail together with its own; empty: not known
     redis_port: Port = 0  # for Redis Cluster clients, at the host of ``address``; 0: none
+    stopping: bool = False  # it is UP, and was asked to stop
+    disk_of: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -398,6 +401,33 @@ NO_CHANGE = VoterChange()
 
 
 @dataclass(frozen=True, slots=True)
+class Saved:
+    """How many entries a member has saved at a stop of the cluster, and how many it could not."""
+
+    node: NodeId
+    incarnation: Id
+    entries: Count
+    lost: Count
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStop:
+    """From version ``since`` until the cluster resumes, nobody serves and no slot changes its
+    holders. ``ordered``: the last version in which an operator asked for it. ``saved``: the last
+    report of each member, sorted. All fields are empty while the cluster runs."""
+
+    since: Count = 0
+    ordered: Count = 0
+    saved: Annotated[tuple[Saved, ...], Size(MAX_MEMBERS)] = ()
+
+    def report_of(self, member: Member) -> Saved | None:
+        return next((one for one in self.saved if one.incarnation == member.incarnation), None)
+
+
+NO_STOP = ClusterStop()
+
+
+@dataclass(frozen=True, slots=True)
 class History:
     """Where a map comes from; the fields are those of TierMap. A recovery does not end the log that
     it gives up, so one cluster may have several histories, whose versions overlap."""
@@ -453,6 +483,34 @@ class TierMap:
     voter_change: VoterChange = NO_CHANGE
     recovered_in: Count = 0
     recovery: Name = ""
+    stop: ClusterStop = NO_STOP
+
+    @property
+    def is_stopped(self) -> bool:
+        return self.stop.since > 0
+
+    @property
+    def up(self) -> tuple[Member, ...]:
+        return tuple([m for m in self.members if m.state is NodeState.UP])
+
+    def is_back(self, member: Member) -> bool:
+        """Whether the member has joined since the cluster stopped, and is not stopping again."""
+        is_new = member.state is NodeState.UP and member.since_version > self.stop.since
+        return is_new and not member.stopping
+
+    @property
+    def awaited(self) -> tuple[str, ...]:
+        """The members of a stopped cluster whose disks are valid, and that are not back."""
+        members = self.members if self.is_stopped else ()
+        return tuple([m.id for m in members if m.disk_of and not self.is_back(m)])
+
+    @property
+    def why_stopped(self) -> str:
+        """What a stopped cluster is doing, as a sentence."""
+        if not any(map(self.is_back, self.members)):
+            return "the cluster is stopping" if self.up else "the cluster is stopped"
+        names = ", ".join(self.awaited[:5]) + (", …" if self.awaited[5:] else "")
+        return "the cluster is starting" + (f", and waits for {names}" if names else "")
 
     @property
     def copies(self) -> int:

@@ -116,6 +116,22 @@ def test_a_node_ends_when_our_end_of_its_input_is_closed(nodes: Nodes, tmp_path:
     assert next_event(nodes) == Ended("n1", 0)
 
 
+@pytest.mark.parametrize(
+    ("code", "lost", "said"),
+    [(0, 0, "data is kept: 7 entries"), (0, 2, "n1 could not save 2"), (1, 0, "has saved nothing")],
+)
+def test_dev_says_that_data_is_kept_only_if_it_is(
+    tmp_path: Path, code: int, lost: int, said: str
+) -> None:
+    line = f'{{"event": "saved", "entries": 7, "lost": {lost}}}'
+    nodes = Nodes(command=("sh", "-c", f"echo '{line}' >&2; exit {code}"))
+    [plan] = plans(1, 7701, tmp_path)
+    nodes.start(plan)
+    assert next_event(nodes) == Ended("n1", code)
+    nodes.stop_all(is_patient=True)
+    assert said in dev.what_is_kept([plan], nodes)[0]
+
+
 def test_a_node_that_does_not_stop_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -290,7 +290,7 @@ class ShardAgainstHistories(KeyHistories):
         world.shard.use_map(MapState(world.map), world.now)
         opened = world.cold.opened()
         world.shard.wall.offset_s = 1_000_000.0
-        world.shard.startup.adopt(opened, lambda _: True, world.now)
+        world.shard.startup.adopt(opened, range(SLOTS), world.now)
         self.get(list(range(KEYS)))
         world.tick(0.3, 3)
         self.settle_answers()

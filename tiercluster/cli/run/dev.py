@@ -7,6 +7,7 @@ they stop by themselves if we are killed.
 
 from __future__ import annotations
 
+import json
 import shlex
 import shutil
 import signal
@@ -15,6 +16,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -37,7 +39,7 @@ SHARD_PORTS = 10  # between two nodes with shards, whatever their number
 READY_S = 60.0
 RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET = 100, 200, 300
 OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET
-STOP_S = 15.0  # for a clean stop; then the process is killed
+STOP_S = 15.0  # for a clean stop of temporary data; then the process is killed
 LOG = "log"
 LAST_BYTES = 64 * 1024  # read from the end of a log
 UNTIL_EOF = "--until-eof"
@@ -103,11 +105,16 @@ class Nodes(Children):
                     raise Stop(Code.FAILED, f"not ready after {timeout_s:g} s: {late}")
         return True
 
-    def stop_all(self) -> list[str]:
-        """Stop all nodes; kill those that are late, and return their ids."""
+    def terminate(self) -> None:
+        """The first time this begins a clean stop; the second ends the nodes at once."""
         for process in self.running.values():
             process.terminate()
-        deadline = time.monotonic() + STOP_S
+
+    def stop_all(self, is_patient: bool = False) -> list[str]:
+        """Stop all nodes; kill those that are late, and return their ids. ``is_patient``: none is
+        late. A node gives up by itself when its stop makes no progress."""
+        self.terminate()
+        deadline = None if is_patient else time.monotonic() + STOP_S
         killed = [n for n, p in self.running.items() if not _ended_by(p, deadline)]
         for process in self.running.values():
             if process.stdin is not None:
@@ -115,9 +122,9 @@ class Nodes(Children):
         return killed
 
 
-def _ended_by(process: subprocess.Popen[bytes], deadline: float) -> bool:
+def _ended_by(process: subprocess.Popen[bytes], deadline: float | None) -> bool:
     try:
-        process.wait(max(0.0, deadline - time.monotonic()))
+        process.wait(None if deadline is None else max(0.0, deadline - time.monotonic()))
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
@@ -127,13 +134,16 @@ def _ended_by(process: subprocess.Popen[bytes], deadline: float) -> bool:
 
 def _last_line(log: Path) -> str:
     """The last line in the log of a node that ended; empty if there is none."""
+    return next((line.strip() for line in reversed(_last_lines(log)) if line.strip()), "")
+
+
+def _last_lines(log: Path) -> list[str]:
     try:
         with log.open("rb") as stream:
             stream.seek(max(0, log.stat().st_size - LAST_BYTES))
-            lines = stream.read(LAST_BYTES).decode(errors="replace").split("\n")
+            return stream.read(LAST_BYTES).decode(errors="replace").split("\n")
     except OSError:
-        return ""
-    return next((line.strip() for line in reversed(lines) if line.strip()), "")
+        return []
 
 
 @dataclass(frozen=True, slots=True)
@@ -302,12 +312,41 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
         with nodes.events.woken_by_signals():
             _run_until_stopped(nodes, cluster, is_kept)
     finally:
-        print_note("stopping")
-        for node in nodes.stop_all():
+        for number in previous:
+            signal.signal(number, lambda *_: nodes.terminate())
+        print_note("stopping; a second ctrl-c loses what is not saved" if is_kept else "stopping")
+        for node in nodes.stop_all(is_patient=is_kept):
             print_note(f"{node} did not stop in time and was killed")
         for number, handler in previous.items():
             signal.signal(number, handler)
+    for line in what_is_kept(cluster, nodes) if is_kept else ():
+        print_note(line)
     return Code.DONE
+
+
+def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
+    """What the nodes have saved, by their exit codes and their logs."""
+    problems, entries = [], 0
+    for plan in cluster:
+        code = nodes.running[plan.id].returncode
+        saved = _last_event(plan.log, "saved") if code == 0 else {}
+        entries += saved.get("entries", 0)
+        if not saved:
+            problems.append(f"{plan.id} {how_it_ended(code)}, and has saved nothing")
+        elif saved["lost"]:
+            problems.append(f"{plan.id} could not save {saved['lost']:,} entries")
+    if problems:
+        return [*problems, "values that no other node has saved are lost"]
+    return [f"data is kept: {entries:,} entries, replicas included, in {cluster[0].data.parent}"]
+
+
+def _last_event(log: Path, event: str) -> dict[str, int]:
+    """The facts of the last such line in a node's log; empty if there is none."""
+    for line in reversed(_last_lines(log)):
+        with suppress(ValueError):
+            if isinstance(facts := json.loads(line), dict) and facts.get("event") == event:
+                return facts
+    return {}
 
 
 def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool) -> None:
@@ -319,7 +358,9 @@ def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool)
         click.echo(_ready_line(cluster))
         sys.stdout.flush()
         print_note(f"the cluster in a browser: http://{cluster[0].http}/")
-        print_note("data is kept" if is_kept else "data is temporary and removed at the end")
+        print_note(
+            "data is saved at the end" if is_kept else "data is temporary and removed at the end"
+        )
         print_note(f"ctrl-c stops all; in another terminal try {_next_command(cluster[0].listen)}")
         _watch(nodes, cluster)
 
@@ -345,15 +386,18 @@ def _check_ports(cluster: Sequence[NodePlan]) -> None:
 
 
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
-    alive = {plan.id: plan for plan in cluster}
+    alive, has_failed = {plan.id: plan for plan in cluster}, False
     while alive:
         match nodes.events.receive():
             case Ended(node, code):
-                plan = alive.pop(node)
+                plan, has_failed = alive.pop(node), code != 0
+                if not has_failed and _last_event(plan.log, "saved").get("with_cluster"):
+                    continue  # `tiercluster stop`
                 print_note(
                     f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}"
                 )
                 print_note(f"to start it again: {plan.command}")
             case StopRequested():
                 return
-    raise Stop(Code.FAILED, "no node is left")
+    if has_failed:
+        raise Stop(Code.FAILED, "no node is left")

@@ -8,6 +8,7 @@ Each question has a part of its own, which returns its `Proposal`s at every tick
 
     quorum              is there a leader, and has this node caught up with it?
     lifecycle           does this process join, stop or exit?
+    resumption          does a stopped cluster serve again?
     failure_detector    which members are silent?
     replica_health      is this node filled, and which of its replicas must be replaced?
     rebalance           may keys move to their next owners?
@@ -37,6 +38,7 @@ from tiercluster.node.messages import (
     ShardStats,
     ShardStopped,
     ShardTurn,
+    StoreClosed,
     TierTripped,
     UseMap,
     Withhold,
@@ -71,6 +73,7 @@ from .proposals import Proposal, Proposer, facts_of
 from .quorum import NextVoters, QuorumStatus
 from .rebalance import Rebalancer
 from .replica_health import ReplicaHealth
+from .resumption import Resumption
 from .slow_tiers import SlowTiers
 from .tier_failover import TierFailover
 
@@ -97,6 +100,7 @@ class Coordinator:
         self._consensus = QuorumStatus(token, settings.follows, now, settings.join)
         self.counters: Counter[str] = Counter()
         self._lifecycle = Lifecycle(settings, token, self.counters, now)
+        self._resumption = Resumption(settings)
         self._tiers = TierFailover(settings.id, settings.recovery)
         self._slow = SlowTiers(settings)
         self._detector = FailureDetector(settings.detector, settings.id)
@@ -198,9 +202,14 @@ class Coordinator:
                 self._slow.measured(event.paces, self._lifecycle.incarnation, now)
             case ServingChanged():
                 self._serving = event
+            case StoreClosed():
+                self._actions += self._lifecycle.store_closed(
+                    event, self._consensus.has_quorum, now
+                )
             case ShardStopped(reason):
                 self._actions += self._lifecycle.shard_stopped(reason, now)
             case StopRequested():
+                self._lifecycle.is_signalled = True
                 self._actions += self._lifecycle.stop(now)
             case _:
                 self._actions += self._consensus.handle(event, self._state, now)
@@ -227,7 +236,7 @@ class Coordinator:
         if state.map.version == before.version:
             return
         self._use_voters(before, state, is_ours)
-        self._actions += self._lifecycle.use_map(state.map, now)
+        self._actions += self._lifecycle.use_map(state.map, now, self._consensus.is_caught_up)
 
     def _use_voters(self, before: TierMap, state: MapState, is_ours: bool) -> None:
         """The map says who votes and where, whatever this node's flags or its disk say."""
@@ -249,6 +258,7 @@ class Coordinator:
         if ping.hands_over:
             self._rebalance.note_stop(ping.node, ping.incarnation)
         self._lifecycle.ping_received(ping)
+        self._resumption.ping_received(ping)
         # Without a quorum nobody is behind: it could not be voted out, and we may need its grants.
         is_behind = self._consensus.has_quorum and ping.map_version < mine.version
         self._detector.ping_received(ping, is_behind)
@@ -296,8 +306,7 @@ class Coordinator:
         """The shard's inbox was full: send again what it must not miss."""
         self._sent_withhold = self._sent_report = None
         self._actions.append(TellShard(UseMap(self._state)))
-        if self._lifecycle.stop_order is not None:
-            self._actions.append(TellShard(self._lifecycle.stop_order))
+        self._actions += map(TellShard, self._lifecycle.stop_orders)
 
     # --- decisions ------------------------------------------------------------------------------
 
@@ -323,7 +332,9 @@ class Coordinator:
         probes += self._admin.probes_due(now)
         self._actions += [TellShard(RunProbe(tier)) for tier in dict.fromkeys(probes)]
         is_caught_up, incarnation = self._consensus.is_caught_up, self._lifecycle.incarnation
-        if takes_part and is_caught_up:
+        if is_caught_up:
+            proposals += self._start_proposals(now)
+        if takes_part and is_caught_up and not (map_.is_stopped or self._resumption.is_in_doubt):
             proposals += self._detector.proposals
             have_all = self._rebalance.serving_have_all(map_)
             if not self._consensus.has_quorum:
@@ -332,14 +343,19 @@ class Coordinator:
                 map_, incarnation, now, self._detector.patience, have_all
             )
             proposals += self._rebalance.proposals(map_)
-            proposals += self._rebalance.hand_over_proposals(map_, self.is_stopping, now)
+            proposals += self._rebalance.hand_over_proposals(
+                map_, self._lifecycle.may_leave(now), now
+            )
             proposals += self._next_voters.proposals(map_, self._consensus.is_voting)
         proposals += self._consensus.proposals(self._settings.id, map_)
         self._lifecycle.is_given_up |= bool(self._consensus.overruled_in)
-        own_proposals, actions = self._lifecycle.proposals(self._state, is_caught_up, now, wall)
+        own_proposals, actions = self._lifecycle.proposals(
+            self._state, is_caught_up, now, wall, not self._resumption.holds_join
+        )
         proposals += own_proposals
         self._actions += actions
-        self._note_calm(bool(proposals) or self.is_stopping, now)
+        is_starting = map_.is_stopped or self._resumption.is_in_doubt
+        self._note_calm(bool(proposals) or self.is_stopping or is_starting, now)
         self._propose(proposals, now, wall)
         self._end_attempts(now)
         self._tick_admin(now)
@@ -347,6 +363,19 @@ class Coordinator:
         self._actions += self._lifecycle.become_ready(is_caught_up, self._serving.serving, now)
         self._actions += self._lifecycle.finish(now)
         return self._drain_actions()
+
+    def _start_proposals(self, now: float) -> list[Proposal]:
+        """Those about a cluster that is stopped, or may be. Votes go on as ever."""
+        lifecycle, map_, patience = self._lifecycle, self._state.map, self._detector.patience
+        incarnation, disk_of = lifecycle.incarnation, lifecycle.disk_of
+        proposals = self._resumption.listen(map_, incarnation, disk_of, patience, now)
+        if lifecycle.stage is not JoinStage.JOINED:
+            return proposals
+        if not self.is_stopping:
+            resume, actions = self._resumption.resume(map_, now)
+            proposals += resume
+            self._actions += actions
+        return proposals + (self._detector.proposals if map_.is_stopped else [])
 
     def _note_calm(self, is_busy: bool, now: float) -> None:
         self._is_calm = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
@@ -377,11 +406,9 @@ class Coordinator:
     def _hand_over(self, now: float) -> None:
         if self.is_stopping:
             others_lack = self._rebalance.has_to_hand_over(self._state.map)
-            others_stay = self._rebalance.others_stay(self._state.map)
             lost_s = self._consensus.quorum_lost_s(now)
-            self._actions += self._lifecycle.hand_over(
-                self._state.map, others_lack, others_stay, lost_s, now
-            )
+            self._actions += self._lifecycle.hand_over(self._state.map, others_lack, lost_s, now)
+            self._actions += self._lifecycle.dismiss(self._detector.withheld, lost_s, now)
 
     def _update_shard(self) -> None:
         """Call this before proposing: a member must get no more grants once it is reported."""

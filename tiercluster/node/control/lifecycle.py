@@ -6,10 +6,11 @@ The process has a unique token, and each join makes it a new incarnation ``token
     JOINED --DOWN in the map, or replaced by another incarnation--> OUTSIDE, n + 1
     any --LEFT: an operator removed it--> REMOVED --restored--> OUTSIDE, n + 1
 
-A clean stop has three steps:
+A clean stop is announced with NodeStopping, and then goes one of two ways:
 
-    asked to stop --its keys are handed over, or no progress for HAND_OVER_S--> the shard stops
+    others stay --its keys are handed over, or no progress for HAND_OVER_S--> the shard stops
         --NodeStopped applied, or STOPPED_S over--> Finish
+    the cluster stops --> the shard saves, NodeSaved --all have, and are DOWN--> dismissed, Finish
 
 A member whose disk is drained makes no progress until an operator restores it, and this node may
 have the only copies meanwhile. That time does not count: both steps are planned work.
@@ -21,7 +22,14 @@ from collections import Counter
 from collections.abc import Container, Iterable
 from enum import StrEnum
 
-from tiercluster.node.messages import ColdReady, HandOver, PingReceived, StopServing
+from tiercluster.node.messages import (
+    ColdReady,
+    Dismiss,
+    HandOver,
+    PingReceived,
+    StopServing,
+    StoreClosed,
+)
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     STOPPED,
@@ -30,8 +38,10 @@ from tiercluster.tiermap import (
     MapState,
     Member,
     NodeJoined,
+    NodeSaved,
     NodeState,
     NodeStopped,
+    NodeStopping,
     Tier,
     TierMap,
     TierRef,
@@ -51,6 +61,9 @@ LOG_EACH_S = 10.0  # between two log lines about a hand-over
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
 SILENT_SHARD_S = 30.0  # a stopping shard keeps its own deadlines, unless it hangs for this long
 STOPPED_S = 1.0  # for NodeStopped to be committed
+GATHER_S = 0.3  # for the others to get their signals, before a node leaves by itself
+LINGER_S = 0.3  # after the last decision of a stop, for all members to learn of it
+ORDERED_LINGER_S = 1.0  # and for the operator who waits for it
 SUBJECT = "membership"  # of its proposals
 REMOVED = (
     "{node} was {why} from this cluster for good: `tiercluster node restore {node}` lets it join "
@@ -96,7 +109,12 @@ class Lifecycle:
         self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
         self._lacking: dict[str, tuple[int, int]] = {}  # by member: a map, and its fewest slots
         self._log_at = 0.0
-        self.stop_order: StopServing | None = None
+        self.stop_orders: list[StopServing | Dismiss] = []
+        self._map = TierMap()
+        self._asked_at = self._gathers_until = self._needed_at = 0.0
+        self._is_joining = False  # with a disk
+        self.is_signalled = False
+        self._closed: StoreClosed | None = None
         self._stop_by: float | None = None
         self._leave_by: float | None = None
         self._is_finished = False
@@ -118,22 +136,42 @@ class Lifecycle:
 
     # --- joining --------------------------------------------------------------------------------
 
-    def use_map(self, tier_map: TierMap, now: float) -> list[Action]:
-        """Take the stage of this process from a new map."""
+    def use_map(self, tier_map: TierMap, now: float, is_caught_up: bool = True) -> list[Action]:
+        """Take the stage of this process from a new map, and stop if that says so."""
+        old, self._map = self._map, tier_map
+        actions = self._use_stage(tier_map, now)
+        me = self._me
+        if (me and me.stopping) or (is_caught_up and tier_map.stop.ordered > old.version):
+            actions += self.stop(now)
+        if me and me.stopping and _stopping(tier_map) - _stopping(old):
+            is_costly = tier_map.copies == 1 or not _keeps_quorum(tier_map)
+            self._gathers_until = now + (self._settings.stop_together_s if is_costly else GATHER_S)
+        return actions
+
+    @property
+    def _me(self) -> Member | None:
+        """This process in the map, while it is UP."""
+        return self._map.member(self._settings.id) if self.stage is JoinStage.JOINED else None
+
+    def _use_stage(self, tier_map: TierMap, now: float) -> list[Action]:
         before, me = self.stage, tier_map.member(self._settings.id)
         is_ours = me is not None and me.incarnation == self.incarnation
         if me is not None and me.state is NodeState.LEFT:
             self.stage = JoinStage.REMOVED
-        elif me is not None and is_ours and me.state is NodeState.UP:
+        elif me is not None and is_ours and me.state is NodeState.UP and not self._is_left_over(me):
             self.stage = JoinStage.JOINED
         elif is_ours or before is not JoinStage.OUTSIDE:
             self.stage = JoinStage.OUTSIDE
             self._joins += 1
         return [] if self.stage is before else self._stage_changed(tier_map, now)
 
+    def _is_left_over(self, me: Member) -> bool:
+        """Whether the others have taken this process for stopped (`AwaitDisks`)."""
+        return me.since_version < self._map.stop.since and not (me.stopping or self.is_stopping)
+
     def _stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
-        stage = self.stage
-        self._joined_at = now if stage is JoinStage.JOINED else None
+        stage, self._is_joining = self.stage, False
+        self._joined_at, self._needed_at = now if stage is JoinStage.JOINED else None, now
         if stage is JoinStage.JOINED:
             self.is_given_up, self._rejoin_at = False, now + REJOIN_PAUSE_S
         level = "info" if stage is JoinStage.JOINED else "warning"
@@ -151,7 +189,7 @@ class Lifecycle:
         ]
 
     def proposals(
-        self, state: MapState, is_caught_up: bool, now: float, wall: float
+        self, state: MapState, is_caught_up: bool, now: float, wall: float, may_join: bool = True
     ) -> tuple[list[Proposal], list[Action]]:
         """The command to join or to leave with, if one is due."""
         proposal, actions = None, list[Action]()
@@ -163,7 +201,9 @@ class Lifecycle:
             actions += self._end_if_replaced(state.map, now)
         if self._leave_by is not None:
             proposal = self._leave_proposal()
-        elif is_caught_up and self._may_join(now):
+        elif self.is_stopping and self._me is not None:
+            proposal = self._stop_proposal(self._me)
+        elif is_caught_up and may_join and self._may_join(now):
             longest_s = self._settings.detector.rejoin_max_s
             wait_s = hold_down_s(self._settings.id, state.events, wall, longest_s)
             was_held_down, self._is_held_down = self._is_held_down, wait_s > 0.0
@@ -181,14 +221,20 @@ class Lifecycle:
         return [proposal] if proposal is not None else [], actions
 
     def _may_join(self, now: float) -> bool:
-        is_outside = self.stage is JoinStage.OUTSIDE and not self.is_stopping
+        # A join that is on its way is seen through. If it took effect after the store was closed,
+        # the cluster would resume without this disk.
+        is_wanted = not self.is_stopping or (self._is_joining and self._stop_by is None)
+        is_outside = self.stage is JoinStage.OUTSIDE and is_wanted
         patience_s = max(COLD_PATIENCE_S, COLD_DEADLINES * self._settings.cold.deadline_s)
+        if self._settings.id in self._map.awaited:
+            patience_s = max(patience_s, self._settings.start_wait_s)
         knows_cold = self.cold is not None or now - self._behind_at > patience_s
         return is_outside and knows_cold
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
         me, settings = tier_map.member(self._settings.id), self._settings
         expected = me.incarnation if me is not None else ""
+        self._is_joining = bool(self.disk_of)
         command = NodeJoined(
             id="",
             by=settings.id,
@@ -199,7 +245,7 @@ class Lifecycle:
             weight=settings.weight,
             expected=expected,
             incarnation=self.incarnation,
-            keep_cold=self._keeps_cold(me),
+            disk_of=self.disk_of,
             max_unavailable=settings.max_unavailable,
             replicas=settings.replicas,
             voters=() if tier_map.raft_voters else settings.voters,
@@ -209,14 +255,13 @@ class Lifecycle:
         )
         return Proposal(SUBJECT, ("join", self.incarnation, expected), command)
 
-    def _keeps_cold(self, me: Member | None) -> bool:
-        """Only the first join of a process keeps cold entries, and only if the last incarnation
-        closed the store cleanly."""
-        cold = self.cold
-        if self._joins != 1 or me is None or cold is None or not cold.keepable:
-            return False
-        written = (cold.incarnation.partition("#")[0], cold.generation)
-        return written == (me.process, me.tier(Tier.COLD).generation)
+    @property
+    def disk_of(self) -> str:
+        """The incarnation that closed this node's disk, if the map has that generation of it."""
+        cold, me = self.cold, self._map.member(self._settings.id)
+        if me is None or cold is None or not cold.keepable:
+            return ""
+        return cold.incarnation if cold.generation == me.tier(Tier.COLD).generation else ""
 
     def _removed(self, tier_map: TierMap, now: float) -> list[Action]:
         """A voter keeps running, because Raft counts it. So does the last node on etcd, as no other
@@ -261,6 +306,7 @@ class Lifecycle:
         if self.is_stopping:
             return []
         self._hand_over_by, self._log_at = now + HAND_OVER_S, now + LOG_EACH_S
+        self._asked_at = now
         return [TellShard(HandOver()), log("info", "asked_to_stop")]
 
     def ping_received(self, ping: PingReceived) -> None:
@@ -279,7 +325,6 @@ class Lifecycle:
         self,
         tier_map: TierMap,
         others_lack: bool,
-        others_stay: bool,
         quorum_lost_s: float,
         now: float,
     ) -> list[Action]:
@@ -288,7 +333,9 @@ class Lifecycle:
             return []
         actions: list[Action] = []
         can_commit = quorum_lost_s <= ELECTION_S
-        if others_lack and self.stage is JoinStage.JOINED:
+        if can_commit and not self.may_leave(now):
+            return []
+        if others_lack and self.stage is JoinStage.JOINED and not tier_map.is_stopped:
             slots = {node: fewest for node, (_, fewest) in self._lacking.items() if fewest}
             if disks := self._drained_disks(tier_map, slots):
                 self._hand_over_by = now + HAND_OVER_S
@@ -303,8 +350,71 @@ class Lifecycle:
             actions.append(log("warning", "others_lack_copies", slots=slots, quorum=can_commit))
         grace_s = self._settings.stop_grace_s
         self._stop_by = now + SILENT_SHARD_S
-        self.stop_order = StopServing(grace_s, is_last=not (others_stay and can_commit))
-        return [*actions, TellShard(self.stop_order), log("info", "stopping", grace_s=grace_s)]
+        self.stop_orders.append(order := StopServing(grace_s))
+        return [*actions, TellShard(order), log("info", "stopping", grace_s=grace_s)]
+
+    def may_leave(self, now: float) -> bool:
+        """Whether the map knows that this node stops, and the others had time to say the same."""
+        me = self._me
+        if not self.is_stopping:
+            return False
+        if self._is_joining or (me is not None and not me.stopping):
+            return now > self._asked_at + ELECTION_S
+        return me is None or self._map.is_stopped or now >= self._gathers_until
+
+    def _stop_proposal(self, me: Member) -> Proposal | None:
+        node, mine, closed = me.id, me.incarnation, self._closed
+        if not me.stopping and self._stop_by is None:
+            stopping = NodeStopping(id="", by=node, node=node, incarnation=mine)
+            return Proposal(SUBJECT, ("stop", mine), stopping)
+        if closed is None or not self._map.is_stopped or self._map.stop.report_of(me):
+            return None
+        saved = NodeSaved(
+            id="", by=node, node=node, incarnation=mine, entries=closed.entries, lost=closed.lost
+        )
+        return Proposal(SUBJECT, ("saved", mine), saved)
+
+    def store_closed(self, closed: StoreClosed, has_quorum: bool, now: float) -> list[Action]:
+        """Say what the stop has kept. A disk is of no help if other nodes take over keys that were
+        not handed over."""
+        self._closed, self._needed_at = closed, now
+        me, tier_map = self._map.member(self._settings.id), self._map
+        lost, is_ours = closed.lost, me is not None and me.process == self._token
+        if me is None or me.handed_over or not is_ours:
+            lost = 0
+        elif not me.disk_of if tier_map.is_stopped else (has_quorum or not me.serves):
+            lost += closed.entries
+        actions: list[Action] = [
+            log(
+                "info", "saved", entries=closed.entries, lost=lost, with_cluster=tier_map.is_stopped
+            )
+        ]
+        if lost:
+            effect = "those that no other node has are lost"
+            actions.append(log("warning", "entries_not_saved", entries=lost, effect=effect))
+        return actions
+
+    def dismiss(self, silent: Container[str], quorum_lost_s: float, now: float) -> list[Action]:
+        """End the shard once all members of a stopped cluster have saved their entries. Until then
+        they may need this node's vote, or its copy of the map. It does not wait for ever for those
+        that are ``silent``, and cannot be voted out."""
+        tier_map, me = self._map, self._me
+        if self._closed is None or not tier_map.is_stopped or Dismiss() in self.stop_orders:
+            return []
+        if self._settings.stay_after_stop and tier_map.stop.ordered and not self.is_signalled:
+            return []  # its supervisor would start it again, whatever its exit code
+        wait_s = (
+            ORDERED_LINGER_S if tier_map.stop.ordered else LINGER_S * (len(tier_map.members) > 1)
+        )
+        if me is not None and me.stopping:
+            busy = (m for m in tier_map.up if m.stopping and not tier_map.stop.report_of(m))
+            wait_s = ELECTION_S
+            if any(member.id not in silent for member in busy):
+                self._needed_at = now
+        if now < self._needed_at + wait_s and quorum_lost_s <= ELECTION_S:
+            return []
+        self.stop_orders.append(Dismiss())
+        return [TellShard(Dismiss())]
 
     def _drained_disks(self, tier_map: TierMap, lacking: Container[str]) -> list[TierRef]:
         """Those of the members that lack copies, if this node has a disk in use."""
@@ -356,6 +466,16 @@ class Lifecycle:
         is_refused = self.stage is JoinStage.REMOVED and not self._stays
         finish = Finish(ok, self._refusal if is_refused else self._superseded)
         return [log("info", "stopped", told_the_cluster=has_left), finish]
+
+
+def _stopping(tier_map: TierMap) -> set[str]:
+    return {m.incarnation for m in tier_map.members if m.stopping}
+
+
+def _keeps_quorum(tier_map: TierMap) -> bool:
+    """Whether a majority of the voters stays."""
+    staying = sum(m.votes and not m.stopping for m in tier_map.up)
+    return tier_map.is_on_etcd or 2 * staying > len(tier_map.raft_voters or tier_map.voters)
 
 
 def hold_down_s(node: str, events: Iterable[Event], wall: float, longest_s: float) -> float:

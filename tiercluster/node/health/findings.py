@@ -45,6 +45,7 @@ class FindingKind(StrEnum):
     """Alert rules and the page use these names."""
 
     NO_QUORUM = auto()
+    STOPPED = auto()
     DISAGREE = auto()
     OTHER_VOTERS = auto()
     NODE_DOWN = auto()
@@ -93,6 +94,7 @@ class Runbook(StrEnum):
     DOMAINS = "hosts-and-zones"
     CLOCK = "a-clock-is-wrong"
     DIGESTS = "members-disagree"
+    STOP = "stopping-and-starting-the-whole-cluster"
 
 
 class Rule(NamedTuple):
@@ -110,6 +112,7 @@ RULES: Mapping[FindingKind, Rule] = {
     # It is counted until the node restarts, so waiting would forbid the restart that ends it.
     FindingKind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
     FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}", Runbook.DIGESTS),
+    FindingKind.STOPPED: Rule(Level.FAILURE, "start", Runbook.STOP),
     FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
     FindingKind.SILENT: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
     FindingKind.NO_VOTE: Rule(Level.FAILURE, "vote of {}", Runbook.VOTER),
@@ -267,6 +270,12 @@ _HOLD_ON = "wait before you stop or drain anything else"
 def _of_cluster(view: View) -> Iterator[Finding]:
     if not view.has_quorum:
         yield Finding(FindingKind.NO_QUORUM, "", "there is no quorum", _way_to_a_quorum(view))
+    if view.map.is_stopped:
+        advice = (
+            "start all nodes. Once half of those with data are back, the rest are given up after "
+            "start_wait_s"
+        )
+        yield Finding(FindingKind.STOPPED, "", view.map.why_stopped, advice)
     for node in view.absent:
         yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
     if view.map.old_ring:

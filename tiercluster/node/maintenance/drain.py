@@ -93,6 +93,7 @@ class Drains:
         node is drained, its tiers keep everything until other nodes have it."""
         me = self._view.me
         is_needed = self._view.is_of_predecessor or (me is not None and me.is_going)
+        is_needed |= self._view.map.is_stopped or self._store.is_sealed
         if me is None or all(record.admin is not AdminState.DRAINING for record in me.tiers):
             self._lost_reported = None
         elif self._lost_reported is None:

@@ -1,18 +1,22 @@
 """A clean restart: one process saves its entries and locks on disk, and the next one adopts them.
 
     Shutdown: sweeping --> moving --all moved, or the grace is over--> settling --> closing --> over
-    Startup:  opening --> waiting to be in the map --the marker is our predecessor's--> adopted
-                                                   --another of this cluster--> adopted, unchecked
-                                                   --there is none, or a stranger's--> wiped
+    Startup:  opening --> waiting to be in a running map --it names our disk--> adopted
+                                                         --another of this cluster--> unchecked
+                                                         --no marker, or a stranger's--> wiped
 
 The store is closed with a marker, which says that the index beside it is valid. The index has the
 slots that the node owned or replicated when its store was *sealed*: just before a map took them
 away, or when it stopped serving. From then on no entry changes, and none is given up.
+
+The map says whether a disk is still valid (`Member.disk_of`). One that was sealed by the stop of
+the cluster is valid for all its slots, and replication goes on where it ended. One that was sealed
+earlier is valid only for the slots that it owned, as the other owners may have gone on without it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from io import BytesIO
@@ -20,7 +24,7 @@ from typing import Any
 
 import cbor2
 
-from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.cluster.protocol.routing import SLOTS, holders
 from tiercluster.node.cold_messages import ColdClose, ColdFailed, ColdOpen, ColdOpened
 from tiercluster.node.effects import Outbox
 from tiercluster.node.entries.block_writer import BlockWriter
@@ -32,15 +36,20 @@ from tiercluster.node.entries.cold_queue import (
     ColdResult,
 )
 from tiercluster.node.entries.packed_index import Part
-from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.store import NOBODYS, EntryStore
 from tiercluster.node.entries.sweep import ExpirySweep
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failures import Failure
 from tiercluster.node.locks import LockRequests
 from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.slots import SlotOwnership
-from tiercluster.node.messages import ColdReady
-from tiercluster.node.tiers.entry import COLD
+from tiercluster.node.messages import ColdReady, StoreClosed
+from tiercluster.node.replication.receiver import ReplicationReceiver
+from tiercluster.node.replication.replica_state import ReplicaState
+from tiercluster.node.replication.sender import ReplicationSender
+from tiercluster.node.replication.stream import Op
+from tiercluster.node.replication.tail import Change
+from tiercluster.node.tiers.entry import COLD, HOT
 from tiercluster.tiermap import Tier, TierMap, decode_map, encode_map
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
@@ -48,6 +57,8 @@ from .drain import Evacuation, HotEvacuation, WarmEvacuation
 SWEEP_A_TICK = 128  # slots
 STOP_STEP_BYTES = 4 * 2**20  # per tick
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
+
+Unsettled = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unsettled`
 
 
 @dataclass(slots=True)
@@ -60,13 +71,16 @@ class WallClock:
 @dataclass(frozen=True, slots=True)
 class Holding:
     """The slots that an incarnation owned or replicated under ``map``, when its store was sealed.
-    It lacks entries of those that are ``incomplete``."""
+    It lacks entries of those that are ``incomplete``. ``stop``: the next version, if the cluster
+    stopped in it; else 0. ``entries``: how many are on the disk."""
 
     map: TierMap
     incarnation: str
     slots: frozenset[int]
     owned: frozenset[int]
     incomplete: frozenset[int]
+    stop: int = 0
+    entries: int = 0
 
 
 class _Phase(Enum):
@@ -82,8 +96,7 @@ _SERVING, _OVER = _Phase.SERVING, _Phase.OVER  # asked for in each turn
 
 
 class Shutdown:
-    """Moves the entries in memory to cold, and closes the store. ``unsaved``: the entries that the
-    next process will lack, if this node owned keys to the end."""
+    """Moves the entries in memory to cold, and closes the store. ``closed``: its report."""
 
     def __init__(
         self,
@@ -92,24 +105,29 @@ class Shutdown:
         writer: BlockWriter,
         queue: ColdQueue,
         sweep: ExpirySweep,
-        incarnation: str,
+        token: str,
         locks: LockRequests,
         wall: WallClock,
+        startup: Startup,
+        outbox: Outbox,
     ) -> None:
         self._store = store
         self._tiering = tiering
         self._writer = writer
         self._queue = queue
         self._sweep = sweep
-        self._incarnation = incarnation
+        self._token = token
         self._locks = locks
         self._wall = wall
+        self._startup = startup
+        self._outbox = outbox
         self._phase = _Phase.SERVING
         self._deadline = self._grace_s = 0.0
-        self._is_last = self.is_handed_over = False
-        self._swept = self._moved = self._left_before = self.unsaved = 0
+        self._swept = self._moved = self._written = self._left_before = 0
         self._work: list[Evacuation] = []
-        self._holding: Holding | None = None
+        self._holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
+        self._unsettled: Unsettled = [], frozenset()
+        self.closed: StoreClosed | None = None
 
     @property
     def is_begun(self) -> bool:
@@ -121,42 +139,42 @@ class Shutdown:
 
     @property
     def _cold_is_usable(self) -> bool:
-        return self._store.tier_health.tiers[COLD].is_usable
+        return COLD in self._store.tier_health.writable
 
-    def seal(self, tier_map: TierMap, incarnation: str) -> None:
+    def seal(self, tier_map: TierMap, incarnation: str, unsettled: Unsettled, stop: int) -> None:
         """Keep the entries that this node has under this map, whatever later maps say."""
-        if self._holding is None:
-            store = self._store
-            owned = frozenset(slot for slot, is_so in enumerate(store.directory.owned) if is_so)
-            slots, lacking = frozenset(store.directory.kept), store.completeness.incomplete
-            self._holding = Holding(tier_map, incarnation, slots, owned, frozenset(lacking))
-            store.seal()
+        store, directory = self._store, self._store.directory
+        slots = frozenset(slot for slot, floor in enumerate(directory.floors) if floor != NOBODYS)
+        owned = frozenset(slot for slot in slots if directory.owned[slot])
+        lacking = frozenset(store.completeness.incomplete)
+        self._holding = Holding(tier_map, incarnation, slots, owned, lacking, stop)
+        self._unsettled, self._left_before = unsettled, store.left.total()
+        store.seal()
 
-    def begin(self, now: float, grace_s: float, is_last: bool) -> None:
-        """Call `seal` first."""
+    def begin(self, now: float, grace_s: float) -> None:
+        """Call `seal` first. The grace begins anew whenever entries have moved."""
         if self._phase is _Phase.SERVING:
-            self._deadline, self._grace_s, self._is_last = now + grace_s, grace_s, is_last
-            self._left_before = self._store.left.total()
+            self._deadline, self._grace_s = now + grace_s, grace_s
             self._phase = _Phase.SWEEPING
 
     def _is_late(self, now: float) -> bool:
-        moved = sum(work.moved for work in self._work)
-        if moved > self._moved:
-            self._moved, self._deadline = moved, now + self._grace_s
+        moved = sum(work.moved for work in self._work), self._writer.written
+        if moved != (self._moved, self._written):
+            (self._moved, self._written), self._deadline = moved, now + self._grace_s
         return now >= self._deadline
 
     def tick(self, now: float) -> None:
         match self._phase:
             case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
                 pass
+            case _Phase.SWEEPING if self._startup.is_opening and not self._is_late(now):
+                pass
             case _Phase.SWEEPING:
                 self._sweep_some(now)
             case _Phase.MOVING:
                 self._move_some(now)
             case _Phase.SETTLING:
-                is_idle = self._writer.is_idle and self._queue.is_idle
-                if is_idle or self._is_late(now) or not self._cold_is_usable:
-                    self._close(now)
+                self._settle(now)
 
     def _sweep_some(self, now: float) -> None:
         for _ in range(SWEEP_A_TICK):
@@ -165,11 +183,14 @@ class Shutdown:
         if not self._cold_is_usable:
             self._close(now)
         elif self._swept >= SLOTS:
-            self._phase = _Phase.MOVING
-            self._work = [
-                HotEvacuation(self._store, self._tiering),
-                WarmEvacuation(self._store, self._writer),
-            ]
+            self._begin_to_move()
+
+    def _begin_to_move(self) -> None:
+        self._phase = _Phase.MOVING
+        self._work = [
+            HotEvacuation(self._store, self._tiering),
+            WarmEvacuation(self._store, self._writer),
+        ]
 
     def _move_some(self, now: float) -> None:
         for work in self._work:
@@ -178,32 +199,49 @@ class Shutdown:
         if is_done or self._is_late(now) or not self._cold_is_usable:
             self._phase = _Phase.SETTLING
 
+    def _settle(self, now: float) -> None:
+        store = self._store
+        if self._is_late(now) or not self._cold_is_usable:
+            self._close(now)
+        elif store.count(HOT) or store.packed.warm.blocks.size_bytes:  # a late read has moved it up
+            self._begin_to_move()
+        elif self._writer.is_idle and self._queue.is_idle:
+            self._close(now)
+
     def _close(self, now: float) -> None:
         self._phase = _Phase.CLOSING
-        store, holding = self._store, self._holding
-        assert holding is not None
-        marker, index = None, b""
-        on_disk = store.packed.disk.count
-        if holding.owned and not self.is_handed_over:
-            self.unsaved = store.held + store.left.total() - self._left_before
-        if self._cold_is_usable:  # the index does not know the blocks of a write under way
-            marker = (self._incarnation, store.tier_health.generation(COLD))
-            lacking = holding.slots if store.held > on_disk else store.completeness.incomplete
-            holding = replace(holding, incomplete=holding.incomplete | lacking)
-            offset_s = self._wall.offset_s
-            index = saved(store, holding, offset_s, self._locks.saved(now, offset_s))
+        store = self._store
+        marker, index = self._to_save(now)
+        entries = holding_in(index).entries if marker else 0
+        held = store.held + store.left.total() - self._left_before + self._startup.entries
 
         def closed(outcome: ColdResult, now: float) -> None:
-            self._phase = _Phase.OVER
-            if marker and self._is_last and not isinstance(outcome, Failure):
-                self.unsaved = max(0, self.unsaved - on_disk)
+            saved = 0 if isinstance(outcome, Failure) else entries
+            self._phase, self.closed = _Phase.OVER, StoreClosed(saved, max(0, held - saved))
+            self._outbox.control(self.closed)
 
         deadline_s = SERVICE_DEADLINE_S + len(index) / SLOWEST_BYTES_PER_S
         self._queue.submit(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
 
+    def _to_save(self, now: float) -> tuple[tuple[str, int] | None, bytes]:
+        """The marker and the index. That does not know the blocks of a write under way."""
+        store, holding, offset_s = self._store, self._holding, self._wall.offset_s
+        cold, locks = store.tier_health.tiers[COLD], self._locks.saved(now, offset_s)
+        found = self._startup.undecided
+        if found is not None and found.marker is not None and not cold.is_barred:
+            return found.marker, _with_locks(found.index, locks)  # stopped while it was starting
+        if not cold.is_readable:
+            return None, b""
+        on_disk = store.packed.disk.count
+        lacking = holding.slots if store.held > on_disk else store.completeness.incomplete
+        holding = replace(holding, incomplete=holding.incomplete | lacking, entries=on_disk)
+        marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
+        return marker, saved(store, holding, self._unsettled, offset_s, locks)
+
 
 class Startup:
-    """Opens the cold store, and adopts its entries if they are known to be fresh."""
+    """Opens the cold store, and adopts its entries if they are known to be fresh. ``undecided``:
+    what it found there, until then; ``entries``: how many."""
 
     def __init__(
         self,
@@ -213,6 +251,7 @@ class Startup:
         locks: LockRequests,
         wall: WallClock,
         outbox: Outbox,
+        replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver],
     ) -> None:
         self._view = view
         self._store = store
@@ -220,33 +259,40 @@ class Startup:
         self._locks = locks
         self._wall = wall
         self._outbox = outbox
-        self._opened: ColdOpened | None = None  # until it is adopted or wiped
+        self._replica_state, self._sender, self._receiver = replication
+        self.is_opening = False
+        self.undecided: ColdOpened | None = None
+        self.entries = 0
 
     def begin(self) -> None:
+        self.is_opening = True
         self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False))
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
         """Handle the answer to `begin`. Its locks count, whatever becomes of its entries."""
+        self.is_opening = False
         if isinstance(answer, ColdFailed):
             self._outbox.control(ColdReady(False, "", 0, answer.failure))
             self._store.tier_health.trip(COLD, answer.failure, now)
             return
-        self._opened = answer
+        self.undecided = answer
         if locks := locks_in(answer.index):
             self._locks.restore(locks, now, self._wall.offset_s)
+            self.entries = holding_in(answer.index).entries
         incarnation, generation = answer.marker or ("", 0)
         self._outbox.control(ColdReady(answer.marker is not None, incarnation, generation, None))
 
     def adopt_or_wipe(self, ownership: SlotOwnership, now: float) -> None:
-        """Decide, once the store is open and this incarnation is in the map. The entries are
-        adopted if this node's previous process left them and the map still has their generation."""
-        opened, me = self._opened, self._view.me
+        """Decide, once the store is open and this incarnation is in a map that is not stopped. Call
+        this before the slots of that map are taken."""
+        opened, me = self.undecided, self._view.me
         if opened is None or me is None or me.incarnation != ownership.incarnation:
             return
-        self._opened = None
-        # The generation alone proves nothing: a new cluster starts with the same numbers.
-        if opened.marker == (self._view.predecessor, me.tier(Tier.COLD).generation):
-            self.adopt(opened, ownership.is_mine, now)
+        if self._view.map.is_stopped or self._store.is_sealed:
+            return
+        self.undecided, self.entries = None, 0
+        if me.disk_of and opened.marker == (me.disk_of, me.tier(Tier.COLD).generation):
+            self._resume(opened, me.id, now)
         else:
             self._not_trusted(opened, now)
 
@@ -274,10 +320,45 @@ class Startup:
         is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
         return is_same_history and then.version < now.version
 
-    def adopt(self, opened: ColdOpened, is_mine: Callable[[int], bool], now: float) -> None:
-        """Restore the index of the entries on disk, except those in other nodes' slots. Call this
-        before anything is stored."""
-        slots = set(filter(is_mine, holding_in(opened.index).owned))
+    def _resume(self, opened: ColdOpened, node: str, now: float) -> None:
+        """Take up the slots of the previous process, as if this one had held them all along."""
+        holding, store, state = holding_in(opened.index), self._store, self._replica_state
+        before, new = self._view.previous, self._view.map
+        is_unbroken = 0 < holding.stop == before.stop.since and new.follows(before)
+        table, slots = holders(new), set(holding.slots)
+        if not is_unbroken:
+            slots = {slot for slot in holding.owned if table[slot][:1] == (node,)}
+        if not slots:
+            self._not_trusted(opened, now)
+            return
+        self.adopt(opened, range(SLOTS), now)
+        store.doubt([slot for slot in range(SLOTS) if slot not in slots])
+        store.packed.unchecked |= holding.incomplete & store.packed.index.parts.keys()  # as before
+        names = {m.disk_of: m.incarnation for m in new.members if m.disk_of}
+        members = tuple(
+            replace(m, incarnation=names.get(m.incarnation, m.incarnation))
+            for m in holding.map.members
+        )
+        # To `ReplicaState`, the new map follows that one at once, or after a gap.
+        version = new.version - 1 if is_unbroken else 0
+        state.resume(
+            replace(holding.map, members=members, version=version), slots, holding.incomplete
+        )
+        store.set_floors(state.floors, state.era)
+        if not store.tier_health.tiers[COLD].is_readable:
+            store.completeness.lose(store.directory.kept, COLD)
+        self._receiver.use_floors()
+        # A change that only some holders have must be sent again:
+        # 1. A applies x = 2, and the cluster stops before its replica B has that.
+        # 2. After the start a client reads x = 2 from A's disk.
+        # 3. A dies, and B answers with x = 1 from its own.
+        changes, gapped = _unsettled_in(opened.index, self._wall.offset_s)
+        renamed = [(names.get(source, source), ops, clear) for source, ops, clear in changes]
+        self._sender.inherit(state.incarnation, renamed, gapped)
+
+    def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
+        """Restore the index of the entries on disk, in these slots. Call this before anything is
+        stored."""
         if restore(self._store, opened.index, slots, self._wall.offset_s):
             self._close_if_drained(now)
         else:
@@ -308,7 +389,9 @@ _COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
 _FIGURES = "size_bytes", "live_bytes", "ahead_bytes", "count", "first", "oldest", "hand", "longest"
 
 
-def saved(store: EntryStore, holding: Holding, wall_offset_s: float, locks: bytes) -> bytes:
+def saved(
+    store: EntryStore, holding: Holding, unsettled: Unsettled, wall_offset_s: float, locks: bytes
+) -> bytes:
     """The serialized index. ``wall_offset_s``: the wall clock minus the monotonic clock, which
     expiry times use. ``locks``: kept with it, for `locks_in`."""
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
@@ -317,6 +400,7 @@ def saved(store: EntryStore, holding: Holding, wall_offset_s: float, locks: byte
         {
             "locks": locks,
             "holding": _plain_holding(holding),
+            "unsettled": _plain_unsettled(unsettled, wall_offset_s),
             "version": store.directory.version,
             "wall": wall_offset_s + index.shift_s,
             "last": packed.numbers.last,
@@ -337,8 +421,29 @@ def locks_in(data: bytes) -> bytes:
 
 def holding_in(data: bytes) -> Holding:
     """The slots of a saved index, and the map under which they were held."""
-    encoded, incarnation, slots, owned, incomplete = _early(data, "holding")
-    return Holding(decode_map(encoded), incarnation, *map(frozenset, (slots, owned, incomplete)))
+    encoded, incarnation, slots, stop, entries = _early(data, "holding")
+    held, owned, incomplete = map(frozenset, slots)
+    return Holding(decode_map(encoded), incarnation, held, owned, incomplete, stop, entries)
+
+
+def _unsettled_in(data: bytes, wall_offset_s: float) -> Unsettled:
+    plain, gapped = _early(data, "unsettled")
+    changes: list[Change] = [
+        (
+            source,
+            tuple(op._replace(expires=op.expires - wall_offset_s) for op in map(Op._make, ops)),
+            (clear[0], tuple(clear[1]), clear[2]) if clear else None,
+        )
+        for source, ops, clear in plain
+    ]
+    return changes, frozenset(gapped)
+
+
+def _with_locks(data: bytes, locks: bytes) -> bytes:
+    """A saved index with other locks. They are its first item."""
+    name = cbor2.dumps("locks")
+    end = 1 + len(name) + len(cbor2.dumps(locks_in(data)))
+    return b"".join((data[:1], name, cbor2.dumps(locks), memoryview(data)[end:]))
 
 
 def _early(data: bytes, name: str) -> Any:
@@ -380,7 +485,18 @@ def restore(store: EntryStore, data: bytes, slots: Container[int], wall_offset_s
 
 def _plain_holding(holding: Holding) -> tuple[object, ...]:
     slots = holding.slots, holding.owned, holding.incomplete
-    return encode_map(holding.map), holding.incarnation, *map(sorted, slots)
+    plain = list(map(sorted, slots))
+    return encode_map(holding.map), holding.incarnation, plain, holding.stop, holding.entries
+
+
+def _plain_unsettled(unsettled: Unsettled, wall_offset_s: float) -> tuple[object, ...]:
+    def plain(op: Op) -> tuple[object, ...]:
+        return tuple(op._replace(expires=op.expires + wall_offset_s, value=bytes(op.value)))
+
+    changes, gapped = unsettled
+    return [(source, list(map(plain, ops)), clear) for source, ops, clear in changes], sorted(
+        gapped
+    )
 
 
 def _plain(part: Part) -> tuple[object, ...]:

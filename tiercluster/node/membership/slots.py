@@ -89,10 +89,11 @@ class SlotOwnership:
         if me is None or not self._is_ours(me):
             self._drop_all()
             return True
-        if me.incarnation != self.incarnation or not me.serves:
+        serves = me.serves and not new.is_stopped
+        if me.incarnation != self.incarnation or not serves:
             self.incarnation = me.incarnation
             self._drop_all()
-        if not me.serves:
+        if not serves:
             return True
         self._assign(new)
         self._settle(now)

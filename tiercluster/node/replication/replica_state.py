@@ -114,6 +114,20 @@ class ReplicaState:
         self.count_lost(lost)
         return True
 
+    def resume(self, held_under: TierMap, saved: set[int], incomplete: Iterable[int]) -> None:
+        """Go on from the last map of an earlier process, of whose slots this one has the ``saved``.
+        That map must name this incarnation; call `use_map` next."""
+        me = held_under.member(self._node)
+        assert me is not None
+        self._map, self.incarnation, self._signature = held_under, me.incarnation, None
+        self.table, self.era = holders(held_under), self.era + 1
+        for slot, kept_by in enumerate(self.table):
+            if self._node in kept_by:
+                self.floors[slot], self._had[slot] = 0, slot in saved
+                self._forget_writes(slot)
+        held = {slot for slot, floor in enumerate(self.floors) if floor != NOBODYS}
+        self._completeness.lose(held - saved.difference(incomplete))
+
     def count_lost(self, slots: Iterable[int]) -> None:
         """The last other node that may have had all entries of these slots has gone."""
         self.slots_lost += self._completeness.write_off(slots)

@@ -30,7 +30,7 @@ from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .stream import OP_BYTES, HeldAnswers, Keep, Message, Op, Stream, cost_of, key_of
-from .tail import Tail
+from .tail import Change, Tail
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
 MOST_UNSETTLED_BYTES = 64 * 2**20  # that a replica may have and another lack; then writes are shed
@@ -138,6 +138,19 @@ class ReplicationSender:
             self.clear(*clear)
         for op in ops:
             self._queue(op)
+
+    def unsettled(self) -> tuple[list[Change], frozenset[str]]:
+        """For the next process: the changes that another holder may lack, and the replicas that
+        have missed writes without knowing it."""
+        self._keep_unconfirmed(set(self.owned.replicas))
+        return self.tail.changes(), frozenset(self._gapped)
+
+    def inherit(self, incarnation: str, changes: Iterable[Change], gapped: Iterable[str]) -> None:
+        """Take over what was `unsettled`, before this incarnation has a stream."""
+        self._incarnation, self._gapped = incarnation, set(gapped)
+        for source, ops, clear in changes:
+            # Its owner sends it again at position 0, and says 1 or more once all have confirmed.
+            self.tail.add(source, 1, ops, clear)
 
     def _keep_unconfirmed(self, lost: set[int]) -> None:
         """The new owner may lack these changes, and this node may own their slots again."""

@@ -38,6 +38,9 @@ class _Part:
     clear: Clear | None = None
 
 
+Change = tuple[str, tuple[Op, ...], Clear | None]  # from an incarnation; "": it is an orphan
+
+
 class Tail:
     """Its size is limited by the owners (`sender.MOST_UNSETTLED_BYTES`)."""
 
@@ -113,6 +116,12 @@ class Tail:
         if part.clear and part.clear[1]:
             return True
         return any(key in self._ops and self._ops[key][1] is part for key in part.keys)
+
+    def changes(self) -> list[Change]:
+        """The arguments of `add` that make this tail again."""
+        parts = (part for parts in self._parts.values() for part in parts)
+        clears: list[Change] = [(part.source, (), part.clear) for part in parts if part.clear]
+        return clears + [(of.source if of else "", (op,), None) for op, of in self._ops.values()]
 
     def is_orphan(self, key: bytes) -> bool:
         return key in self._ops and self._ops[key][1] is None

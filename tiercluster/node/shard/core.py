@@ -38,6 +38,7 @@ from tiercluster.node.messages import (
     AdminAnswer,
     AdminRequested,
     ConsensusReport,
+    Dismiss,
     HandOver,
     LendDisk,
     RunProbe,
@@ -50,7 +51,7 @@ from tiercluster.node.messages import (
     Withhold,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, TierMap
+from tiercluster.tiermap import MapState, Member, NodeState, TierMap
 
 from . import events
 from .engine import ShardEngine
@@ -96,20 +97,16 @@ class ShardCore:
         self._next_stats = self._next_tidy = self._ticked_at = 0.0
         self._reported_serving: tuple[bool, str] | None = None
         self._reported_turn: object = None
-        self._has_new_ring = False
+        self._has_new_ring = self._is_dismissed = False
         self.has_work = False  # this turn has left something to do at its end
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
 
     @property
     def is_stopped(self) -> bool:
-        """True once a requested stop is complete."""
-        return self._heartbeats.is_leaving and self.engine.shutdown.is_over
-
-    @property
-    def unsaved(self) -> int:
-        """How many entries the stop could not save or hand over."""
-        return self.engine.shutdown.unsaved
+        """True once a requested stop is complete. In a stop of the whole cluster this node goes on
+        passing maps and proposals to others until it is dismissed."""
+        return self.engine.shutdown.is_over and (self._is_dismissed or not self.view.map.is_stopped)
 
     def step(self, event: events.Event, now: float) -> list[Effect]:
         """Handle one event. Its effects must be carried out in order, before the next event."""
@@ -370,16 +367,18 @@ class ShardCore:
             case HandOver():
                 self._heartbeats.hands_over = True
                 self._heartbeats.ping_all(now, self._is_whole(now))
-            case StopServing(grace_s, is_last):
-                self._stop(grace_s, is_last, now)
+            case StopServing(grace_s):
+                self._stop(grace_s, now)
+            case Dismiss():
+                self._is_dismissed = True
 
-    def _stop(self, grace_s: float, is_last: bool, now: float) -> None:
-        self._heartbeats.is_leaving = True
+    def _stop(self, grace_s: float, now: float) -> None:
+        self._heartbeats.is_leaving = not self.view.map.is_stopped  # else nobody takes over
         self.engine.seal()
         self._update_gate()  # shuts it, so no lock is granted after the report
         self.engine.locks.table.stop(now)
         self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
-        self.engine.begin_stop(now, grace_s, is_last)
+        self.engine.begin_stop(now, grace_s)
         self._heartbeats.ping_all(now, self._is_whole(now))
 
     def _use_map(self, state: MapState, now: float) -> None:
@@ -388,15 +387,15 @@ class ShardCore:
         me = new.member(self._settings.id)
         # A disk counts for the slots that its node owned to the end, and nobody else can serve them
         # until this node confirms a newer map, or is out. So a sealed store confirms none.
-        if self.engine.store.is_sealed and me is not None and me.serves:
+        if self.engine.store.is_sealed and me is not None and me.serves and not new.is_stopped:
             return
-        if self._heartbeats.hands_over and me is not None and not me.has_tier:
-            self.engine.shutdown.is_handed_over |= me.handed_over
-            self.engine.seal()
+        if me is not None and me.incarnation == self._ownership.incarnation:
+            self._seal_if_over(me, old, new)
         self._outbox.append(LinkPeers(new))
         self.engine.use_map(state, now)
         self._heartbeats.update_members(now)
         changed = self._ownership.use_map(new, now)
+        self.engine.startup.adopt_or_wipe(self._ownership, now)
         self.engine.use_ownership(self._ownership.incarnation, changed, now)
         if changed:
             self.engine.invalidations.drop_all()
@@ -405,17 +404,25 @@ class ShardCore:
         for node, report in self.engine.locks.table.to_pass_on():
             self._outbox.append(ToPeer(node, Kind.LOCKS_REPORT, report, b"", 0))
         self._update_gate()
-        self.engine.startup.adopt_or_wipe(self._ownership, now)
         if new.version != old.version:
             self._subscribers.push_change(now)
             self._has_new_ring |= new.ring_version != old.ring_version
+
+    def _seal_if_over(self, me: Member, old: TierMap, new: TierMap) -> None:
+        """Seal the store of a stopping node, before a map takes its slots."""
+        if me.stopping and new.is_stopped:
+            self.engine.seal(new.stop.since if new.stop.since == old.version + 1 else 0)
+        elif self._heartbeats.hands_over and (me.handed_over or me.state is not NodeState.UP):
+            self.engine.seal()
 
     # --- whether this node serves -----------------------------------------------------------------
 
     def _update_gate(self) -> None:
         """Open the gate if this node may serve, else shut it."""
         may_serve = self._heartbeats.may_grant and bool(self._ownership.incarnation)
-        self._gate.open = may_serve and not self.engine.store.is_sealed
+        self._gate.open = may_serve and not (
+            self.engine.store.is_sealed or self.view.map.is_stopped
+        )
 
     @property
     def _fills(self) -> bool:
@@ -430,6 +437,8 @@ class ShardCore:
     def serving_state(self, now: float) -> tuple[bool, str]:
         """Whether this node serves, and the reason in words."""
         me = self.view.me
+        if self.view.map.is_stopped:
+            return False, self.view.map.why_stopped
         if self._gate.open and me is not None and not me.serves:
             what = "syncing: receiving the keys that it will own" if me.filling else "drained"
             return False, what

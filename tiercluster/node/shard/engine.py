@@ -134,9 +134,19 @@ class ShardEngine:
         self.sweep = ExpirySweep(store)
         self._collector = Collector(store.chunks, peers, self.replica_state.owner_of)
         self._drains = Drains(view, store, tiering, writer, queue, sender, outbox)
-        self.startup = Startup(view, store, queue, self.locks, self.wall, outbox)
+        replication = self.replica_state, sender, self.receiver
+        self.startup = Startup(view, store, queue, self.locks, self.wall, outbox, replication)
         self.shutdown = Shutdown(
-            store, tiering, writer, queue, self.sweep, token, self.locks, self.wall
+            store,
+            tiering,
+            writer,
+            queue,
+            self.sweep,
+            token,
+            self.locks,
+            self.wall,
+            self.startup,
+            outbox,
         )
 
     # --- the map ----------------------------------------------------------------------------------
@@ -154,7 +164,8 @@ class ShardEngine:
         from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
         tier_map, replica_state = self.view.map, self.replica_state
         self.receiver.use_map(now)
-        is_new_table = replica_state.use_map(TierMap() if self.store.is_sealed else tier_map)
+        holds_nothing = self.store.is_sealed or tier_map.is_stopped
+        is_new_table = replica_state.use_map(TierMap() if holds_nothing else tier_map)
         replica_state.note_time(now)
         if changed or is_new_table:
             mine = (self._settings.id,)
@@ -232,18 +243,21 @@ class ShardEngine:
         if self.tiering.held_writers or not isinstance(answer, ColdBlocks):  # a read frees nothing
             self.tiering.rebalance(now)
 
-    def seal(self) -> None:
-        """Keep what this node holds for its next process, and accept no more changes."""
-        self.shutdown.seal(self.view.map, self.replica_state.incarnation)
-        self._refill.stop()
+    def seal(self, stop: int = 0) -> None:
+        """Keep what this node holds for its next process, and accept no more changes. ``stop``: the
+        next version of the map, if the cluster stops in it."""
+        if not self.store.is_sealed:
+            incarnation, unsettled = self.replica_state.incarnation, self.sender.unsettled()
+            self.shutdown.seal(self.view.map, incarnation, unsettled, stop)
+            self._refill.stop()
 
-    def begin_stop(self, now: float, grace_s: float, is_last: bool = True) -> None:
+    def begin_stop(self, now: float, grace_s: float) -> None:
         """Move hot and warm to cold, then close the store with a clean marker; see `StopServing`.
         No requests may follow."""
         self.seal()
         self._second_chance.is_stopped = True
         self._routine.stop()
-        self.shutdown.begin(now, grace_s, is_last)
+        self.shutdown.begin(now, grace_s)
 
     # --- background work --------------------------------------------------------------------------
 

@@ -387,7 +387,8 @@ class Gate:
         if request.deadline_ms and now * 1000 > request.deadline_ms:
             return _LATE
         if not self.open:
-            return _CLOSED
+            tier_map = self._view.map
+            return Admission(Status.RETRY, tier_map.why_stopped) if tier_map.is_stopped else _CLOSED
         if now >= self._lease.held_until and (refusal := self._without_lease(request, now)):
             return refusal
         if request.map_version > self._view.version:

@@ -151,9 +151,6 @@ class ShardWorker:
                 () if links.isdisjoint(ready) else self._ready_peers(),
                 self._clients.receive if router in ready else None,
             )
-        if core.unsaved:
-            effect = "those that no other node has are lost"
-            log.warning("entries_not_saved", entries=core.unsaved, effect=effect)
 
     def _ready_peers(self) -> list[Receive]:
         return list(filter(None, map(self._peers.receivers.get, self._ready)))

@@ -73,11 +73,11 @@ def test_a_node_waits_a_limited_time_for_its_cold_store_before_it_joins(
 @pytest.mark.parametrize(
     ("cold", "keeps"),
     [
-        (ColdReady(True, "n1-t", 1, None), True),
+        (ColdReady(True, "n1-t#2", 1, None), False),
         (ColdReady(True, "n1-t#1", 1, None), True),
         (ColdReady(True, "other", 1, None), False),
-        (ColdReady(True, "n1-t", 2, None), False),
-        (ColdReady(False, "n1-t", 1, None), False),
+        (ColdReady(True, "n1-t#1", 2, None), False),
+        (ColdReady(False, "n1-t#1", 1, None), False),
     ],
 )
 def test_cold_data_is_kept_only_of_the_last_incarnation_and_generation(
@@ -85,20 +85,17 @@ def test_cold_data_is_kept_only_of_the_last_incarnation_and_generation(
 ) -> None:
     world = World(state=apply(MapState(), join("n1")), cold=cold)
     (joined,) = world.of(NodeJoined)
-    assert (joined.expected, joined.keep_cold) == ("n1-t#1", keeps)
+    assert joined.expected == "n1-t#1"
     assert world.tier().generation == (1 if keeps else 2)
 
 
 def test_a_node_that_is_voted_out_rejoins_as_a_new_empty_incarnation() -> None:
-    world = World("n2", "n3", cold=ColdReady(True, "t", 1, None))
+    world = World("n2", "n3", cold=ColdReady(True, "s#1", 1, None))
     world.run(2)
     vote_out(world, "t#1")
     world.run(0.1)
     joins = world.of(NodeJoined)
-    assert [(j.incarnation, j.expected, j.keep_cold) for j in joins] == [
-        ("t#1", "", False),
-        ("t#2", "t#1", False),
-    ]
+    assert [(j.incarnation, j.expected) for j in joins] == [("t#1", ""), ("t#2", "t#1")]
     member = world.state.map.member("n1")
     assert member is not None
     assert member.state is NodeState.UP

@@ -12,7 +12,7 @@ from tiercluster.node.control.actions import (
     StopRequested,
     UseVoters,
 )
-from tiercluster.node.control.lifecycle import HAND_OVER_S, SILENT_SHARD_S
+from tiercluster.node.control.lifecycle import ELECTION_S, HAND_OVER_S, SILENT_SHARD_S
 from tiercluster.node.control.quorum import QuorumStatus
 from tiercluster.node.messages import (
     ConsensusReport,
@@ -222,6 +222,7 @@ def test_lost_orders_are_sent_to_the_shard_again() -> None:
 def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:
     world = World("n2")
     world.tell(StopRequested())
+    world.run(SETTINGS.stop_together_s + 0.1)
     assert world.of(StopServing)
     world.run(0.2)
     assert not world.of(NodeStopped)
@@ -248,6 +249,7 @@ def test_a_stop_finishes_without_a_quorum() -> None:
     world = World("n2")
     world.commits = False
     world.tell(StopRequested())
+    world.run(ELECTION_S + 0.1)
     world.tell(ShardStopped("stopped"))
     world.run(0.9)
     assert not world.of(Finish)
@@ -273,7 +275,7 @@ def test_an_order_to_stop_that_was_lost_is_sent_again() -> None:
     world.orders.clear()
     world.node.order_lost()
     world.run(0.05)
-    assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s, is_last=True)]
+    assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s)]
 
 
 def stopping_while_n2_lacks(*counts: int) -> World:
@@ -294,7 +296,7 @@ def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:
     assert not world.of(StopServing)
     assert world.logged("waits_for_copies")[-1] == {"slots": {"n2": 100}}
     world.run(0.25 * HAND_OVER_S)
-    assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s, is_last=False)]
+    assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s)]
     assert world.logged("others_lack_copies") == [{"slots": {"n2": 100}, "quorum": True}]
 
 
@@ -341,5 +343,6 @@ def test_the_shard_is_told_of_a_stop_once_and_before_it_stops_serving() -> None:
     world = World("n2")
     for _ in range(2):
         world.tell(StopRequested())
+    world.run(SETTINGS.stop_together_s + 0.1)
     kinds = [type(order) for order in world.orders if isinstance(order, HandOver | StopServing)]
     assert kinds == [HandOver, StopServing]

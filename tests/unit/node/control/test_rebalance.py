@@ -8,6 +8,7 @@ import pytest
 
 from tests.unit.node.control.coordinator_world import World
 from tiercluster.node.control.actions import StopRequested
+from tiercluster.node.control.lifecycle import ELECTION_S
 from tiercluster.node.control.rebalance import Rebalancer
 from tiercluster.node.messages import PingReceived
 from tiercluster.tiermap import HandedOver, MapState, Member, TierMap
@@ -44,7 +45,9 @@ def test_a_stopping_node_hands_over_once_all_others_are_whole(
     world.commits = False
     world.tell(Applied(MapState(tier_map)))
     said = PingReceived("n2", "i", world.now, 9, tier_map.digest, leaving=False, whole=True)
-    world.tell(said)
-    world.tell(replace(said, node="n3", whole=whole, leaving=leaving))
     world.tell(StopRequested())
+    world.now += ELECTION_S + 0.1  # its NodeStopping is not committed
+    world.tell(replace(said, at=world.now))
+    world.tell(replace(said, node="n3", at=world.now, whole=whole, leaving=leaving))
+    world.tick()
     assert bool(world.of(HandedOver)) is hands_over

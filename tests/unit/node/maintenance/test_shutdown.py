@@ -7,12 +7,13 @@ import pytest
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
 from tiercluster.cluster.protocol.chunks import chunk_key, head_for, lease_key
 from tiercluster.cluster.protocol.messages import DeletePrefix, Store, Touch
+from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.cold_messages import ColdOpen
 from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.maintenance import restart
-from tiercluster.node.messages import TierTripped
+from tiercluster.node.messages import StoreClosed, TierTripped
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import MapState, Tier
@@ -26,13 +27,18 @@ def stop(world: World) -> None:
     assert world.shard.shutdown.is_over
 
 
+def unsaved(world: World) -> int:
+    (closed,) = world.reported(StoreClosed)
+    return closed.lost
+
+
 def restarted(world: World, wall_offset: float = WALL) -> World:
     """``wall_offset``: the wall clock minus the new process's own."""
     world.shard = world.start("boot-2")
     world.shard.use_map(MapState(world.map), world.now)
     wall = world.now + wall_offset
     world.shard.wall.offset_s = wall - world.now
-    world.shard.startup.adopt(world.cold.opened(), lambda _: True, world.now)
+    world.shard.startup.adopt(world.cold.opened(), range(SLOTS), world.now)
     return world
 
 
@@ -93,7 +99,7 @@ def test_only_slots_that_this_node_still_owns_are_adopted() -> None:
     world.shard.use_map(MapState(world.map), world.now)
     opened = world.cold.opened()
     world.shard.wall.offset_s = WALL
-    world.shard.startup.adopt(opened, lambda slot: slot % 2 == 0, world.now)
+    world.shard.startup.adopt(opened, range(0, SLOTS, 2), world.now)
     found = sum(world.get(number) == noise(number) for number in range(50))
     assert 10 < found < 40
 
@@ -132,17 +138,17 @@ def test_a_stop_whose_grace_ends_amid_a_write_keeps_what_is_on_the_disk() -> Non
     world.hold_cold = False
     world.run()
     assert world.shard.shutdown.is_over
-    assert world.shard.shutdown.unsaved == 100 - len(on_disk)
+    assert unsaved(world) == 100 - len(on_disk)
     restarted(world)
     assert [number for number in range(100) if world.get(number) == noise(number)] == on_disk != []
 
 
-def stop_on_a_slow_disk(is_last: bool) -> World:
+def stop_on_a_slow_disk() -> World:
     """Each write takes half of the grace."""
     world = World(is_alone=True)
     fill(world, 100)
     world.hold_cold = True
-    world.shard.begin_stop(world.now, 0.2, is_last)
+    world.shard.begin_stop(world.now, 0.2)
     for _ in range(100):
         world.tick(0.01, 10)
         world.release_cold()
@@ -151,16 +157,11 @@ def stop_on_a_slow_disk(is_last: bool) -> World:
     return world
 
 
-def test_the_last_node_goes_on_beyond_its_grace_while_entries_move() -> None:
-    world = stop_on_a_slow_disk(is_last=True)
-    assert world.shard.shutdown.unsaved == 0
+def test_a_stop_goes_on_beyond_its_grace_while_entries_move() -> None:
+    world = stop_on_a_slow_disk()
+    assert unsaved(world) == 0
     restarted(world)
     assert all(world.get(number) == noise(number) for number in range(100))
-
-
-def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over() -> None:
-    world = stop_on_a_slow_disk(is_last=False)
-    assert world.shard.shutdown.unsaved == 100
 
 
 def test_entries_that_a_full_disk_evicts_during_a_stop_count_as_unsaved() -> None:
@@ -168,9 +169,9 @@ def test_entries_that_a_full_disk_evicts_during_a_stop_count_as_unsaved() -> Non
     fill(world, 100)
     held = world.shard.store.held
     stop(world)
-    unsaved = world.shard.shutdown.unsaved
+    lost = unsaved(world)
     restarted(world)
-    assert unsaved == held - sum(world.get(number) is not None for number in range(100)) > 0
+    assert lost == held - sum(world.get(number) is not None for number in range(100)) > 0
 
 
 def test_a_large_index_gets_the_time_to_be_written(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -182,7 +183,7 @@ def test_a_large_index_gets_the_time_to_be_written(monkeypatch: pytest.MonkeyPat
     world.tick(0.5, int(8 * SERVICE_DEADLINE_S))
     assert not world.shard.shutdown.is_over
     world.release_cold()
-    assert (world.shard.shutdown.is_over, world.shard.shutdown.unsaved) == (True, 0)
+    assert (world.shard.shutdown.is_over, unsaved(world)) == (True, 0)
 
 
 def test_a_stop_whose_store_fails_to_close_says_that_nothing_is_saved() -> None:
@@ -190,4 +191,4 @@ def test_a_stop_whose_store_fails_to_close_says_that_nothing_is_saved() -> None:
     fill(world, 10)
     world.cold.failing = FailureKind.NO_SPACE
     stop(world)
-    assert world.shard.shutdown.unsaved == 10
+    assert unsaved(world) == 10

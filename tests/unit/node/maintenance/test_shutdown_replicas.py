@@ -35,6 +35,7 @@ from tiercluster.tiermap import (
     NodeJoined,
     NodeStopped,
     Rebalanced,
+    ResumeCluster,
     TierMap,
     apply,
 )
@@ -76,7 +77,7 @@ class Committed:
             address="a:1",
             incarnation=incarnation,
             expected=expected,
-            keep_cold=keep,
+            disk_of=expected if keep else "",
             replicas=2,
         )
 
@@ -156,9 +157,10 @@ def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> by
     world.step(Withhold(frozenset(), True))
     world.step(Started())
     world.step(UseMap(MapState(before)))
-    world.use(after)
     world.cold.clear()  # the command to open, which this answers
     world.step(disk.opened())
+    world.use(after)
+    world.use(committed.commit(ResumeCluster, since=after.stop.since))
     for _ in range(20):
         world.now += 0.1
         world.step(TurnBegan(world.now))
@@ -206,7 +208,8 @@ def test_a_node_that_has_handed_over_saves_the_slots_that_it_owned_and_replicate
     world.run(200)
     holding = holding_in(world.disk.opened().index)
     assert holding.map == held_under
-    assert holding.slots - holding.incomplete >= {slot_of(own), slot_of(copy)}
+    assert holding.slots >= {slot_of(own), slot_of(copy)}
+    assert holding.incomplete & {slot_of(own), slot_of(copy)} == {slot_of(copy)}
     assert world.core.engine.store.packed.disk.count == 2
 
 
@@ -240,20 +243,6 @@ def test_a_copy_that_its_owner_changed_during_the_stop_is_not_adopted() -> None:
     assert world.core.is_stopped
     committed.stop("n3", "n2", "n1")
     assert found_after_a_start(committed, world.disk, name) is None
-
-
-def test_the_store_of_a_node_that_was_called_apart_is_not_kept() -> None:
-    """An owner may have called it apart after its store was closed."""
-    committed = Committed()
-    committed.commit(CopiesApart, "n3", node="n1", incarnation="boot#1", by_incarnation="i3")
-    committed.stop("n3", "n2", "n1")
-    before = committed.map.member("n1")
-    committed.join("n1", "again#1", "boot#1", keep=True)
-    after = committed.map.member("n1")
-    assert before is not None
-    assert after is not None
-    assert after.tiers[2].generation == before.tiers[2].generation + 1
-    assert after.apart_version == 0
 
 
 def test_pings_tell_a_stopping_node_how_many_slots_a_member_lacks() -> None:

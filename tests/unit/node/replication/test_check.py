@@ -52,7 +52,7 @@ class Returning(Cluster):
 
     def stop(self) -> None:
         shard = self["n1"].shard
-        shard.begin_stop(self.now, 5.0, is_last=False)
+        shard.begin_stop(self.now, 5.0)
         self.change("n1", state=NodeState.DOWN, reason=STOPPED, filling=False)
         while not shard.shutdown.is_over:
             self.tick(0.01)

@@ -37,7 +37,7 @@ def joined(**fields: object) -> NodeJoined:
         address="b:1",
         expected="i",
         incarnation="j",
-        keep_cold=True,
+        disk_of="i",
         replicas=1,
     )
     return replace(base, **fields)  # type: ignore[arg-type]
@@ -192,7 +192,7 @@ def test_a_restart_alone_moves_the_ring() -> None:
 
 
 GENERATIONS_AFTER_A_JOIN = [
-    # state before, keep_cold, generations of hot, warm, cold from 5, 5, 5
+    # state before, its disk was closed, generations of hot, warm, cold from 5, 5, 5
     (NodeState.UP, True, (6, 6, 5)),
     (NodeState.UP, False, (6, 6, 6)),
     (NodeState.DOWN, True, (6, 6, 6)),
@@ -205,21 +205,21 @@ def test_a_restart_keeps_only_cold_and_only_if_nobody_else_owned_the_keys(
     state: NodeState, keep: bool, expected: tuple[int, ...]
 ) -> None:
     tiers = tuple(TierRecord(t, generation=5) for t in Tier)
-    after = apply(world(n1(state, tiers=tiers)), joined(keep_cold=keep))
+    after = apply(world(n1(state, tiers=tiers)), joined(disk_of="i" if keep else ""))
     assert tuple(t.generation for t in after.map.members[0].tiers) == expected
 
 
 N1_STOPS = replace(COMMANDS["stopped"], id="stop")
 N2_JOINS = joined(id="other", node="n2", expected="", incarnation="k")
 N2_STOPS = NodeStopped(id="stop2", by="n2", node="n2", incarnation="k")
-N2_RETURNS = joined(id="back", node="n2", expected="k", incarnation="l")
+N2_RETURNS = joined(id="back", node="n2", expected="k", incarnation="l", disk_of="k")
 
 
 @pytest.mark.parametrize(
     ("commands", "member", "generations"),
     [
         pytest.param((N1_STOPS, joined()), 0, [2, 2, 1], id="a cluster of one"),
-        pytest.param((N1_STOPS, N2_JOINS, N2_STOPS, joined()), 0, [2, 2, 2], id="another stood in"),
+        pytest.param((N2_JOINS, N1_STOPS, N2_STOPS, joined()), 0, [2, 2, 2], id="another stood in"),
         pytest.param((N2_JOINS, N1_STOPS, joined()), 0, [2, 2, 2], id="another serves"),
         pytest.param((N2_JOINS, N1_STOPS, N2_STOPS, N2_RETURNS), 1, [2, 2, 1], id="last of two"),
     ],
@@ -271,9 +271,9 @@ def test_a_member_that_was_removed_joins_again_only_when_taken_back_and_then_afr
         "n1 was removed by op for good",
     )
     back = apply(removed, COMMANDS["taken_back"])
-    late = apply(back, joined(id="d", keep_cold=True))
+    late = apply(back, joined(id="d"))
     assert late.outcomes[-1].code is OutcomeCode.STALE, "sent before it was removed"
-    state = apply(back, joined(id="e", expected="", keep_cold=True))
+    state = apply(back, joined(id="e", expected=""))
     assert all(t.is_usable and t.generation == 5 for t in state.map.members[0].tiers)
 
 

@@ -23,6 +23,7 @@ from tiercluster.tiermap import (
     RemoveNode,
     ReportUnreachable,
     Restore,
+    ResumeCluster,
     TierRecovered,
     TierRef,
     apply,
@@ -133,9 +134,10 @@ def test_when_no_serving_member_is_left_the_filling_ones_serve() -> None:
     assert not any(m.filling for m in state.map.members)
 
 
-def test_the_first_of_a_cluster_that_was_all_down_serves_at_once() -> None:
+def test_the_first_of_a_cluster_that_was_all_down_serves_without_filling() -> None:
     stops = [NodeStopped(id=f"s{i}", by="op", node=f"n{i}", incarnation="i1") for i in (1, 2, 3)]
     state = cluster(*stops, joined("n2", "i2", "i1"))
+    state = apply(state, ResumeCluster(id="r", by="n2", since=state.map.stop.since, late=("n3",)))
     assert member(state, "n2").serves
     state = apply(state, joined("n1", "i2", "i1"))
     assert member(state, "n1").fills

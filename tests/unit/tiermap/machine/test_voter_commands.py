@@ -186,7 +186,7 @@ def test_a_recovery_leaves_one_voter_and_the_survivors_and_leaps_past_unseen_map
 
 def test_after_a_recovery_without_survivors_no_cold_tier_is_kept() -> None:
     after = apply(THREE, replace(RECOVER, survivors=()))
-    after = apply(after, joined("n1", expected="n1#1", incarnation="new#1", keep_cold=True))
+    after = apply(after, joined("n1", expected="n1#1", incarnation="new#1", disk_of="n1#1"))
     assert after.map.members[0].tier(Tier.COLD).generation == 2
 
 

@@ -240,6 +240,8 @@ class Attempt:
         node = self.target(subcall, router)
         if node is None:
             what = "no such member" if self.operation.node else "no member serves"
+            if router.tier_map.is_stopped and not self.operation.node:
+                what = f"{router.tier_map.why_stopped}: {what}"
             self._replan(subcall, f"{what} in the newest map", now + MAX_BACKOFF_S)
             return False
         link_epoch = reach(node)

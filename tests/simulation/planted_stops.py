@@ -1,0 +1,44 @@
+"""Bugs in a stop of the whole cluster, and in the start after it (decision 0045)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tiercluster.node.maintenance import restart
+from tiercluster.node.maintenance.restart import Startup
+from tiercluster.node.replication.sender import ReplicationSender
+
+from .copies import OLDER
+from .misses import COMPLETE, LOST
+from .planting import Bug, only, set_to, wrapped
+
+
+def _forgets_its_disk(original: Any) -> Any:
+    def close(self: Any, now: float) -> Any:
+        self._startup.undecided = None
+        return original(self, now)
+
+    return close
+
+
+def _only_owned(original: Any) -> Any:
+    def adopt(self: Startup, opened: Any, slots: Any, now: float) -> None:
+        original(self, opened, restart.holding_in(opened.index).owned, now)
+
+    return adopt
+
+
+STOP_BUGS = {
+    "a start takes its replicas for complete, and leaves them on the disk": Bug(
+        wrapped(Startup, "adopt", _only_owned), 4, only(COMPLETE), has_stops=True
+    ),
+    "a stop during the start forgets the disk": Bug(
+        wrapped(restart.Shutdown, "_to_save", _forgets_its_disk), 6, only(LOST), has_stops=True
+    ),
+    "a change that one holder lacks is not sent again after a stop": Bug(
+        set_to(ReplicationSender, "unsettled", lambda self: ([], frozenset())),
+        4,
+        only(OLDER),
+        has_stops=True,
+    ),
+}

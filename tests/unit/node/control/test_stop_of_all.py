@@ -1,0 +1,234 @@
+"""A stop of the whole cluster and the start after it: one coordinator, and the real map."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from itertools import count
+from typing import Any
+
+import pytest
+
+from tiercluster.node.control.actions import Finish, StopRequested
+from tiercluster.node.control.lifecycle import ELECTION_S
+from tiercluster.node.messages import ColdReady, Dismiss, ShardStopped, StopServing, StoreClosed
+from tiercluster.tiermap import (
+    AdminState,
+    AwaitDisks,
+    Command,
+    CopiesApart,
+    Drain,
+    HandedOver,
+    MapState,
+    Member,
+    NodeFilled,
+    NodeSaved,
+    NodeState,
+    NodeStopped,
+    NodeStopping,
+    OutcomeCode,
+    Rebalanced,
+    RemoveNode,
+    ResumeCluster,
+    StopCluster,
+    Tier,
+    apply,
+)
+
+from . import coordinator_world
+from .coordinator_world import SETTINGS, World, join
+
+NODES = ("n1", "n2", "n3")
+DISK = ColdReady(True, "n1-t#1", 1, None)
+_ids = count()
+
+
+def command(kind: type[Command], node: str = "", **fields: Any) -> Command:
+    """One about the first incarnation of ``node``, if that is given."""
+    about = {"node": node, "incarnation": f"{node}-t#1"} if node else {}
+    return kind(**{"id": f"c{next(_ids)}", "by": node or "op"} | about | fields)
+
+
+def after(state: MapState, *commands: Command) -> MapState:
+    for one in commands:
+        state = apply(state, one)
+    return state
+
+
+def member(state: MapState, node: str) -> Member:
+    found = state.map.member(node)
+    assert found is not None
+    return found
+
+
+def running() -> MapState:
+    state = after(MapState(), *map(join, NODES))
+    state = after(state, command(NodeFilled, "n3", known=state.map.version))
+    return after(state, command(Rebalanced, known=state.map.version))
+
+
+def stopped(state: MapState) -> MapState:
+    saved = [command(NodeSaved, node, entries=5, lost=0) for node in NODES]
+    return after(state, command(StopCluster), *saved)
+
+
+def back(node: str, has_disk: bool = True) -> Command:
+    return replace(join(node, 2, f"{node}-t#1"), disk_of=f"{node}-t#1" if has_disk else "")
+
+
+def resumed(state: MapState, *late: str) -> MapState:
+    return after(state, command(ResumeCluster, since=state.map.stop.since, late=late))
+
+
+# --- the map ------------------------------------------------------------------------------------
+
+
+def test_the_cluster_stops_when_all_that_are_up_were_asked_to() -> None:
+    state = after(running(), command(NodeStopped, "n1"), command(NodeStopping, "n2"))
+    assert not state.map.is_stopped
+    state = after(state, command(NodeStopping, "n3"))
+    assert state.map.awaited == ("n2", "n3")
+
+
+def test_members_go_down_together_and_their_events_say_what_they_saved() -> None:
+    state = after(running(), command(StopCluster), command(NodeSaved, "n1", entries=5, lost=2))
+    assert len(state.map.up) == 3
+    state = after(state, *[command(NodeSaved, node, entries=9, lost=0) for node in NODES[1:]])
+    assert not state.map.up
+    assert [dict(event.evidence)["lost"] for event in state.events[-3:]] == [2, 0, 0]
+
+
+def test_members_with_their_disks_go_on_as_they_were() -> None:
+    apart = command(CopiesApart, "n2", by="n3", by_incarnation="n3-t#1")
+    state = after(running(), apart, Drain(id="d", by="op", node="n1", tiers=(Tier.COLD,)))
+    state = resumed(after(stopped(state), *map(back, NODES)))
+    assert len(state.map.serving) == 3
+    assert member(state, "n2").apart == ("n3",)
+    assert member(state, "n1").tier(Tier.COLD).admin is AdminState.DRAINING
+    assert state.events[-1].reason == "with all disks"
+
+
+def test_a_member_without_its_disk_fills_and_is_not_waited_for() -> None:
+    state = resumed(after(stopped(running()), back("n1"), back("n2"), back("n3", has_disk=False)))
+    assert [m.fills for m in state.map.members] == [False, False, True]
+    assert state.events[-1].reason == "without the disks of n3"
+
+
+def test_the_disk_of_a_late_member_does_not_count_afterwards() -> None:
+    state = after(stopped(running()), back("n1"), back("n2"))
+    assert resumed(state).outcomes[-1].code is OutcomeCode.STALE
+    late = member(after(resumed(state, "n3"), back("n3")), "n3")
+    assert (late.fills, late.disk_of, late.tier(Tier.COLD).generation) == (True, "", 2)
+
+
+def test_a_member_that_is_removed_is_not_waited_for() -> None:
+    assert (
+        after(stopped(running()), RemoveNode(id="r", by="op", node="n3")).map.awaited == NODES[:2]
+    )
+
+
+def test_keys_stay_where_they_were_if_a_member_comes_back_with_another_weight() -> None:
+    before = running()
+    heavier = replace(back("n3"), weight=2.0)
+    state = resumed(after(stopped(before), back("n1"), heavier, back("n2")))
+    assert state.map.ring == before.map.ring != state.map.new_ring
+
+
+def test_no_key_moves_while_the_cluster_is_stopped() -> None:
+    state = after(running(), command(StopCluster))
+    state = after(state, command(HandedOver, "n1", known=state.map.version, stops=True))
+    assert (state.outcomes[-1].code, state.outcomes[-1].reason) == (
+        OutcomeCode.STALE,
+        "the cluster is stopping",
+    )
+
+
+# --- stopping -----------------------------------------------------------------------------------
+
+
+def saving() -> World:
+    """n1 has closed its disk, and the others have not."""
+    world = World("n2", "n3")
+    world.commit(command(StopCluster))
+    assert world.of(StopServing)
+    world.tell(StoreClosed(7, 1))
+    return world
+
+
+def test_a_node_keeps_its_vote_until_the_others_have_saved() -> None:
+    world = saving()
+    assert world.logged("entries_not_saved")[0]["entries"] == 1
+    world.run(2 * ELECTION_S)
+    assert not world.of(Dismiss)
+    for node in ("n2", "n3"):
+        world.commit(command(NodeSaved, node, entries=1, lost=0))
+    world.run(1.1)
+    assert world.of(Dismiss)
+    world.tell(ShardStopped("stopped"))
+    assert world.of(Finish) == [Finish(True)]
+
+
+def test_a_node_that_would_be_restarted_stays_until_its_signal(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(coordinator_world, "SETTINGS", replace(SETTINGS, stay_after_stop=True))
+    world = World()
+    world.commit(command(StopCluster))
+    world.tell(StoreClosed(7, 0))
+    world.run(2 * ELECTION_S)
+    assert (world.state.map.why_stopped, world.of(Dismiss)) == ("the cluster is stopped", [])
+    world.tell(StopRequested())
+    assert world.of(Dismiss)
+
+
+def test_a_node_does_not_wait_for_ever_for_members_that_died_in_the_stop() -> None:
+    world = saving()
+    world.silent, world.commits = {"n2", "n3"}, False
+    world.run(ELECTION_S + 1.0)
+    assert world.of(Dismiss)
+
+
+def test_a_node_whose_keys_have_no_replicas_waits_for_the_signals_of_the_others() -> None:
+    world = World("n2")
+    world.tell(StopRequested())
+    world.run(SETTINGS.stop_together_s - 0.2)
+    assert not world.of(StopServing)
+    world.commit(command(NodeStopping, "n2"))
+    assert world.of(StopServing)
+    assert world.state.map.awaited == ("n1", "n2")
+
+
+def test_a_disk_saves_nothing_if_others_take_over_keys_that_were_not_handed_over() -> None:
+    world = World("n2")
+    world.tell(StopRequested())
+    world.run(SETTINGS.stop_together_s + 0.1)
+    world.tell(StoreClosed(7, 1))
+    assert world.logged("entries_not_saved")[0]["entries"] == 8
+
+
+# --- starting -----------------------------------------------------------------------------------
+
+
+def test_a_start_waits_for_a_late_member_and_then_goes_on_without_it() -> None:
+    world = World(state=after(stopped(running()), back("n2")), cold=DISK)
+    world.others = ["n2"]
+    world.run(SETTINGS.start_wait_s - 1.0)
+    assert world.state.map.why_stopped == "the cluster is starting, and waits for n3"
+    assert not world.of(StopServing), "it has obeyed an order from before its time"
+    world.run(1.5)
+    assert [m.id for m in world.state.map.serving if not world.state.map.is_stopped] == ["n1", "n2"]
+
+
+def test_one_node_that_was_started_by_mistake_does_not_end_the_stop() -> None:
+    world = World(state=stopped(running()), cold=DISK)
+    world.run(SETTINGS.start_wait_s + 1.0)
+    assert world.state.map.awaited == ("n2", "n3")
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+def test_the_last_member_is_awaited_if_it_stopped_without_a_quorum(is_running: bool) -> None:
+    world = World(state=after(running(), command(NodeStopped, "n1"), command(NodeStopped, "n2")))
+    world.others = ["n3"] * is_running
+    world.run(3.0)
+    assert bool(world.of(AwaitDisks)) is not is_running
+    assert ("n3" in world.state.map.awaited) is not is_running
+    assert member(world.state, "n1").state is NodeState.UP

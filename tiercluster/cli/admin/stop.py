@@ -1,0 +1,125 @@
+"""`tiercluster stop`: stops the whole cluster, so that it starts again with all its values."""
+
+from __future__ import annotations
+
+import sys
+import time
+from contextlib import suppress
+from typing import NamedTuple
+
+import click
+
+from tiercluster.cli.connections import open_admin
+from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.invocation import AdminLike, invocation_of
+from tiercluster.cli.options import Seconds, json_flag, reach_cluster
+from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.tiermap import NodeState, StopCluster, TierMap
+
+from . import proposals
+
+DEFAULT_TIMEOUT_S = 900.0  # as long as the files in deploy/ wait
+EXIT_S = 10.0  # for the processes to end, once all have saved
+
+
+class Outcome(NamedTuple):
+    """``saved`` and ``lost`` count entries, owned or replicated; None if the node has not said."""
+
+    id: str
+    saved: int | None
+    lost: int | None
+    note: str = ""
+
+
+@click.command()
+@click.option("--yes", is_flag=True, help="Do not ask. It asks only on a terminal.")
+@click.option("--wait/--no-wait", default=True, help="Return when all have stopped. [default]")
+@click.option(
+    "--timeout",
+    type=Seconds(min=0),
+    default=DEFAULT_TIMEOUT_S,
+    show_default=True,
+    metavar="S",
+    help="Seconds to wait; then exit 5, and the stop goes on.",
+)
+@reach_cluster
+@json_flag
+@click.pass_context
+def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: bool) -> None:
+    """Stop all nodes, so that the cluster starts again with all its values.
+
+    Each node moves its memory to its disk, and exits with code 0. The command lists how many
+    entries each has saved, replicas included. It exits with 1 if a node could not save all of its
+    entries, or did not say. Start the nodes again as before, in any order.
+
+    \b
+    Example:
+      tiercluster stop
+      tiercluster stop --yes --json
+    """
+    with open_admin(invocation_of(ctx)) as admin:
+        before = admin.hello()
+        if not yes and sys.stdin.isatty():
+            names = f"all {len(before.up)} running nodes of cluster {before.cluster}"
+            click.confirm(f"Stop {names}?", abort=True, err=True)
+        decided = proposals.propose(admin, StopCluster(**proposals.envelope()), "stop")
+        print_note(f"the cluster is stopping (map version {decided.version})")
+        if not wait:
+            if as_json:
+                print_json({"version": decided.version, "nodes": []})
+            return
+        after = _last_map(admin, before, decided.version, time.monotonic() + timeout)
+        _wait_for_exits(admin)
+    found = outcomes(before, after, decided.version)
+    if as_json:
+        print_json({"version": decided.version, "nodes": [one._asdict() for one in found]})
+    else:
+        rows = [["-" if cell is None else cell for cell in one] for one in found]
+        print_table(("id", "#saved", "#lost", "note"), rows)
+    was_up = {member.id for member in before.up}
+    if lacking := [one.id for one in found if one.id in was_up and one.lost != 0]:
+        text = "values that no other node has saved are lost; its log says why"
+        raise Stop(Code.FAILED, f"not everything was saved by {', '.join(lacking)}: {text}")
+
+
+def _last_map(admin: AdminLike, tier_map: TierMap, version: int, deadline: float) -> TierMap:
+    """Follow the stop of this version until no member is stopping, or none answers."""
+    while tier_map.version < version or any(m.stopping for m in tier_map.members):
+        if time.monotonic() > deadline:
+            busy = [m.id for m in tier_map.up if not tier_map.stop.report_of(m)]
+            raise Stop(Code.TIMED_OUT, f"still saving: {', '.join(busy)}; the stop goes on")
+        try:
+            newer = admin.watch(tier_map.version, proposals.POLL_S)
+        except (Unavailable, DeadlineExceeded):
+            break
+        if tier_map.version >= version and not newer.is_stopped:
+            break  # a supervisor has started the nodes again
+        tier_map = newer
+    return tier_map
+
+
+def _wait_for_exits(admin: AdminLike) -> None:
+    """A script may start the nodes next, which needs their ports and directories."""
+    deadline = time.monotonic() + EXIT_S
+    with suppress(Unavailable, DeadlineExceeded):
+        while time.monotonic() < deadline:
+            tier_map = admin.hello()
+            if not tier_map.is_stopped or any(map(tier_map.is_back, tier_map.members)):
+                print_note("nodes are running again: something has restarted them")
+                return
+            time.sleep(proposals.POLL_S / 5)
+
+
+def outcomes(before: TierMap, after: TierMap, version: int) -> list[Outcome]:
+    """What each member has saved in the stop of this version."""
+    found = []
+    for member in before.present:
+        report = after.stop.report_of(member) if after.version >= version else None
+        if report is not None:
+            found.append(Outcome(member.id, report.entries, report.lost))
+        elif member.state is NodeState.DOWN:
+            found.append(Outcome(member.id, None, None, "it was DOWN"))
+        else:
+            found.append(Outcome(member.id, None, None, "it did not report"))
+    return found

@@ -1,0 +1,101 @@
+"""When a stopped cluster serves again. Pure and level-triggered.
+
+    stopped --all awaited members are back, or `start_wait_s` is over--> ResumeCluster
+
+A stop cannot be committed after the quorum has gone, as when voters are stopped one by one. The
+last members close their disks all the same, and still serve in the map. So a starting node that may
+have found such a map listens first, before it votes anybody out or takes its own old place:
+
+    in doubt --a serving member pings--> the cluster is running
+             --none does--> AwaitDisks --> stopped
+"""
+
+from __future__ import annotations
+
+from tiercluster.node.messages import PingReceived
+from tiercluster.node.settings import NodeSettings
+from tiercluster.tiermap import STOPPED, AwaitDisks, NodeState, ResumeCluster, TierMap, process_of
+
+from .actions import Action, log
+from .failure_detector import LOST
+from .proposals import Proposal
+
+LOG_EACH_S = 10.0  # between two log lines about the wait
+SUBJECT = "start"  # of its proposals
+
+
+class Resumption:
+    """``is_in_doubt``: this node must report nobody yet; ``holds_join``: nor join."""
+
+    def __init__(self, settings: NodeSettings) -> None:
+        self._settings = settings
+        self._heard: dict[str, str] = {}  # incarnations
+        self._doubts_since: float | None = None
+        self._is_sure = self.holds_join = False
+        self._waits_since: float | None = None
+        self._log_at = 0.0
+
+    @property
+    def is_in_doubt(self) -> bool:
+        return self._doubts_since is not None and not self._is_sure
+
+    def ping_received(self, ping: PingReceived) -> None:
+        self._heard[ping.node] = ping.incarnation
+
+    def listen(
+        self, tier_map: TierMap, incarnation: str, disk_of: str, patience: float, now: float
+    ) -> list[Proposal]:
+        """`AwaitDisks`, if it is due. Call it once the map has caught up. ``disk_of``: the
+        incarnation that closed this node's disk."""
+        if self._is_sure:
+            return []
+        node = self._settings.id
+        me, others = tier_map.member(node), [m for m in tier_map.serving if m.id != node]
+        has_joined = me is not None and me.process == process_of(incarnation)
+        has_disk = me is not None and me.serves and me.incarnation == disk_of
+        if self._doubts_since is None and (has_disk or (others and _gave_up_quorum(tier_map))):
+            self._doubts_since = now
+        is_running = any(self._heard.get(m.id) == m.incarnation for m in others)
+        is_moot = has_joined if self._doubts_since is None else not (others or has_disk)
+        self._is_sure = tier_map.is_stopped or is_running or is_moot
+        self.holds_join = self.is_in_doubt and me is not None and me.serves and not has_joined
+        if self._is_sure or self._doubts_since is None:
+            return []
+        silence_s = LOST * self._settings.detector.down_after_s * patience
+        if others and now < self._doubts_since + silence_s:
+            return []
+        command = AwaitDisks(id="", by=node, known=tier_map.version)
+        return [Proposal(SUBJECT, ("await", tier_map.ring_version), command)]
+
+    def resume(self, tier_map: TierMap, now: float) -> tuple[list[Proposal], list[Action]]:
+        """`ResumeCluster`, if it is due. Call it while this node is a member, and not stopping."""
+        if not tier_map.is_stopped:
+            self._waits_since = None
+            return [], []
+        late, back = tier_map.awaited, [m for m in tier_map.up if tier_map.is_back(m)]
+        # The few must not give up the many. One node that was started by mistake would end the
+        # stop, and no other disk would be valid any more.
+        if self._waits_since is None or len(back) < len(late):
+            self._waits_since = now
+        left_s = self._waits_since + self._settings.start_wait_s - now
+        if late and (left_s > 0 or len(back) < len(late)):
+            return [], self._log_wait(late, left_s, now)
+        # A member may have come back and stopped again while there was no quorum.
+        others = (m for m in tier_map.up if m.id != self._settings.id)
+        if not all(m in back and self._heard.get(m.id) == m.incarnation for m in others):
+            return [], []
+        command = ResumeCluster(id="", by=self._settings.id, since=tier_map.stop.since, late=late)
+        return [Proposal(SUBJECT, (tier_map.stop.since, late), command)], []
+
+    def _log_wait(self, late: tuple[str, ...], left_s: float, now: float) -> list[Action]:
+        if now < self._log_at:
+            return []
+        self._log_at = now + LOG_EACH_S
+        return [log("info", "waits_for_members", members=", ".join(late), left_s=round(left_s))]
+
+
+def _gave_up_quorum(tier_map: TierMap) -> bool:
+    """Whether so many voters have stopped cleanly that the others could decide nothing."""
+    voters = tier_map.raft_voters or tier_map.voters
+    down = [m for m in tier_map.voters if m.state is NodeState.DOWN]
+    return 2 * len(down) >= len(voters) and any(m.reason == STOPPED for m in down)
