@@ -44,6 +44,7 @@ nav:
       - protocol.md
       - reliability.md
       - performance.md
+      - scale.md
       - simulation.md
   - Running it:
       - deployment.md
@@ -96,6 +97,7 @@ nav:
       - decisions/0039-local-node.md
       - decisions/0040-reads-from-disk.md
       - decisions/0041-failure-domains.md
+      - decisions/0042-observers.md
       - decisions/0044-machines.md
       - decisions/0045-a-planned-stop.md
       - decisions/0046-a-node-that-returns.md

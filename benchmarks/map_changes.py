@@ -26,6 +26,8 @@ from tiercluster.tiermap import (
     apply,
 )
 
+VOTERS = ("n0", "n1", "n2")
+
 
 class World:
     """The log of the cluster."""
@@ -49,6 +51,7 @@ class World:
             node=name,
             cluster="c",
             address=f"{name}:1",
+            raft=f"{name}:2" if name in VOTERS else "",
             expected=expected,
             incarnation=f"{name}#{number}",
         )
@@ -89,7 +92,7 @@ def run(members: int) -> None:
             lambda: world.join("new", ""),
             lambda: world.commit(Rebalanced, "n0", known=world.state.map.version),
         ],
-        "a death": [lambda by=by: report(by) for by in world.names[2 : 3 + members // 2 + 1]],
+        "a death": [lambda by=by: report(by) for by in ("n0", "n2")],
         "a return": [lambda: world.join("n1", world.incarnation("n1")), lambda: fill("n1")],
     }
     for name, steps in changes.items():

@@ -24,6 +24,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "cpu_cost": ("--rounds", "1"),
     "floor": (),
     "heaps": ("--minutes", "0.05"),
+    "heartbeats": ("3", "12"),
     "idle": ("--seconds", "1"),
     "large_results": ("--rounds", "2", "--memory-mib", "16", "--large-mib", "16"),
     "map_changes": ("3",),

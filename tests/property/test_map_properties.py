@@ -171,18 +171,18 @@ def check_state(state: MapState) -> None:
     check_copies(state.map)
     up = {m.id for m in state.map.members if m.state is NodeState.UP}
     present = [m for m in state.map.members if m.state is not NodeState.LEFT]
-    allowed_out = Guard.of(state.map).allowed_out(len(present))
+    allowed_out, observers = Guard.of(state.map).allowed_out(len(present)), state.map.observers
     assert [m.id for m in state.map.members] == sorted({m.id for m in state.map.members})
     for member in state.map.members:
         reporters = set(member.unreachable_by)
         assert len(reporters) == len(member.unreachable_by)
-        assert reporters <= up - {member.id}
+        assert reporters <= up.intersection(observers) - {member.id}
         assert member.id in up or not reporters
         assert set(member.lost_by) <= reporters
         # A member that is still filling, or is drained, also counts as out.
         is_full = sum(not m.serves for m in present if m is not member) >= allowed_out
         counting = member.lost_by if is_full else member.unreachable_by
-        assert 2 * len(counting) <= len(up) - 1 or not counting
+        assert 2 * len(counting) < len(observers) or not counting
         for record in member.tiers:
             if record.admin is AdminState.DRAINING:
                 assert member.id in up

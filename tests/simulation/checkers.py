@@ -68,6 +68,7 @@ if TYPE_CHECKING:
 __all__ = ["Call", "Checkers", "Violation"]
 
 MOST_DRIFT = 1e-3  # of a node's clock
+NO_LEASE = "voted out means without a lease"
 _NO_MAP = TierMap()
 _OF_CLIENTS = DATA | {Kind.WATCH_GET}
 
@@ -122,7 +123,7 @@ class Checkers:
         if new.version != old.version + 1 or new.ring_version < old.ring_version:
             raise Violation("versions grow", f"map {old.version} then {new.version}")
         if isinstance(command, ReportUnreachable):
-            self._judge_vote(old, command)
+            self._judge_vote(old, new, command)
         for ref, record in new.refs():
             was = old.record(ref)
             if was is None:
@@ -133,15 +134,32 @@ class Checkers:
             if record.health is Health.UP and was.health is not Health.UP:
                 self._judge_return(ref, command)
 
-    def _judge_vote(self, old: TierMap, command: ReportUnreachable) -> None:
+    def _judge_vote(self, old: TierMap, new: TierMap, command: ReportUnreachable) -> None:
         """A report has taken effect."""
-        about, by = old.member(command.node), old.member(command.by)
-        is_about = about is not None and about.incarnation == command.incarnation
+        by, named = old.member(command.by), set(command.about)
         is_by = by is not None and by.incarnation == command.by_incarnation
+        reported = [
+            was
+            for was, now in zip(old.members, new.members, strict=True)
+            if (command.by in now.unreachable_by and command.by not in was.unreachable_by)
+            or (now.state is not was.state and was.id in dict(named))
+        ]
+        is_about = named.issuperset((m.id, m.incarnation) for m in reported if m.id in dict(named))
         if not is_about or not is_by:
-            raise Violation(
-                "votes of this incarnation", f"{_brief(command)}\n  about {about} by {by}"
-            )
+            text = f"{_brief(command)}\n  about {reported} by {by}"
+            raise Violation("votes of this incarnation", text)
+        for node in self.nodes:
+            self._judge_lease(node, old, new)
+
+    def _judge_lease(self, node: SimNode, old: TierMap, new: TierMap) -> None:
+        """Whoever is voted out has no lease, if it knows the observers who vote."""
+        core: Any = node.core
+        was, now = old.member(node.name), new.member(node.name)
+        if core is None or was is None or now is None or was.state is now.state:
+            return
+        knows = core.view.incarnation == was.incarnation and core.view.observers == old.observers
+        if knows and node.clock() < core._lease.held_until:
+            raise Violation(NO_LEASE, f"{node.name} is {now.state}: {now.reason}")
 
     def _must_bump(self, ref: TierRef, command: Command) -> int:
         """1 if this applied command hides the tier's contents, else 0."""

@@ -63,5 +63,8 @@ class ControlSeat:
     def leave_feed(self) -> None:
         self._consensus.follow(self._name, False)
 
+    def suspect(self, node: str) -> None:
+        pass  # the model does not say which member a node follows
+
     def use_voters(self, state: MapState, is_ours: bool) -> None:
         self._consensus.use_voters(self._name, state, self._token)

@@ -326,6 +326,13 @@ class Nemesis:
         self._once(is_reported, heal_first)
         self._loop.after(0.2, lambda: cut_others() if self._is_on else None)
 
+    def _ousted(self) -> None:
+        """A node that has a lease is removed by force, and hears of it late."""
+        node = self._node()
+        self._consensus.hold_up(node.name, DOUBT_S)
+        self._operators.remove(node.name, force=True)
+        self._loop.after(DOUBT_S, lambda: self._operators.restore(node.name))
+
     def _slow(self) -> None:
         a, b = pair(self._loop, self._hosts)
         self._network.slow(a, b, self._loop.uniform(0.02, 0.6))

@@ -69,7 +69,8 @@ OF_A_BUSY_HOST = tuple(fault for fault in FAULTS if fault[0] in ("crash", "kill"
 ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10), ("restart_all", 3))
 PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 7))
-RARE = (("alone", 10), ("doubt", 10))  # scenarios that take thousands of worlds to arise by chance
+# scenarios that take thousands of worlds to arise by chance
+RARE = (("alone", 10), ("doubt", 10), ("ousted", 10))
 # the methods of `trials.Trials`
 TRIALS = ("stuck", "walled_in", "most_die", "minority", "recovery", "recovery_after_a_cut")
 OF_A_DOMAIN = (("crash_domain", 12), ("pause_domain", 6), ("isolate_domain", 6), ("stop_domain", 6))
@@ -135,6 +136,7 @@ class Plan:
     has_large_values: bool = False  # clients write and read values in chunks (`large_users`)
     evicts_large_values: bool = False  # the disks are too small for them
     work: tuple[str, ...] = ()  # what operators do by the book, one thing after the other
+    loses_domain: bool = False  # that of the victims, at the end (`lost_domain`)
     places: tuple[str, ...] = ()  # "ZONE/HOST" of each node; none: each has a machine of its own
     has_shards: bool = False  # the further nodes of a host are named like the shards of its first
 
@@ -401,13 +403,15 @@ def full_plan(plan: Plan) -> Plan:
 
 
 def many_plan(plan: Plan) -> Plan:
-    """Ten members, among which pings are rarer and changes of replicas wait."""
-    return replace(plan, nodes=10)
+    """Ten members, among which pings are rarer and changes of replicas wait. With an odd seed,
+    only three are observers at first."""
+    return replace(plan, nodes=10, voters=3 * (plan.seed % 2))
 
 
 def domains_plan(plan: Plan) -> Plan:
     """Nodes share hosts and zones, which fail as a whole. With an even seed all faults hit one
-    domain, and nothing may be lost; with an odd seed there are all other faults, too."""
+    domain, and nothing may be lost; with an odd seed there are all other faults, too. Up to a
+    quarter have their map on etcd."""
     random = Random(f"domains' plan {plan.seed}")
     voters, layout = random.choice(LAYOUTS)
     places = tuple(layout.split())
@@ -421,6 +425,9 @@ def domains_plan(plan: Plan) -> Plan:
         lost = random.choice([d for d in domains if 2 * domains[:voters].count(d) < voters])
         victims = tuple(f"n{i + 1}" for i, domain in enumerate(domains) if domain == lost)
         plan = replace(plan, victims=victims, faults=(*plan.faults, *OF_A_DOMAIN * 3))
+        plan = replace(plan, loses_domain=True)
+    if plan.seed % 8 >= 6 and len({place.partition("/")[0] or place for place in places}) >= 3:
+        plan, voters = replace(plan, is_on_etcd=True), 0
     return replace(
         plan,
         nodes=len(places),

@@ -21,7 +21,6 @@ from tiercluster.node.entries.tiering import SecondChance
 from tiercluster.node.failover.breaker import Breaker
 from tiercluster.node.failover.tier_health import LocalTier
 from tiercluster.node.failures import Failure
-from tiercluster.node.membership import serving_lease
 from tiercluster.node.membership.heartbeats import Heartbeats
 from tiercluster.node.membership.serving_lease import ServingLease
 from tiercluster.node.membership.slots import SlotOwnership
@@ -31,6 +30,7 @@ from tiercluster.node.tiers.blocks import record_of
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import machine
 
+from .checkers import NO_LEASE
 from .copies import OLDER
 from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
 from .planted_copies import COPY_BUGS
@@ -38,6 +38,7 @@ from .planted_domains import DOMAIN_BUGS
 from .planted_large import LARGE_BUGS
 from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
+from .planted_observers import OBSERVER_BUGS
 from .planted_probes import PROBE_BUGS
 from .planted_returns import RETURN_BUGS
 from .planted_stops import STOP_BUGS
@@ -50,7 +51,6 @@ from .planting import (
     STALE,
     WELL,
     Bug,
-    all_of,
     muted,
     only,
     set_to,
@@ -69,13 +69,17 @@ def _longer_lease(original: Any) -> Any:
 
 
 def _first_voters(original: Any) -> Any:
-    """Uses the voters of the settings, even after they have changed."""
+    """Counts the voters of the settings, even after they have changed."""
 
-    def other_voters(self: Any) -> Any:
+    def needed(self: Any) -> Any:
         settings = self._settings
-        return [node for node, _ in settings.peers] if settings.has_vote else original(self)
+        return len(settings.voters) // 2 if settings.has_vote else original(self)
 
-    return other_voters
+    return needed
+
+
+def _those_up(original: Any) -> Any:
+    return lambda self: len(self._observers) and (len(self._observers) + 1) // 2
 
 
 def _grants_all(original: Any) -> Any:
@@ -151,6 +155,7 @@ BUGS: dict[str, Bug] = (
     | RETURN_BUGS
     | STOP_BUGS
     | VOTER_BUGS
+    | OBSERVER_BUGS
     | {
         "no settling": Bug(
             set_to(SlotOwnership, "_has_confirmed", lambda self, member: True),
@@ -159,12 +164,12 @@ BUGS: dict[str, Bug] = (
             lags=0.3,
         ),
         "a lease too long": Bug(
-            wrapped(ServingLease, "_recompute", _longer_lease), 41, only(OWNER)
+            wrapped(ServingLease, "_recompute", _longer_lease), 41, only(NO_LEASE, OWNER)
         ),
         "grants to the reported": Bug(
             wrapped(Heartbeats, "answer_ping", _grants_all),
             23,
-            only(OWNER),
+            only(NO_LEASE),
             ("doubt",),
             every_s=3.0,
         ),
@@ -177,8 +182,8 @@ BUGS: dict[str, Bug] = (
                 "_is_voted_out",
                 lambda member, others, is_room: bool(member.unreachable_by),
             ),
-            23,
-            only(OWNER),
+            2,
+            only(NO_LEASE),
         ),
         "writes applied twice": Bug(
             set_to(RequestDedup, "knows", lambda self, client, rid: False), 6, only(COUNTED)
@@ -227,17 +232,14 @@ BUGS: dict[str, Bug] = (
         ),
         "no floors": Bug(NO_FLOORS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
         "a lease without voters": Bug(
-            all_of(
-                set_to(serving_lease, "voters_needed", lambda others, is_voter: 0),
-                set_to(SlotOwnership, "_may_be_leased", lambda self, old, new: False),
-            ),
+            wrapped(Heartbeats, "_needed", _those_up),
             2,
             only(OWNER),
             ("alone",),
             every_s=2.0,
         ),
         "a lease that counts the first voters": Bug(
-            wrapped(Heartbeats, "_other_voters", _first_voters),
+            wrapped(Heartbeats, "_needed", _first_voters),
             21,
             only(OWNER),
             ("alone",),

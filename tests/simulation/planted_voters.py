@@ -20,6 +20,10 @@ def _all_survive(original: Any) -> Any:
     return lambda tier_map, command: original(tier_map, replace(command, survivors=(command.node,)))
 
 
+def _by_most_members(original: Any) -> Any:
+    return lambda member, observers, tier_map: original(member, len(tier_map.present), tier_map)
+
+
 def _gives_up_all(original: Any) -> Any:
     return lambda self, nodes: original(self, list(self._streams))
 
@@ -29,7 +33,7 @@ COUNTS_AT_ONCE = all_of(
     set_to(machine, "_are_enough_ready", lambda waiting: True),
     set_to(NextVoters, "obstacle", lambda self, tier_map: ""),
 )
-ONLY_MOST = set_to(machine, "_is_lost_by_voters", lambda member, tier_map: False)
+ONLY_MOST = wrapped(machine, "_is_voted_out", _by_most_members)
 REMEMBERS = wrapped(machine, "recover_voters", _all_survive)
 
 VOTER_BUGS: dict[str, Bug] = {

@@ -260,8 +260,8 @@ class Operators:
         """Take tiers or a whole node out of service, if that is safe."""
         self.propose(Drain(**self._envelope(), node=node, tiers=tiers))
 
-    def remove(self, node: str) -> None:
-        self.propose(RemoveNode(**self._envelope(), node=node))
+    def remove(self, node: str, force: bool = False) -> None:
+        self.propose(RemoveNode(**self._envelope(), node=node, force=force))
 
     def stop_cluster(self) -> None:
         self.propose(StopCluster(**self._envelope()))

@@ -30,6 +30,7 @@ from .idle import IdleCluster
 from .large_users import LargeUsers, scaled_down
 from .lockers import Lockers, short_leases
 from .loop import Loop
+from .lost_domain import lose_domain
 from .near_reader import NearReader
 from .nemesis import Nemesis
 from .network import Network
@@ -191,6 +192,8 @@ class World:
             self._prove()
             if self.plan.ends_apart:
                 self._prove_apart()
+            if self.plan.loses_domain:
+                lose_domain(self)
             if self.plan.trial:
                 getattr(Trials(self), self.plan.trial)()
 

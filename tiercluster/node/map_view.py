@@ -10,14 +10,18 @@ class MapView:
     the shard reacts to a new map, so all of them read the same version."""
 
     def __init__(self, node: str, token: str, now: float = 0.0) -> None:
-        self._node = node
+        self.node = node
         self._token = token
         self.state = MapState()
         self.map = self.previous = self.state.map
         self.version = self.map.version
         self.applied_at = now  # monotonic seconds
         self.me: Member | None = None
+        self.incarnation = ""  # of this process, while it is UP
+        self.members: dict[str, Member] = {}
         self.others_up: list[str] = []
+        self.observers: tuple[str, ...] = ()
+        self.has_new_observers = False  # others than in the previous map
         self.predecessor = ""  # the token of this node's previous process
         self.last_replicated = -1  # the newest version that had replicas
         self._encoded = b""
@@ -26,7 +30,12 @@ class MapView:
         new = state.map
         self.previous = self.map
         self.state, self.map, self.version, self.applied_at = state, new, new.version, now
-        self.me = me = new.member(self._node)
+        self.members = {m.id: m for m in new.members}
+        self.me = me = self.members.get(self.node)
+        is_up = me is not None and me.state is NodeState.UP and me.process == self._token
+        self.incarnation = me.incarnation if me is not None and is_up else ""
+        before, self.observers = self.observers, new.observers
+        self.has_new_observers = before != self.observers
         self.others_up = [m.id for m in new.members if m.state is NodeState.UP and m is not me]
         if me is not None and me.process != self._token:
             self.predecessor = me.process

@@ -106,10 +106,12 @@ class PeerLatency:
 @dataclass(frozen=True, slots=True)
 class ShardTurn:
     """A turn of the shard's loop at ``at`` (monotonic seconds), reported with every heartbeat and
-    after each Withhold. ``withheld``: members that get no grant from now on. ``whole``: this node
+    after each Withhold. ``withheld``: members that get no grant from now on, and hold none but
+    those that were reported. ``whole``: this node
     has all entries that map ``version`` assigns to it. ``unreachable``: members that have stopped
     answering our pings or confirming our writes. ``is_news``: this report differs from the last.
-    ``is_full``: it is not whole, but has all entries that it has room for."""
+    ``is_full``: it is not whole, but has all entries that it has room for. ``patience``: the
+    shard's, which follows the observers' if this node is none."""
 
     at: float
     withheld: frozenset[str]
@@ -118,6 +120,7 @@ class ShardTurn:
     unreachable: frozenset[str] = frozenset()
     is_news: bool = True
     is_full: bool = False
+    patience: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -39,6 +39,7 @@ from .types import (
 )
 
 Tiers = Annotated[tuple[Tier, ...], Size(len(TIERS))]
+Incarnations = Annotated[tuple[tuple[NodeId, Id], ...], Size(MAX_MEMBERS)]  # with their members
 
 SLOW = "slow: "  # prefix of the reason of a TierFailed for a slow tier
 
@@ -131,26 +132,37 @@ class NodeStopped(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportUnreachable(CommandHeader):
-    """``by`` has not heard from ``node`` for the detector's timeout.
+    """The observer ``by`` has not heard from ``node`` for the detector's timeout, nor ``also`` from
+    those members. Each is judged by itself.
 
-    Reports by a majority of the other members that are UP make the node DOWN. ``by_incarnation`` is
-    the reporter's own incarnation: a report sent before the reporter restarted does not count. ""
-    skips the check. ``lost``: the silence has lasted several times the timeout. Such reports count
-    even if as many members are out as the guard allows."""
+    Reports by half of the observers make a node DOWN. ``by_incarnation`` is the reporter's own
+    incarnation: a report sent before the reporter restarted does not count. "" skips the check.
+    ``lost``: the silence has lasted several times the timeout. Such reports count even if as many
+    members are out as the guard allows."""
 
     node: NodeId
     incarnation: Id
     by_incarnation: Name = ""
     lost: bool = False
     evidence: Evidence = ()
+    also: Incarnations = ()
+
+    @property
+    def about(self) -> Incarnations:
+        return (self.node, self.incarnation), *self.also
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportReachable(CommandHeader):
-    """``by`` withdraws its report."""
+    """``by`` withdraws its report, and ``also`` those about other members."""
 
     node: NodeId
     incarnation: Id
+    also: Incarnations = ()
+
+    @property
+    def about(self) -> Incarnations:
+        return (self.node, self.incarnation), *self.also
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

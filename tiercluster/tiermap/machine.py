@@ -20,8 +20,10 @@ from __future__ import annotations
 
 import hashlib
 import math
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from operator import attrgetter
 from typing import TypeVar, assert_never
 
 from tiercluster.tiermap.encoding import encode_command
@@ -62,11 +64,13 @@ from .types import (
     LEAP,
     MAX_EVENTS,
     MAX_MEMBERS,
+    MAX_OBSERVERS,
     MAX_OUTCOMES,
     MAX_RIVAL_VERSION,
     MAX_VOTERS,
     NO_CHANGE,
     NO_STOP,
+    REMOVED_BY_FORCE,
     STOPPED,
     TIERS,
     AdminState,
@@ -87,10 +91,12 @@ from .types import (
     TierRef,
     VoterChange,
     brief,
+    half_of,
 )
 
 DIGEST_CHARS = 32
 SLOW_LEAVES = 2  # tiers of the class that stay in service when a slow one is taken out
+LEAST_DOMAINS = 3  # for a majority of the observers to outlive any one of them
 _ROUNDING = 1e-9  # a third of three is one, however the setting was rounded
 _MOVED_ON = "keys changed owner in version {}"
 _MOVE_KEYS = Drain, Drained, NodeFilled, Rebalanced, HandedOver, CopiesApart, CopiesTogether
@@ -187,7 +193,8 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     if verdict.after is None or verdict.after == before:
         return before
     version = max(before.version + 1, verdict.after.recovered_in)
-    settled = settle_stop(before, settle_reports(verdict.after), version)
+    voted = settle_reports(settle_observers(before, verdict.after))
+    settled = settle_stop(before, voted, version)
     earlier = {member.id: member for member in before.members}
     members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in settled.members)
     is_new_ring = (before.ring, _serving(before.members)) != (settled.ring, _serving(members))
@@ -383,7 +390,7 @@ def with_record(tier_map: TierMap, ref: TierRef, record: TierRecord) -> TierMap:
 
 # --- Nodes ----------------------------------------------------------------------------------------
 #
-#     (none) --NodeJoined--> UP --NodeStopped, a majority of reports--> DOWN --RemoveNode--> LEFT
+#     (none) --NodeJoined--> UP --NodeStopped, or enough reports------> DOWN --RemoveNode--> LEFT
 #                            ^--------------------NodeJoined--------------+ ^-Restore of the node--+
 
 
@@ -567,7 +574,8 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
         return noop(f"{member.id} has left already")
     if member.state is NodeState.UP and not command.force:
         return refused(f"{member.id} is UP: stop it first, or force the removal")
-    reason = brief(f"removed by {command.by}" if command.by else "removed")
+    removed = REMOVED_BY_FORCE if member.has_tier else "removed"
+    reason = brief(f"{removed} by {command.by}" if command.by else removed)
     after = with_member(tier_map, _gone(member, NodeState.LEFT, reason))
     return done(replace(after, voter_change=NO_CHANGE) if _is_change_hopeless(after) else after)
 
@@ -590,79 +598,127 @@ def _take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
 
 
 def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
+    reporter = tier_map.member(command.by)
+    refusal = _refusal_of_reporter(tier_map, reporter, command)
     # A report counts only against the incarnation that was silent:
     #   1. A dies. B and C propose their reports, which are delayed.
     #   2. A starts again, joins, and serves.
     #   3. The reports are committed. Unchecked, they would vote out a healthy member.
-    member = current_member(tier_map, command.node, command.incarnation)
+    named = (current_member(tier_map, *one) for one in command.about)
+    return _each(tier_map, [_reported(member, refusal, command) for member in named])
+
+
+def _refusal_of_reporter(
+    tier_map: TierMap, reporter: Member | None, command: ReportUnreachable
+) -> Verdict | None:
+    if reporter is None or reporter.state is not NodeState.UP:
+        return stale(f"{command.by or 'nobody'} is not another member that is UP")
+    if command.by_incarnation not in ("", reporter.incarnation):
+        return stale(f"{reporter.id} has joined as {reporter.incarnation} meanwhile")
+    return None if reporter.id in tier_map.observers else stale(f"{reporter.id} is no observer")
+
+
+def _reported(
+    member: Member | Verdict, refusal: Verdict | None, command: ReportUnreachable
+) -> Member | Verdict:
     if isinstance(member, Verdict):
         return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is {member.state} already")
-    reporter = tier_map.member(command.by)
-    if reporter is None or reporter is member or reporter.state is not NodeState.UP:
-        return stale(f"{command.by or 'nobody'} is not another member that is UP")
-    if command.by_incarnation not in ("", reporter.incarnation):
-        return stale(f"{reporter.id} has joined as {reporter.incarnation} meanwhile")
-    if reporter.id in (member.lost_by if command.lost else member.unreachable_by):
-        return noop(f"{reporter.id} has reported {member.id} already")
-    reports = tuple(sorted({*member.unreachable_by, reporter.id}))
-    lost_by = tuple(sorted({*member.lost_by, reporter.id})) if command.lost else member.lost_by
-    return done(with_member(tier_map, replace(member, unreachable_by=reports, lost_by=lost_by)))
+    if refusal is not None or command.by == member.id:
+        return refusal or stale(f"{command.by} is not another member that is UP")
+    if command.by in (member.lost_by if command.lost else member.unreachable_by):
+        return noop(f"{command.by} has reported {member.id} already")
+    reports = tuple(sorted({*member.unreachable_by, command.by}))
+    lost_by = tuple(sorted({*member.lost_by, command.by})) if command.lost else member.lost_by
+    return replace(member, unreachable_by=reports, lost_by=lost_by)
 
 
 def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
-    member = current_member(tier_map, command.node, command.incarnation)
+    named = (current_member(tier_map, *one) for one in command.about)
+    return _each(tier_map, [_withdrawn(member, command.by) for member in named])
+
+
+def _withdrawn(member: Member | Verdict, by: str) -> Member | Verdict:
     if isinstance(member, Verdict):
         return member
-    if command.by not in member.unreachable_by:
-        return noop(f"{command.by or 'nobody'} does not report {member.id} unreachable")
-    return done(with_member(tier_map, _without_reports_by({command.by}, member)))
+    if by not in member.unreachable_by:
+        return noop(f"{by or 'nobody'} does not report {member.id} unreachable")
+    return _without_reports_by({by}, member)
+
+
+def _each(tier_map: TierMap, results: list[Member | Verdict]) -> Verdict:
+    """The map with the members that have changed; the first verdict if none has."""
+    changed = {one.id: one for one in results if isinstance(one, Member)}
+    if not changed and isinstance(results[0], Verdict):
+        return results[0]
+    return done(replace(tier_map, members=tuple(changed.get(m.id, m) for m in tier_map.members)))
+
+
+def settle_observers(before: TierMap, after: TierMap) -> TierMap:
+    """On etcd, choose the observers anew when members come or go for good, or move."""
+    were, are = ([(m.id, m.host, m.zone) for m in one.present] for one in (before, after))
+    if were == are or not after.is_on_etcd:
+        return after
+    chosen = _chosen_observers(after.present)
+    return replace(after, members=tuple(replace(m, observes=m.id in chosen) for m in after.members))
+
+
+def _chosen_observers(members: Sequence[Member]) -> set[str]:
+    """Up to MAX_OBSERVERS, spread over zones or else hosts. Those that observe already come first.
+    If there are enough domains, none gets half of the seats."""
+    has_zones = len({m.domain for m in members}) >= LEAST_DOMAINS
+    domain: Callable[[Member], str] = attrgetter("domain" if has_zones else "machine")
+    rest = sorted(members, key=lambda m: (not m.observes, m.state is not NodeState.UP))
+    chosen: list[Member] = []
+    while rest and len(chosen) < MAX_OBSERVERS:
+        seats, on_host = Counter(map(domain, chosen)), Counter(m.machine for m in chosen)
+        chosen.append(min(rest, key=lambda m: (seats[domain(m)], on_host[m.machine])))
+        rest.remove(chosen[-1])
+    while len(seats := Counter(map(domain, chosen))) >= LEAST_DOMAINS:
+        if 2 * max(seats.values()) < len(chosen):
+            break
+        chosen.pop()
+    return {m.id for m in chosen}
 
 
 def settle_reports(tier_map: TierMap) -> TierMap:
-    """Forget reports by members that are not UP. Then vote out each member that a majority of the
-    other UP members reports, one at a time in the order of ids. If as many members are out as the
-    guard allows, only ``lost`` reports count: a busy host must not empty the cluster.
-
-    A member is also out when a majority of the voters has lost it. It needs a grant from one of
-    them (docs/protocol.md), and most other members may be dead, too."""
+    """Forget the reports of all but the observers that are UP. Then vote out each member that half
+    of all observers report, one at a time in the order of ids. If as many members are out as the
+    guard allows, only ``lost`` reports count: a busy host must not empty the cluster."""
+    observers = tier_map.observers
     while True:
-        up = {m.id for m in tier_map.members if m.state is NodeState.UP}
-        tier_map = _without_reports_of({m.id for m in tier_map.members} - up, tier_map)
+        others = {
+            m.id for m in tier_map.members if m.state is not NodeState.UP or m.id not in observers
+        }
+        tier_map = _without_reports_of(others, tier_map)
         accused = next(
-            (m for m in tier_map.members if _is_voted_out(m, len(up) - 1, tier_map)), None
+            (m for m in tier_map.members if _is_voted_out(m, len(observers), tier_map)), None
         )
         if accused is None:
             return tier_map
-        tier_map = with_member(tier_map, _voted_out(accused, len(up) - 1))
+        tier_map = with_member(tier_map, _voted_out(accused, observers))
 
 
-def _is_voted_out(member: Member, others: int, tier_map: TierMap) -> bool:
-    if member.state is not NodeState.UP or not member.unreachable_by:
+def _is_voted_out(member: Member, observers: int, tier_map: TierMap) -> bool:
+    needed = half_of(observers)
+    if member.state is not NodeState.UP or len(member.unreachable_by) < needed:
         return False
-    if 2 * len(member.unreachable_by) > others and _is_room_for(member, tier_map):
-        return True
-    return 2 * len(member.lost_by) > others or _is_lost_by_voters(member, tier_map)
-
-
-def _is_lost_by_voters(member: Member, tier_map: TierMap) -> bool:
-    voters = dict(tier_map.raft_voters)
-    return 2 * sum(node in voters for node in member.lost_by) > len(voters)
+    return len(member.lost_by) >= needed or _is_room_for(member, tier_map)
 
 
 def _is_room_for(member: Member, tier_map: TierMap) -> bool:
     """Whether the guard allows one more member to be out. Others that are drained or still filling
     count as out: this member may have the only copy of entries that they lack."""
     present = tier_map.present
-    out = sum(not m.serves for m in present if m is not member)
-    return out < Guard.of(tier_map).allowed_out(len(present))
+    out = [m for m in present if m is member or not m.serves]
+    return len(out) <= Guard.of(tier_map).allowed_out(len(present)) or is_one_fault(tier_map, out)
 
 
-def _voted_out(member: Member, others: int) -> Member:
-    named = ", ".join(member.unreachable_by[:5]) + (", …" if member.unreachable_by[5:] else "")
-    reason = f"unreachable for {len(member.unreachable_by)} of {others} other members ({named})"
-    return _gone(member, NodeState.DOWN, reason)
+def _voted_out(member: Member, observers: tuple[str, ...]) -> Member:
+    by, others = member.unreachable_by, len(observers) - (member.id in observers)
+    reason = f"unreachable for {len(by)} of its {others} observers ({', '.join(by)})"
+    return _gone(member, NodeState.DOWN, brief(reason))
 
 
 def _without_reports_of(nodes: set[str], tier_map: TierMap) -> TierMap:
@@ -1363,6 +1419,8 @@ class Guard:
        by default), however unequal the nodes are.
     3. Planned work, which can wait, leaves at least one usable tier in the cluster.
 
+    The first two do not apply while all of those tiers are in one host or zone: `is_one_fault`.
+
     A slow tier has a stricter rule: `refusal_of_slow`."""
 
     max_unavailable: float = DEFAULT_MAX_UNAVAILABLE
@@ -1391,6 +1449,8 @@ class Guard:
         if not set(are_out) - set(were_out):
             return ""
         members = after.present
+        if is_one_fault(after, [m for m in members if m.id in are_out]):
+            return ""
         allowed = self.allowed_out(len(members))
         if len(are_out) > allowed:
             return _too_many(tier, were_out, len(members), allowed)
@@ -1403,12 +1463,28 @@ class Guard:
         return ""
 
 
+def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
+    """Whether these members share a host or a zone that the cluster can do without, because it has
+    fewer than half of the observers. However many they are, they then count as one."""
+    ids = tier_map.observers
+    observers = [m for m in tier_map.members if m.id in ids]
+    for level in attrgetter("machine"), attrgetter("domain"):
+        shared = set(map(level, members))
+        if len(shared) == 1 and 2 * sum(level(m) in shared for m in observers) < len(ids):
+            return True
+    return False
+
+
 def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
     """The reason to keep a slow tier in service; empty if it may be taken out. A slow tier is
     better than none. So only one of a class is taken out at a time, only while no other of the
     class is out for any reason, and only if at least two others are left. A member that is still
-    filling counts as out: the slow tier may have the only copies of what it lacks."""
-    others = [member for member in tier_map.present if member.id != ref.node]
+    filling counts as out: the slow tier may have the only copies of what it lacks. Members of
+    the same host, which may share the disk, do not count if the cluster can do without that."""
+    slow = tier_map.member(ref.node)
+    beside = [m for m in tier_map.present if slow is not None and m.machine == slow.machine]
+    together = {m.id for m in beside} if is_one_fault(tier_map, beside) else {ref.node}
+    others = [member for member in tier_map.present if member.id not in together]
     for member in others:
         if lack := _lack_of(member, ref.tier):
             return f"{member.id}/{ref.tier} is {lack}; a slow tier stays unless all others are in"

@@ -26,6 +26,7 @@ from tiercluster.codec import Range, Size
 
 MAX_MEMBERS = 1024  # including LEFT ones; the one that left first makes room for a new one
 MAX_VOTERS = 7  # each change of the map waits for a majority of them
+MAX_OBSERVERS = 5  # on etcd; every member pings each of them
 MAX_EVENTS = 1000
 MAX_OUTCOMES = 1024
 MAX_NODE_ID_CHARS = 64
@@ -48,6 +49,7 @@ FORCED = "drain forced"  # reason of a DRAINING tier that waits for no other cop
 LEAP = 10_000  # versions, at a recovery: more than the lost voters can have decided unseen
 CLUSTER = "cluster"  # in place of a node, in the events of a stop and a start of all
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
+REMOVED_BY_FORCE = "removed while UP"  # so begins the reason of one that may have had a lease
 
 _NODE_ID = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NODE_ID_CHARS - 1}}}", re.ASCII)
 _DOMAIN = re.compile(rf"[A-Za-z0-9._-]{{0,{MAX_ID_BYTES}}}", re.ASCII)
@@ -262,7 +264,7 @@ class Member:
     weight: Weight = 1.0
     state: NodeState = NodeState.UP
     incarnation: Name = ""  # unique for each start and each rejoin
-    unreachable_by: NodeIds = ()  # members that report it unreachable, sorted
+    unreachable_by: NodeIds = ()  # observers that report it unreachable, sorted
     lost_by: NodeIds = ()  # the subset that reports it ``lost``
     reason: Reason = ""
     since_version: Count = 0
@@ -277,6 +279,7 @@ class Member:
     redis_port: Port = 0  # for Redis Cluster clients, at the host of ``address``; 0: none
     stopping: bool = False  # it is UP, and was asked to stop
     disk_of: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
+    observes: bool = False  # on etcd: it is one of `TierMap.observers`
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -378,6 +381,11 @@ def are_strangers(founded: str, other: str) -> bool:
     """Whether two maps, given by `TierMap.founded`, are of different clusters. A map that nobody
     has joined may become any."""
     return bool(founded and other) and founded != other
+
+
+def half_of(observers: int) -> int:
+    """The fewest observers that include one of every majority."""
+    return (observers + 1) // 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -552,6 +560,14 @@ class TierMap:
         return tuple(
             sorted((dict(self.first_voters) | {m.id: m.raft for m in self.voters}).items())
         )
+
+    @property
+    def observers(self) -> tuple[str, ...]:
+        """The nodes that grant leases and report silent members, UP or not: the voters, or on etcd
+        a few members in their place. All members, in a map that names neither."""
+        voters = [node for node, _ in self.raft_voters]
+        named = voters or [m.id for m in self.members if m.votes or m.observes]
+        return tuple(named or [m.id for m in self.present])
 
     @property
     def serving(self) -> tuple[Member, ...]:

@@ -368,7 +368,7 @@ class EventList(Result):
 @message
 class Pong(Result):
     """``lease_ms``: how long the sender of the ping may serve, counted from when it sent the ping;
-    0: this answer grants no lease. ``long_ms`` is as in Ping, ``founded`` as in the map."""
+    0: this answer grants no lease. ``awaits`` is as in Ping, ``founded`` as in the map."""
 
     node: str
     incarnation: str
@@ -376,7 +376,7 @@ class Pong(Result):
     map_version: int
     digest: str
     lease_ms: Unsigned
-    long_ms: Unsigned = 0
+    awaits: bool = False
     founded: str = ""
 
 
@@ -552,10 +552,12 @@ class Hello(Fields):
 @message
 class Subscribe(Fields):
     """Push map changes to this connection from ``version`` on; renewed every few seconds.
-    ``replay``: first push each change since then, if the member still has them."""
+    ``replay``: first push each change since then, if the member still has them. ``digest``: of
+    that version. If the member has the same map, it answers with a `MapUpdate` without data."""
 
     version: int
     replay: bool = False
+    digest: str = ""
 
 
 @message
@@ -620,9 +622,9 @@ class Probe(Fields):
 class Ping(Fields):
     """``sent_ms``: on the sender's clock, returned in the Pong; ``map_version``: of the map that
     the sender's shard has applied; ``whole``: the sender has all entries that this map assigns to
-    it; ``long_ms``: how long unusually long leases may still be in force, as far as the sender
-    knows; ``hands_over``: it was asked to stop, and waits until the others are whole;
-    ``lacking``: how many of its slots are incomplete."""
+    it; ``awaits``: it is no observer, or cannot confirm yet that slots may settle under this
+    map; ``hands_over``: it was asked to stop, and waits until the others are whole;
+    ``lacking``: how many of its slots are incomplete; ``asks``: it wants a ping in return."""
 
     node: str
     incarnation: str
@@ -631,9 +633,10 @@ class Ping(Fields):
     digest: str
     leaving: bool
     whole: bool = False
-    long_ms: Unsigned = 0
+    awaits: bool = False
     hands_over: bool = False
     lacking: Unsigned = 0
+    asks: bool = False
 
 
 @message

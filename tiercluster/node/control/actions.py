@@ -49,6 +49,13 @@ class LeaveFeed:
 
 
 @dataclass(frozen=True, slots=True)
+class Suspect:
+    """This member does not answer our pings: do not wait for maps from it."""
+
+    node: str
+
+
+@dataclass(frozen=True, slots=True)
 class UseVoters:
     """The map has news of the voters: vote with them, follow them, or learn to be one.
     ``is_ours``: this process has made the map, so it can have promised nothing under it."""
@@ -90,6 +97,7 @@ Action = (
     | AskBarrier
     | FollowFeed
     | LeaveFeed
+    | Suspect
     | UseVoters
     | BecomeReady
     | Finish

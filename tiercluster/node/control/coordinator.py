@@ -61,6 +61,7 @@ from .actions import (
     Log,
     ProposeFrame,
     StopRequested,
+    Suspect,
     TellShard,
     UseVoters,
     log,
@@ -164,6 +165,8 @@ class Coordinator:
             self._lifecycle.shard_turned(now)
             mine = self._lifecycle.incarnation
             self._rebalance.note(self._settings.id, mine, event.version, event.whole)
+            if not self._consensus.is_voting:
+                self._actions += map(Suspect, sorted(event.unreachable))
             return self._drain_actions()
         if isinstance(event, PeerLatency):
             self._slow.peer_measured(event, now)

@@ -1,4 +1,4 @@
-"""Finds the members whose pings have stopped, withholds their grants, and reports them. Pure.
+"""An observer finds the members whose pings have stopped, and reports them. Pure.
 
     HEARD --silent for almost the timeout--> WITHHELD --for the whole timeout--> REPORTED
     HEARD --its ping says that it leaves--> STOPPED
@@ -8,6 +8,8 @@
 The timeout is ``down_after_s``, and longer on a busy host (`membership.patience`). The order keeps
 serving leases safe: first we stop granting, then the last grant ends, then we report. Grants resume
 only when the map shows no report of ours, and none is in flight.
+
+Members that fall silent together, as those of one host do, are reported in one command.
 
 A member whose map stays behind ours serves nothing: no grant under a newer map counts for it. After
 STUCK_S its pings no longer count here, so it is reported like a silent one.
@@ -19,7 +21,7 @@ answers (decision 0034).
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from tiercluster.node.membership.patience import Patience
 from tiercluster.node.messages import PingReceived, ShardTurn
@@ -39,7 +41,7 @@ from .proposals import Proposal
 LOST = 4.0  # times the silence that a report requires
 LEAD_S = 0.05  # how long grants are withheld before the report
 STUCK_S = 5.0  # enough for a follower to give up two members and hear a third
-ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
+TOGETHER = 0.5  # of the timeout: silences that began within it are reported together
 
 _Command = ReportUnreachable | ReportReachable | NodeStopped
 
@@ -49,7 +51,6 @@ class _Peer:
     incarnation: str
     heard_at: float
     leased_until: float = 0.0  # by our grants
-    alone_until: float = 0.0  # it may not know of this node, and then needs no grants
     is_leaving: bool = False
     is_silent: bool = False  # found silent, and not heard from since
     version: int = 0  # of its map
@@ -65,6 +66,8 @@ class FailureDetector:
         self._settings = settings
         self._node = node
         self._incarnation = ""  # of this node, while it is UP
+        self._map: TierMap | None = None
+        self._others: list[Member] = []  # that are UP, if this node is an observer
         self._peers: dict[str, _Peer] = {}
         self._patience = Patience(settings)
         self._ticked_at: float | None = None
@@ -107,7 +110,7 @@ class FailureDetector:
         self._patience.silence_ended(at - peer.heard_at, at)
         peer.heard_at = max(peer.heard_at, at)
         peer.leased_until = max(peer.leased_until, ping.leased_until)
-        peer.is_silent, peer.alone_until = False, 0.0
+        peer.is_silent = False
 
     def shard_turned(self, turn: ShardTurn) -> float:
         """Returns how long the shard was stalled, or 0. Pings arrive through its loop."""
@@ -131,43 +134,51 @@ class FailureDetector:
     def tick(self, now: float, tier_map: TierMap, in_flight: frozenset[str]) -> float:
         """``in_flight``: the members about whom a report of ours has no outcome yet. Returns how
         long the control worker was stalled, or 0."""
-        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
-        self._use_members(others, tier_map, now)
+        if tier_map is not self._map:
+            self._use_map(tier_map, now)
         stalled_s = self._notice_stall(self._ticked_at, now)
         self._ticked_at = now
         self.patience = self._patience.factor(now)
-        self.withheld = frozenset(m.id for m in others if self._is_withheld(m, now, in_flight))
-        commands = (self._command(m, now) for m in others if m.id not in in_flight)
-        self.proposals = [self._proposal(command) for command in commands if command is not None]
+        withheld = [m for m in self._others if self._is_withheld(m, now, in_flight)]
+        self.withheld = frozenset(m.id for m in withheld)
+        found = (self._command(m, now) for m in withheld if m.id not in in_flight)
+        commands = [command for command in found if command is not None]
+        if commands and self._expects_more(commands, now):
+            commands = [c for c in commands if not isinstance(c, ReportUnreachable) or c.lost]
+        self.proposals = [self._proposal(command) for command in _merged(commands)]
         return stalled_s
 
-    def _use_members(self, others: list[Member], tier_map: TierMap, now: float) -> None:
-        """Start a fresh timer for a member that has just come UP, or for all if this node has:
-        before that, nobody pings us."""
+    def _use_map(self, tier_map: TierMap, now: float) -> None:
+        """Start a fresh timer for a member that has just come UP, or for all if this node has, or
+        has become an observer: before that, nobody pings us."""
         me = tier_map.member(self._node)
         incarnation = me.incarnation if me is not None and me.state is NodeState.UP else ""
         if incarnation != self._incarnation:
             self._incarnation, self._peers = incarnation, {}
-        peers = {}
-        for member in others:
-            peer = self._peers.get(member.id)
-            if peer is None or peer.incarnation != member.incarnation:
-                peer = _Peer(member.incarnation, now)
-                # With etcd a node can join without the knowledge of the only member:
-                # 1. A is alone in the map, so its lease needs no grants.
-                # 2. B joins through etcd. A is late with that map, and does not ping B.
-                # 3. B reports A, which is a majority of the others, and takes over while A serves.
-                # So B waits until A has either pinged it or noticed that it has lost etcd.
-                if me and member.since_version < me.since_version and tier_map.is_on_etcd:
-                    peer.alone_until = now + ETCD_BLIND_S
-            peers[member.id] = peer
-        self._peers = peers
+        members = tier_map.members if self._node in tier_map.observers else ()
+        self._map, known = tier_map, self._peers
+        self._others = [m for m in members if m.state is NodeState.UP and m is not me]
+        self._peers = {m.id: _Peer(m.incarnation, now) for m in self._others}
+        for node, peer in known.items():
+            if node in self._peers and self._peers[node].incarnation == peer.incarnation:
+                self._peers[node] = peer
+
+    def _expects_more(self, commands: list[_Command], now: float) -> bool:
+        """Whether first reports should wait for a member that is about to be reported, too. The
+        members of a dead host were last heard at different times, and each map costs all work."""
+        first = [c.node for c in commands if isinstance(c, ReportUnreachable) and not c.lost]
+        if not first:
+            return False
+        since, span_s = min(self._peers[n].heard_at for n in first), TOGETHER * self._timeout_s
+        return now < since + self._timeout_s + span_s and any(
+            since <= peer.heard_at < since + span_s and not peer.is_silent
+            for peer in self._peers.values()
+        )
 
     def _is_overdue(self, member: Member, now: float) -> bool:
         peer = self._peers[member.id]
         # Silence alone is not enough: our patience may have fallen since we granted a long lease.
-        serves_until = max(peer.leased_until, peer.alone_until)
-        is_silent = now - peer.heard_at > self._timeout_s and now > serves_until + LEAD_S
+        is_silent = now - peer.heard_at > self._timeout_s and now > peer.leased_until + LEAD_S
         return is_silent or (peer.is_leaving and not member.handed_over)
 
     def _is_withheld(self, member: Member, now: float, in_flight: frozenset[str]) -> bool:
@@ -218,3 +229,16 @@ class FailureDetector:
         is_lost = isinstance(command, ReportUnreachable) and command.lost
         key = type(command).__name__, command.incarnation, self._incarnation, is_lost
         return Proposal(f"peer:{command.node}", key, command)
+
+
+def _merged(commands: list[_Command]) -> list[_Command]:
+    """One command for all reports of a kind, and one for all withdrawals."""
+    merged: list[_Command] = [c for c in commands if isinstance(c, NodeStopped)]
+    kinds: dict[bool | None, list[ReportUnreachable | ReportReachable]] = {}
+    for command in commands:
+        if not isinstance(command, NodeStopped):
+            lost = command.lost if isinstance(command, ReportUnreachable) else None
+            kinds.setdefault(lost, []).append(command)
+    for first, *rest in kinds.values():
+        merged.append(replace(first, also=tuple((c.node, c.incarnation) for c in rest)))
+    return merged

@@ -49,7 +49,6 @@ from tiercluster.tiermap import (
     NodeState,
     Outcome,
     OutcomeCode,
-    ReportUnreachable,
     TierMap,
     are_strangers,
     decode_command,
@@ -68,7 +67,7 @@ OWN_BARRIER = "barrier:"  # id prefix of this node's own barriers
 # Any other status means that the command is undecided, and has to be proposed again.
 _OUTCOMES = {Status.REFUSED: OutcomeCode.REFUSED, Status.UNKNOWN_REF: OutcomeCode.UNKNOWN}
 
-_decoded = lru_cache(1)(decode_map)  # each renewal of the subscription brings the map again
+_decoded = lru_cache(1)(decode_map)  # a map is read twice: whose it is, and what it says
 
 
 class MemberLink(Protocol):
@@ -131,7 +130,8 @@ class Follower:
         if not is_up:
             self._upstream.disconnected()
         if is_new or now - self._renewed_at > RENEW_S:
-            subscribe = Subscribe(self._followed.map.version, replay=True)
+            known = self._followed.map
+            subscribe = Subscribe(known.version, True, known.digest if self._is_ours else "")
             if self._send(Kind.SUBSCRIBE, subscribe) and self._send(Kind.STATUS, StatusQuery()):
                 self._renewed_at = now
 
@@ -141,6 +141,10 @@ class Follower:
             self._follow_next(now)
         for rid in [rid for rid, proposal in self._proposals.items() if proposal.until < now]:
             self._failed(self._proposals.pop(rid))
+
+    def suspected(self, node: str, now: float) -> None:
+        """That member does not answer this node's pings."""
+        self._upstream.suspected(node, now)
 
     def _follow_next(self, now: float) -> None:
         if self._address is not None:
@@ -172,8 +176,6 @@ class Follower:
         if any(proposal.frame == frame for proposal in self._proposals.values()):
             return  # the member retries it already; our retries would multiply the load
         command = decode_command(frame)
-        if isinstance(command, ReportUnreachable):
-            self._upstream.suspected(command.node, now)
         _, is_own, token = command.id.partition(OWN_BARRIER)
         barrier = token if is_own else ""  # an operator's barrier is an ordinary command
         self._send_proposal(_Proposal(now + PROPOSAL_S, command.id, barrier, frame))
@@ -216,7 +218,7 @@ class Follower:
 
     def _reply_received(self, reply: Reply, now: float) -> None:
         match reply.fields:
-            case MapUpdate():
+            case MapUpdate(data=data) if data:  # without: we have its map
                 self._map_received(reply.fields)
             case EventList(frames):
                 self._followed.remember(events=tuple(map(decode_event, frames)))
@@ -348,7 +350,7 @@ class FollowedMap:
 class Upstream:
     """Chooses the member to follow, and when to switch (``leave_at``). ``node``: the follower's id.
 
-    A follower reports and learns of failures through that member. If the member itself fails, the
+    A follower learns of failures through that member. If the member itself fails, the
     failover waits until the follower has found another.
     """
 
@@ -398,7 +400,7 @@ class Upstream:
             self.leave_at = -math.inf
 
     def suspected(self, member: str, now: float) -> None:
-        """This node reports a member as silent. A node that suspects all of them must still stay
+        """This node finds a member silent. A node that suspects all of them must still stay
         with one for long enough to get an answer."""
         if member == self._member and now - self._suspected_at > SILENCE_S:
             self._suspected_at, self.leave_at = now, -math.inf

@@ -409,7 +409,7 @@ class Lifecycle:
         if me is not None and me.stopping:
             busy = (m for m in tier_map.up if m.stopping and not tier_map.stop.report_of(m))
             wait_s = ELECTION_S
-            if any(member.id not in silent for member in busy):
+            if any(m.id not in silent and not m.unreachable_by for m in busy):
                 self._needed_at = now
         if now < self._needed_at + wait_s and quorum_lost_s <= ELECTION_S:
             return []

@@ -22,6 +22,7 @@ from .actions import (
     LeaveFeed,
     Log,
     ProposeFrame,
+    Suspect,
     TellShard,
     UseVoters,
 )
@@ -101,6 +102,8 @@ class ControlLoop:
                     self._consensus.follow_feed(state, first, anew)
                 case LeaveFeed():
                     self._consensus.leave_feed()
+                case Suspect(node):
+                    self._consensus.suspect(node)
                 case UseVoters(state, is_ours):
                     self._consensus.use_voters(state, is_ours)
                 case BecomeReady():

@@ -37,6 +37,7 @@ class MemberFeed(Source, Protocol):
     """The feed of another member, for a node that does not vote."""
 
     def use_keys(self, keys: NodeKeys) -> None: ...
+    def suspect(self, node: str) -> None: ...
 
 
 class RaftWorkerMaker(Protocol):
@@ -113,6 +114,11 @@ class Consensus:
             self._feed = self._make_feed(state, first)
             self._feed.cut_off(self._cut_until)
             self._feed.start()
+
+    def suspect(self, node: str) -> None:
+        """That member is silent: if it is the one followed, turn to another."""
+        if self._feed is not None:
+            self._feed.suspect(node)
 
     def leave_feed(self) -> None:
         """The Raft worker takes part again: stop the feed."""

@@ -65,7 +65,8 @@ class Proposer:
     def reports_in_flight(self) -> frozenset[str]:
         """Members about whom a report is in flight."""
         commands = (p.command for p in self._in_flight.values())
-        return frozenset(c.node for c in commands if isinstance(c, ReportUnreachable))
+        reports = (c for c in commands if isinstance(c, ReportUnreachable))
+        return frozenset(node for report in reports for node, _ in report.about)
 
     def applied(self, state: MapState, now: float) -> list[Settled]:
         """The wanted commands whose outcome this state shows."""
@@ -132,4 +133,6 @@ def facts_of(command: Command) -> dict[str, object]:
         value = getattr(command, name, None)
         if value is not None:
             facts[name] = str(value)
+    if also := getattr(command, "also", ()):
+        facts["also"] = ", ".join(node for node, _ in also)
     return facts | {"id": command.id, "evidence": dict(getattr(command, "evidence", ()))}

@@ -43,6 +43,7 @@ class ReplicaHealth:
         self._apart: frozenset[str] = frozenset()  # from this node, in the last map seen
         self._damper = ReplicaDamper()
         self._is_whole = self._is_full = False
+        self._patience = 1.0
         self._shard_version = 0  # of the map in the shard's last report
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is filling
         self._phase_version, self._phase_at = 0, 0.0
@@ -50,13 +51,14 @@ class ReplicaHealth:
     def shard_turned(self, turn: ShardTurn) -> None:
         self._shard_version = turn.version
         self._unreachable, self._is_whole = turn.unreachable, turn.whole
-        self._is_full = turn.is_full
+        self._is_full, self._patience = turn.is_full, turn.patience
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
         self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
     def without_quorum(self, now: float) -> None:
         """All may have stalled together. Their silence counts from when the quorum is back."""
         self._silent_since = dict.fromkeys(self._silent_since, now)
+        self._damper.without_quorum()
 
     def proposals(
         self,
@@ -91,7 +93,7 @@ class ReplicaHealth:
         # 3. The proposal is committed, and it would own its keys without their entries.
         if me.catching_up and me.serves and self._has_all(me, tier_map):
             changes.append(self._filled(tier_map, me))
-        return found + self._damper.due(changes, tier_map, patience, now)
+        return found + self._damper.due(changes, tier_map, max(patience, self._patience), now)
 
     def _filled(self, tier_map: TierMap, me: Member) -> Proposal:
         # The command names the version of which it is true:
@@ -155,7 +157,9 @@ class ReplicaHealth:
         # 2. It reaches the leader again before it reaches them, and puts them apart.
         # 3. They discard their copies, it is voted out, and its keys are lost.
         # With Raft the map shows their reports by step 2. On etcd it can commit before they do.
-        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
+        # Only the observers tell: the members of our own host would answer anyway.
+        observers = set(tier_map.observers) - {self._node}
+        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id in observers]
         is_suspected = tier_map.is_on_etcd or bool(me.unreachable_by)
         return is_suspected and 2 * sum(map(self._is_out, others)) > len(others)
 
@@ -201,6 +205,10 @@ class ReplicaDamper:
     def __init__(self) -> None:
         self._version, self._version_at = 0, 0.0
         self._wanted_at: dict[tuple[str, Hashable], float] = {}
+
+    def without_quorum(self) -> None:
+        """The map does not rest while it cannot change: the votes on dead members are to come."""
+        self._wanted_at.clear()
 
     def due(
         self, proposals: list[Proposal], tier_map: TierMap, patience: float, now: float

@@ -401,8 +401,8 @@ def _advice_on_silence(view: View, member: Member) -> str:
     advice = "check its process, its log and the network between here and there"
     if not member.unreachable_by:
         return advice
-    up = sum(m.state is NodeState.UP for m in view.map.members)
-    if 2 * len(view.statuses) <= up and view.has_quorum:
+    observers = view.map.observers
+    if 2 * sum(node in view.statuses for node in observers) < len(observers) and view.has_quorum:
         way_out = f"`tiercluster node remove {member.id} --force`"
         return f"{advice}; too few are left to mark it DOWN, so if it is dead: {way_out}"
     return advice

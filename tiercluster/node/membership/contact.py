@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Collection, Iterable
 
 CATCHING_UP = 8.0  # times the usual patience with a replica
 _NO_MAP = 0, -math.inf
 
 
 class Contact:
-    """For each other member that is UP: its last pong, its clock, and whether it is whole."""
+    """For each other member that is UP: its last pong, its clock, and whether it is whole.
+
+    Only a member that is *watched* can be silent. A ping begins that, and an answer ends it unless
+    this node goes on depending on the member."""
 
     def __init__(self) -> None:
-        self._heard: dict[str, float] = {}  # by member
+        self._heard: dict[str, float] = {}  # by member that is watched
+        self._asked: set[str] = set()  # those that owe an answer
         self._incarnations: dict[str, str] = {}
         self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
         self._offsets: dict[str, float] = {}  # by member: its clock minus ours
@@ -25,10 +30,10 @@ class Contact:
         if version != self._version:
             self._version, self._version_at = version, now
         known, self._incarnations = self._incarnations, incarnations
-        self._heard = {
-            node: self._heard.get(node, now) if known.get(node) == incarnation else now
-            for node, incarnation in incarnations.items()
-        }
+        same = {node for node, one in incarnations.items() if known.get(node) == one}
+        self._heard = {node: at for node, at in self._heard.items() if node in same}
+        self._asked &= same
+        self.expect([node for node in incarnations if node not in same], now)
         self._maps = {node: seen for node, seen in self._maps.items() if node in incarnations}
         self._offsets = {n: s for n, s in self._offsets.items() if known[n] == incarnations.get(n)}
         self.whole_in = {n: v for n, v in self.whole_in.items() if n in incarnations}
@@ -40,14 +45,28 @@ class Contact:
         if hands_over:
             self.handing_over.add(node)
 
-    def clear(self) -> None:
+    def clear(self, now: float) -> None:
         """Reset for a new incarnation of this node, which has pinged nobody yet."""
         self._heard.clear()
+        self.expect(self._incarnations, now)
+
+    def expect(self, nodes: Iterable[str], now: float) -> None:
+        """Watch these members until they answer a ping."""
+        for node in nodes:
+            if node in self._incarnations:
+                self._heard.setdefault(node, now)
+                self._asked.add(node)
+
+    def watched(self, needed: Collection[str]) -> list[str]:
+        """The members to ping: those ``needed``, and those that owe an answer."""
+        self._heard = {n: at for n, at in self._heard.items() if n in needed or n in self._asked}
+        return list(dict.fromkeys([*needed, *self._heard]))
 
     def pong_received(self, node: str, now: float, map_version: int = 0) -> None:
         """The member has answered."""
         if node in self._heard:
             self._heard[node] = now
+            self._asked.discard(node)
             if map_version > self._maps.get(node, _NO_MAP)[0]:
                 self._maps[node] = map_version, now
 

@@ -1,18 +1,22 @@
 """The pings that members exchange, and everything that travels with them. Pure.
 
-    A --Ping(its map, its clock)--> B       B's failure detector hears A
+    A --Ping(its map, its clock)--> B       if B is an observer, its failure detector hears A
     A <--Pong(its map, a grant)---- B       A's serving lease grows, and A has contact with B
 
-Both messages confirm a map, which lets a new owner's slots settle (`slots`). `Heartbeats` sends and
-answers them. `Pulse` says when the next heartbeat is, `Renewals` who is pinged at it, and `Grants`
-how long a lease this node grants. Times are monotonic seconds.
+A member pings the observers, and those that it waits for. All others it pings in turn, a few at a
+time, so that its cost does not grow with the cluster (decision 0042).
+
+An observer's messages confirm a map, which lets a new owner's slots settle (`grants`, `slots`).
+`Heartbeats` sends and answers them. `Pulse` says when the next heartbeat is, and `Renewals` whose
+grants are due at it. Times are monotonic seconds.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
 from contextlib import suppress
+from heapq import nsmallest
+from zlib import crc32
 
 from tiercluster.addresses import split
 from tiercluster.cluster.protocol.messages import (
@@ -34,23 +38,26 @@ from tiercluster.node.messages import Overruled, PeerLatency, PingReceived, Riva
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import DetectorSettings, NodeSettings
-from tiercluster.tiermap import TIERS, History, NodeState, Tier, are_strangers
+from tiercluster.tiermap import TIERS, AdminState, History, Member, NodeState, Tier, are_strangers
 from tiercluster.tiermap.types import LEAP
 
+from .grants import Grants
 from .patience import LONGEST, MANY
-from .serving_lease import ServingLease
+from .serving_lease import ServingLease, grants_needed
 from .slots import SlotOwnership
 
-MOST_LONG_MS = 600_000  # that another member is believed; far above any lease
+MOST_ASKED = 16  # members at one heartbeat, by a node that waits for all to be whole
+IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
+COMPARED = 8  # members that get our latencies
 QUIET_S = 5.0
 ROUNDED_S = 0.001  # leases travel as whole milliseconds
 LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet pace
 
 
 class Heartbeats:
-    """Pings the other members and grants them leases. Their messages update the lease, the slot
-    ownership and the control worker. ``withheld``: members that get no grant; if ``may_grant`` is
-    False, none does."""
+    """Pings the observers and, as one of them, grants leases. The messages update the lease, the
+    slot ownership and the control worker. ``withheld``: members that get no grant; if ``may_grant``
+    is False, none does. ``has_news``: `send_news` is due."""
 
     def __init__(
         self,
@@ -61,6 +68,7 @@ class Heartbeats:
         ownership: SlotOwnership,
         sender: ReplicationSender,
         replica_state: ReplicaState,
+        now: float,
     ) -> None:
         self._settings = settings
         self._outbox = outbox
@@ -69,42 +77,72 @@ class Heartbeats:
         self._sender = sender
         self._replica_state = replica_state
         self._view = view
-        self._grants = Grants(settings.detector)
+        self._grants = Grants(settings.detector, view, now)
         self._renewals = Renewals(settings.detector)
+        self._observers: list[str] = []  # the others that are UP
+        self._apart: list[str] = []  # from this node
+        self._neighbours: list[str] = []  # all others that are UP, the nearest first
+        self._is_waiting_for_all = self._tells_all = self.has_news = False
+        self._in_turn_at = now + IN_TURN_S
+        self._patience = 1.0
+        self._patience_of: dict[str, float] = {}  # by observer, as its last grant showed it
         self.withheld: frozenset[str] = frozenset()
         self.may_grant = False
         self.is_leaving = self.hands_over = False
 
     def update_members(self, now: float) -> None:
-        """Forget the grants of members that have left or restarted with the newest map."""
-        new, others = self._view.map, self._view.others_up
-        before = {m.id: m.incarnation for m in self._view.previous.members}
+        """Take the view's new map; call this before the slot ownership does."""
+        view, new, node = self._view, self._view.map, self._settings.id
+        before = {m.id: m.incarnation for m in view.previous.members}
         joined = [m for m in new.members if before.get(m.id) != m.incarnation]
-        self._grants.use_members(others, [m.id for m in joined])
-        self._renewals.keep(set(others).difference(m.id for m in joined))
+        self._observers = [one for one in view.others_up if one in view.observers]
+        self._apart = [one for one in view.others_up if node in view.members[one].apart]
+        self._neighbours = neighbours(node, view.others_up)
+        self._is_waiting_for_all = self._waits_for_all()
+        self._patience_of = {n: f for n, f in self._patience_of.items() if n in self._observers}
+        self._renewals.keep(set(view.others_up).difference(m.id for m in joined))
         for member in joined:
             self._lease.joined(member.id, member.since_version)
-        if voters := new.raft_voters:
-            self._lease.is_voter = self._settings.id in dict(voters)
-        self._lease.use_map(new.version, others, now, self._other_voters(), new.is_on_etcd)
+        self._lease.use_map(new.version, self._observers, self._needed(), now, new.is_on_etcd)
+        self._grants.use_map(now)
+        self._confirm(now)
+        self.has_news |= view.has_new_observers or new.ring_version != view.previous.ring_version
+        self.has_news |= any(member.id in self._observers for member in joined)
+
+    def _needed(self) -> int:
+        """How many grants the lease needs."""
+        view = self._view
+        if self._settings.follows and not view.map.voters:
+            return len(view.observers) + 1  # none of the voters has joined yet
+        return grants_needed(len(view.observers), self._settings.id in view.observers)
+
+    def _waits_for_all(self) -> bool:
+        """Whether the map gives this node planned work that ends when all others are whole."""
+        me, tier_map = self._view.me, self._view.map
+        if me is None or not me.serves:
+            return False
+        is_draining = any(record.admin is AdminState.DRAINING for record in me.tiers)
+        return is_draining or (bool(tier_map.old_ring) and tier_map.serving[0] is me)
 
     def set_patience(self, factor: float) -> None:
-        """Set the patience with silent members and late answers."""
-        self._grants.patience = self._lease.patience = factor
+        """Set the patience with silent members and late answers. Only observers hear enough pings
+        to know how busy the hosts are, so the others take theirs, too."""
+        self._patience = factor
+        lent = () if self._grants.is_observer else self._patience_of.values()
+        self._lease.patience = max([factor, *lent])
 
-    def _long_ms(self, now: float) -> int:
-        """Return `Grants.long_ms`, and tell the slot ownership how long leases may last."""
-        long_ms = self._grants.long_ms(now)
-        self._ownership.leases_until = self._grants.long_until
-        return long_ms
+    def reportable(self, now: float) -> frozenset[str]:
+        """The members that get no grant, and hold no lease that the control worker does not know
+        of."""
+        return frozenset(node for node in self.withheld if not self._grants.is_doubted(node, now))
 
-    def _other_voters(self) -> list[str]:
-        if self._view.map.is_on_etcd:
-            return [m.id for m in self._view.map.present if m.id != self._settings.id]
-        # Members that LEFT are still voters: Raft counts them.
-        voters = self._view.map.raft_voters or self._settings.voters
-        ids = [node for node, _ in voters] or [m.id for m in self._view.map.voters]
-        return [node for node in ids if node != self._settings.id]
+    def _confirm(self, now: float) -> None:
+        """As an observer, let slots settle if nobody is awaited: ours at once, others' by pings."""
+        if self._grants.begins_to_confirm():
+            self._tells_all = self.has_news = True
+        if self._grants.confirms:
+            view = self._view
+            self._ownership.confirm(view.node, view.incarnation, view.version, now)
 
     # --- outgoing -------------------------------------------------------------------------------
 
@@ -115,11 +153,61 @@ class Heartbeats:
     def ping_all(self, now: float, is_whole: bool = False) -> None:
         self._ping(self._view.others_up, now, is_whole)
 
+    def send_news(self, now: float, is_whole: bool) -> None:
+        """Tell the observers of a map that they wait for, or everybody that we confirm it."""
+        self._ping(self._view.others_up if self._tells_all else self._observers, now, is_whole)
+        self.has_news = self._tells_all = False
+
     def ping_due(self, now: float, next_beat: float, is_whole: bool) -> None:
-        """Ping the members whose grants are due for renewal."""
-        due = self._renewals.due(self._view.others_up, self._lease.patience, next_beat)
-        self._ping(due, now, is_whole)
-        if self._view.map.recovered_in:
+        """Ping the observers whose grants are due for renewal, whoever keeps this node waiting, and
+        the members whose turn it is."""
+        self._grants.tick(now)
+        self._confirm(now)
+        late = self._sender.awaited(now - self._settings.detector.heartbeat_s)
+        # A silent member may be starting, and must learn that the cluster runs (`resumption`).
+        silent = sorted(self.withheld.intersection(self._view.others_up)) if self.withheld else ()
+        needed = [*self._observers, *self._apart, *late, *self._grants.awaited, *silent]
+        watched = self._sender.contact.watched(needed)
+        is_large = len(self._view.others_up) > MANY
+        due = self._renewals.due(watched, self._lease.patience, next_beat, is_large)
+        count, asks = self._in_turn(now)
+        asked = self._least_known(count, asks) if count else []
+        self._ping([node for node in due if node not in asked], now, is_whole)
+        self._ping(asked, now, is_whole, asks)
+        self._announce_recovery_to_those_out()
+
+    @property
+    def _asks(self) -> bool:
+        """Whether this node needs to know if all others are whole. One that fills does, as it
+        serves then even if it has no room."""
+        me = self._view.me
+        return self.hands_over or self._is_waiting_for_all or (me is not None and me.fills)
+
+    def _in_turn(self, now: float) -> tuple[int, bool]:
+        """How many members to ping in turn now, and whether their own pings are wanted. An observer
+        gets those anyway."""
+        if self._asks and not self._grants.is_observer:
+            return MOST_ASKED if self.hands_over or self._is_waiting_for_all else 1, True
+        # Without a lease our observers may be outdated, and any other member may know that.
+        if now >= min(self._in_turn_at, self._lease.held_until):
+            self._in_turn_at = now + IN_TURN_S
+            return 1, False
+        return 0, False
+
+    def _least_known(self, count: int, asks: bool) -> list[str]:
+        """The members that were pinged the longest ago. If this node ``asks``, those come first
+        that have not said that they are whole."""
+        whole_in, version = self._sender.contact.whole_in, self._view.version
+        pinged_at = self._renewals.pinged_at
+
+        def rank(node: str) -> tuple[bool, float]:
+            return asks and whole_in.get(node) == version, pinged_at.get(node, -math.inf)
+
+        others = (node for node in self._neighbours if asks or node not in self._observers)
+        return nsmallest(count, others, key=rank)
+
+    def _announce_recovery_to_those_out(self) -> None:
+        if self._view.map.recovered_in and self._grants.is_observer:
             for member in self._view.map.members:
                 if member.state is not NodeState.UP:
                     self._announce_recovery(member.id)
@@ -134,11 +222,14 @@ class Heartbeats:
         mine, address = self._view.map, self._settings.address
         return Recovered(address, mine.founded, mine.recovered_in, mine.recovery, mine.version)
 
-    def _ping(self, nodes: list[str], now: float, is_whole: bool) -> None:
+    def _ping(self, nodes: list[str], now: float, is_whole: bool, asks: bool = False) -> None:
         me = self._ownership.incarnation
         if not me:
             return
         self._lease.pinged(now)
+        if not nodes:
+            return
+        self._sender.contact.expect(nodes, now)
         version = self._view.version
         ping = Ping(
             self._settings.id,
@@ -148,36 +239,44 @@ class Heartbeats:
             self._view.map.digest,
             self.is_leaving,
             is_whole,
-            self._long_ms(now),
+            not self._grants.confirms,
             self.hands_over,
             self._replica_state.missing,
+            asks=asks,
         )
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
             self._renewals.pinged(node, now)
+
+    def ping_back(self, node: str, now: float, is_whole: bool) -> None:
+        """Send the ping that a member has asked for."""
+        if node in self._view.members:
+            self._ping([node], now, is_whole)
 
     def ping_not_sent(self, node: str) -> None:
         """The link did not take a ping: try again with the next heartbeat."""
         self._renewals.pinged(node, -math.inf)
 
     def send_latencies(self, stats: ShardStats) -> None:
-        """Send our tiers' latencies to the other members, for comparison with theirs."""
+        """Send our tiers' latencies to a few other members, for comparison with theirs."""
         me = self._ownership.incarnation
         for paced in latency_messages(
             self._settings.id, me, stats, self._settings.slowness.samples
         ):
-            self.broadcast(Kind.PEER_PACE, paced)
+            for node in self._neighbours[:COMPARED]:
+                self._outbox.append(ToPeer(node, Kind.PEER_PACE, paced, b"", 0))
 
     # --- incoming -------------------------------------------------------------------------------
 
     def answer_ping(self, ping: Ping, now: float) -> Pong:
-        member = self._view.map.member(ping.node)
+        member = self._view.members.get(ping.node)
         is_known = member is not None and member.incarnation == ping.incarnation
-        is_up = member is not None and is_known and member.state is NodeState.UP
-        is_granted = is_up and self.may_grant and ping.node not in self.withheld
-        lease_s = self._grants.lease_s(self._view.others_up) if is_granted else 0.0
-        self._grants.announced(ping.long_ms, now)
-        long_ms = self._long_ms(now)
+        lease_s = self._grant(member, now) if member is not None and is_known else 0.0
+        self._heard(ping, now)
+        # Only a node that hears everybody may believe it:
+        # 1. B's ping in turn says that it is whole. Then B loses entries, under the same map.
+        # 2. A minute later we are asked to stop, and would hand over before B is heard again.
+        is_whole = ping.whole and (self._grants.is_observer or self._asks)
         if is_known:
             report = PingReceived(
                 ping.node,
@@ -186,15 +285,14 @@ class Heartbeats:
                 ping.map_version,
                 ping.digest,
                 ping.leaving,
-                ping.whole,
+                is_whole,
                 now + lease_s,
                 ping.lacking,
                 ping.hands_over,
             )
             self._outbox.append(ToControl(report))
-            whole_in = ping.map_version if ping.whole and not ping.leaving else 0
+            whole_in = ping.map_version if is_whole and not ping.leaving else 0
             self._sender.contact.ping_received(ping.node, whole_in, ping.hands_over)
-            self._ownership.confirm(ping.node, ping.incarnation, ping.map_version, now)
         return Pong(
             self._settings.id,
             self._ownership.incarnation,
@@ -202,9 +300,25 @@ class Heartbeats:
             self._view.version,
             self._view.map.digest,
             int(lease_s * 1000),
-            long_ms,
+            not self._grants.confirms,
             self._view.map.founded,
         )
+
+    def _grant(self, member: Member, now: float) -> float:
+        """The length of the lease that the member gets now; 0 for none."""
+        may_grant = self.may_grant and self._grants.is_observer
+        if not may_grant or member.state is not NodeState.UP or member.id in self.withheld:
+            return 0.0
+        lease_s = self._settings.detector.lease_s * self._patience
+        self._grants.granted(member, now + lease_s)
+        return lease_s
+
+    def _heard(self, message: Ping | Pong, now: float) -> None:
+        """Both say which map their sender has applied, and whether it confirms that."""
+        self._grants.heard(message.node, message.incarnation, message.map_version, now)
+        self._confirm(now)
+        if not message.awaits and message.node in self._view.members:
+            self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
 
     def pong_received(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
         if are_strangers(pong.founded, self._view.map.founded):
@@ -216,14 +330,14 @@ class Heartbeats:
             self._announce_recovery(node)
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
-        self._grants.answered(node, sent_at)
-        self._grants.announced(pong.long_ms, now)
-        self._long_ms(now)
         # No member grants a longer lease than this.
         lease_s = min(pong.lease_ms / 1000, LONGEST * self._settings.detector.lease_s)
         self._renewals.granted(node, lease_s)
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
-        self._ownership.confirm(node, pong.incarnation, pong.map_version, now)
+        if lease_s and node in self._observers:
+            self._patience_of[node] = round(lease_s / self._settings.detector.lease_s, 1)
+            self.set_patience(self._patience)
+        self._heard(pong, now)
         self._sender.contact.pong_received(node, now, pong.map_version)
         if self._sender.is_suspended and pong.digest == self._view.map.digest:
             self._sender.resume_to(node, pong.incarnation, now)
@@ -251,53 +365,11 @@ class Heartbeats:
         return Status.OK, Ack()
 
 
-class Grants:
-    """The length of the serving leases that this node grants: longer on a busy host.
-
-        usual --patience rises, and every member that is UP knows--> long --it falls--> usual
-
-    ``patience``: how much longer than usual this node waits for others, as a factor.
-    ``long_until``: when every longer lease, of any member, has ended, in monotonic seconds."""
-
-    def __init__(self, settings: DetectorSettings) -> None:
-        self._usual_s = settings.lease_s
-        self._announcing_since = 0.0  # that leases may be longer; 0: not announcing
-        self._informed: set[str] = set()
-        self.patience = 1.0
-        self.long_until = 0.0
-
-    def long_ms(self, now: float) -> int:
-        """For how long longer leases may exist; sent with each ping and each answer to one."""
-        if self.patience > 1.0:
-            self._announcing_since = self._announcing_since or now
-            self.long_until = max(self.long_until, now + LONGEST * self._usual_s)
-        elif now > self.long_until:
-            self._announcing_since = 0.0
-            self._informed.clear()
-        return max(0, int((self.long_until - now) * 1000) + 1) if self.long_until > now else 0
-
-    def announced(self, long_ms: int, now: float) -> None:
-        """Record the `long_ms` that another member has sent."""
-        self.long_until = max(self.long_until, now + min(long_ms, MOST_LONG_MS) / 1000)
-
-    def answered(self, node: str, sent_at: float) -> None:
-        """Note that the node has received our ping of that time."""
-        if self._announcing_since and sent_at >= self._announcing_since:
-            self._informed.add(node)
-
-    def use_members(self, others: Collection[str], joined: Collection[str]) -> None:
-        """``others``: the other members that are UP; ``joined``: those with a new incarnation."""
-        self._informed.intersection_update(others)
-        self._informed.difference_update(joined)
-
-    def lease_s(self, others: Collection[str]) -> float:
-        """The length of a lease granted now."""
-        # If we granted a long lease before every other member knew that there are such:
-        # 1. We grant A eight times the usual lease.
-        # 2. A is removed by force. B takes over, and cannot tell when A's lease ends.
-        # 3. B waits out the usual length (`SlotOwnership`), and then serves beside A.
-        are_all_informed = self.patience > 1.0 and self._informed.issuperset(others)
-        return self._usual_s * (self.patience if are_all_informed else 1.0)
+def neighbours(node: str, others: list[str]) -> list[str]:
+    """The others in the order in which they follow ``node`` on a circle of hashes. So each member
+    is among the first few of as many, and those are not the shards of its own machine."""
+    start = crc32(node.encode())
+    return sorted(others, key=lambda other: (crc32(other.encode()) - start) % 2**32)
 
 
 def _rarest(settings: DetectorSettings) -> int:
@@ -335,34 +407,33 @@ class Pulse:
 
 
 class Renewals:
-    """Chooses the members to ping at each heartbeat. A lease four times the usual length is renewed
-    a quarter as often, so the pings, quadratic in the number of members, back off on a busy host.
-    With more than MANY peers, each is pinged at most every second heartbeat: a majority grants even
-    if some pings are late."""
+    """Chooses which of the watched members to ping at each heartbeat. A lease four times the usual
+    length is renewed a quarter as often, so the pings back off on a busy host. In a large cluster
+    each observer is pinged at most every second heartbeat, as it answers all members."""
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
-        self._pinged_at: dict[str, float] = {}
+        self.pinged_at: dict[str, float] = {}
         self._factors: dict[str, int] = {}  # each member's last grant, in multiples of lease_s
 
     def keep(self, nodes: set[str]) -> None:
         """Forget all other members."""
-        self._pinged_at = {node: at for node, at in self._pinged_at.items() if node in nodes}
+        self.pinged_at = {node: at for node, at in self.pinged_at.items() if node in nodes}
         self._factors = {node: factor for node, factor in self._factors.items() if node in nodes}
 
     def pinged(self, node: str, now: float) -> None:
-        self._pinged_at[node] = now
+        self.pinged_at[node] = now
 
     def granted(self, node: str, lease_s: float) -> None:
         self._factors[node] = int((lease_s + ROUNDED_S) / self._settings.lease_s)
 
-    def due(self, nodes: list[str], patience: float, next_beat: float) -> list[str]:
+    def due(self, nodes: list[str], patience: float, next_beat: float, is_large: bool) -> list[str]:
         """The members that cannot wait for the next heartbeat. Our own ``patience`` also caps the
         interval, because we expect answers that often. Gaps between pings count as silences, so
         they must stay well below the timeout, or patience would never fall again."""
         quarter = self._settings.down_after_s / 4 / self._settings.heartbeat_s
         most = int(patience * min(1.0, quarter))
-        least = _rarest(self._settings) if len(nodes) > MANY else 1
+        least = _rarest(self._settings) if is_large else 1
         return [node for node in nodes if next_beat > self._due_at(node, least, most)]
 
     def _due_at(self, node: str, least: int, most: int) -> float:
@@ -370,9 +441,7 @@ class Renewals:
         heartbeats = max(least, min(factor, most))
         if not factor or heartbeats == 1:
             return -math.inf
-        return (
-            self._pinged_at.get(node, -math.inf) + (heartbeats + 0.5) * self._settings.heartbeat_s
-        )
+        return self.pinged_at.get(node, -math.inf) + (heartbeats + 0.5) * self._settings.heartbeat_s
 
 
 def latency_messages(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[Paced]:

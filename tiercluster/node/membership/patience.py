@@ -6,7 +6,7 @@ recent silence that ended. Lifeguard (Dadgar, Phillips and Currey 2018) does thi
 late itself, accrual detectors (Hayashibara and others 2004) for late peers; this node cannot tell
 the two apart.
 
-A serving lease grows with this patience (`heartbeats.Grants`), so on a busy host no member stops
+A serving lease grows with this patience (`heartbeats`), so on a busy host no member stops
 serving because of a late answer.
 """
 

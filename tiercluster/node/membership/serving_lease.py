@@ -1,4 +1,4 @@
-"""Whether this node may answer at all: the lease that its peers grant with every ping.
+"""Whether this node may answer at all: the lease that the observers grant with every ping.
 
     HELD --no grants for lease_s--> WAITING --silence for quorum_grace_s--> MINORITY
       ^-------------grants--------------+  ^-------------an answer-------------+
@@ -23,34 +23,25 @@ class LeaseState(StrEnum):
     MINORITY = "minority"  # quorum lost: as on_quorum_loss says
 
 
-def grants_needed(others: int) -> int:
-    """How many of the ``others`` must have granted. More than half of the others can vote a member
-    out. With at most two others, one grant rules that out. With more, a majority must grant, which
-    leaves room for a map that is one vote behind."""
-    return min(others, 1) if others <= 2 else others // 2 + 1
-
-
-def voters_needed(others: int, is_voter: bool) -> int:
-    """How many of the other voters form a majority of all voters, together with this node if it
-    votes. Nothing is committed without a majority. So any majority that can remove this node
-    includes a voter whose grant it needs, even if its own map is outdated."""
-    return (others + 1) // 2 if is_voter else others // 2 + 1
+def grants_needed(observers: int, is_observer: bool) -> int:
+    """How many other observers must have granted: a majority of all, UP or not, together with this
+    node if it is one. Half of them vote a member out, and let its slots settle elsewhere."""
+    return observers // 2 + 1 - is_observer
 
 
 class ServingLease:
-    """The lease of one node: updated by the peers' answers, checked before every batch of
+    """The lease of one node: updated by the observers' answers, checked before every batch of
     requests.
 
-    If the map is on etcd, all members count as voters, but any node that reaches etcd can change
-    the map without a majority. A node cut off from etcd may have an outdated map, so it needs
-    grants from all others: they prove that none has helped to remove it.
+    If the map is on etcd, any node that reaches etcd can change it, and with it the observers. A
+    node cut off from etcd may have an outdated map, so it needs grants from all observers that are
+    UP: they prove that none has helped to remove it.
     """
 
-    def __init__(self, settings: DetectorSettings, is_voter: bool = True) -> None:
+    def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
-        self.is_voter = is_voter
         self._others: frozenset[str] = frozenset()
-        self._voters: frozenset[str] = frozenset()
+        self._needed = 1
         self._is_on_etcd = self._has_quorum = False
         self._version = 0
         self._granted: dict[str, float] = {}  # by node: until when
@@ -64,16 +55,11 @@ class ServingLease:
         self.held_until = math.inf
 
     def use_map(
-        self,
-        version: int,
-        others: Iterable[str],
-        now: float,
-        voters: Iterable[str] = (),
-        is_on_etcd: bool = False,
+        self, version: int, others: Iterable[str], needed: int, now: float, is_on_etcd: bool = False
     ) -> None:
-        """Take a new map. ``others``: the other members that are UP in it; ``voters``: all other
-        voters, UP or not, joined or not."""
-        self._voters, self._is_on_etcd = frozenset(voters), is_on_etcd
+        """Take a new map. ``others``: the other observers that are UP in it; ``needed``: see
+        `grants_needed`."""
+        self._needed, self._is_on_etcd = needed, is_on_etcd
         # A member that just came UP counts only once it has granted: this node may apply the map
         # late, after a pause in which the newcomer has already helped to vote it out.
         others = frozenset(others)
@@ -81,8 +67,8 @@ class ServingLease:
             self._waiting_since = max(now, self._waiting_since)
         self._version = version
         self._others = others
-        for node, (needed, until) in list(self._early.items()):
-            if needed <= version:
+        for node, (under, until) in list(self._early.items()):
+            if under <= version:
                 del self._early[node]
                 self._grant(node, until)
         self._recompute()
@@ -116,8 +102,8 @@ class ServingLease:
         self._newest_seen = max(self._newest_seen, version)
         if not lease_s or not trusted or version < self._joined_at.get(node, 0):
             return
-        # How many grants are enough depends on the members, so a grant waits for its map:
-        # 1. Our map has three members, in which B's grant is enough.
+        # Whose grants are enough depends on the map, so a grant waits for its map:
+        # 1. Our map has three observers, in which B's grant is enough.
         # 2. B's map has five. There the other three can vote us out without B.
         # 3. If we counted B's grant under our map, we would serve beside our successor.
         if version > self._version:
@@ -133,21 +119,10 @@ class ServingLease:
         self.held_until = self._enough_since(self._granted)
 
     def _enough_since(self, times: dict[str, float]) -> float:
-        """The latest time that enough of the other members, and enough voters among them, have
-        reached."""
-        others = len(self._others)
+        """The latest time that enough of the other observers have reached."""
         needs_all = self._is_on_etcd and not self._has_quorum
-        needed = max(1, others) if needs_all else grants_needed(others)
-        # The members in our map are not enough, because that map may be old:
-        # 1. Of three voters only this one has joined, so there is nobody to ask for a grant.
-        # 2. The other two join, and we do not get that map.
-        # 3. They do not hear us, vote us out, and take over while our lease never ends.
-        # Two of the three had to commit that, so we also need a grant from one of them.
-        voters = voters_needed(len(self._voters), self.is_voter or self._is_on_etcd)
-        return min(
-            _newest(times, self._others, needed),
-            _newest(times, self._others & self._voters, voters),
-        )
+        needed = max(self._needed, 1, len(self._others)) if needs_all else self._needed
+        return _newest(times, self._others, needed)
 
     def pinged(self, now: float) -> None:
         """Record that the due pings were sent. If they were late, the peers' silence since the

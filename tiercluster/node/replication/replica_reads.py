@@ -97,6 +97,8 @@ class ReplicaReads:
 
         def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
             nonlocal waiting
+            if reply is None:
+                self._sender.contact.expect((node,), now)
             is_silent = reply is None and node in self._sender.contact.silent(now, self._silent_s)
             unknown: list[Outcome] = [FAILED if is_silent else LATER] * len(asked)
             found = _found(reply, len(asked), sent_at) or unknown

@@ -99,7 +99,7 @@ class ReplicationSender:
             self._suspended.clear()
             self._settled = self._position
             self._gapped.clear()
-            self.contact.clear()
+            self.contact.clear(now)
             self._incarnation = incarnation
         before, self.owned = self.owned, OwnedSlots(self._node, table)
         if before.replicas != self.owned.replicas:
@@ -475,6 +475,11 @@ class ReplicationSender:
         self.contact.stalled(now)
         for stream in self._streams.values():
             stream.waiting_since = now
+
+    def awaited(self, since: float) -> list[str]:
+        """The replicas that have confirmed nothing new since then, or were given up."""
+        late = [s.node for s in self._streams.values() if s.is_sending and s.waiting_since < since]
+        return [*late, *self._suspended]
 
     def unreachable(self, now: float, after_s: float) -> frozenset[str]:
         """The members that have answered no ping, or confirmed nothing new, for ``after_s``."""

@@ -79,15 +79,15 @@ class ShardCore:
         self.engine = engine = ShardEngine(settings, token, now)
         self._outbox = outbox = engine.outbox
         self.view = view = engine.view
-        self._lease = lease = ServingLease(detector, is_voter=not settings.follows)
-        self._ownership = ownership = SlotOwnership(settings.id, token, detector.down_after_s)
+        self._lease = lease = ServingLease(detector)
+        self._ownership = ownership = SlotOwnership(settings.id, token)
         self._sender = engine.sender
         self._gate = gate = Gate(view, ownership, lease, settings.on_quorum_loss)
         self.reports = StatusReports(settings, token, view, now)
         self._replies = replies = Replies(view, outbox)
         self._subscribers = Subscribers(view, replies)
         self._heartbeats = Heartbeats(
-            settings, view, outbox, lease, ownership, self._sender, engine.replica_state
+            settings, view, outbox, lease, ownership, self._sender, engine.replica_state, now
         )
         self._requests = Requests(engine, gate, lease, replies, self.reports)
         self._pending_admin = PendingAdmin()
@@ -97,7 +97,7 @@ class ShardCore:
         self._next_stats = self._next_tidy = self._ticked_at = 0.0
         self._reported_serving: tuple[bool, str] | None = None
         self._reported_turn: object = None
-        self._has_new_ring = self._is_dismissed = False
+        self._is_dismissed = False
         self.has_work = False  # this turn has left something to do at its end
         self._is_working = False  # whether the shard was at work at the end of the last turn
         self.due = 0.0  # the latest time for the next turn
@@ -182,7 +182,6 @@ class ShardCore:
             self._pulse.beat(now)
             self._heartbeats.ping_due(now, self._pulse.due, self._is_whole(now))
             self._check_replication(now)
-            self._ownership.tick(now)
             if self._ownership.is_settled:
                 self.engine.locks.table.settled(now)
             if self._fills and now >= self._ownership.agreed_at:
@@ -217,10 +216,9 @@ class ShardCore:
 
     def _flush(self, now: float) -> None:
         """Send the writes of this turn to the replicas, one message to each. If the ring changed,
-        confirm it to the other members; one ping covers all maps of the turn."""
-        if self._has_new_ring:
-            self._has_new_ring = False
-            self._heartbeats.ping_all(now, self._is_whole(now))
+        confirm it to the observers; one ping covers all maps of the turn."""
+        if self._heartbeats.has_news:
+            self._heartbeats.send_news(now, self._is_whole(now))
         self._sender.flush(now)
 
     def _check_replication(self, now: float) -> None:
@@ -276,6 +274,8 @@ class ShardCore:
                 self._replies.send(
                     origin, Status.OK, self._heartbeats.answer_ping(ping, now), b"", now
                 )
+                if ping.asks:
+                    self._heartbeats.ping_back(ping.node, now, self._is_whole(now))
                 self._pulse.join(now)
                 self.due = min(self.due, self._pulse.due)
             case Recovered() as theirs:
@@ -406,7 +406,6 @@ class ShardCore:
         self._update_gate()
         if new.version != old.version:
             self._subscribers.push_change(now)
-            self._has_new_ring |= new.ring_version != old.ring_version
 
     def _seal_if_over(self, me: Member, old: TierMap, new: TierMap) -> None:
         """Seal the store of a stopping node, before a map takes its slots."""
@@ -478,14 +477,15 @@ class ShardCore:
     def _report_turn(self, now: float) -> None:
         """Tell the control worker that the shard runs, and the state of its replication."""
         facts = (
-            self._heartbeats.withheld,
+            self._heartbeats.reportable(now),
             self.view.version,
             self._is_whole(now),
             self._unreachable(now),
         )
         is_full = self.engine.receiver.waits_for_room
         is_news, self._reported_turn = (facts, is_full) != self._reported_turn, (facts, is_full)
-        self._outbox.append(ToControl(ShardTurn(now, *facts, is_news, is_full)))
+        turn = ShardTurn(now, *facts, is_news, is_full, self._lease.patience)
+        self._outbox.append(ToControl(turn))
 
 
 class PendingAdmin:

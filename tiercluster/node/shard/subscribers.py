@@ -46,6 +46,8 @@ class Subscribers:
             self._push(origin.identity, change, now)
         self._add(origin.identity, now)
         answer = missed[-1] if len(missed) > REPLAYED_CHANGES else self._replies.whole_map()
+        if args.digest and args.digest == self._view.map.digest:
+            answer = MapUpdate(self._view.version, b"")
         self._replies.send(origin, Status.OK, answer, b"", now)
 
     def _changes_since(self, version: int) -> list[MapUpdate]:

@@ -60,7 +60,7 @@ class MapFollower:
         self._keys = keys.for_links if keys else None
         self._new_keys: deque[NodeKeys] = deque(maxlen=1)  # the newest
         self._client = os.urandom(CLIENT_ID_BYTES)
-        self._inbox: Inbox[bytes] = Inbox(PROPOSALS_LIMIT)
+        self._inbox: Inbox[bytes | str] = Inbox(PROPOSALS_LIMIT)  # commands, silent members
         self._stopping = threading.Event()
         self._cut_until = self._log_at = 0.0
         self._context = new_context()
@@ -80,6 +80,9 @@ class MapFollower:
         """BarrierDone(token) follows once a no-op is committed and its version is applied here."""
         if not self._inbox.tell(barrier_frame(self._node, token)):
             self._deliver(BarrierDone(token, ok=False))
+
+    def suspect(self, node: str) -> None:
+        self._inbox.tell(node)
 
     def cut_off(self, until: float) -> None:
         """Drop all messages until this monotonic time, for a game day."""
@@ -109,8 +112,11 @@ class MapFollower:
         if self._link is not None:
             self._check_link(self._link, now)
             self._follower.replies_received(self._replies(self._link, now), now)
-        for frame in self._inbox.drain():
-            self._follower.propose(frame, now)
+        for message in self._inbox.drain():
+            if isinstance(message, str):
+                self._follower.suspected(message, now)
+            else:
+                self._follower.propose(message, now)
         self._follower.tick(now)
 
     def _check_link(self, link: Link, now: float) -> None:

@@ -5,6 +5,9 @@ failed: !_io_error") if a connection is lost while its queue of received message
 heartbeat falls due or was received before the queue is read. So that queue is long, and only the
 connecting side sends heartbeats. They also tell the other side after how much silence it may
 consider the connection lost.
+
+Only the links to the observers, and a few more, have quick heartbeats, or an idle member's work
+would grow with the cluster. The kernel ends the others when what they carry is not acknowledged.
 """
 
 from __future__ import annotations
@@ -28,6 +31,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     WireError,
 )
+from tiercluster.node.membership.patience import MANY
 from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.tiermap import TierMap
 
@@ -39,6 +43,8 @@ KEEPALIVE_S = 15  # idle time before TCP checks that the peer is alive
 HEARTBEAT_MS = 500  # of ZeroMQ, in addition to our own pings
 HEARTBEAT_TIMEOUT_MS = 1000
 SILENT_MS = 5000  # after which the other side may close the connection
+RARE_HEARTBEAT_MS = 30_000
+UNACKNOWLEDGED_MS = 2000  # until the kernel ends a connection with rare heartbeats (Linux)
 HANDSHAKE_MS = 1000
 BACKLOG = 512
 RECONNECT_MS, RECONNECT_MAX_MS = 50, 500
@@ -68,6 +74,7 @@ class PeerLinks:
         self._keys = keys
         self._links: dict[str, _Link] = {}
         self._processes: dict[str, str] = {}  # by member
+        self._quick: set[str] = set()  # members whose links have quick heartbeats
         self.receivers: dict[object, Callable[[], bool]] = {}  # by socket; see `_receive`
         self._on_reply = on_reply
         self._on_bad_reply = on_bad_reply
@@ -78,29 +85,32 @@ class PeerLinks:
             if wanted.get(node) != self._links[node].address:
                 self._drop(node)
         before, self._processes = self._processes, {m.id: m.process for m in tier_map.members}
+        were_quick = self._quick
+        self._quick = {*tier_map.observers, *list(dict.fromkeys([*self._links, *wanted]))[:MANY]}
         for node, address in wanted.items():
             if node not in self._links:
                 self._connect(node, address)
-            elif before[node] != self._processes[node]:
+            elif before[node] != self._processes[node] or node in self._quick - were_quick:
                 # Writes wait for it from now on, and ZeroMQ may not try for RECONNECT_MAX_MS.
-                self._links[node].dialer.renew(self._opener(), self._server_keys())
+                self._links[node].dialer.renew(self._opener(node), self._server_keys())
 
     def use_keys(self, keys: NodeKeys | None) -> None:
         """Use these keys from now on; an old connection is closed once its successor works."""
         self._keys = keys
-        for link in self._links.values():
-            link.dialer.renew(self._opener(), self._server_keys())
+        for node, link in self._links.items():
+            link.dialer.renew(self._opener(node), self._server_keys())
 
     def _connect(self, node: str, address: str) -> None:
         def opened(socket: zmq.Socket[bytes]) -> None:
             self.receivers[socket] = partial(self._receive, node, socket)
             self._poller.register(socket, zmq.POLLIN)
 
-        dialer = Dialer(self._opener(), address, self._server_keys(), opened, self._closing)
+        dialer = Dialer(self._opener(node), address, self._server_keys(), opened, self._closing)
         self._links[node] = _Link(address, dialer)
 
-    def _opener(self) -> Open:
-        return partial(_dealer, self._context, self._keys.own if self._keys else None)
+    def _opener(self, node: str) -> Open:
+        pair = self._keys.own if self._keys else None
+        return partial(_dealer, self._context, pair, node in self._quick)
 
     def _server_keys(self) -> tuple[bytes | None, ...]:
         """The public keys that another node may present."""
@@ -177,7 +187,7 @@ def tune(socket: zmq.Socket[bytes], pair: KeyPair | None, server: bytes | None =
 
 
 def _dealer(
-    context: zmq.Context[zmq.Socket[bytes]], pair: KeyPair | None, way: Way
+    context: zmq.Context[zmq.Socket[bytes]], pair: KeyPair | None, is_quick: bool, way: Way
 ) -> zmq.Socket[bytes]:
     """A socket that connects to a node. Sends fail while it is disconnected, because a message must
     not be delivered late."""
@@ -185,8 +195,12 @@ def _dealer(
     tune(socket, pair, way.server)
     socket.ipv6 = way.endpoint.startswith("[")
     socket.rcvhwm = 0  # only replies to our requests arrive
-    socket.heartbeat_ivl = HEARTBEAT_MS
-    socket.heartbeat_timeout, socket.heartbeat_ttl = HEARTBEAT_TIMEOUT_MS, SILENT_MS
+    if is_quick:
+        socket.heartbeat_ivl = HEARTBEAT_MS
+        socket.heartbeat_timeout, socket.heartbeat_ttl = HEARTBEAT_TIMEOUT_MS, SILENT_MS
+    else:
+        socket.heartbeat_ivl, socket.tcp_maxrt = RARE_HEARTBEAT_MS, UNACKNOWLEDGED_MS
+        socket.heartbeat_timeout, socket.heartbeat_ttl = SILENT_MS, RARE_HEARTBEAT_MS + SILENT_MS
     socket.immediate = True
     socket.reconnect_ivl, socket.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
     socket.connect(f"tcp://{way.endpoint}")

@@ -41,7 +41,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import Revoked
 from tiercluster.node.shard.loop import Receive, ShardLoop
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import MAX_MEMBERS, TierMap
 
 from .client_port import ClientPort
 from .cold import ColdProcess
@@ -50,6 +50,7 @@ from .peer_links import PeerLinks
 from .poller import Poller
 from .redis_port import RedisSockets
 
+SOCKETS = 4 * MAX_MEMBERS  # a link has several while it reconnects; ZeroMQ's default is 1,023
 ORDERS_LIMIT = 10_000
 COLD_PATIENCE_S = 1.0  # for the cold process to end with the node
 _HELLO = Kind.HELLO
@@ -72,6 +73,7 @@ class ShardWorker:
         self.tell_control = tell_control
         self.orders: Inbox[ShardOrder] = Inbox(ORDERS_LIMIT)
         self._context: Context = zmq.Context()
+        self._context.set(zmq.MAX_SOCKETS, SOCKETS)
         self._poller = poller = Poller()
         poller.register(self.orders)
         self._ready: dict[Any, int] = {}  # in this turn

@@ -7,7 +7,7 @@ from dataclasses import replace
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.control.failure_detector import ETCD_BLIND_S, LEAD_S, FailureDetector
+from tiercluster.node.control.failure_detector import LEAD_S, FailureDetector
 from tiercluster.node.messages import PingReceived, ShardTurn
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import (
@@ -75,22 +75,30 @@ def test_only_a_silent_member_is_reported_after_the_timeout() -> None:
     assert float(dict(found.evidence)["silent_s"]) > RULES.down_after_s
 
 
-def newcomer_on_etcd() -> Run:
-    """n1 has joined n2, which had been alone."""
-    me = Member("n1", "a:1", "etcd", incarnation="n1#1", since_version=2)
-    return Run(TierMap(members=(me, replace(N2, raft="etcd", since_version=1))))
+def test_members_that_fall_silent_one_soon_after_the_other_are_reported_in_one_command() -> None:
+    run = Run(a_map(N2, N3))
+    run.run(0.2, "n3")
+    assert run.run(0.45) == ()
+    (found,) = run.run(0.15)
+    assert isinstance(found, ReportUnreachable)
+    assert found.about == (("n2", "n2#1"), ("n3", "n3#1"))
 
 
-def test_on_etcd_a_member_that_was_alone_gets_time_to_notice_its_isolation() -> None:
-    run = newcomer_on_etcd()
-    assert run.run(ETCD_BLIND_S - 0.1) == ()
-    assert [found.node for found in run.run(0.2)] == ["n2"]
+def test_a_report_does_not_wait_for_a_member_that_fell_silent_much_later() -> None:
+    run = Run(a_map(N2, N3))
+    run.run(0.3, "n3")
+    (found,) = run.run(0.3)
+    assert isinstance(found, ReportUnreachable)
+    assert found.about == (("n2", "n2#1"),)
 
 
-def test_on_etcd_a_member_that_has_pinged_us_gets_no_extra_time() -> None:
-    run = newcomer_on_etcd()
-    run.run(0.05, "n2")
-    assert [found.node for found in run.run(0.6)] == ["n2"]
+def test_reports_are_withdrawn_in_one_command() -> None:
+    run = Run(a_map(REPORTED, replace(N3, unreachable_by=("n1",))))
+    assert run.run(0.1, "n2", "n3") == (replace(BACK, also=(("n3", "n3#1"),)),)
+
+
+def test_a_node_that_is_no_observer_reports_nobody() -> None:
+    assert Run(a_map(replace(N2, raft="b:2"), N3)).run(3.0) == ()
 
 
 def test_grants_stop_before_the_report() -> None:
@@ -163,7 +171,7 @@ def test_a_node_that_stalled_itself_restarts_its_timers() -> None:
     assert run.tick() == ()
     assert run.stalled_s >= 30
     assert run.run(0.4) == ()
-    assert len(run.run(0.2)) == 2
+    assert [found.also for found in run.run(0.2)] == [(("n3", "n3#1"),)]
 
 
 def test_a_node_counts_silence_only_from_its_own_join() -> None:
@@ -172,7 +180,7 @@ def test_a_node_counts_silence_only_from_its_own_join() -> None:
     run.run(5)
     run.map = a_map(*others)
     assert run.run(0.4) == ()
-    assert len(run.run(0.2)) == 2
+    assert [found.also for found in run.run(0.2)] == [(("n3", "n3#1"),)]
 
 
 def test_a_member_that_is_not_up_is_ignored() -> None:

@@ -183,10 +183,13 @@ def test_an_operators_barrier_has_an_outcome_and_its_own_is_done(world: World) -
     assert done == BarrierDone("t", ok=True)
 
 
-def test_a_report_about_the_member_that_it_follows_goes_to_the_next(world: World) -> None:
+def test_when_the_member_that_it_follows_is_silent_its_proposals_go_to_the_next(
+    world: World,
+) -> None:
     world.receive_map(OURS)
     world.receive_status(id="n2", quorum=True, voting=True)
     report = encode_command(ReportUnreachable(id="r1", by="n1", node="n2", incarnation="n2#1"))
+    world.follower.suspected("n2", world.now)
     world.propose(report)
     world.pass_by(0.0)
     assert len(world.addresses) == 2

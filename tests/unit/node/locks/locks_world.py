@@ -22,7 +22,7 @@ class Node:
 
     def __init__(self, cluster: Cluster, name: str, token: str) -> None:
         self.cluster, self.name, self.token = cluster, name, token
-        self.ownership = SlotOwnership(name, token, 0.5)
+        self.ownership = SlotOwnership(name, token)
         self.view = MapView(name, token)
         self.versions = 0
         self.table = LockTable(name, self.view, self._next, self._ask)
@@ -126,16 +126,14 @@ class Cluster:
             name, report = self.passed_on.pop()
             self.nodes[name].table.receive(report, self.now)
         for node in self.nodes.values():
-            for name, other in self.nodes.items():
-                if other is not node:
-                    incarnation = self.members[name].incarnation
-                    node.ownership.confirm(name, incarnation, self.version, self.now)
+            for name in self.nodes:
+                incarnation = self.members[name].incarnation
+                node.ownership.confirm(name, incarnation, self.version, self.now)
         self.later(0.6)
 
     def later(self, seconds: float) -> None:
         self.now += seconds
         for node in self.nodes.values():
-            node.ownership.tick(self.now)
             if node.ownership.is_settled:
                 node.table.settled(self.now)
             node.table.tick(self.now)

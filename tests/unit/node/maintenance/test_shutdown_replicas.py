@@ -152,7 +152,7 @@ def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> by
     after = committed.join("n1", "again#1", me.incarnation, disk.marker is not None)
     world = World.__new__(World)
     world.now, world.replies, world.sent, world.turns, world.cold = 1000.0, {}, [], [], []
-    config = replace(settings(), on_quorum_loss="fence", peers=())
+    config = replace(settings(), on_quorum_loss="serve", peers=())
     world.core = ShardCore(config, "again", world.now)
     world.step(Withhold(frozenset(), True))
     world.step(Started())

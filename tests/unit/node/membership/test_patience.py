@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from tiercluster.node.membership.heartbeats import Grants
 from tiercluster.node.membership.patience import LONGEST, Patience
 from tiercluster.node.settings import DetectorSettings
 
@@ -36,36 +35,3 @@ def test_old_silences_are_forgotten() -> None:
     patience = patience_after(*[0.9] * 6)
     assert patience.factor(106.0) > 3.0
     assert patience.factor(160.0) == 1.0
-
-
-# --- leases ---------------------------------------------------------------------------------------
-
-
-def test_a_long_lease_is_granted_once_all_others_know_that_there_may_be_such() -> None:
-    grants = Grants(SETTINGS)
-    grants.patience = 4.0
-    others = ("n2", "n3")
-    assert grants.long_ms(10.0) >= LONGEST * SETTINGS.lease_s * 1000
-    assert grants.lease_s(others) == SETTINGS.lease_s
-    grants.answered("n2", 10.0)
-    grants.answered("n3", 9.9)  # to a ping from before
-    assert grants.lease_s(others) == SETTINGS.lease_s
-    grants.answered("n3", 10.1)
-    assert grants.lease_s(others) == 4.0 * SETTINGS.lease_s
-
-
-def test_a_new_member_must_learn_of_long_leases_before_more_are_granted() -> None:
-    grants = Grants(SETTINGS)
-    grants.patience = 2.0
-    grants.long_ms(10.0)
-    grants.answered("n2", 10.0)
-    grants.use_members(("n2",), joined=("n2",))
-    assert grants.lease_s(("n2",)) == SETTINGS.lease_s
-
-
-def test_a_peers_announcement_of_long_leases_expires_with_them() -> None:
-    grants = Grants(SETTINGS)
-    grants.announced(2000, 10.0)
-    assert grants.long_until == 12.0
-    assert 0 < grants.long_ms(11.9) <= 101
-    assert grants.long_ms(12.1) == 0

@@ -82,7 +82,7 @@ def test_long_leases_and_many_members_make_pings_rarer(
 ) -> None:
     renewals, nodes, count = Renewals(RULES), [f"n{i}" for i in range(others)], 0
     for beat in range(24):
-        for node in renewals.due(nodes, patience, (beat + 1) * USUAL_S):
+        for node in renewals.due(nodes, patience, (beat + 1) * USUAL_S, others > MANY):
             renewals.pinged(node, beat * USUAL_S)
             renewals.granted(node, int(leases * RULES.lease_s * 1000) / 1000)
             count += 1
@@ -95,7 +95,7 @@ def test_a_member_that_has_restarted_is_pinged_at_once() -> None:
         renewals.pinged(node, 0.0)
         renewals.granted(node, 8 * RULES.lease_s)
     renewals.keep({"a"})
-    assert renewals.due(["a", "b"], 8.0, 2 * USUAL_S) == ["b"]
+    assert renewals.due(["a", "b"], 8.0, 2 * USUAL_S, False) == ["b"]
 
 
 @pytest.mark.parametrize("heartbeat_s", [0.05, 0.1, 0.2])
@@ -105,7 +105,7 @@ def test_rare_pings_do_not_keep_the_patience_that_made_them_rare(heartbeat_s: fl
     for _ in range(8):
         patience.silence_ended(3.0, 0.0)
     for now in (beat * heartbeat_s for beat in range(int(90 / heartbeat_s))):
-        if renewals.due(["a"], patience.factor(now), now + heartbeat_s):
+        if renewals.due(["a"], patience.factor(now), now + heartbeat_s, False):
             patience.silence_ended(now - pinged_at, now)
             renewals.pinged("a", pinged_at := now)
             renewals.granted("a", patience.factor(now) * rules.lease_s)

@@ -9,14 +9,20 @@ from tiercluster.node.membership.serving_lease import (
     grants_needed,
 )
 from tiercluster.node.settings import DetectorSettings
+from tiercluster.tiermap.types import half_of
 
 SETTINGS = DetectorSettings()
 LEASE_S = SETTINGS.lease_s
 
 
+def use(lease: ServingLease, version: int, others: tuple[str, ...], now: float) -> None:
+    """A map in which this node and ``others`` are the observers."""
+    lease.use_map(version, others, grants_needed(len(others) + 1, True), now)
+
+
 def lease_of(*others: str) -> ServingLease:
     lease = ServingLease(SETTINGS)
-    lease.use_map(1, others, 0.0)
+    use(lease, 1, others, 0.0)
     return lease
 
 
@@ -27,11 +33,11 @@ def granted(at: float) -> ServingLease:
     return lease
 
 
-@pytest.mark.parametrize(("others", "needed"), [(0, 0), (1, 1), (2, 1), (3, 2), (4, 3), (6, 4)])
-def test_a_node_needs_so_many_grants_that_the_rest_cannot_vote_it_out(others, needed):
-    assert grants_needed(others) == needed
-    voters_left = others - needed
-    assert others == 0 or not voters_left > others / 2
+@pytest.mark.parametrize("is_observer", [False, True])
+@pytest.mark.parametrize("observers", range(1, 8))
+def test_a_node_needs_just_so_many_grants_that_the_rest_cannot_vote_it_out(observers, is_observer):
+    rest = observers - is_observer - grants_needed(observers, is_observer)
+    assert rest == half_of(observers) - 1
 
 
 def test_a_lone_node_holds_its_lease_for_ever():
@@ -61,23 +67,23 @@ def test_a_grant_under_a_newer_map_counts_only_once_that_map_is_applied():
     lease = lease_of("n2", "n3")
     lease.pong("n2", 10.0, LEASE_S, 2, 10.0, trusted=True)
     assert lease.state(10.1) is LeaseState.WAITING
-    lease.use_map(2, ("n2", "n3"), 10.0)
+    use(lease, 2, ("n2", "n3"), 10.0)
     assert lease.state(10.1) is LeaseState.HELD
 
 
 def test_a_newcomer_in_the_map_has_granted_nothing():
     lease = lease_of()
     assert lease.state(50.0) is LeaseState.HELD
-    lease.use_map(2, ("n2",), 50.0)
+    use(lease, 2, ("n2",), 50.0)
     assert lease.state(50.0) is LeaseState.WAITING
     assert lease.state(50.41) is LeaseState.MINORITY
 
 
-def test_with_four_others_the_third_newest_grant_counts():
+def test_with_four_other_observers_the_second_newest_grant_counts():
     lease = lease_of("a", "b", "c", "d")
     for node, sent_at in (("a", 1.0), ("b", 2.0), ("c", 3.0)):
         lease.pong(node, sent_at, LEASE_S, 1, sent_at, trusted=True)
-    assert lease.held_until == pytest.approx(1.0 + SETTINGS.lease_s)
+    assert lease.held_until == pytest.approx(2.0 + SETTINGS.lease_s)
 
 
 def test_silence_of_all_peers_is_a_minority_only_after_the_grace():
@@ -114,30 +120,30 @@ def test_a_minority_that_hears_of_a_newer_map_waits_for_it():
     lease = lease_of("n2", "n3")
     lease.pong("n2", 10.0, 0.0, 7, 10.0, trusted=True)
     assert lease.state(60.0) is LeaseState.WAITING
-    lease.use_map(7, ("n2", "n3"), 60.0)
+    use(lease, 7, ("n2", "n3"), 60.0)
     assert lease.state(60.0) is LeaseState.MINORITY
 
 
 def test_the_only_member_of_a_cluster_of_three_voters_holds_no_lease():
     lease = ServingLease(SETTINGS)
-    lease.use_map(1, (), 5.0, voters=("n2", "n3"))
+    lease.use_map(1, (), grants_needed(3, True), 5.0)
     assert lease.state(5.0) is LeaseState.WAITING
     assert lease.state(5.0 + SETTINGS.quorum_grace_s) is LeaseState.MINORITY
 
 
 def test_grants_of_two_of_five_voters_make_no_majority_with_one_of_them():
     lease = ServingLease(SETTINGS)
-    lease.use_map(1, ("n2",), 5.0, voters=("n2", "n3", "n4", "n5"))
+    lease.use_map(1, ("n2",), grants_needed(5, True), 5.0)
     lease.pong("n2", 5.0, LEASE_S, 1, 5.0, trusted=True)
     assert lease.state(5.0) is not LeaseState.HELD
-    lease.use_map(2, ("n2", "n3"), 5.0, voters=("n2", "n3", "n4", "n5"))
+    lease.use_map(2, ("n2", "n3"), grants_needed(5, True), 5.0)
     lease.pong("n3", 5.0, LEASE_S, 2, 5.0, trusted=True)
     assert lease.state(5.0) is LeaseState.HELD
 
 
 def test_a_follower_needs_a_majority_of_the_voters():
-    lease = ServingLease(SETTINGS, is_voter=False)
-    lease.use_map(1, ("n1", "f2"), 5.0, voters=("n1",))
+    lease = ServingLease(SETTINGS)
+    lease.use_map(1, ("n1",), grants_needed(1, False), 5.0)
     lease.pong("f2", 5.0, LEASE_S, 1, 5.0, trusted=True)
     assert lease.state(5.0) is not LeaseState.HELD
     lease.pong("n1", 5.0, LEASE_S, 1, 5.0, trusted=True)
@@ -165,7 +171,7 @@ def test_a_node_cut_off_from_etcd_needs_grants_from_all_others(
 ) -> None:
     names = [f"m{i}" for i in range(up + out)]
     lease = ServingLease(SETTINGS)
-    lease.use_map(1, names[:up], 0.0, names, is_on_etcd=True)
+    lease.use_map(1, names[:up], grants_needed(up + out + 1, True), 0.0, is_on_etcd=True)
     for name in names[:grants]:
         lease.pong(name, 10.0, LEASE_S, 1, 10.0, trusted=True)
     lease.use_quorum(True)
@@ -181,7 +187,7 @@ def test_grants_from_before_a_members_restart_are_void(under: int, arrives_late:
     if not arrives_late:
         lease.pong("n2", 10.0, 8 * LEASE_S, under, 10.0, trusted=True)
     lease.joined("n2", 3)
-    lease.use_map(3, ("n2", "n3"), 10.1)
+    use(lease, 3, ("n2", "n3"), 10.1)
     if arrives_late:
         lease.pong("n2", 10.0, 8 * LEASE_S, under, 10.2, trusted=True)
     assert (lease.state(10.3) is LeaseState.HELD) is (under == 3)

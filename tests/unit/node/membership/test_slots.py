@@ -2,13 +2,9 @@
 
 from dataclasses import replace
 
-import pytest
-
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
-from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, TierMap
-
-FENCE_S = 0.5
+from tiercluster.tiermap import AdminState, Member, NodeState, TierMap
 
 
 def member(node: str, state: NodeState = NodeState.UP, incarnation: str = "") -> Member:
@@ -23,12 +19,10 @@ THREE = tuple(map(member, ("n1", "n2", "n3")))
 
 
 def settled(node: str, version: int = 1, members: tuple[Member, ...] = THREE) -> SlotOwnership:
-    ownership = SlotOwnership(node, node, FENCE_S)
+    ownership = SlotOwnership(node, node)
     ownership.use_map(tier_map(version, *members), 0.0)
     for other in members:
-        if other.id != node:
-            ownership.confirm(other.id, other.incarnation, version, 0.0)
-    ownership.tick(FENCE_S)
+        ownership.confirm(other.id, other.incarnation, version, 0.0)
     assert ownership.is_settled
     return ownership
 
@@ -37,22 +31,12 @@ def count(ownership: SlotOwnership, state: SlotState) -> int:
     return ownership.slots.count(state)
 
 
-def waits(ownership: SlotOwnership, since: float) -> bool:
-    """Whether it serves its new slots only after a lease granted at ``since`` has run out."""
-    early = [ownership.is_settled]
-    for at in (since + FENCE_S - 0.01, since + FENCE_S):
-        ownership.tick(at)
-        early.append(ownership.is_settled)
-    assert early[-1]
-    return not any(early[:-1])
-
-
 def test_a_lone_node_serves_every_slot_at_once():
     assert count(settled("n1", members=(member("n1"),)), SlotState.SERVED) == SLOTS
 
 
-def test_gained_slots_wait_until_every_up_member_has_applied_the_map():
-    ownership = SlotOwnership("n1", "n1", FENCE_S)
+def test_gained_slots_wait_until_half_of_the_observers_confirm_the_map():
+    ownership = SlotOwnership("n1", "n1")
     ownership.use_map(tier_map(5, *THREE), 0.0)
     assert count(ownership, SlotState.SERVED) == 0
     ownership.confirm("n2", "n2#0", 5, 0.0)
@@ -64,7 +48,7 @@ def test_gained_slots_wait_until_every_up_member_has_applied_the_map():
 
 
 def test_a_confirmation_of_another_incarnation_does_not_count():
-    ownership = SlotOwnership("n1", "n1", FENCE_S)
+    ownership = SlotOwnership("n1", "n1")
     ownership.use_map(tier_map(5, *THREE), 0.0)
     ownership.confirm("n2", "n2#0", 5, 0.0)
     ownership.confirm("n3", "older", 9, 0.0)
@@ -79,7 +63,8 @@ def test_kept_slots_stay_served_while_gained_ones_settle():
     now_served = {s for s in range(SLOTS) if ownership.slots[s] == SlotState.SERVED}
     assert now_served == kept
     assert count(ownership, SlotState.SETTLING) > 0
-    ownership.confirm("n3", "n3#0", 2, 0.0)  # n2 is DOWN: its lease has run out
+    for node in ("n1", "n3"):
+        ownership.confirm(node, f"{node}#0", 2, 0.0)
     assert count(ownership, SlotState.SETTLING) == 0
 
 
@@ -116,63 +101,28 @@ def test_a_node_voted_out_serves_nothing():
     assert not any(ownership.slots)
 
 
-def test_a_member_removed_while_up_is_given_time_to_stop():
-    ownership = settled("n1")
-    gone = replace(THREE[2], state=NodeState.LEFT)
-    ownership.use_map(tier_map(2, THREE[0], THREE[1], gone), 10.0)
-    ownership.confirm("n2", "n2#0", 2, 10.0)
-    assert waits(ownership, 10.0)
+def test_slots_that_settled_among_too_few_observers_settle_again_when_more_are_back():
+    down = [replace(m, state=NodeState.DOWN) for m in THREE[1:]]
+    ownership = settled("n1", 1, (THREE[0], *down))
+    back = replace(THREE[1], incarnation="again#1", filling=True)
+    ownership.use_map(replace(tier_map(1, THREE[0], back, down[1]), version=2), 1.0)
+    ownership.confirm("n1", "n1#0", 2, 1.0)
+    assert count(ownership, SlotState.SETTLING) == SLOTS
+    ownership.confirm("n2", "again#1", 2, 1.0)
+    assert count(ownership, SlotState.SERVED) == SLOTS
 
 
-def test_a_successor_waits_a_lease_if_the_owner_did_not_know_all_who_voted():
-    ownership = settled("n1", 1, THREE[:2])
-    ownership.use_map(tier_map(2, THREE[0], THREE[1], replace(THREE[2], since_version=2)), 5.0)
-    ownership.confirm("n3", THREE[2].incarnation, 2, 5.0)
-    down = replace(THREE[1], state=NodeState.DOWN, since_version=3)
-    ownership.use_map(tier_map(3, THREE[0], down, THREE[2]), 6.0)
-    ownership.confirm("n3", THREE[2].incarnation, 3, 6.0)
-    assert waits(ownership, 6.0)
-
-
-def test_a_successor_waits_a_lease_if_two_members_went_out_together():
-    """n1 and n3 report n2, n1 alone reports n3. When n2 goes, that one report is a majority, too,
-    but n2 may have granted to n3 to the last. Then n2 comes back, and n3 has heard of nothing."""
-    ownership = settled("n1")
-    down = [replace(m, state=NodeState.DOWN, since_version=2) for m in THREE[1:]]
-    ownership.use_map(tier_map(2, THREE[0], *down), 5.0)
-    back = replace(THREE[1], incarnation="n2#1", since_version=3)
-    ownership.use_map(tier_map(3, THREE[0], back, down[1]), 5.0)
-    ownership.confirm("n2", "n2#1", 3, 5.0)
-    assert waits(ownership, 5.0)
-
-
-def test_a_successor_serves_at_once_if_the_owner_knew_all_who_voted():
-    ownership = settled("n1", 1, THREE)
-    down = replace(THREE[1], state=NodeState.DOWN, since_version=2)
-    ownership.use_map(tier_map(2, THREE[0], down, THREE[2]), 6.0)
-    ownership.confirm("n3", THREE[2].incarnation, 2, 6.0)
+def test_only_observers_confirm_and_new_ones_must_confirm_the_map_that_names_them():
+    voters = [replace(m, raft="r:1") for m in THREE]
+    ownership = SlotOwnership("n1", "n1")
+    ownership.use_map(tier_map(5, THREE[0], *voters[1:]), 0.0)
+    ownership.confirm("n1", "n1#0", 5, 0.0)
+    assert not ownership.is_settled
+    ownership.use_map(replace(tier_map(5, *voters), version=6), 0.0)
+    ownership.confirm("n2", "n2#0", 6, 0.0)
+    assert not ownership.is_settled
+    ownership.confirm("n1", "n1#0", 6, 0.0)
     assert ownership.is_settled
-
-
-def test_a_returning_member_does_not_wait_for_its_own_old_lease():
-    ownership = settled("n1")
-    down = replace(THREE[0], state=NodeState.DOWN, since_version=2)
-    ownership.use_map(tier_map(2, down, *THREE[1:]), 6.0)
-    back = replace(THREE[0], incarnation="n1#1", since_version=3)
-    ownership.use_map(tier_map(3, back, *THREE[1:]), 6.0)
-    for other in THREE[1:]:
-        ownership.confirm(other.id, other.incarnation, 3, 6.0)
-    assert ownership.is_settled
-
-
-@pytest.mark.parametrize("state", [NodeState.DOWN, NodeState.LEFT])
-def test_a_newcomer_that_finds_a_member_gone_waits_for_its_lease(state: NodeState):
-    """It may have gone just now: LEFT by force while it was UP and served."""
-    down = replace(THREE[1], state=state, since_version=2)
-    ownership = SlotOwnership("n1", "n1", FENCE_S)
-    ownership.use_map(tier_map(3, THREE[0], down, THREE[2]), 1.0)
-    ownership.confirm("n3", THREE[2].incarnation, 3, 1.0)
-    assert waits(ownership, 1.0)
 
 
 OUT = tuple(replace(r, admin=AdminState.OUT) for r in THREE[0].tiers)
@@ -208,12 +158,13 @@ def test_a_peer_that_had_another_ring_in_between_must_confirm_the_newest():
 
 
 def test_a_confirmation_of_a_newer_map_counts_once_that_is_applied():
-    ownership = SlotOwnership("n1", "n1", FENCE_S)
+    ownership = SlotOwnership("n1", "n1")
     for node in ("n2", "n3"):
         ownership.confirm(node, f"{node}#0", 5, 0.0)
     ownership.use_map(tier_map(5, *THREE), 0.0)
     assert ownership.is_settled
     ownership.use_map(tier_map(6, replace(THREE[1], state=NodeState.DOWN), *THREE[::2]), 1.0)
+    ownership.confirm("n1", "n1#0", 6, 1.0)
     ownership.confirm("n3", "n3#0", 7, 1.0)
     assert not ownership.is_settled
     ownership.use_map(replace(ownership_map(6), version=7), 1.0)  # no change of the ring
@@ -233,75 +184,17 @@ def test_a_node_that_serves_nothing_learns_that_it_has_joined():
     """All its tiers are drained, so its join changes no ring; without its incarnation it would
     never ping and be voted out again and again."""
     before, joined = (replace(THREE[0], incarnation=i, tiers=OUT) for i in ("earlier#1", "n1#1"))
-    ownership = SlotOwnership("n1", "n1", FENCE_S)
+    ownership = SlotOwnership("n1", "n1")
     ownership.use_map(tier_map(5, before, *THREE[1:]), 0.0)
     ownership.use_map(replace(tier_map(5, joined, *THREE[1:]), version=6), 0.0)
     assert ownership.incarnation == "n1#1"
     assert not any(ownership.slots)
 
 
-@pytest.mark.parametrize(
-    ("before", "after", "is_gone"),
-    [
-        # The earlier process of n1 runs on, elsewhere, and has not applied the map that replaces
-        # it. Nobody asks it to confirm: in the map it is gone.
-        ("10.0.0.1:1", "elsewhere:1", False),
-        # Its port was free, so nothing answers there any more.
-        ("10.0.0.1:1", "10.0.0.1:1", True),
-        # n1 was restarted on another machine that was given the same name.
-        ("n1.cache:1", "n1.cache:1", False),
-    ],
-)
-def test_a_process_waits_for_its_predecessors_lease_unless_that_is_surely_dead(
-    before: str, after: str, is_gone: bool
-):
-    old = replace(member("n1", incarnation="old#1"), address=before)
-    new = replace(member("n1", incarnation="new#1"), address=after)
-    ownership = SlotOwnership("n1", "new", FENCE_S)
-    ownership.use_map(tier_map(5, old, *THREE[1:]), 0.0)
-    ownership.use_map(tier_map(6, new, *THREE[1:]), 1.0)
-    for node in ("n2", "n3"):
-        ownership.confirm(node, f"{node}#0", 6, 1.0)
-    assert waits(ownership, 1.0) is not is_gone
-
-
-@pytest.mark.parametrize("address", ["elsewhere:1", THREE[2].address])
-def test_the_slots_of_a_process_replaced_from_another_host_wait_for_its_lease(address: str):
-    """The new process of n3 fills before it owns anything: the others take its slots at once,
-    while the old one runs on, if elsewhere, with a lease."""
-    ownership = settled("n1")
-    restarted = replace(member("n3", incarnation="new#1"), address=address, filling=True)
-    ownership.use_map(tier_map(6, *THREE[:2], restarted), 1.0)
-    ownership.confirm("n2", "n2#0", 6, 1.0)
-    ownership.confirm("n3", "new#1", 6, 1.0)
-    assert waits(ownership, 1.0) is (address == "elsewhere:1")
-
-
-def stopped(one: Member) -> Member:
-    return replace(one, state=NodeState.DOWN, reason=STOPPED, since_version=2)
-
-
-def test_nobody_waits_for_the_leases_of_members_that_stopped_cleanly():
-    after = tier_map(2, THREE[0], *map(stopped, THREE[1:]))
-    for ownership in (settled("n1"), SlotOwnership("n1", "n1", FENCE_S)):
-        ownership.use_map(after, 5.0)
-        assert count(ownership, SlotState.SERVED) == SLOTS
-
-
-def test_a_member_voted_out_may_have_a_lease_from_one_that_stopped_in_the_same_map():
-    ownership = settled("n1")
-    down = replace(THREE[2], state=NodeState.DOWN, since_version=2)
-    ownership.use_map(tier_map(2, THREE[0], stopped(THREE[1]), down), 5.0)
-    assert waits(ownership, 5.0)
-
-
-def test_a_member_that_fills_waits_out_a_lease_before_it_gains_slots():
-    others = THREE[1], replace(THREE[2], state=NodeState.LEFT)
-    ownership = SlotOwnership("n1", "n1", FENCE_S)
-    ownership.use_map(tier_map(3, replace(THREE[0], filling=True), *others), 1.0)
-    assert ownership.agreed_at == float("inf")
+def test_a_member_that_fills_learns_from_the_observers_when_the_owners_are_agreed():
+    ownership = SlotOwnership("n1", "n1")
+    ownership.use_map(tier_map(3, replace(THREE[0], filling=True), *THREE[1:]), 1.0)
     ownership.confirm("n2", "n2#0", 3, 1.1)
-    assert ownership.agreed_at == 1.1 + FENCE_S
-    ownership.use_map(tier_map(4, THREE[0], *others), ownership.agreed_at)
-    ownership.confirm("n2", "n2#0", 4, 1.1 + FENCE_S)
-    assert count(ownership, SlotState.SERVED) > 0
+    assert ownership.agreed_at == float("inf")
+    ownership.confirm("n3", "n3#0", 3, 1.2)
+    assert ownership.agreed_at == 1.2

@@ -21,9 +21,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node import near_cache
 from tiercluster.node.effects import ToClient
-from tiercluster.node.membership.heartbeats import Grants
 from tiercluster.node.messages import ShardStats
-from tiercluster.node.settings import DetectorSettings
 from tiercluster.node.shard import retries, subscribers
 from tiercluster.node.shard.events import NotSent, Requested
 from tiercluster.node.shard.retries import RequestDedup
@@ -73,10 +71,3 @@ def test_a_write_that_is_forgotten_early_is_counted(monkeypatch: pytest.MonkeyPa
 def test_a_push_that_finds_no_room_is_counted(world: CoreWorld) -> None:
     world.step(NotSent(ToClient(b"c", Mock(kind=Kind.INVALIDATE))))
     assert counted(world, "pushes_dropped") == 1
-
-
-def test_no_member_can_announce_leases_without_end() -> None:
-    """The number is passed on, and one more than the largest would spoil every later ping."""
-    grants = Grants(DetectorSettings())
-    grants.announced(2**63 - 1, 1.0)
-    assert grants.long_ms(1.0) < 3_600_000

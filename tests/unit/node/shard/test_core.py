@@ -56,6 +56,7 @@ def test_only_a_new_ring_is_confirmed_to_the_peers_at_once(
     ring_version: int, pinged: list[int]
 ) -> None:
     world = CoreWorld()
+    world.flush()
     with mock.patch.object(world, "send_peer") as send:
         for version in range(3, 10):
             world.use(replace(WITH_N2, version=version, ring_version=ring_version))

@@ -52,7 +52,7 @@ def up(state: MapState) -> list[str]:
 
 
 @pytest.mark.parametrize(("size", "needed"), [(2, 1), (3, 2), (4, 2), (5, 3), (6, 3), (7, 4)])
-def test_more_than_half_of_the_others_must_report(size: int, needed: int) -> None:
+def test_half_of_the_observers_must_report(size: int, needed: int) -> None:
     state = cluster(size)
     for by in range(2, needed + 1):
         state = report(state, by, 1)
@@ -69,7 +69,7 @@ def test_a_report_moves_the_version_but_is_no_event() -> None:
 
 def test_the_last_report_says_who_saw_what() -> None:
     state = report(report(cluster(3), 2, 1), 3, 1)
-    assert state.events[-1].reason == "unreachable for 2 of 2 other members (n2, n3)"
+    assert state.events[-1].reason == "unreachable for 2 of its 2 observers (n2, n3)"
     member = state.map.member("n1")
     assert member is not None
     assert (member.state, member.unreachable_by) == (NodeState.DOWN, ())
@@ -89,18 +89,15 @@ def test_the_reports_of_a_member_that_goes_down_are_forgotten() -> None:
     assert member.unreachable_by == ()
 
 
-def test_reports_become_a_majority_when_other_members_go_down() -> None:
+def test_no_fewer_reports_will_do_when_observers_are_down() -> None:
+    """One that does not know of that may still grant leases."""
     state = report(report(cluster(5), 2, 1, lost=True), 3, 1, lost=True)
-    assert "n1" in up(state)
-    state = stop(state, 5)  # two of three others now
-    assert up(state) == ["n2", "n3", "n4"]
-    assert [e.ref for e in state.events if e.version == state.map.version] == ["n1", "n5"]
+    assert up(stop(state, 5)) == ["n1", "n2", "n3", "n4"]
 
 
 def test_two_that_report_each_other_are_not_both_voted_out() -> None:
-    state = report(report(cluster(3), 1, 2, lost=True), 2, 1, lost=True)
-    assert up(state) == ["n1", "n2", "n3"]
-    assert up(stop(state, 3)) == ["n2"]
+    state = report(report(cluster(2), 2, 1, lost=True), 1, 2, lost=True)
+    assert up(state) == ["n2"]
 
 
 def test_a_merely_late_member_is_not_voted_out_past_the_guards_limit() -> None:
@@ -111,7 +108,9 @@ def test_a_merely_late_member_is_not_voted_out_past_the_guards_limit() -> None:
     assert "n1" in up(state)
     state = report(report(state, 2, 1, lost=True), 2, 1, lost=True)
     assert "n1" in up(state)
-    assert "n1" not in up(report(state, 3, 1, lost=True))
+    state = report(state, 3, 1, lost=True)
+    assert "n1" in up(state)
+    assert "n1" not in up(report(state, 4, 1, lost=True))
 
 
 def test_a_node_that_comes_back_has_reported_nobody() -> None:

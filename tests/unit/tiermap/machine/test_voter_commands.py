@@ -161,9 +161,9 @@ def test_the_first_voters_are_those_of_the_first_voter_that_joins_whatever_flags
 
 @pytest.mark.parametrize(
     ("reporters", "lost", "is_now"),
-    [(("n1", "n2"), True, DOWN), (("n1", "n2"), False, UP), (("n1", "n4"), True, UP)],
+    [(("n1", "n2"), True, DOWN), (("n1", "n2"), False, DOWN), (("n1", "n4"), True, UP)],
 )
-def test_a_majority_of_the_voters_votes_out_a_lost_member_although_most_members_are_dead(
+def test_half_of_the_voters_vote_out_a_member_although_most_members_are_dead(
     reporters: tuple[str, ...], lost: bool, is_now: NodeState
 ) -> None:
     five = state(n1=(UP, True), n2=(UP, True), n3=(UP, True), n4=(UP, False), n5=(UP, False))

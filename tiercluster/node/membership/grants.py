@@ -1,0 +1,170 @@
+"""An observer's record of the leases that it has granted, and its word that slots may settle. Pure.
+
+    CONFIRMS --a new ring, other observers, a new incarnation--> AWAITS
+       ^--each member has applied that map, or is out and has no lease from us--+
+
+A lease needs a majority of the observers, and a slot settles on the word of half of them
+(`slots`). So one observer has done both, and no earlier owner serves any more.
+
+Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from tiercluster.addresses import is_name
+from tiercluster.node.map_view import MapView
+from tiercluster.node.settings import DetectorSettings
+from tiercluster.tiermap import STOPPED, Member, NodeState
+from tiercluster.tiermap.types import REMOVED_BY_FORCE, process_of
+
+from .patience import LONGEST
+
+DRIFT_S = 0.01  # between two clocks, within one lease
+ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
+
+_Process = tuple[str, str]  # a member's id, and the token of its process
+
+
+@dataclass(slots=True)
+class _Holder:
+    address: str
+    version: int = 0  # of the newest map that it has applied
+    granted_until: float = -math.inf
+    doubted_until: float = -math.inf  # it may have a lease that this incarnation did not grant
+
+
+class Grants:
+    """``is_observer``: this process is UP, and one of the map's observers. ``confirms``: no node
+    serves under an earlier ring than that of our map, as far as it would need our grant."""
+
+    def __init__(self, settings: DetectorSettings, view: MapView, now: float) -> None:
+        self._view = view
+        self._longest_s = max(LONGEST * settings.lease_s + DRIFT_S, ETCD_BLIND_S)
+        self._holders: dict[_Process, _Holder] = {}
+        self._awaited: set[_Process] = set()
+        self._incarnation = ""  # the last one with which this process was an observer
+        self._changed_at = now  # when this process began, or saw the observers change
+        self._began_in = self._required = 0  # versions
+        self.is_observer = self.confirms = False
+
+    def use_map(self, now: float) -> None:
+        """Take the view's new map."""
+        view = self._view
+        if view.has_new_observers:
+            self._changed_at = now
+        self.is_observer = bool(view.incarnation) and view.node in view.observers
+        if not self.is_observer:
+            self.confirms = False
+            self._awaited.clear()
+            return
+        for node in view.others_up:
+            self._holder(view.members[node])
+        begins = view.has_new_observers or view.incarnation != self._incarnation
+        if begins:
+            self._begin(now)
+        self._holders = {
+            process: holder
+            for process, holder in self._holders.items()
+            if self._is_up(process) or not self._has_ended(process, holder, now)
+        }
+        if begins or view.map.ring_version != view.previous.ring_version:
+            self._required, self._awaited, self.confirms = view.version, set(self._holders), False
+            if not begins:
+                self._required = max(view.map.ring_version, self._began_in)
+        self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
+
+    def _holder(self, member: Member) -> _Holder:
+        return self._holders.setdefault((member.id, member.process), _Holder(member.address))
+
+    def _begin(self, now: float) -> None:
+        # Until a member has applied this map, it may hold a lease of which we know nothing:
+        # 1. On a busy host our last process grants A three seconds, and is restarted.
+        # 2. A is cut off. We do not hear it, and would report it after half a second.
+        # 3. A is voted out, and its successor serves while A still counts on that grant.
+        # The same holds for the grants of earlier observers. And on etcd a node that is alone needs
+        # no grants, until it notices that it is cut off from the map that brings us in.
+        view, until = self._view, self._changed_at + self._longest_s
+        for member in self._may_serve():
+            holder = self._holder(member)
+            ends = now + self._longest_s if member.id == view.node else until
+            holder.doubted_until = max(ends, holder.granted_until, holder.doubted_until)
+        self._incarnation, self._began_in = view.incarnation, view.version
+
+    def _may_serve(self) -> list[Member]:
+        """The members that are UP, or were until now, and those whose lease no vote has ended."""
+        view = self._view
+        is_recovery = view.map.recovered_in != view.previous.recovered_in  # which ends no lease
+        members = view.map.members + (() if is_recovery else view.previous.members)
+        is_first = not self._incarnation
+        return [
+            m
+            for m in members
+            if m.state is NodeState.UP or (is_first and m.reason.startswith(REMOVED_BY_FORCE))
+            if m.id != view.node or (m.process == view.predecessor and len(view.observers) > 1)
+        ]
+
+    def _is_up(self, process: _Process) -> bool:
+        member = self._view.members.get(process[0])
+        return member is not None and member.state is NodeState.UP and member.process == process[1]
+
+    def _has_ended(self, process: _Process, holder: _Holder, now: float) -> bool:
+        """Whether a process that is not UP surely serves no more on our account."""
+        member = self._view.members.get(process[0])
+        if now >= max(holder.granted_until, holder.doubted_until):
+            return True
+        if member is None or not member.incarnation:
+            return False
+        if member.process == process[1]:
+            return member.state is NodeState.DOWN and member.reason == STOPPED
+        # Its port was free for the next process. But a name may now point to another machine.
+        return member.address == holder.address and not is_name(holder.address)
+
+    def _is_awaited(self, process: _Process, now: float) -> bool:
+        holder = self._holders.get(process)
+        # A map newer than ours does not count: it may have given the member its slots back.
+        if holder is None or self._required <= holder.version <= self._view.version:
+            return False
+        # A member that is UP must confirm even if its lease is over:
+        # 1. Map 6 moves a slot from A to B, and A is late. B serves, and acknowledges a write.
+        # 2. B dies, and map 9 gives the slot back to A.
+        # 3. A gets map 9 by a snapshot. It was and is the owner, so it serves its old value.
+        return self._is_up(process) or not self._has_ended(process, holder, now)
+
+    def heard(self, node: str, incarnation: str, version: int, now: float) -> None:
+        """That process has applied the map of ``version``."""
+        process = node, process_of(incarnation)
+        if (holder := self._holders.get(process)) is None:
+            return
+        holder.version = max(holder.version, version)
+        if version >= self._began_in:
+            holder.doubted_until = -math.inf
+        if process in self._awaited and not self._is_awaited(process, now):
+            self._awaited.remove(process)
+
+    def granted(self, member: Member, until: float) -> None:
+        holder = self._holder(member)
+        holder.granted_until = max(holder.granted_until, until + DRIFT_S)
+
+    def tick(self, now: float) -> None:
+        """Wait no longer for leases that have run out."""
+        self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
+
+    def begins_to_confirm(self) -> bool:
+        """True once, when nobody is awaited any more."""
+        is_due = self.is_observer and not self.confirms and not self._awaited
+        self.confirms |= is_due
+        return is_due
+
+    @property
+    def awaited(self) -> list[str]:
+        """The members that are UP, and have yet to confirm."""
+        return sorted(process[0] for process in self._awaited if self._is_up(process))
+
+    def is_doubted(self, node: str, now: float) -> bool:
+        """Whether the member may hold a lease that the control worker has not been told of."""
+        member = self._view.members.get(node)
+        holder = self._holders.get((node, member.process)) if member else None
+        return holder is not None and now < holder.doubted_until
