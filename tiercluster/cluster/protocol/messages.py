@@ -436,7 +436,8 @@ class Get(Fields):
 class Store(Fields):
     """The values are in the body. ``ttls`` has one element for all keys, or one per key; None:
     never expires. ``versions`` is only for CAS. ``keeps_ttl``: a conditional write keeps the
-    expiry of the entry that it replaces, which a touch may have changed without a new version."""
+    expiry of the entry that it replaces, which a touch may have changed without a new version.
+    ``is_at``: ``ttls`` are Unix times, by the wall clock of the keys' owner."""
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
     keys: Keys
@@ -445,6 +446,7 @@ class Store(Fields):
     ttls: Ttls
     versions: Int64s = ()
     keeps_ttl: bool = False
+    is_at: bool = False
 
     def check(self, body_bytes: int) -> None:
         count, ttls = len(self.keys), len(self.ttls)
@@ -482,11 +484,12 @@ class Incr(Fields):
 
 @message
 class Touch(Fields):
-    """``ttls``: one for each key, in place of ``ttl``."""
+    """``ttls``: one for each key, in place of ``ttl``. ``is_at``: as in `Store`."""
 
     keys: Keys
     ttl: Ttl | None
     ttls: Ttls = ()
+    is_at: bool = False
 
     def check(self, body_bytes: int) -> None:
         if len(self.ttls) not in (0, len(self.keys)):
@@ -495,7 +498,10 @@ class Touch(Fields):
 
 @message
 class Peek(Fields):
+    """``is_at``: the ``ttls`` of the answer are Unix times, as in `Store`."""
+
     keys: Keys
+    is_at: bool = False
 
 
 @message

@@ -49,6 +49,7 @@ from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.node.usage.reads import ReadCounts
+from tiercluster.node.wall_clock import WallClock
 
 from .block_reads import PORTION_BYTES
 from .clears import MOST_MARKS, Mark
@@ -96,6 +97,7 @@ class Verbs:
         purge: Purge,
         replication: Replication,
         outbox: Outbox,
+        wall: WallClock,
     ) -> None:
         self._store = store
         self._tiering = tiering
@@ -104,6 +106,7 @@ class Verbs:
         self._purge = purge
         self._replication = replication
         self._outbox = outbox
+        self._wall = wall
         self._counting: dict[int, Mark] = {}  # the newest marks, by version
         self.hits = [0, 0, 0, 0]
         self.reads = ReadCounts()
@@ -209,6 +212,8 @@ class Verbs:
             found = [one if isinstance(one, Found) else _NOTHING for one in outcomes]
             versions, flags = tuple(one.version for one in found), bytes(one.flags for one in found)
             ttls = tuple(seconds_left(one.expires, now) for one in found)
+            if args.is_at:
+                ttls = self._wall.unix_times(ttls, now)
             return OK, Peeked(versions, ttls, flags), b""
 
         keys = list(zip(args.keys, slots, strict=True))
@@ -263,7 +268,7 @@ class Verbs:
 
     def _batch_of(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Batch:
         """The request's entries, with new versions."""
-        count, ttls = len(slots), args.ttls
+        count, ttls = len(slots), self._wall.ttls(args.ttls, now) if args.is_at else args.ttls
         versions, values = self._store.directory.next_versions(count), values_of(body, args.sizes)
         if len(ttls) == 1:  # for all keys
             expiries = [expires_at(ttls[0], now)] * count
@@ -422,6 +427,8 @@ class Verbs:
 
         def change(found: list[Found | None], now: float) -> Answer:
             ttls = args.ttls or (args.ttl,) * len(keys)
+            if args.is_at:
+                ttls = self._wall.ttls(ttls, now)
             for (key, slot), one, ttl in zip(keys, found, ttls, strict=True):
                 expires = expires_at(ttl, now)
                 if one is None or expires <= now:

@@ -50,6 +50,7 @@ from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.replication.stream import Op
 from tiercluster.node.replication.tail import Change
 from tiercluster.node.tiers.entry import COLD, HOT
+from tiercluster.node.wall_clock import WallClock
 from tiercluster.tiermap import Tier, TierMap, decode_map, encode_map
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
@@ -59,13 +60,6 @@ STOP_STEP_BYTES = 4 * 2**20  # per tick
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 
 Unsettled = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unsettled`
-
-
-@dataclass(slots=True)
-class WallClock:
-    """The wall clock minus the monotonic one, for expiry times that outlive the process."""
-
-    offset_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import NamedTuple
 
+from tiercluster.cluster.client.session.operations import UnixTime
 from tiercluster.cluster.protocol.messages import MAX_TTL_S
 
 from .resp import CommandError
@@ -39,17 +40,18 @@ def integer(text: bytes) -> int:
     return number
 
 
-def seconds(text: bytes, time: Time, wall: float, command: str) -> float:
-    """A time argument as seconds from now; zero or less if it has passed."""
+def seconds(text: bytes, time: Time, command: str) -> float:
+    """A time argument as the ``ttl`` of an operation: seconds from now, or a UnixTime."""
     number = integer(text)
     if abs(number) > MAX_TTL_S * (1000 if time.is_ms else 1):
         raise CommandError(f"ERR invalid expire time in '{command}' command")
     given = number / 1000 if time.is_ms else float(number)
-    return given - wall if time.is_at else given
+    return UnixTime(given) if time.is_at else given
 
 
 class SetOptions(NamedTuple):
-    """``ttl``: seconds; None: never expires; KEEP: unchanged. ``is_timed``: a ttl was given."""
+    """``ttl``: as from `seconds`; None: never expires; KEEP: unchanged. ``is_timed``: a ttl was
+    given."""
 
     ttl: float | None
     is_timed: bool
@@ -60,7 +62,6 @@ def options(
     given: Sequence[bytes],
     known: Sequence[bytes],
     lasting: tuple[bytes, float | None],
-    wall: float,
     command: str,
 ) -> SetOptions:
     """Parse the options of SET and GETEX. ``lasting``: KEEPTTL or PERSIST, and its ttl."""
@@ -69,7 +70,7 @@ def options(
     rest = iter(given)
     for word in map(bytes.upper, rest):
         if word in TIMES:
-            ttls.append(_lifetime(next(rest, None), TIMES[word], wall, command))
+            ttls.append(_lifetime(next(rest, None), TIMES[word], command))
         elif word == lasting[0]:
             ttls.append(lasting[1])
         elif word in known:
@@ -81,12 +82,12 @@ def options(
     return SetOptions(ttls[0] if ttls else None, bool(ttls), frozenset(words))
 
 
-def _lifetime(text: bytes | None, time: Time, wall: float, command: str) -> float:
+def _lifetime(text: bytes | None, time: Time, command: str) -> float:
     if text is None:
         raise CommandError(SYNTAX)
     if integer(text) <= 0:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
-    return max(seconds(text, time, wall, command), 0.0)
+    return seconds(text, time, command)
 
 
 # --- glob patterns --------------------------------------------------------------------------------

@@ -72,14 +72,14 @@ def lifetime(*, is_ms: bool, is_at: bool) -> Callable[[ClientState, list[bytes]]
     """The TTL family: the remaining time, or the absolute expiry time."""
 
     def run(client: ClientState, args: list[bytes]) -> CommandSteps:
-        operation = PeekOp((checked_key(args[0]),))
+        operation = PeekOp((checked_key(args[0]),), is_at)
         yield operation
         if not operation.versions[0]:
             return ABSENT
-        left = operation.ttls[0]
-        if left is None:
+        time = operation.ttls[0]
+        if time is None:
             return FOREVER
-        ms = round(1000 * (left + client.server.wall if is_at else left))
+        ms = round(1000 * time)
         return ms if is_ms else (ms + 500) // 1000
 
     return run
@@ -92,10 +92,11 @@ def expire(
 
     def run(client: ClientState, args: list[bytes]) -> CommandSteps:
         key, time = checked_key(args[0]), Time(is_ms, is_at)
-        ttl = seconds(args[1], time, client.server.wall, command)
+        ttl = seconds(args[1], time, command)
         words = frozenset(map(bytes.upper, args[2:]))
         if words:
-            return (yield from _expire_if(key, ttl, _condition(words, ttl)))
+            left = ttl - client.server.wall if is_at else ttl
+            return (yield from _expire_if(key, ttl, _condition(words, left)))
         operation = TouchOp((key,), max(ttl, 0.0))
         yield operation
         return int(operation.found[0])

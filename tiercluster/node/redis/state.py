@@ -58,8 +58,7 @@ class ServerState:
 
     @property
     def wall(self) -> float:
-        """The time of day in seconds, read anew. With that of the turn's beginning, a key that is
-        to expire at a given time would live on for as long as the turn had taken until then."""
+        """The time of day in seconds."""
         return self.wall_clock()
 
 

@@ -114,7 +114,7 @@ def set_(client: ClientState, args: list[bytes]) -> CommandSteps:
 def _set_with_options(
     client: ClientState, key: bytes, value: bytes, args: list[bytes]
 ) -> CommandSteps:
-    given = options(args[2:], (b"NX", b"XX", b"GET"), (b"KEEPTTL", KEEP), client.server.wall, "set")
+    given = options(args[2:], (b"NX", b"XX", b"GET"), (b"KEEPTTL", KEEP), "set")
     if {b"NX", b"XX"} <= given.words:
         raise CommandError(SYNTAX)
     if b"GET" in given.words or given.ttl == KEEP:
@@ -184,7 +184,7 @@ def psetex(client: ClientState, args: list[bytes]) -> CommandSteps:
 def _set_for(client: ClientState, args: list[bytes], unit: bytes, command: str) -> CommandSteps:
     if integer(args[1]) <= 0:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
-    ttl = seconds(args[1], TIMES[unit], client.server.wall, command)
+    ttl = seconds(args[1], TIMES[unit], command)
     return (yield from _set(checked_key(args[0]), args[2], ttl))
 
 
@@ -194,7 +194,7 @@ def getset(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 def getex(client: ClientState, args: list[bytes]) -> CommandSteps:
     key = checked_key(args[0])
-    given = options(args[1:], (), (b"PERSIST", None), client.server.wall, "getex")
+    given = options(args[1:], (), (b"PERSIST", None), "getex")
     if given.is_timed:
         found = yield from retime(key, given.ttl, require_text)
     else:

@@ -119,7 +119,7 @@ class ShardCore:
             if now >= self.due or self.has_work:
                 self._end_turn(now, event.is_answered)
         elif type(event) is events.TurnBegan:
-            self.engine.wall.offset_s = event.wall - now
+            self.engine.wall.adjust(event.wall, now - event.age_s, now)
         else:
             self.has_work = True
             self._handle(event, now)

@@ -49,7 +49,7 @@ from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.latency import IDLE
 from tiercluster.node.locks import LockRequests
 from tiercluster.node.maintenance.drain import Drains
-from tiercluster.node.maintenance.restart import Shutdown, Startup, WallClock
+from tiercluster.node.maintenance.restart import Shutdown, Startup
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ShardStats, TierStats
 from tiercluster.node.near_cache import InvalidationTable, first_subscription
@@ -65,6 +65,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.tiers.injected_faults import FaultPlan
 from tiercluster.node.usage.census import Census, Wish
+from tiercluster.node.wall_clock import WallClock
 from tiercluster.tiermap import MapState, Tier, TierMap
 
 _NO_FAULTS = Status.REFUSED, Refusal("this node was started without --allow-faults"), b""
@@ -100,7 +101,7 @@ class ShardEngine:
         lookup = Lookup(store, self._reads, replicas, outbox)
         walk = Walk(store, self._reads, replicas)
         self._purge = Purge(store, walk)
-        self.verbs = Verbs(store, tiering, lookup, walk, self._purge, sender, outbox)
+        self.verbs = Verbs(store, tiering, lookup, walk, self._purge, sender, outbox, self.wall)
         self._versions = Versions(store, queue)
         self._checks = Checks(store, self._versions, sender, peers, outbox)
         self._refill = Refill(store, tiering, lookup, walk, replicas, sender, self._checks)

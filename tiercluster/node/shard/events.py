@@ -20,9 +20,10 @@ class Started:
 
 @dataclass(slots=True)
 class TurnBegan:
-    """A turn of the loop begins. ``wall`` is the wall clock, in seconds."""
+    """A turn of the loop begins. ``wall``: the wall clock in seconds, read up to ``age_s`` ago."""
 
     wall: float
+    age_s: float = 0.0
 
 
 @dataclass(slots=True)

@@ -89,7 +89,7 @@ class ShardLoop:
         self._chores_at = 0.0
 
     def start(self) -> None:
-        self._step(TurnBegan(self._wall_clock()), self._clock())
+        self._tell_time(self._clock())
         self._step(Started(), self._clock())
 
     def pause_s(self, ports_due: float) -> float:
@@ -122,13 +122,17 @@ class ShardLoop:
             self._step(TurnEnded(has_messages or bool(peers)), now)
 
     def _begin_turn(self, now: float) -> None:
-        self._step(TurnBegan(self._wall_clock()), now)
+        self._tell_time(now)
         for message in self._shell.worker_messages():
             self._step(message, self._clock())
         if now >= self._chores_at:
             self._chores_at = now + CHORES_S
             self._shell.do_chores(now)
         self._faults.tick(now)
+
+    def _tell_time(self, before: float) -> None:
+        wall, now = self._wall_clock(), self._clock()
+        self._step(TurnBegan(wall, now - before), now)
 
     def _receive(self, receive: Receive, most: int, until: float) -> None:
         for _ in range(most):

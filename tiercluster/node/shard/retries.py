@@ -348,7 +348,8 @@ def rest_of(request: Request, done: Sequence[int]) -> Request:
     assert isinstance(asked, Store)
     ttls = tuple(compress(asked.ttls, left)) or asked.ttls
     keys, sizes = tuple(compress(asked.keys, left)), tuple(compress(asked.sizes, left))
-    fields = Store(asked.mode, keys, sizes, bytes(compress(asked.flags, left)), ttls)
+    flags = bytes(compress(asked.flags, left))
+    fields = replace(asked, keys=keys, sizes=sizes, flags=flags, ttls=ttls)
     body = b"".join(compress(values_of(request.body, asked.sizes), left))
     return replace(request, fields=fields, body=body)
 

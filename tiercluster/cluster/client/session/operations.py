@@ -53,6 +53,13 @@ Part = tuple[int, ...]  # indices of keys
 _CAS = Mode.CAS
 
 
+class UnixTime(float):
+    """As the ``ttl`` of a StoreOp or a TouchOp: when the entry expires. Only the key's owner can
+    turn that into a TTL without an error, as only it knows when that TTL begins."""
+
+    __slots__ = ()
+
+
 class Operation:
     """One call. ``node``: the member to ask, None: the owner of each key. ``until`` (monotonic
     seconds): an upper bound on the deadline; once sent, the deadline itself. ``is_write``: may have
@@ -300,9 +307,8 @@ class StoreOp(Operation):
             flags = bytes(picked(flags, part))
         expected = (self.expected,) if self.mode is _CAS else ()
         ttls = picked(self.ttls, part) if self.ttls else (self.ttl,)
-        fields = Store(
-            self.mode, keys, tuple(map(len, datas)), flags, ttls, expected, self.keeps_ttl
-        )
+        sizes, is_at = tuple(map(len, datas)), type(self.ttl) is UnixTime
+        fields = Store(self.mode, keys, sizes, flags, ttls, expected, self.keeps_ttl, is_at)
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
     def read_reply(self, part: Part, reply: Reply) -> Part:
@@ -400,7 +406,7 @@ class TouchOp(_FlagsOp):
 
     def build_request(self, part: Part) -> tuple[Fields, bytes]:
         ttls = picked(self.ttls, part) if self.ttls else ()
-        return Touch(picked(self.keys, part), self.ttl, ttls), b""
+        return Touch(picked(self.keys, part), self.ttl, ttls, type(self.ttl) is UnixTime), b""
 
 
 class IncrOp(Operation):
@@ -424,12 +430,13 @@ class IncrOp(Operation):
 
 
 class PeekOp(Operation):
-    """``versions``: 0 if absent; ``ttls``: seconds left, None: never expires."""
+    """``versions``: 0 if absent; ``ttls``: seconds left, or with ``is_at`` Unix times; None: never
+    expires."""
 
     kind = Kind.PEEK
 
-    def __init__(self, keys: Sequence[bytes]) -> None:
-        self.keys = keys
+    def __init__(self, keys: Sequence[bytes], is_at: bool = False) -> None:
+        self.keys, self.is_at = keys, is_at
         self.versions = [0] * len(keys)
         self.ttls: list[float | None] = [None] * len(keys)
         self.flags = bytearray(len(keys))
@@ -439,7 +446,7 @@ class PeekOp(Operation):
         self.versions[index], self.ttls[index], self.flags[index] = 0, None, 0
 
     def build_request(self, part: Part) -> tuple[Fields, bytes]:
-        return Peek(picked(self.keys, part)), b""
+        return Peek(picked(self.keys, part), self.is_at), b""
 
     def read_reply(self, part: Part, reply: Reply) -> Part:
         fields = reply.fields
