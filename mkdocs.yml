@@ -102,3 +102,4 @@ nav:
       - decisions/0045-a-planned-stop.md
       - decisions/0046-a-node-that-returns.md
       - decisions/0047-who-fills-the-cache.md
+      - decisions/0048-memory-after-a-shift.md

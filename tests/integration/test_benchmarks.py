@@ -36,6 +36,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "raft_commit": ("--commits", "20", "--failovers", "1"),
     "returning_node": ("--node", "10MB"),
     "sick_stores": ("--only", "our log", "eio"),
+    "size_shifts": ("small-large", "--hot", "8", "--warm", "4", "--settle", "1"),
     "speed": ("--rounds", "2"),
     "stores": ("--mib", "8"),
     "switch_interval": (),

@@ -9,10 +9,15 @@ only on request. Measured in docs/decisions/0005-threads.md.
 from __future__ import annotations
 
 import ctypes
+import mmap
 import os
 import time
+from collections.abc import Iterator
+from ctypes import c_int, c_size_t, c_ssize_t, c_void_p
+from pathlib import Path
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # malloc.h
+HOLE_BYTES = 2**20, 2**18, 2**16, 2**14
 
 
 def share_one_heap() -> None:
@@ -46,3 +51,47 @@ def return_free_pages() -> float:
     except (OSError, AttributeError):  # musl, macOS
         return 0.0
     return time.monotonic() - began
+
+
+def return_holes(most_heap_bytes: int) -> Iterator[None]:
+    """`return_free_pages` in short steps, for holes of 16 KiB and more: each is allocated, and its
+    pages are discarded. Does nothing unless this thread allocates from the heap of brk(2), nor if
+    that spans more than ``most_heap_bytes``."""
+    try:
+        heap_start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[44])
+    except OSError:  # macOS, or no descriptor is left
+        return
+    function, libc = ctypes.PYFUNCTYPE, ctypes.pythonapi
+    heap = range(heap_start, function(c_void_p, c_ssize_t)(("sbrk", libc))(0))
+    # While the holes are taken, new entries go on top of the heap. If that went on for ever, there
+    # might always be one that keeps the top from coming down.
+    if len(heap) > most_heap_bytes:
+        return
+    allocate = function(c_void_p, c_size_t)(("malloc", libc))
+    free = function(None, c_void_p)(("free", libc))
+    taken = []
+    for size_bytes in HOLE_BYTES:
+        while (hole := allocate(size_bytes)) and hole + size_bytes in heap:
+            taken.append(hole)
+            discard_pages(hole, size_bytes)
+            yield
+        free(hole)
+    for hole in taken:
+        free(hole)
+        yield
+
+
+def discard_pages(address: int, size_bytes: int) -> None:
+    """Return the pages that lie wholly in this memory, which must be ours. They read as zeros."""
+    first, end = address + -address % mmap.PAGESIZE, address + size_bytes
+    if (whole_bytes := end - end % mmap.PAGESIZE - first) > 0:
+        ctypes.pythonapi.madvise(c_void_p(first), c_size_t(whole_bytes), c_int(mmap.MADV_DONTNEED))
+
+
+def resident_bytes() -> int:
+    """The memory of this process without that of mapped files; 0 if the system does not say."""
+    try:
+        _, pages, of_files, *_ = map(int, Path("/proc/self/statm").read_bytes().split())
+    except (OSError, ValueError):  # macOS, or no descriptor is left
+        return 0
+    return (pages - of_files) * os.sysconf("SC_PAGE_SIZE")

@@ -59,6 +59,19 @@ took_s = return_free_pages()
 print(kept - before, resident() - before, took_s)
 """
 
+# The same blocks, of which each 50th stays. Others are allocated between the steps.
+HOLES = """
+import sys
+from tiercluster.node.heap import resident_bytes, return_holes
+
+before = resident_bytes()
+held = [bytes([n % 251]) * 8000 for n in range(5000)][49::50]
+late = [bytes([7]) * 800 for _ in return_holes(int(sys.argv[1]))]
+assert set(late) <= {bytes([7]) * 800}
+assert held == [bytes([n % 251]) * 8000 for n in range(49, 5000, 50)]
+print(resident_bytes() - before)
+"""
+
 
 def printed(program: str, *arguments: str, **more: str) -> str:
     """Run in a separate interpreter, without the operator's MALLOC_ARENA_MAX."""
@@ -98,6 +111,12 @@ def test_the_pages_of_a_burst_are_returned_to_the_system() -> None:
     assert kept > 30e6
     assert left < 5e6
     assert took_s > 0
+
+
+@glibc_only
+def test_holes_are_returned_in_steps_unless_the_heap_spans_too_much() -> None:
+    assert int(printed(HOLES, str(10**9))) < 6e6
+    assert int(printed(HOLES, str(10**7))) > 30e6
 
 
 class EmptyInbox(Inbox[MainMessage]):

@@ -16,7 +16,7 @@ import math
 from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, fields
 from operator import attrgetter
 
 from xxhash import xxh3_64_intdigest
@@ -67,6 +67,12 @@ class Part:
         columns = self.words[rows], self.locations[rows], self.expiries[rows], self.sizes[rows]
         del self.words[rows], self.locations[rows], self.expiries[rows], self.sizes[rows]
         return Part(columns[0][0], self.earliest, *columns)
+
+    def shrink(self) -> None:
+        """Give back the room of the rows that have left."""
+        for column in fields(self):
+            if isinstance(items := getattr(self, column.name), array):
+                setattr(self, column.name, items[:])
 
 
 class PackedIndex:

@@ -55,6 +55,8 @@ class Ghosts:
             for word in before:
                 if word:
                     self._put(word)
+        elif len(self._table) > max(16 * self._reach, LEAST_GHOSTS):
+            del self._table[len(self._table) // 2 :]  # the others keep their places
         self._now += 1
         self._put(xxh3_64_intdigest(key) >> 32 << 32 | self._now & _TIME_MASK)
         self.count = min(self.count + 1, self._reach)
@@ -158,6 +160,11 @@ class S3Fifo:
         self.size_bytes += more_bytes
         if self._queues[row] == _SMALL:
             self._small_bytes += more_bytes
+
+    def replace(self, key: bytes, row: int) -> None:
+        """Hold these objects in place of the entry's equal ones; it keeps its rank."""
+        self.keys[row] = key
+        self._newer[self._older[row]] = self._older[self._newer[row]] = row
 
     def remove(self, row: int) -> None:
         self._unlink(row)

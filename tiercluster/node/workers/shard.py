@@ -25,7 +25,9 @@ from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply, Welcome
 from tiercluster.node.backpressure import CLOGGED_BYTES
 from tiercluster.node.cold_messages import ColdAnswer
+from tiercluster.node.heap import resident_bytes, return_holes
 from tiercluster.node.inbox import Inbox
+from tiercluster.node.memory_watch import MemoryWatch
 from tiercluster.node.messages import (
     CutOff,
     ShardOrder,
@@ -35,6 +37,7 @@ from tiercluster.node.messages import (
     UseRedisSecrets,
 )
 from tiercluster.node.node_faults import NodeFaults
+from tiercluster.node.pools import RetiredPools
 from tiercluster.node.resources import tcp_places
 from tiercluster.node.security import NodeKeys
 from tiercluster.node.settings import NodeSettings
@@ -140,11 +143,16 @@ class ShardWorker:
         direct = self._direct.tcp
         orders, links = self.orders.fileno(), self._peers.receivers.keys()
         router, monitor = self._clients.socket, self._clients.connections.monitor
+        memory = MemoryWatch(
+            core.engine.store, RetiredPools(), resident_bytes, return_holes, time.monotonic
+        )
         loop.start()
         while not core.is_stopped:
             due = self._redis_due = redis.due if redis is not None else math.inf
             if direct.due < due:
                 due = direct.due
+            if memory.due < due:
+                due = memory.due
             self._ready = ready = self._poller.wait(loop.pause_s(due))
             if monitor in ready:
                 self._count_connections()
@@ -153,6 +161,8 @@ class ShardWorker:
                 () if links.isdisjoint(ready) else self._ready_peers(),
                 self._clients.receive if router in ready else None,
             )
+            if time.monotonic() >= memory.due:
+                memory.turn()
 
     def _ready_peers(self) -> list[Receive]:
         return list(filter(None, map(self._peers.receivers.get, self._ready)))

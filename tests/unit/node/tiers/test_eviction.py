@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from functools import lru_cache
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.node.tiers.eviction import GHOST_SHARE, MORE_ROWS, S3Fifo
+from tiercluster.node.tiers.eviction import GHOST_SHARE, MORE_ROWS, Ghosts, S3Fifo
 
 
 def evict(policy: S3Fifo) -> bytes:
@@ -109,3 +110,16 @@ def test_ghosts_and_rows_are_no_more_than_the_entries() -> None:
             evict(policy)
     assert policy._ghosts[0].count <= 100 * GHOST_SHARE  # noqa: SLF001 - only memory shows it
     assert len(policy.keys) <= 100 + MORE_ROWS
+
+
+def test_the_ghosts_of_many_entries_shrink_when_few_are_left() -> None:
+    tracemalloc.start()
+    try:
+        ghosts = Ghosts()
+        for most in (10_000, 100):
+            for number in range(20):
+                ghosts.remember(b"%d of %d" % (number, most), most)
+            assert (tracemalloc.get_traced_memory()[0] > 50_000) == (most > 100)
+    finally:
+        tracemalloc.stop()
+    assert ghosts.pop(b"19 of 100")
