@@ -32,6 +32,10 @@ ELSEWHERE = {
         "integration/test_map_on_etcd.py::test_nodes_go_on_while_etcd_is_away",
         f"{VOTERS}::test_most_nodes_die_while_etcd_has_a_quorum",
     ],
+    "A machine out of service": [
+        "chaos/test_rolling_restart.py::test_one_after_the_other_goes_and_returns",
+        "cli/admin/test_machines.py::test_a_machine_is_drained_and_restored",
+    ],
     "Upgrading": ["integration/test_planned_work.py::test_a_rolling_restart_by_status_wait"],
 }
 NOTHING_TO_DO = {

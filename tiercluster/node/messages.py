@@ -73,7 +73,6 @@ class PingReceived:
     whole: bool = False
     leased_until: float = 0.0
     lacking: int = 0
-    hands_over: bool = False  # it was asked to stop
 
 
 @dataclass(frozen=True, slots=True)

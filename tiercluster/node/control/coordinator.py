@@ -258,8 +258,6 @@ class Coordinator:
         self._rebalance.note(
             ping.node, ping.incarnation, ping.map_version, ping.whole, ping.leaving
         )
-        if ping.hands_over:
-            self._rebalance.note_stop(ping.node, ping.incarnation)
         self._lifecycle.ping_received(ping)
         self._resumption.ping_received(ping)
         # Without a quorum nobody is behind: it could not be voted out, and we may need its grants.
@@ -346,9 +344,7 @@ class Coordinator:
                 map_, incarnation, now, self._detector.patience, have_all
             )
             proposals += self._rebalance.proposals(map_)
-            proposals += self._rebalance.hand_over_proposals(
-                map_, self._lifecycle.may_leave(now), now
-            )
+            proposals += self._rebalance.hand_over_proposals(map_, self._lifecycle.may_leave(now))
             proposals += self._next_voters.proposals(map_, self._consensus.is_voting)
         proposals += self._consensus.proposals(self._settings.id, map_)
         self._lifecycle.is_given_up |= bool(self._consensus.overruled_in)

@@ -19,8 +19,6 @@ from tiercluster.tiermap import HandedOver, Member, NodeState, Rebalanced, TierM
 
 from .proposals import Proposal
 
-GATHER_S = 1.0  # a shard that stops waits so long to hear that the others of its machine do, too
-
 
 def is_newcomer(tier_map: TierMap, member: Member) -> bool:
     """Whether the member is still waiting for its first keys."""
@@ -34,8 +32,6 @@ class Rebalancer:
         self._node = node
         self._whole: dict[str, tuple[str, int]] = {}  # incarnation, version when complete
         self._leaving: dict[str, str] = {}  # incarnations
-        self._stopping: dict[str, str] = {}  # incarnations that were asked to stop
-        self._gathers_until: float | None = None
 
     def note(
         self, node: str, incarnation: str, version: int, is_whole: bool, is_leaving: bool = False
@@ -45,10 +41,6 @@ class Rebalancer:
         self._whole[node] = incarnation, version if is_whole and not is_leaving else 0
         if is_leaving:
             self._leaving[node] = incarnation
-
-    def note_stop(self, node: str, incarnation: str) -> None:
-        """The member was asked to stop, and waits to hand over its keys."""
-        self._stopping[node] = incarnation
 
     def proposals(self, tier_map: TierMap) -> list[Proposal]:
         """`Rebalanced`, if it is due and this node has to propose it. Not while a member is
@@ -85,16 +77,12 @@ class Rebalancer:
         up = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         return any(self._leaving.get(m.id) != m.incarnation for m in up)
 
-    def hand_over_proposals(
-        self, tier_map: TierMap, is_stopping: bool, now: float
-    ) -> list[Proposal]:
+    def hand_over_proposals(self, tier_map: TierMap, is_stopping: bool) -> list[Proposal]:
         """`HandedOver`, if this node is stopping or drained and others have its keys."""
         me = tier_map.member(self._node)
         if me is None or not (is_stopping or me.is_going) or not self.has_to_hand_over(tier_map):
             return []
-        if is_stopping and self._awaits_shards(me, tier_map, now):
-            return []
-        along = self._going_along(me, tier_map, is_stopping)
+        along = _going_along(me, tier_map, is_stopping)
         # If this node gave up its keys first, and let the others catch up afterwards:
         # 1. A replica of ours is still being refilled, so we have the only copy of some keys.
         # 2. We hand over. The replica owns those keys now, and we keep nothing.
@@ -112,22 +100,6 @@ class Rebalancer:
         )
         return [Proposal("hand over", tier_map.version, command)]
 
-    def _stops(self, member: Member) -> bool:
-        return self._stopping.get(member.id) == member.incarnation
-
-    def _awaits_shards(self, me: Member, tier_map: TierMap, now: float) -> bool:
-        if self._gathers_until is None:
-            self._gathers_until = now + GATHER_S
-        shards = (m for m in _neighbours(me, tier_map) if m.first_shard == me.first_shard)
-        return now < self._gathers_until and not all(map(self._stops, shards))
-
-    def _going_along(self, me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
-        """The others of this machine that go for the same reason. None if they have all copies of
-        some slot: then they go one by one, and its keys are copied in between."""
-        goes = self._stops if is_stopping else lambda member: member.is_going
-        along = [member for member in _neighbours(me, tier_map) if goes(member)]
-        return along if along and me.serves and _can_do_without([me, *along], tier_map) else []
-
     def _others_have_all(self, going: list[Member], tier_map: TierMap) -> bool:
         """Whether other members serve and have all copies that this map version assigns to them."""
         names, version = {m.id for m in going}, tier_map.version
@@ -136,9 +108,12 @@ class Rebalancer:
         return bool(others) and are_whole
 
 
-def _neighbours(me: Member, tier_map: TierMap) -> list[Member]:
-    """The other members that serve on its machine."""
-    return [m for m in tier_map.serving if m is not me and m.machine == me.machine]
+def _going_along(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
+    """The others of this machine that go for the same reason. None if they have all copies of some
+    slot: then they go one by one, and its keys are copied in between."""
+    here = (m for m in tier_map.serving if m is not me and m.machine == me.machine)
+    along = [m for m in here if (m.stopping if is_stopping else m.is_going)]
+    return along if along and me.serves and _can_do_without([me, *along], tier_map) else []
 
 
 def _can_do_without(going: list[Member], tier_map: TierMap) -> bool:

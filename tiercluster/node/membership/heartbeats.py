@@ -288,7 +288,6 @@ class Heartbeats:
                 is_whole,
                 now + lease_s,
                 ping.lacking,
-                ping.hands_over,
             )
             self._outbox.append(ToControl(report))
             whole_in = ping.map_version if is_whole and not ping.leaving else 0
