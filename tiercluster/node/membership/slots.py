@@ -39,8 +39,8 @@ class SlotOwnership:
         self._confirmed: dict[str, tuple[str, int]] = {}
         self._ahead: dict[str, tuple[str, int]] = {}  # confirmed maps that are newer than ours
         self._required = 0  # the version that the observers must confirm
-        self._awaited = 0  # the same for a member that fills, of which no slot settles
-        self.agreed_at = math.inf  # for that member: since when only its map's owners can serve
+        self._awaited = 0  # the same for `agreed_at`, even if no slot settles
+        self.agreed_at = math.inf  # since when only the owners in this map can serve
         self._observers: tuple[str, ...] = ()
         self._observers_up: list[Member] = []
         self.slots = bytearray(SLOTS)  # SlotState
@@ -70,10 +70,9 @@ class SlotOwnership:
         self._catch_up_with_peers()
         self._use_observers(new)
         me, was = new.member(self._node), old.member(self._node)
-        if me is not None and me.fills:
-            has_filled = was is not None and was.fills and was.incarnation == me.incarnation
-            if not has_filled or new.ring_version != old.ring_version:
-                self._awaited, self.agreed_at = new.version, math.inf
+        has_filled = me and was and was.fills and was.incarnation == me.incarnation
+        if new.ring_version != old.ring_version or (me and me.fills and not has_filled):
+            self._awaited, self.agreed_at = new.version, math.inf
         if new.ring_version == old.ring_version and old.version:
             self._settle(now)
             return self._joined_without_serving(me)

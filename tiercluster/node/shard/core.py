@@ -184,7 +184,7 @@ class ShardCore:
             self._check_replication(now)
             if self._ownership.is_settled:
                 self.engine.locks.table.settled(now)
-            if self._fills and now >= self._ownership.agreed_at:
+            if now >= self._ownership.agreed_at:
                 self.engine.replica_state.witness.owners_agreed(now)
             self._report_serving(now)
         if now >= self._next_stats:
@@ -423,15 +423,12 @@ class ShardCore:
             self.engine.store.is_sealed or self.view.map.is_stopped
         )
 
-    @property
-    def _fills(self) -> bool:
-        return self.view.me is not None and self.view.me.fills
-
     def _is_whole(self, now: float) -> bool:
         """A member that fills asks for its keys only when no call would notice the move.
         Until then their present owners serve them."""
         witness, agreed_at = self.engine.replica_state.witness, self._ownership.agreed_at
-        return self.engine.is_whole and (not self._fills or now >= witness.ready_at(agreed_at))
+        fills = self.view.me is not None and self.view.me.fills
+        return self.engine.is_whole and (not fills or now >= witness.ready_at(agreed_at))
 
     def serving_state(self, now: float) -> tuple[bool, str]:
         """Whether this node serves, and the reason in words."""

@@ -279,8 +279,8 @@ class Retries:
         # 2. It and its replica R lag behind that map. It applies an INCR, and sends it to R.
         # 3. We fetch the counter from R, without the name. Then the retry comes: first sent after
         #    we became the owner, and never seen here. It would count twice.
-        # It does where we have filled behind the only node that could apply it, as after
-        # a restart. Otherwise every return would fail the INCRs that are under way.
+        # It does where we were the replica of the only node that could apply it. Otherwise every
+        # return of a member would fail the INCRs that are under way.
         is_sure = self._state.witness.is_sure(slots, request.began_ms / 1000)
         return _TOO_NEW if has_moved or (self._state.is_new(slots, now) and not is_sure) else None
 

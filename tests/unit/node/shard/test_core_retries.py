@@ -230,15 +230,16 @@ def test_an_unseen_incr_is_applied_by_a_node_that_has_long_held_the_slot() -> No
 def test_an_unseen_incr_or_add_is_unknown_to_a_node_that_is_new_to_the_slot() -> None:
     world = World()
     counter, name = key_of("n3", "n1"), key_of("n3", "n1", 1)
+    before = world.now - 0.01  # it had the owner's stream
     replicated(world, counter, b"5", b"")
     taken_over(world)
-    assert status(world.begin(1, Incr(counter, 1, 1, None), prior=70)) is Status.UNKNOWN_OUTCOME
-    assert status(world.begin(2, put(name, mode=Mode.ADD), b"v", prior=71)) is (
-        Status.UNKNOWN_OUTCOME
-    )
+    incr = world.begin(1, Incr(counter, 1, 1, None), prior=70, began=before)
+    add = world.begin(2, put(name, mode=Mode.ADD), b"v", prior=71, began=before)
+    assert (status(incr), status(add)) == (Status.UNKNOWN_OUTCOME, Status.UNKNOWN_OUTCOME)
     plain = world.begin(3, put(name), b"v", prior=72)
+    later = world.begin(4, Incr(counter, 1, 1, None), prior=73)
     world.confirm()
-    assert status(plain) is Status.OK
+    assert (status(plain), status(later)) == (Status.OK, Status.OK)
 
 
 def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again() -> None:
