@@ -22,13 +22,17 @@ from tiercluster.tiermap import (
     MapState,
     NodeFilled,
     NodeJoined,
+    NodeSaved,
     NodeState,
     NodeStopped,
+    NodeStopping,
     Rebalanced,
     RemoveNode,
     ReportReachable,
     ReportUnreachable,
     Restore,
+    ResumeCluster,
+    StopCluster,
     TierFailed,
     TierMap,
     TierRecovered,
@@ -133,6 +137,17 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
         incarnation=incarnations.filter(bool),
         by_incarnation=incarnations.filter(bool),
     ),
+    st.builds(NodeStopping, **envelope, node=nodes, incarnation=incarnations.filter(bool)),
+    st.builds(StopCluster, **envelope),
+    st.builds(
+        NodeSaved,
+        **envelope,
+        node=nodes,
+        incarnation=st.just("i1"),
+        entries=generations,
+        lost=generations,
+    ),
+    st.builds(ResumeCluster, **envelope, since=st.integers(0, 40)),
     st.builds(Barrier, **envelope),
 )
 steps = st.tuples(st.one_of(*COMMANDS), st.sampled_from([True, True, True, False]))
@@ -193,7 +208,9 @@ def aimed(tier_map: TierMap, command: Command) -> Command:
             return replace(
                 command, incarnation=incarnation(command.node), by_incarnation=by_incarnation
             )
-        case NodeStopped():
+        case ResumeCluster():
+            return replace(command, since=tier_map.stop.since, late=tier_map.awaited)
+        case NodeStopped() | NodeStopping() | NodeSaved():
             return replace(command, incarnation=incarnation(command.node))
         case TierFailed():
             return replace(command, generation=generation_of(tier_map, command.ref))

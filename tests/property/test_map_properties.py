@@ -83,6 +83,8 @@ def check_apart(before: TierMap, after: TierMap) -> None:
 
 
 def check_copies(tier_map: TierMap) -> None:
+    if tier_map.is_stopped:  # roles are as they were at the stop, and are checked after it
+        return
     known = {m.id for m in tier_map.members}
     up = {m.id for m in tier_map.members if m.state is NodeState.UP}
     some_serve = any(m.serves for m in tier_map.members)
@@ -107,7 +109,8 @@ def check_outcome(changed: bool, command: Command, code: OutcomeCode) -> None:
 
 def check_ring_version(before: TierMap, after: TierMap) -> None:
     def owners(tier_map: TierMap) -> object:
-        return tier_map.ring, [(m.id, m.incarnation) for m in tier_map.members if m.serves]
+        serving = [(m.id, m.incarnation) for m in tier_map.members if m.serves]
+        return tier_map.ring, serving, tier_map.is_stopped
 
     moved = owners(before) != owners(after)
     assert after.ring_version == (after.version if moved else before.ring_version)
@@ -115,6 +118,7 @@ def check_ring_version(before: TierMap, after: TierMap) -> None:
 
 def shown_states(tier_map: TierMap) -> dict[str, str]:
     nodes = {m.id: m.state.value for m in tier_map.members}
+    nodes["cluster"] = "STOPPED" if tier_map.is_stopped else "RUNNING"
     return nodes | {str(ref): record.state.value for ref, record in tier_map.refs()}
 
 

@@ -75,10 +75,12 @@ class Resumption:
         late, back = tier_map.awaited, [m for m in tier_map.up if tier_map.is_back(m)]
         # The few must not give up the many. One node that was started by mistake would end the
         # stop, and no other disk would be valid any more.
-        if self._waits_since is None or len(back) < len(late):
+        # Nor does the time count in which others are still saving.
+        is_held = len(back) < len(late) or any(m.stopping for m in tier_map.members)
+        if self._waits_since is None or is_held:
             self._waits_since = now
         left_s = self._waits_since + self._settings.start_wait_s - now
-        if late and (left_s > 0 or len(back) < len(late)):
+        if late and (left_s > 0 or is_held):
             return [], self._log_wait(late, left_s, now)
         # A member may have come back and stopped again while there was no quorum.
         others = (m for m in tier_map.up if m.id != self._settings.id)

@@ -218,6 +218,16 @@ def test_a_start_waits_for_a_late_member_and_then_goes_on_without_it() -> None:
     assert [m.id for m in world.state.map.serving if not world.state.map.is_stopped] == ["n1", "n2"]
 
 
+def test_the_wait_for_late_members_begins_only_when_they_have_stopped() -> None:
+    state = after(running(), command(StopCluster), command(NodeStopped, "n2"), back("n2"))
+    world = World(state=state)
+    world.others = ["n2", "n3"]
+    world.run(SETTINGS.start_wait_s + 1.0)
+    world.commit(command(NodeSaved, "n3", entries=5, lost=0))
+    world.run(1.0)
+    assert world.state.map.awaited == ("n3",)
+
+
 def test_one_node_that_was_started_by_mistake_does_not_end_the_stop() -> None:
     world = World(state=stopped(running()), cold=DISK)
     world.run(SETTINGS.start_wait_s + 1.0)
