@@ -15,6 +15,7 @@ from random import Random
 import pytest
 
 from tests.harness.cluster import PROGRAM, ClusterUnderTest, wait_until
+from tests.harness.machines import Machines
 from tests.harness.ports import free_block
 from tests.harness.process import NodeProcess, environment
 from tiercluster import Client
@@ -116,6 +117,23 @@ def test_the_keys_of_a_node_that_stays_away_come_from_the_replicas(tmp_path: Pat
             cluster.restart("n3")
             assert cluster.cli("status", "--wait", "--timeout", str(STOP_S)).code == 0
             assert not any(map(cache.exists, KEPT))
+
+
+def test_one_machine_of_shards_keeps_every_value_after_the_command_and_after_a_signal(
+    tmp_path: Path,
+) -> None:
+    with Machines(tmp_path, nodes=1, shards=3, sizes=SIZES | {"cold": f"{4 * MB + 600}MB"}) as one:
+        assert one.cli("status", "--wait").code == 0
+        with one.client() as cache:
+            fill(cache)
+        expired_at = time.monotonic() + TTL_S + 0.5
+        assert one.cli("stop").code == 0
+        assert one.processes["n1"].wait() == 0
+        one.restart("n1")
+        assert one.processes["n1"].stop(STOP_S) == 0
+        one.restart("n1")
+        with one.client() as cache:
+            check(cache, expired_at)
 
 
 @contextmanager

@@ -36,6 +36,10 @@ ELSEWHERE = {
         "chaos/test_rolling_restart.py::test_one_after_the_other_goes_and_returns",
         "cli/admin/test_machines.py::test_a_machine_is_drained_and_restored",
     ],
+    "Stopping and starting the whole cluster": [
+        "chaos/test_stop_of_all.py::test_the_command_keeps_every_value",
+        "chaos/test_stop_of_all.py::test_the_keys_of_a_node_that_stays_away",
+    ],
     "Upgrading": ["integration/test_planned_work.py::test_a_rolling_restart_by_status_wait"],
 }
 NOTHING_TO_DO = {
