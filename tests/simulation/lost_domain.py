@@ -1,6 +1,6 @@
 """The last trial of a world whose faults hit one host or zone: it goes once more, all at once.
 
-The others must keep their leases, vote all of it out in a few maps, and serve its keys in time.
+The others must keep their leases, vote all of it out, and serve its keys in time.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ RESTED_S = 4.0  # since the last join, after which no observer doubts a member
 LOOK_S = 0.05
 
 
-def lose_domain(world: World) -> None:
+def lose_domain(world: World) -> tuple[float, int]:
+    """Returns the seconds and the maps that it took."""
     loop, consensus, names = world.loop, world.consensus, world.plan.victims
     loop.run(loop.now + RESTED_S)
     consensus.losses = consensus.lags = 0.0
@@ -30,20 +31,18 @@ def lose_domain(world: World) -> None:
     cores: list[Any] = [node.core for node in others]
     patience = max(core._lease.patience for core in cores)
     longest_s = SERVED_S * patience + ELECTION_S * (consensus.leader in names)
-    began, ring = loop.now, consensus.state.map.ring_version
-    rings = {ring}
+    began, version = loop.now, consensus.state.map.version
     _strike(world, [node.name for node in others])
     while any(m.id in names for m in consensus.state.map.serving) or not all(
         node.is_serving for node in others
     ):
         loop.run(loop.now + LOOK_S)
-        rings.add(consensus.state.map.ring_version)
         for node, core in zip(others, cores, strict=True):
             if core._lease.state(node.clock()) is LeaseState.MINORITY or not node.is_settled_member:
                 raise Violation(OUTLIVED, f"{node.name} has lost its lease")
         if loop.now > began + longest_s:
             raise Violation(OUTLIVED, f"the keys of {names} are not served after {longest_s} s")
-    loop.note("-", f"served after {loop.now - began:.2f} s and {len(rings) - 1} rings")
+    return loop.now - began, consensus.state.map.version - version
 
 
 def _strike(world: World, others: list[str]) -> None:

@@ -25,6 +25,7 @@ MOMENTS = ("taken", "taken", "answered", "told")  # of a write
 KILL_S = 0.002  # after that
 DOUBT_S = 1.5  # until a member learns the outcome of its report
 IN_A_CHECK = ("stop", "come_back", "crash", "disk", "cut")
+VOTED_S = 6.0  # until observers that have just started vote a member out
 LOOK_S = 0.02  # between two checks of a condition
 
 
@@ -294,6 +295,7 @@ class Nemesis:
         """All others stop, and come back and vote while the last one hears nothing of it."""
         last = self._node()
         others = [node for node in self._nodes if node is not last]
+        self.is_restarting = True
         for node in others:
             node.stop()
 
@@ -302,7 +304,11 @@ class Nemesis:
             for node in others:
                 if not node.is_up:
                     node.start()
-            self._once(lambda: not last.is_settled_member, lambda: self._heal_after(heal))
+            self._once(lambda: not last.is_settled_member, lambda: end(heal), VOTED_S)
+
+        def end(heal: Callable[[], None]) -> None:
+            self.is_restarting = False
+            self._heal_after(heal)
 
         self._once(lambda: not any(node.is_up for node in others), come_back)
 

@@ -79,7 +79,8 @@ def _first_voters(original: Any) -> Any:
 
 
 def _those_up(original: Any) -> Any:
-    return lambda self: len(self._observers) and (len(self._observers) + 1) // 2
+    """A majority of only those observers that are UP."""
+    return lambda self: (len(self._observers) + 1) // 2
 
 
 def _grants_all(original: Any) -> Any:
@@ -234,14 +235,14 @@ BUGS: dict[str, Bug] = (
         "a lease without voters": Bug(
             wrapped(Heartbeats, "_needed", _those_up),
             2,
-            only(OWNER),
+            only(NO_LEASE),
             ("alone",),
             every_s=2.0,
         ),
         "a lease that counts the first voters": Bug(
             wrapped(Heartbeats, "_needed", _first_voters),
             21,
-            only(OWNER),
+            only(NO_LEASE),
             ("alone",),
             ("n1",),
             every_s=2.0,
