@@ -37,6 +37,7 @@ from tiercluster.node.messages import TierTripped
 from tiercluster.node.shard.requests import DATA
 from tiercluster.node.tiers.entry import REMOTE
 from tiercluster.tiermap import (
+    STOPPED,
     TIERS,
     Command,
     Health,
@@ -156,6 +157,8 @@ class Checkers:
         core: Any = node.core
         was, now = old.member(node.name), new.member(node.name)
         if core is None or was is None or now is None or was.state is now.state:
+            return
+        if now.reason == STOPPED:  # a stop of all had waited for this vote
             return
         knows = core.view.incarnation == was.incarnation and core.view.observers == old.observers
         if knows and node.clock() < core._lease.held_until:
