@@ -372,6 +372,8 @@ class World:
         for source, target in names, names[::-1]:
             self.network.cut(source, target)
         self.loop.note("-", f"{names} do not reach each other")
+        if set(names).isdisjoint(self.consensus.state.map.observers):
+            self._try_all((0,))  # these two notice it only when one writes to the other
         cores: list[Any] = [node.core for node in self._taking_part()]
         patience = max(core._lease.patience for core in cores)
         self.loop.run(self.loop.now + APART_S * patience)

@@ -163,13 +163,14 @@ class Heartbeats:
         the members whose turn it is."""
         self._grants.tick(now)
         self._confirm(now)
-        late = self._sender.awaited(now - self._settings.detector.heartbeat_s)
+        patience = self._lease.patience
+        late = self._sender.awaited(now - self._settings.detector.heartbeat_s * patience)
         # A silent member may be starting, and must learn that the cluster runs (`resumption`).
         silent = sorted(self.withheld.intersection(self._view.others_up)) if self.withheld else ()
         needed = [*self._observers, *self._apart, *late, *self._grants.awaited, *silent]
         watched = self._sender.contact.watched(needed)
         is_large = len(self._view.others_up) > MANY
-        due = self._renewals.due(watched, self._lease.patience, next_beat, is_large)
+        due = self._renewals.due(watched, patience, next_beat, is_large)
         count, asks = self._in_turn(now)
         asked = self._least_known(count, asks) if count else []
         self._ping([node for node in due if node not in asked], now, is_whole)
@@ -331,7 +332,9 @@ class Heartbeats:
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
         # No member grants a longer lease than this.
         lease_s = min(pong.lease_ms / 1000, LONGEST * self._settings.detector.lease_s)
-        self._renewals.granted(node, lease_s)
+        # The others grant nothing. They are pinged as rarely as if they were as patient as we are.
+        usual_s = self._settings.detector.lease_s * self._lease.patience
+        self._renewals.granted(node, lease_s if node in self._observers else usual_s)
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
         if lease_s and node in self._observers:
             self._patience_of[node] = round(lease_s / self._settings.detector.lease_s, 1)

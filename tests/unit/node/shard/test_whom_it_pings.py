@@ -33,6 +33,7 @@ class Follower(CoreWorld):
     def __init__(self, followers: int) -> None:
         self.pings: list[tuple[str, Ping]] = []
         self.silent: set[str] = set()
+        self.lease_ms = 400
         members = [Member(f"f{i:03}", "a:1", incarnation="x") for i in range(followers)]
         members.append(Member("n1", "a:1", incarnation=f"{TOKEN}#1"))
         members += [Member(node, "a:1", "r:1", incarnation="x") for node in VOTERS]
@@ -55,7 +56,8 @@ class Follower(CoreWorld):
             sent += pings
             for node, ping in pings:
                 if node not in self.silent:
-                    pong = Pong(node, "x", ping.sent_ms, 1, "digest", 400 * (node in VOTERS))
+                    lease_ms = self.lease_ms * (node in VOTERS)
+                    pong = Pong(node, "x", ping.sent_ms, 1, "digest", lease_ms)
                     self.step(PeerReplied(node, Reply(Kind.PEER_PING, 0, 1, 0, Status.OK, pong)))
         return sent
 
@@ -79,6 +81,15 @@ def test_a_member_that_has_missed_its_turn_is_pinged_until_it_answers() -> None:
     world.silent = set()
     world.run(0.2)
     assert not [r for r in world.reports if isinstance(r, ShardTurn)][-1].unreachable
+
+
+def test_long_grants_show_a_busy_host_on_which_a_silent_member_is_pinged_rarely() -> None:
+    world = Follower(1)
+    world.lease_ms = 4 * 400
+    world.run(2.0)
+    world.silent = {"f000"}
+    assert 2 <= sum(node == "f000" for node, _ in world.run(2.0)) <= 6
+    assert [r for r in world.reports if isinstance(r, ShardTurn)][-1].patience == 4.0
 
 
 def test_a_member_that_stops_asks_all_others_a_few_at_a_time() -> None:
