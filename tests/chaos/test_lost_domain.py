@@ -14,6 +14,7 @@ import pytest
 
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.figures import median, report
+from tests.harness.machines import Machines
 from tests.harness.promise import Oracle
 from tests.harness.traffic import Outcome, Plan, Traffic, read_all, write
 from tiercluster import Client
@@ -39,20 +40,34 @@ class InDomains(ClusterUnderTest):
     def command(self, node: str) -> list[str]:
         return [*super().command(node), *self._places[node]]
 
-    def members_in(self, domain: str) -> set[str]:
-        with self.admin() as admin:
-            return {member.id for member in admin.hello().members if member.domain == domain}
 
-    def wait_until_complete(self) -> None:
-        assert self.order("status", "--wait", "--timeout", "120").code == 0
+class Hosts(Machines):
+    """A host that is killed takes its shards with it."""
+
+    def kill(self, *nodes: str) -> None:
+        for node in nodes:
+            self.kill_host(node)
+
+
+def members_in(cluster: ClusterUnderTest, domain: str) -> set[str]:
+    with cluster.admin() as admin:
+        return {member.id for member in admin.hello().members if member.domain == domain}
+
+
+def wait_until_complete(cluster: ClusterUnderTest) -> None:
+    assert cluster.order("status", "--wait", "--timeout", "120").code == 0
 
 
 def lose(
-    cluster: InDomains, domain: str, processes: Sequence[str], keys: list[str], oracle: Oracle
+    cluster: ClusterUnderTest,
+    domain: str,
+    processes: Sequence[str],
+    keys: list[str],
+    oracle: Oracle,
 ) -> float:
     """Kill the domain, and return the seconds until its keys are served again. Half of the keys
     are not written meanwhile, so a value that is lost stays lost."""
-    members, busy = cluster.members_in(domain), keys[::2]
+    members, busy = members_in(cluster, domain), keys[::2]
     with cluster.client() as client:
         probed = [key for key in keys[1::2] if client.explain(key).owner in members][:PROBED_KEYS]
         load = Traffic(cluster.addresses, busy, Plan(threads=2), oracle)
@@ -69,10 +84,12 @@ def lose(
     return outage_s
 
 
-def lose_each(cluster: InDomains, domains: Mapping[str, Sequence[str]], scenario: str) -> None:
+def lose_each(
+    cluster: ClusterUnderTest, domains: Mapping[str, Sequence[str]], scenario: str
+) -> None:
     """``domains``: the processes to kill, by `Member.domain`."""
     oracle, keys, outages = Oracle(), [f"k{number}" for number in range(KEYS)], list[float]()
-    cluster.wait_until_complete()
+    wait_until_complete(cluster)
     with cluster.client() as client:
         assert all(write(client, oracle, key) for key in keys)
     for number in range(KILLS):
@@ -80,7 +97,7 @@ def lose_each(cluster: InDomains, domains: Mapping[str, Sequence[str]], scenario
         outages.append(lose(cluster, domain, processes, keys, oracle))
         cluster.launch(*processes)
         cluster.wait_ready(*processes)
-        cluster.wait_until_complete()
+        wait_until_complete(cluster)
     with Client(cluster.addresses, timeout=30) as client:
         read_all(client, oracle, keys)
     verdicts = {str(verdict): count for verdict, count in oracle.counts.items()}
@@ -94,3 +111,9 @@ def test_six_nodes_in_three_zones_lose_no_value_with_a_zone(tmp_path: Path) -> N
     zones = {f"zone z{i + 1}": (f"n{i + 1}", f"n{i + 4}") for i in range(3)}
     with InDomains(tmp_path, places) as cluster:
         lose_each(cluster, zones, "lost_zone")
+
+
+@pytest.mark.slow
+def test_three_hosts_of_four_shards_lose_no_value_with_a_host(tmp_path: Path) -> None:
+    with Hosts(tmp_path, nodes=3, shards=4) as cluster:
+        lose_each(cluster, {f"host host-of-{n}": (n,) for n in cluster.ids}, "lost_host")

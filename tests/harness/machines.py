@@ -66,7 +66,7 @@ class Machines(ClusterUnderTest):
         for pid in pids:
             with suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGKILL)
-        self.kill(node)
+        self.processes[node].kill()
         wait_until(lambda: not any(map(is_running, pids)), "the shards have ended")
 
     def get(self, node: str, path: str) -> tuple[int, str]:

@@ -95,7 +95,6 @@ def check_copies(tier_map: TierMap) -> None:
         assert list(member.catching_up) == sorted(set(member.catching_up))
         # A filling member can hold entries, and there is a member to fill from.
         assert not member.filling or (member.has_tier and some_serve)
-        assert not (member.filling or member.apart or member.catching_up) or tier_map.copies > 1
 
 
 def check_outcome(changed: bool, command: Command, code: OutcomeCode) -> None:

@@ -37,6 +37,7 @@ from tiercluster.node.messages import TierTripped
 from tiercluster.node.shard.requests import DATA
 from tiercluster.node.tiers.entry import REMOTE
 from tiercluster.tiermap import (
+    LEAST_FOR_COPIES,
     STOPPED,
     TIERS,
     Command,
@@ -109,8 +110,8 @@ class Checkers:
             return
         self._newest = self.copies.newest_map = new
         self.excuses.committed(command, new)
-        if not old.may_have_copies:
-            self.promises.unnamed_until = self._loop.now if new.may_have_copies else INF
+        if not _has_had_replicas(old):
+            self.promises.unnamed_until = self._loop.now if _has_had_replicas(new) else INF
         if self._losses is not None:
             self._losses.use_map(new, self._loop.now)
         if isinstance(command, Restore):  # an operator asked for it: no hold-down
@@ -456,3 +457,7 @@ def _brief(command: Command) -> str:
         if hasattr(command, name)
     ]
     return f"{type(command).__name__} {' '.join(facts)}"
+
+
+def _has_had_replicas(tier_map: TierMap) -> bool:
+    return tier_map.replicas > 1 and len(tier_map.members) >= LEAST_FOR_COPIES

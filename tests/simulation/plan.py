@@ -268,6 +268,12 @@ def planned_plan(plan: Plan, late: int = 0) -> Plan:
     )
 
 
+def moves_plan(plan: Plan) -> Plan:
+    """Planned work only, with `replicas = 1`: nodes join, are drained and restarted. Each value has
+    one copy, and none may be lost."""
+    return replace(planned_plan(plan, late=plan.seed % 2), replicas=1)
+
+
 def mixed_plan(plan: Plan) -> Plan:
     """The same faults, while users do all that they can do, with more than memory holds. A Redis
     client is not told that a node in a minority has answered, so those answer nothing."""

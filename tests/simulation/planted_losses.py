@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import OK, Flags
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.sweep import Purge
@@ -87,6 +88,12 @@ def _of_users(plant: Any, seed: int, found: str, *mute: str) -> Bug:
 
 
 LOSS_BUGS: dict[str, Bug] = {
+    "without replicas, only the best in line gets a copy": Bug(
+        set_to(routing, "_in_line", lambda ring, among, passing: ring.best(among, 1)),
+        0,
+        only(LOST),
+        has_moves=True,
+    ),
     "a replica's answer is taken for another key": _of_users(
         wrapped(replica_reads, "_found", _in_another_order), 7, "another key's value", COMPLETE
     ),

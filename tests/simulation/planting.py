@@ -20,6 +20,7 @@ from .plan import (
     idle_plan,
     large_plan,
     locks_plan,
+    moves_plan,
     plan_of,
     returns_plan,
     roomy_plan,
@@ -112,8 +113,11 @@ class Bug(NamedTuple):
     has_domains: bool = False  # likewise
     has_returns: bool = False  # likewise
     has_stops: bool = False  # likewise
+    has_moves: bool = False  # likewise
 
     def plan(self, seed: int) -> Plan:
+        if self.has_moves:
+            return moves_plan(plan_of(seed))
         if self.has_stops:
             return stops_plan(plan_of(seed))
         if self.has_domains:

@@ -23,6 +23,7 @@ from .plan import (
     locks_plan,
     many_plan,
     mixed_plan,
+    moves_plan,
     plan_of,
     planned_plan,
     returns_plan,
@@ -49,6 +50,7 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=1, help="run so many seeds, from SEED on")
     parser.add_argument("--starved", action="store_true", help="each of them on a busy host")
     parser.add_argument("--planned", action="store_true", help="only planned work, in each of them")
+    parser.add_argument("--moves", action="store_true", help="the same, without replicas")
     parser.add_argument("--direct", action="store_true", help="with direct connections of clients")
     parser.add_argument("--etcd", action="store_true", help="the map of each is on etcd")
     parser.add_argument("--voters", action="store_true", help="operators change who votes")
@@ -67,6 +69,7 @@ def main() -> int:
     kinds = {
         arguments.starved: starved_plan,
         arguments.planned: lambda plan: sometimes_in_domains(planned_plan(plan)),
+        arguments.moves: moves_plan,
         arguments.direct: direct_plan,
         arguments.etcd: etcd_plan,
         arguments.many: many_plan,

@@ -250,7 +250,7 @@ class World:
     def _has_begun(self) -> bool:
         """Whether the cluster is healthy, which is not required on a busy host. A roomy world may
         lose nothing, so it also needs replicas, which a new cluster may lack."""
-        is_copied = self.consensus.state.map.copies > 1
+        is_copied = self.consensus.state.map.copies >= min(2, self.plan.replicas)
         return (self.plan.is_starved or self._is_well()) and (is_copied or not self.plan.is_roomy)
 
     def wait_until_well(self, longest_s: float) -> None:

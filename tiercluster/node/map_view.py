@@ -39,7 +39,7 @@ class MapView:
         self.others_up = [m.id for m in new.members if m.state is NodeState.UP and m is not me]
         if me is not None and me.process != self._token:
             self.predecessor = me.process
-        if new.copies > 1:
+        if new.is_replicating:
             self.last_replicated = new.version
         self._encoded = b""
 

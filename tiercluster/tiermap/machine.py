@@ -861,7 +861,7 @@ def _draining(member: Member, command: Drain) -> Member:
 def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) -> str:
     reasons = [Guard.of(before).refusal(before, after, is_planned=True)]
     member = next((member for member in changed if member.is_going), None)
-    if member is not None and before.copies == 1:
+    if member is not None and len(before.present) == 1:
         reasons.append(f"all entries of {member.id} would be lost, as no other node has copies")
     return "; ".join(filter(None, reasons))
 
@@ -951,7 +951,7 @@ def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
     return f"{names} {'are' if len(tiers) > 1 else 'is'}"
 
 
-# --- Replication, if each entry has more than one copy --------------------------------------------
+# --- Replication, and planned moves of keys, which copy first whatever `replicas` says -----------
 #
 #     (out) --its first readable tier--> filling --NodeFilled--> serves
 #
@@ -1019,8 +1019,6 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
             return member
         after = with_member(after, replace(member, handed_over=True))
         serving |= {member.id} if member.serves else set()
-    if tier_map.copies == 1:
-        return stale("the cluster has no replicas")
     who = command.node + (f" and {len(command.along)} more" if command.along else "")
     if not serving:  # it has nothing that others lack
         return done(after, f"{who} leaves")
@@ -1032,6 +1030,13 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     newest = max(tier_map.ring_version, *(m.apart_version for m in others))
     if newest > command.known:
         return stale(_MOVED_ON.format(newest))
+    # Without replicas, the next owners have copies only for as long as the member is leaving:
+    #   1. A is drained. B has copied its entries, and A proposes this.
+    #   2. A is restored, so B gives them up. A is drained again, and B begins anew.
+    #   3. The proposal is committed. Unchecked, B would own the keys without their entries.
+    for member in tier_map.serving if tier_map.copies == 1 else ():
+        if member.id in serving and (member.changed_in > command.known or not member.is_leaving):
+            return stale(f"the next owners may lack entries of {member.id}")
     return done(after, f"others have the keys of {who}")
 
 
@@ -1082,8 +1087,6 @@ def _replica_of_proposer(
     tier_map: TierMap, command: CopiesApart | CopiesTogether
 ) -> Member | Verdict:
     """The member that the command is about, or the verdict if the two nodes do not fit this map."""
-    if tier_map.copies == 1:
-        return stale("the cluster has no replicas")
     replica = _up_member(tier_map, command.node, command.incarnation)
     if isinstance(replica, Verdict):
         return replica
@@ -1106,8 +1109,6 @@ def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
     earlier = {m.id: m for m in before.members}
     joined = {m.id for m in after.members if _has_joined(earlier.get(m.id), m)}
     back = tuple(_end_hand_over(earlier.get(m.id), m, joined) for m in after.members)
-    if after.copies == 1:
-        return replace(after, members=tuple(map(_without_replication, back)), old_ring=())
     is_on = {m.id: m.state is NodeState.UP and m.id not in joined for m in back}
     members = tuple(
         _with_replication_state(earlier.get(m.id), m, m.id in joined, is_on, version) for m in back
@@ -1132,15 +1133,6 @@ def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Memb
     if member.handed_over and (member.id in joined or is_back):
         return replace(member, handed_over=False)
     return member
-
-
-def _without_replication(member: Member) -> Member:
-    """The member in a cluster without replication. A drain of all its tiers takes it out at once,
-    as no other node can take over its entries."""
-    if not (member.filling or member.apart or member.catching_up or member.is_going):
-        return member
-    is_out = member.handed_over or member.is_going
-    return replace(member, filling=False, apart=(), catching_up=(), handed_over=is_out)
 
 
 def _has_joined(was: Member | None, member: Member) -> bool:

@@ -328,6 +328,11 @@ class Member:
         return self.has_tier and not self.has_usable
 
     @property
+    def is_leaving(self) -> bool:
+        """Whether it serves only until it has handed over its keys."""
+        return self.serves and (self.stopping or self.is_going)
+
+    @property
     def has_usable(self) -> bool:
         return any(t.is_usable for t in self.tiers)
 
@@ -529,8 +534,15 @@ class TierMap:
 
     @property
     def may_have_copies(self) -> bool:
-        """Whether entries are replicated, or were until members LEFT."""
-        return self.replicas > 1 and len(self.members) >= LEAST_FOR_COPIES
+        """Whether another member may have, or have had, a copy of an entry."""
+        return len(self.members) > 1
+
+    @property
+    def is_replicating(self) -> bool:
+        """Whether slots may have replicas now. Without others, a slot has those to which it is
+        about to move."""
+        is_moving = bool(self.old_ring) or any(m.fills or m.is_leaving for m in self.members)
+        return self.copies > 1 or is_moving
 
     @property
     def present(self) -> tuple[Member, ...]:

@@ -171,7 +171,7 @@ class Supervision:
 
     @property
     def seeds(self) -> tuple[str, ...]:
-        """Members to ask for the map; none, before any shard has been started."""
+        """The shards to ask for the map."""
         serving = [s for s in self._shards.values() if s.state is _State.SERVING]
         return tuple(local_address(shard.settings) for shard in serving)
 
@@ -309,7 +309,8 @@ class Supervision:
             for shard, member in wanted
             if shard.number >= self._record.kept and member and member.state is NodeState.LEFT
         ]
-        is_placed = not tier_map.old_ring and all(_is_placed(*pair) for pair in wanted)
+        is_moving = bool(tier_map.old_ring) or tier_map.is_stopped
+        is_placed = not is_moving and all(_is_placed(*pair) for pair in wanted)
         left_over = [s for s in self._shards.values() if s.is_left_over and not s.has_left]
         for shard in left_over:
             actions += self._retire(shard, tier_map.member(shard.node), is_placed)

@@ -232,16 +232,18 @@ def holders(tier_map: TierMap) -> Choices:
     A member that fills during such a change first serves by the old order and later by the new one,
     so it takes copies for both. A member that an owner cannot reach (``Member.apart``) holds no
     replicas for that owner; the next node on the list does. That stand-in stays while members
-    before it are ``catching_up``, with this owner or with one from which the slot came."""
+    before it are ``catching_up``, with this owner or with one from which the slot came.
+
+    Where each entry has one copy, all that may own a slot next replicate it: each filling member
+    ahead of its owner, and those behind an owner that is leaving, up to one that stays."""
     ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
-    if copies == 1:
-        return ring.best(serving, 1)
+    leaving = frozenset(m.id for m in tier_map.members if copies == 1 and m.is_leaving)
     filling, upcoming = filling_nodes(tier_map), Ring(tier_map.new_ring)
     apart = tuple((m.id, m.apart) for m in tier_map.members if m.apart)
     catching_up = tuple((m.id, m.catching_up) for m in tier_map.members if m.catching_up)
-    if not apart and not catching_up and not filling and upcoming == ring:
+    if not apart and not catching_up and not filling and not leaving and upcoming == ring:
         return ring.best(serving, copies)
-    return _holders(ring, upcoming, serving, filling, apart, catching_up, copies)
+    return _holders(ring, upcoming, serving, filling, leaving, apart, catching_up, copies)
 
 
 @lru_cache(CACHED)
@@ -250,18 +252,22 @@ def _holders(
     upcoming: Ring,
     serving: frozenset[str],
     filling: frozenset[str],
+    leaving: frozenset[str],
     apart: Apart,
     catching_up: Apart,
     copies: int,
 ) -> Choices:
-    soon = ring.best(serving | filling, copies)
-    later = upcoming.best(serving | filling, copies)
+    if copies > 1:
+        soon, later = (one.best(serving | filling, copies) for one in (ring, upcoming))
+    else:  # new members all begin to serve in one step
+        soon = _in_line(ring, serving | filling, filling | leaving)
+        later = _in_line(upcoming, serving | filling, filling & {node for node, *_ in ring.nodes})
     if not apart and not catching_up:
         rows = list(zip(ring.best(serving, copies), soon, later, strict=True))
         merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
         return tuple(map(merged.__getitem__, rows))
     # Each owner reports an unreachable member in a separate map: recompute only affected slots.
-    found = list(_holders(ring, upcoming, serving, filling, (), (), copies))
+    found = list(_holders(ring, upcoming, serving, filling, leaving, (), (), copies))
     unreached, lacking = _by_owner(apart), _by_owner(apart + catching_up)
     domains, most = _domains(ring.nodes), copies + EXTRA_HOLDERS
     for slot, (nodes, order) in enumerate(zip(found, _choices(ring.nodes), strict=True)):
@@ -279,6 +285,22 @@ def _holders(
             wanted = (n for n in (*soon[slot], *later[slot]) if n not in out)
             found[slot] = tuple(dict.fromkeys((*_with_stand_ins(reached, behind, count), *wanted)))
     return tuple(found)
+
+
+def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choices:
+    """For every slot the best nodes ``among``, up to the first that is not ``passing``."""
+    # Any of them may own the slot next, and there is no replica that it could ask:
+    # 1. A and B fill, and both are ahead of the owner C. Only A, the best, gets the slot's entries.
+    # 2. B is filled first, and owns the slot without them. C gives up the only complete copy.
+    # Members that are leaving may likewise hand over in any order.
+
+    def line(order: Iterable[str]) -> Iterator[str]:
+        for node in filter(among.__contains__, order):
+            yield node
+            if node not in passing:
+                return
+
+    return tuple([tuple(line(order)) for order in _choices(ring.nodes)])
 
 
 def _with_stand_ins(reached: Iterable[str], behind: set[str], copies: int) -> Iterator[str]:

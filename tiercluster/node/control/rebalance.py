@@ -70,7 +70,7 @@ class Rebalancer:
         """Whether this node has keys to hand over, or soon will, and another member that stays can
         take them, if necessary once it has recovered."""
         me = tier_map.member(self._node)
-        has_keys = me is not None and me.has_tier and tier_map.copies > 1
+        has_keys = me is not None and me.has_tier
         return has_keys and self.others_stay(tier_map)
 
     def others_stay(self, tier_map: TierMap) -> bool:

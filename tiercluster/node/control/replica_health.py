@@ -72,7 +72,7 @@ class ReplicaHealth:
         filled serves only if ``others_have_all``: two such nodes might push the only complete
         holder out of a slot."""
         me = tier_map.member(self._node)
-        if me is None or me.incarnation != incarnation or tier_map.copies == 1:
+        if me is None or me.incarnation != incarnation:
             return []
         self._note_phase((incarnation, me.filling), tier_map.version, now)
         # The shard's last report must be of this phase:

@@ -50,7 +50,7 @@ from .state import ClientState, ServerState
 from .tracking import Tracker
 
 CALL_S = 3.0  # per operation; longer than a node's failover
-# A write is remembered until its deadline. Without replicas none is sent twice, so it can be short.
+# A write is remembered until its deadline. A single node gets none twice, so it can be short.
 LOCAL_S = 1.0
 COUNT_S = 1.0  # between two updates of the node's counters
 IDENTITY = b""  # of this port's requests at the core; that of a connection is never empty

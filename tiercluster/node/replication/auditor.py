@@ -45,7 +45,7 @@ class Auditor:
         if now < self._due:
             return
         self._due = now + PERIOD_S
-        if self._view.map.copies == 1:
+        if not self._view.map.is_replicating:
             return
         for owner, entries in self._next_entries(now).items():
             self._audit(owner, entries, now)

@@ -52,6 +52,7 @@ class ReplicaState:
         # A slot that this process has never kept has no floor: its entries can only come from a
         # clean stop of its last owner, this node.
         self._had = bytearray(SLOTS)
+        self._began_empty = bytearray(SLOTS)  # as its owner, in a cluster without replicas
         self.era = 1
         self._completeness = completeness or Completeness()
         self.since = [0] * SLOTS
@@ -202,6 +203,7 @@ class ReplicaState:
         # 3. We keep the slot again. A refill sends what exists, so it would not undo the old entry.
         self.floors[slot] = self.era if self._had[slot] else 0
         self._had[slot] = True
+        self._began_empty[slot] = is_complete and self._map.copies == 1
         if is_complete:
             self._completeness.complete((slot,))
         else:
@@ -220,6 +222,10 @@ class ReplicaState:
         """Whether any of these slots was gained so recently that an earlier write, unknown to this
         node, may still be retried."""
         return any(now - self._began.get(self.since[slot], -math.inf) < NEW_S for slot in slots)
+
+    def began_empty(self, slots: Sequence[int]) -> bool:
+        """Whether no earlier owner has left anything in these slots, as there were no replicas."""
+        return all(self._began_empty[slot] for slot in slots)
 
     # --- the writes of the owners ---------------------------------------------------------------
 
@@ -275,7 +281,7 @@ def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
 def _signature(tier_map: TierMap) -> object:
     """Everything that the table depends on."""
     members = tuple(
-        (m.id, m.weight, m.incarnation, m.serves, m.fills, m.apart, m.catching_up)
+        (m.id, m.weight, m.incarnation, m.serves, m.fills, m.is_leaving, m.apart, m.catching_up)
         for m in tier_map.members
         if m.state is not NodeState.LEFT
     )

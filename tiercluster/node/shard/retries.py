@@ -16,6 +16,7 @@ In the last case, storing the value might overwrite a later write. Any other wri
     this node has its answer, and has kept the key since         the same answer
     applying it twice does no more than applying it once         apply it
     this node has not seen it, and has long kept the key         apply it
+    there are no replicas, and the key's slot began empty here   apply it
     it has not, and had the only possible owner's stream         apply it
     anything else                                                unknown
 
@@ -282,6 +283,7 @@ class Retries:
         # It does where we were the replica of the only node that could apply it. Otherwise every
         # return of a member would fail the INCRs that are under way.
         is_sure = self._state.witness.is_sure(slots, request.began_ms / 1000)
+        is_sure |= self._state.began_empty(slots)
         return _TOO_NEW if has_moved or (self._state.is_new(slots, now) and not is_sure) else None
 
     def earlier_versions(

@@ -6,6 +6,7 @@ from dataclasses import replace
 from itertools import count
 from typing import TypeVar
 
+from tests.harness.joins import with_join
 from tiercluster.cluster.protocol.messages import Kind, Propose, Request
 from tiercluster.node.control.actions import (
     Action,
@@ -78,11 +79,12 @@ class World:
     ) -> None:
         self.state = state or MapState()
         for node in others:
-            self.state = apply(self.state, join(node))
+            self.state = with_join(self.state, join(node))
         self.others, self.silent = list(others), set[str]()
         self.stuck: dict[str, TierMap] = {}  # members that stay at an earlier map
         self.now, self.commits = 100.0, True
         self.lacking: dict[str, int] = {}  # slots, by member
+        self.whole: set[str] = set()  # members that say so
         self.is_shard_silent = False
         self.withheld: frozenset[str] = frozenset()
         self.proposed: list[Command] = []
@@ -121,7 +123,8 @@ class World:
                     self.other_actions.append(action)
 
     def commit(self, command: Command) -> None:
-        after = apply(self.state, command)
+        is_join = isinstance(command, NodeJoined)
+        after = with_join(self.state, command) if is_join else apply(self.state, command)
         if after is not self.state:
             self.state = after
             self.tell(Applied(after))
@@ -136,8 +139,8 @@ class World:
                 if node not in self.silent and member is not None:
                     its = self.stuck.get(node, self.state.map)
                     heard = PingReceived(node, member.incarnation, self.now, its.version, "", False)
-                    lacking = self.lacking.get(node, 0)
-                    self.tell(replace(heard, digest=its.digest, lacking=lacking))
+                    lacking, whole = self.lacking.get(node, 0), node in self.whole
+                    self.tell(replace(heard, digest=its.digest, lacking=lacking, whole=whole))
             self.tick()
 
     def tick(self) -> None:

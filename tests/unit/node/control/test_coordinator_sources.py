@@ -221,6 +221,7 @@ def test_lost_orders_are_sent_to_the_shard_again() -> None:
 
 def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:
     world = World("n2")
+    world.whole = {"n2"}
     world.tell(StopRequested())
     world.run(SETTINGS.stop_together_s + 0.1)
     assert world.of(StopServing)
@@ -247,6 +248,7 @@ def test_a_stopping_node_reports_nobody_and_does_not_rejoin() -> None:
 
 def test_a_stop_finishes_without_a_quorum() -> None:
     world = World("n2")
+    world.tell(LOST)
     world.commits = False
     world.tell(StopRequested())
     world.run(ELECTION_S + 0.1)
@@ -341,6 +343,7 @@ def test_a_shard_that_ends_by_itself_ends_the_node_with_an_error() -> None:
 
 def test_the_shard_is_told_of_a_stop_once_and_before_it_stops_serving() -> None:
     world = World("n2")
+    world.whole = {"n2"}
     for _ in range(2):
         world.tell(StopRequested())
     world.run(SETTINGS.stop_together_s + 0.1)

@@ -154,10 +154,9 @@ def test_members_that_are_down_or_apart_from_other_owners_get_no_proposal() -> N
     assert [c.node for c in wanted(health, map_of(N1, N2, other), 9.0)] == ["n2"]  # type: ignore[union-attr]
 
 
-def test_nothing_is_proposed_without_replicas_or_for_another_incarnation() -> None:
+def test_nothing_is_proposed_for_another_incarnation() -> None:
     health = ReplicaHealth("n1")
     health.shard_turned(turn(5.0, "n2", whole=True))
-    assert wanted(health, map_of(FILLING, N2, N3, replicas=1), 5.0) == []
     assert wanted(health, map_of(FILLING, N2, N3), 5.0, "i1b") == []
     assert wanted(health, map_of(N2, N3), 5.0) == []
 

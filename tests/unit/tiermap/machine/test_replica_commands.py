@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 
+from tiercluster.cluster.protocol.routing import holders
 from tiercluster.tiermap import (
     TIERS,
     Command,
@@ -20,10 +21,12 @@ from tiercluster.tiermap import (
     NodeState,
     NodeStopped,
     OutcomeCode,
+    Rebalanced,
     RemoveNode,
     ReportUnreachable,
     Restore,
     ResumeCluster,
+    TierMap,
     TierRecovered,
     TierRef,
     apply,
@@ -81,8 +84,8 @@ def code(state: MapState) -> OutcomeCode:
 # --- filling --------------------------------------------------------------------------------------
 
 
-def test_the_third_member_fills_before_it_serves() -> None:
-    state = apply(apply(MapState(), joined("n1")), joined("n2"))
+def test_the_second_member_fills_before_it_serves() -> None:
+    state = apply(MapState(), joined("n1"))
     assert all(m.serves for m in state.map.members)
     state = apply(state, joined("n3"))
     assert (member(state, "n3").fills, member(state, "n3").serves) == (True, False)
@@ -143,14 +146,15 @@ def test_the_first_of_a_cluster_that_was_all_down_serves_without_filling() -> No
     assert member(state, "n1").fills
 
 
-def test_with_too_few_members_for_copies_nobody_fills_and_nobody_is_apart() -> None:
+def test_with_too_few_members_for_copies_keys_still_move_only_once_they_are_copied() -> None:
     state = cluster(apart(), joined("n3", "i2", "i1"))
     assert member(state, "n3").fills
     assert member(state, "n2").apart == ("n1",)
     stop = NodeStopped(id="s", by="op", node="n3", incarnation="i2")
     state = apply(apply(state, stop), RemoveNode(id="r", by="op", node="n3"))
     assert state.map.copies == 1
-    assert not any(m.filling or m.apart for m in state.map.members)
+    assert state.map.old_ring
+    assert member(state, "n2").apart == ("n1",)
 
 
 # --- apart ----------------------------------------------------------------------------------------
@@ -228,12 +232,6 @@ def test_copies_apart_is_stale_unless_both_members_match_the_map(command: Comman
     assert (code(after), after.map) == (OutcomeCode.STALE, before.map)
 
 
-def test_without_replicas_no_member_is_put_apart() -> None:
-    before = cluster(count=2)
-    after = apply(before, apart())
-    assert (code(after), after.map) == (OutcomeCode.STALE, before.map)
-
-
 def test_a_repeated_replication_command_changes_nothing() -> None:
     state = cluster(apart())
     again = apply(state, apart(id="again"))
@@ -289,11 +287,35 @@ def test_a_forced_drain_waits_for_nobody() -> None:
     assert not member(cluster(drain(), drain(force=True)), "n2").serves
 
 
-def test_without_replicas_a_node_is_drained_only_by_force() -> None:
-    refused = cluster(drain(), count=2)
+def of_two() -> MapState:
+    return apply(cluster(count=2), Rebalanced(id="placed", by="n1", known=99))
+
+
+def test_without_replicas_the_next_owner_replicates_for_a_node_that_is_drained() -> None:
+    assert set(holders(of_two().map)) == {("n1",), ("n2",)}
+    draining = apply(of_two(), drain())
+    assert set(holders(draining.map)) == {("n1",), ("n2", "n1")}
+    assert set(holders(handed_over(draining).map)) == {("n1",)}
+
+
+def test_without_replicas_a_hand_over_does_not_count_for_a_later_drain() -> None:
+    first = apply(of_two(), drain())
+    late = HandedOver(id="h", by="n2", node="n2", incarnation="i1", known=first.map.version)
+    second = apply(restored(first), replace(drain(), id="again"))
+    assert code(apply(second, late)) is OutcomeCode.STALE
+
+
+def test_without_replicas_every_filling_member_that_may_own_a_slot_next_holds_it() -> None:
+    a, b, c = Member("a", "a:1", filling=True), Member("b", "a:1", filling=True), Member("c", "a:1")
+    before = holders(TierMap(members=(a, b, c), replicas=1))
+    after = holders(TierMap(members=(a, replace(b, filling=False), c), replicas=1))
+    assert all(new[0] in old for old, new in zip(before, after, strict=True))
+
+
+def test_the_only_node_is_drained_only_by_force() -> None:
+    refused = cluster(replace(drain(), node="n1"), count=1)
     assert code(refused) is OutcomeCode.REFUSED
-    assert "all entries of n2 would be lost" in refused.outcomes[-1].reason
-    assert not member(cluster(drain(force=True), count=2), "n2").serves
+    assert "all entries of n1 would be lost" in refused.outcomes[-1].reason
 
 
 def test_a_drain_that_is_called_off_hands_nothing_over() -> None:

@@ -524,11 +524,11 @@ class Subcall:
         self._doubt, self.prior, self.began = (node, self._incarnation, self._cold), rid, sent_at
 
     def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
-        """Whether another node may know of the request. In a cluster that has shrunk below three,
-        none could vouch for a SET, unless the node asked is the one that left."""
+        """Whether another node may know of the request. Without replicas none could vouch for a
+        SET, unless the node asked has handed over its keys, or has left."""
         if router is None or not router.tier_map.may_have_copies:
             return False
-        has_left = all(member.id != self.node for member in router.tier_map.present)
+        has_left = all(m.id != self.node or m.handed_over for m in router.tier_map.present)
         return not operation.is_set or router.tier_map.copies > 1 or has_left
 
     def name_prior(self, operation: Operation) -> bool:

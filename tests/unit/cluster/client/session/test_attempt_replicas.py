@@ -68,11 +68,11 @@ def test_the_request_to_the_next_owner_names_the_prior_one() -> None:
     assert world.attempt.is_done
 
 
-def test_without_replicas_no_prior_request_is_named() -> None:
+def test_without_replicas_an_incr_names_its_prior_as_its_key_may_have_been_moving() -> None:
     world = World(Attempt(incr(), 0.0, 60.0, lambda: 1.0), map_of())
-    asked(world)
+    rid = asked(world).rid
     world.router = Router(map_of(owner_of(KEY), version=11))
-    assert asked(world, 0.5).prior == 0
+    assert asked(world, 0.5).prior == rid
 
 
 def test_reads_and_bulk_deletes_name_no_prior_request() -> None:
