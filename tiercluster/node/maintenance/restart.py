@@ -280,7 +280,9 @@ class Startup:
         """Decide, once the store is open and this incarnation is in a map that is not stopped. Call
         this before the slots of that map are taken."""
         opened, me = self.undecided, self._view.me
-        if opened is None or me is None or me.incarnation != ownership.incarnation:
+        # A process that has not joined has no incarnation, and nor has a member that was taken
+        # back, in one of the old maps that a starting node applies.
+        if opened is None or me is None or not me.incarnation == ownership.incarnation != "":
             return
         if self._view.map.is_stopped or self._store.is_sealed:
             return
