@@ -228,7 +228,8 @@ class Recovery:
         return self._sized[place].capacity < self._full[place]
 
     def _restore(self, place: int) -> None:
-        self._sized[place].capacity = self._full[place]
+        sized = self._sized[place]
+        sized.capacity = max(sized.capacity, self._full[place])  # a disk may have been lent more
         self._remedies[place].shrunk_at.clear()
         self._remedies[place].unproven = False
         self._remedies[place].reads_work = True
