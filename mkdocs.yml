@@ -98,6 +98,7 @@ nav:
       - decisions/0040-reads-from-disk.md
       - decisions/0041-failure-domains.md
       - decisions/0042-observers.md
+      - decisions/0043-shards.md
       - decisions/0044-machines.md
       - decisions/0045-a-planned-stop.md
       - decisions/0046-a-node-that-returns.md
