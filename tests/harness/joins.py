@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any
 
-from tiercluster.tiermap import MapState, NodeJoined, Rebalanced, apply
+from tiercluster.tiermap import Command, MapState, NodeJoined, apply
 
 
 def joined(node: str, **fields: Any) -> NodeJoined:
@@ -13,9 +14,11 @@ def joined(node: str, **fields: Any) -> NodeJoined:
     return NodeJoined(by=node, node=node, **defaults | {"incarnation": f"{node}#1"} | fields)
 
 
-def with_join(state: MapState, join: NodeJoined) -> MapState:
-    """A node joins. While there are no replicas, it also gets its keys at once."""
-    state = apply(state, join)
-    if state.map.copies > 1 or not state.map.old_ring:
-        return state
-    return apply(state, Rebalanced(id=f"placed-{join.id}", by=join.by, known=state.map.version))
+def committed(state: MapState, command: Command) -> MapState:
+    """`apply`. While there are no replicas, a node that joins has its keys in the same version."""
+    after = apply(state, command)
+    new = after.map
+    if not isinstance(command, NodeJoined) or new is state.map or new.copies > 1 or new.is_stopped:
+        return after
+    members = tuple(replace(member, filling=False) for member in new.members)
+    return replace(after, map=replace(new, members=members, old_ring=(), ring_version=new.version))

@@ -66,6 +66,7 @@ from tiercluster.tiermap import (
     decode_command,
 )
 
+from .joins import committed
 from .voters import with_voters_ready
 
 Answer = tuple[Status, Result, bytes]
@@ -164,7 +165,7 @@ class MemoryCluster:
         """Apply a command, and those that the nodes would propose because of it. No node waits for
         its entries: those that it lacks, it reads from the others."""
         with self.lock:
-            self.state = apply(self.state, command)
+            self.state = committed(self.state, command)
             if self.map.voter_change.since:
                 self.state = with_voters_ready(self.state, but=self.unable_to_vote())
             for member in self.map.members:

@@ -180,7 +180,9 @@ def test_the_first_line_names_the_nodes_that_serve_nothing(
 
 
 def test_a_drain_that_loses_entries_needs_force(run: Run, cluster: StagedCluster) -> None:
-    cluster.state = replace(cluster.state, map=replace(cluster.map, replicas=1))
+    cluster.state = replace(
+        cluster.state, map=replace(cluster.map, members=(cluster.member("n2"),))
+    )
     ran = run("node", "drain", "n2")
     assert ran.code == 6
     assert "all entries of n2 would be lost" in ran.err

@@ -6,7 +6,7 @@ from dataclasses import replace
 from itertools import count
 from typing import TypeVar
 
-from tests.harness.joins import with_join
+from tests.harness.joins import committed
 from tiercluster.cluster.protocol.messages import Kind, Propose, Request
 from tiercluster.node.control.actions import (
     Action,
@@ -38,7 +38,6 @@ from tiercluster.tiermap import (
     Tier,
     TierMap,
     TierRecord,
-    apply,
     decode_command,
     encode_command,
 )
@@ -79,7 +78,7 @@ class World:
     ) -> None:
         self.state = state or MapState()
         for node in others:
-            self.state = with_join(self.state, join(node))
+            self.state = committed(self.state, join(node))
         self.others, self.silent = list(others), set[str]()
         self.stuck: dict[str, TierMap] = {}  # members that stay at an earlier map
         self.now, self.commits = 100.0, True
@@ -123,8 +122,7 @@ class World:
                     self.other_actions.append(action)
 
     def commit(self, command: Command) -> None:
-        is_join = isinstance(command, NodeJoined)
-        after = with_join(self.state, command) if is_join else apply(self.state, command)
+        after = committed(self.state, command)
         if after is not self.state:
             self.state = after
             self.tell(Applied(after))

@@ -226,7 +226,7 @@ def test_a_disk_that_was_lent_room_returns_to_its_size_and_keeps_what_is_alive()
     disk = world.shard.store.packed.disk
     disk.lend(16 * MiB)
     fill(world, 400)
-    world.set_tier(Tier.COLD, since_version=99)
+    world.set_tier(Tier.COLD)
     assert disk.capacity > disk.size_bytes > 8 * MiB
     for number in range(400):
         if number % 10:
