@@ -24,6 +24,11 @@ ELSEWHERE = {
         "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "integration/test_cluster_members.py::test_a_follower_joins_owns_keys_and_leaves",
     ],
+    "Machines with many cores and disks": [
+        "chaos/test_shards.py::test_one_machine_has_one_door_of_each_kind",
+        "chaos/test_shards.py::test_only_the_cold_tiers_on_a_failed_disk_fail_over",
+        "chaos/test_shards.py::test_a_machine_that_is_the_whole_cluster_changes_its_shards",
+    ],
     "The direct port": [
         "integration/test_direct_with_keys.py::test_values_of_every_size_take_the_direct_connection",
         "integration/test_direct_with_keys.py::test_calls_take_zeromq_while_the_port_does_not_answer",

@@ -34,6 +34,7 @@ WALL_CLOCK = {
     "cli/lab/demo/show.py",
     "cli/admin/doctor.py",
     "cli/admin/proposals.py",
+    "cli/run/machine.py",
     "contrib/limits.py",
     "contrib/cashews.py",
     "contrib/fsspec.py",
