@@ -1,7 +1,9 @@
 """What more shards serve, by CPU time a request: `python benchmarks/shards.py`.
 
-Starts one machine with each number of shards, and asks it from this process with 64 calls under
-way. The busiest process limits a machine that has a core for each, so its CPU time a request gives
+Starts one machine with each number of shards, and asks it from this process: one call at a time,
+and 64 gets at once, which the client merges into one message for each shard.
+
+The busiest process limits a machine that has a core for each, so its CPU time a request gives
 the most requests a second. That needs no more cores than there are. `all` is the time of all its
 shards together, and `client` that of this process. Values of 1 KiB; the lowest of the rounds.
 
@@ -28,6 +30,8 @@ from tiercluster.cluster.client.admin import Admin
 
 KEYS, AT_ONCE, VALUE_BYTES = 2000, 64, 1024
 
+Call = Callable[[str], Awaitable[object]]
+
 
 @contextmanager
 def machine(shards: int, port: int) -> Iterator[list[int]]:
@@ -50,18 +54,16 @@ def machine(shards: int, port: int) -> Iterator[list[int]]:
                 supervisor.terminate()
 
 
-async def cost(
-    call: Callable[[str], Awaitable[object]], count: int, pids: list[int]
-) -> list[float]:
+async def cost(call: Call, at_once: int, count: int, pids: list[int]) -> list[float]:
     """CPU microseconds a request: of the busiest shard, of all, of this process."""
 
     async def caller(first: int) -> None:
-        for i in range(first, count, AT_ONCE):
+        for i in range(first, count, at_once):
             await call(f"key{i % KEYS}")
 
     clocks = list(map(cpu_clock, pids))
     before, ours = list(map(time.clock_gettime, clocks)), time.process_time()
-    await asyncio.gather(*map(caller, range(AT_ONCE)))
+    await asyncio.gather(*map(caller, range(at_once)))
     spent = [time.clock_gettime(clock) - was for clock, was in zip(clocks, before, strict=True)]
     return [s / count * 1e6 for s in (max(spent), sum(spent), time.process_time() - ours)]
 
@@ -70,12 +72,14 @@ async def measure(asked: argparse.Namespace, pids: list[int]) -> dict[str, list[
     value, found = os.urandom(VALUE_BYTES), {}
     async with AsyncClient(f"127.0.0.1:{asked.port}", serializer="bytes", timeout=READY_S) as cache:
         await cache.set_many({f"key{i}": value for i in range(KEYS)})
-        verbs: dict[str, Callable[[str], Awaitable[object]]] = {
-            "get": cache.get,
-            "set": lambda key: cache.set(key, value),
+        verbs: dict[str, tuple[Call, int]] = {
+            "get": (cache.get, 1),
+            "set": (lambda key: cache.set(key, value), 1),
+            f"{AT_ONCE} gets": (cache.get, AT_ONCE),
         }
-        for verb, call in verbs.items():
-            found[verb] = min([await cost(call, asked.requests, pids) for _ in range(asked.rounds)])
+        for verb, (call, at_once) in verbs.items():
+            rounds = range(asked.rounds)
+            found[verb] = min([await cost(call, at_once, asked.requests, pids) for _ in rounds])
     return found
 
 
@@ -87,13 +91,13 @@ def main() -> None:
     parser.add_argument("--port", type=int, default=24700)
     asked = parser.parse_args()
     first: dict[str, float] = {}
-    print("CPU us a request  busiest      all   client  serves, times the first")
+    print("CPU us a request     busiest      all   client  serves, times the first")
     for shards in asked.shards:
         with machine(shards, asked.port) as pids:
             for verb, (busiest, total, ours) in asyncio.run(measure(asked, pids)).items():
                 times = first.setdefault(verb, busiest) / busiest
                 figures = f"{busiest:9.1f} {total:8.1f} {ours:8.1f} {times:6.2f}"
-                print(f"{verb}, {shards:3} shards {figures}")
+                print(f"{verb:7} {shards:3} shards {figures}")
 
 
 if __name__ == "__main__":
