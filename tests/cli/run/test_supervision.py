@@ -27,7 +27,9 @@ from tiercluster.cli.run.supervision import (
 from tiercluster.node.control.actions import Log
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.member import Exit
-from tiercluster.tiermap import Member, NodeState, TierMap
+from tiercluster.tiermap import TIERS, AdminState, Member, NodeState, TierMap, TierRecord
+
+DRAINED = tuple(TierRecord(tier, admin=AdminState.OUT) for tier in TIERS)
 
 
 class Machine:
@@ -157,3 +159,16 @@ def test_a_shard_that_was_once_removed_is_taken_back_when_the_number_grows_again
     assert machine.tell(machine.map(state=NodeState.LEFT)) == [TakeBack("n1.1")]
     machine.now = machine.core.due
     assert machine.spawns(None) == ["n1.1"]
+
+
+def test_a_shard_that_is_left_over_and_drained_has_nothing_to_hand_over_and_is_removed() -> None:
+    machine = Machine(1, had=2).serving()
+    assert machine.tell(machine.map(tiers=DRAINED)) == [Signal("n1.1", SIGTERM)]
+    down = machine.map(tiers=DRAINED, state=NodeState.DOWN)
+    assert machine.tell(Ended("n1.1", Exit.TERMINATED), down) == [Remove("n1.1")]
+
+
+def test_a_shard_that_is_left_over_runs_on_while_all_that_stay_are_drained() -> None:
+    machine = Machine(1, had=2).serving()
+    first, last = machine.map().tier_map.members
+    assert machine.tell(MapSeen(TierMap(members=(replace(first, tiers=DRAINED), last)))) == []

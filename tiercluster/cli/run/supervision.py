@@ -25,7 +25,7 @@ from tiercluster.node.page.machine import Answers
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.machine_http import MachineView
 from tiercluster.node.workers.member import Exit
-from tiercluster.tiermap import MAX_VOTERS, Member, NodeState, TierMap
+from tiercluster.tiermap import MAX_VOTERS, MIN_WEIGHT, AdminState, Member, NodeState, TierMap
 
 from .children import Ended, Ready, Said, StopRequested, how_it_ended
 from .layout import Layout, Record, local_address
@@ -312,8 +312,9 @@ class Supervision:
         is_moving = bool(tier_map.old_ring) or tier_map.is_stopped
         is_placed = not is_moving and all(_is_placed(*pair) for pair in wanted)
         left_over = [s for s in self._shards.values() if s.is_left_over and not s.has_left]
+        may_go = is_placed and any(member.weight > MIN_WEIGHT for member in tier_map.serving)
         for shard in left_over:
-            actions += self._retire(shard, tier_map.member(shard.node), is_placed)
+            actions += self._retire(shard, tier_map.member(shard.node), may_go)
         if is_placed and not left_over:
             actions += self._settle()
         elif not self._is_settled and now >= self._remind_at:
@@ -322,7 +323,7 @@ class Supervision:
         seeds = tuple(member.address for member in tier_map.voters)[:MAX_VOTERS]
         return actions + self._save(replace(self._record, seeds=seeds))
 
-    def _retire(self, shard: _Shard, member: Member | None, is_placed: bool) -> list[Action]:
+    def _retire(self, shard: _Shard, member: Member | None, may_go: bool) -> list[Action]:
         if member is None or (member.votes and member.state is not NodeState.LEFT):
             return []
         if member.state is NodeState.LEFT:
@@ -333,9 +334,10 @@ class Supervision:
             shard.state = _State.GONE
             return [removed, Delete(shard.number)]
         # Only the map tells whether others have its keys. A stop that has given up does not.
-        if member.state is NodeState.DOWN and member.handed_over:
-            return [Remove(shard.node)] if is_placed else []
-        if is_placed and shard.state is _State.SERVING and _is_placed(shard, member):
+        is_drained = all(record.admin is AdminState.OUT for record in member.tiers)
+        if member.state is NodeState.DOWN and (member.handed_over or is_drained):
+            return [Remove(shard.node)] if may_go else []
+        if may_go and shard.state is _State.SERVING and _is_placed(shard, member):
             shard.state = _State.STOPPING
             return [Signal(shard.node, SIGTERM)]
         return []
