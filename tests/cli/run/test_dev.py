@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import signal
@@ -129,6 +130,29 @@ def test_dev_says_that_data_is_kept_only_if_it_is(
     nodes.start(plan)
     assert next_event(nodes) == Ended("n1", code)
     nodes.stop_all(is_patient=True)
+    assert said in dev.what_is_kept([plan], nodes)[0]
+
+
+@pytest.mark.parametrize(
+    ("events", "said"),
+    [
+        ([("saved", 0)], "data is kept: 14 entries"),
+        ([("saved", 2)], "n1.1 could not save 2"),
+        ([("saved", 0), ("shard_started", 0), ("shard_died", 0)], "n1.1 has saved nothing"),
+        ([("shard_removed", 0), ("saved", 2)], "data is kept: 7 entries"),
+    ],
+)
+def test_dev_counts_what_each_shard_has_saved(
+    tmp_path: Path, events: list[tuple[str, int]], said: str
+) -> None:
+    nodes = Nodes(command=("sh", "-c", "exit 0"))
+    [plan] = plans(1, 7701, tmp_path)
+    nodes.start(plan)
+    assert next_event(nodes) == Ended("n1", 0)
+    nodes.stop_all(is_patient=True)
+    lines = [*(("n1.1", *one) for one in events), ("n1", "saved", 0)]
+    facts = ({"shard": s, "event": event, "entries": 7, "lost": lost} for s, event, lost in lines)
+    plan.log.write_text("\n".join(map(json.dumps, facts)))
     assert said in dev.what_is_kept([plan], nodes)[0]
 
 

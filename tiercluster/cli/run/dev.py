@@ -15,11 +15,12 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -329,24 +330,43 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     problems, entries = [], 0
     for plan in cluster:
         code = nodes.running[plan.id].returncode
-        saved = _last_event(plan.log, "saved") if code == 0 else {}
-        entries += saved.get("entries", 0)
-        if not saved:
+        members = _saved(plan) if code == 0 else {}
+        if not members:
             problems.append(f"{plan.id} {how_it_ended(code)}, and has saved nothing")
-        elif saved["lost"]:
-            problems.append(f"{plan.id} could not save {saved['lost']:,} entries")
+        for member, saved in members.items():
+            entries += saved.get("entries", 0)
+            if not saved:
+                problems.append(f"{member} has saved nothing")
+            elif saved["lost"]:
+                problems.append(f"{member} could not save {saved['lost']:,} entries")
     if problems:
         return [*problems, "values that no other node has saved are lost"]
     return [f"data is kept: {entries:,} entries, replicas included, in {cluster[0].data.parent}"]
 
 
-def _last_event(log: Path, event: str) -> dict[str, int]:
-    """The facts of the last such line in a node's log; empty if there is none."""
-    for line in reversed(_last_lines(log)):
+def _saved(plan: NodePlan) -> dict[str, dict[str, int]]:
+    """The facts of the line ``saved`` in a node's log, by member; empty for a shard that has not
+    written it since it was last started. Shards that were removed do not count."""
+    saved: dict[str, dict[str, int]] = {}
+    removed: set[str] = set()
+    for facts in _last_events(plan.log):
+        member = facts.get("shard", plan.id)
+        match facts.get("event"):
+            case "saved":
+                saved[member] = facts
+            case "shard_started" | "shard_died":
+                saved[member] = {}
+                removed.discard(member)
+            case "shard_removed" | "shard_dismissed":
+                removed.add(member)
+    return {member: facts for member, facts in saved.items() if member not in removed}
+
+
+def _last_events(log: Path) -> Iterator[dict[str, Any]]:
+    for line in _last_lines(log):
         with suppress(ValueError):
-            if isinstance(facts := json.loads(line), dict) and facts.get("event") == event:
-                return facts
-    return {}
+            if isinstance(facts := json.loads(line), dict):
+                yield facts
 
 
 def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool) -> None:
@@ -391,7 +411,7 @@ def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
         match nodes.events.receive():
             case Ended(node, code):
                 plan, has_failed = alive.pop(node), code != 0
-                if not has_failed and _last_event(plan.log, "saved").get("with_cluster"):
+                if not has_failed and any(s.get("with_cluster") for s in _saved(plan).values()):
                     continue  # `tiercluster stop`
                 print_note(
                     f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}"
