@@ -87,6 +87,22 @@ def test_a_second_signal_ends_all_shards_at_once(tmp_path: Path) -> None:
         wait_until(lambda: not any(map(is_running, pids.values())), "no orphan is left")
 
 
+def test_ctrl_c_means_nothing_to_a_shard_that_is_still_being_loaded(tmp_path: Path) -> None:
+    machines = Machines(tmp_path, nodes=1, shards=1)
+
+    def is_ready() -> bool:
+        for pid in machines.pids("n1").values():
+            os.kill(pid, signal.SIGINT)
+        return bool(machines.lines("n1", "ready") or machines.lines("n1", "shard_died"))
+
+    try:
+        machines.launch("n1")
+        wait_until(is_ready, "the shard has started")
+        assert machines.lines("n1", "shard_died") == []
+    finally:
+        machines.close()
+
+
 def test_shards_use_the_key_of_their_machine_and_restart_while_the_first_is_down(
     tmp_path: Path,
 ) -> None:

@@ -195,12 +195,17 @@ class Machine:
         command = sys.executable, "-P", "-m", member.__name__, settings.id
         environment = {name: value for name, value in os.environ.items() if name not in SYSTEMD}
         environment["PYTHONPATH"] = os.pathsep.join(path or os.getcwd() for path in sys.path)
+        # Ctrl-c reaches the whole group, and a shard can ignore it only once Python has loaded it.
+        # It inherits the mask, and so does its cold process.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             pid = self._children.spawn(settings.id, command, env=environment, bufsize=0)
         except OSError as error:
             log.error("shard_not_started", shard=settings.id, error=str(error))
             self._events.tell(Ended(settings.id, member.Exit.CANNOT_START))
             return
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         self._write(settings.id, pickle.dumps((settings, lent_bytes)))
         cold = str(settings.cold_directory)
         log.info("shard_started", shard=settings.id, pid=pid, listen=settings.listen, cold=cold)
