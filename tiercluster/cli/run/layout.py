@@ -122,6 +122,7 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
         shard_of=settings.id,
         cold_dirs=(Path(disk),) if disk else (),
         http="",
+        is_health_only=not settings.http,
         redis=_above(settings.redis, 1 + number),
         shared_redis=settings.redis,
     )
