@@ -58,7 +58,7 @@ def test_wipe_empties_even_after_a_clean_close_and_removes_what_sqlite_left(
     assert [file.name for file in (tmp_path / "cold").iterdir()] == ["store"]
 
 
-@pytest.mark.parametrize("damage", ["cut", "flip", "empty", "segment", "store"])
+@pytest.mark.parametrize("damage", ["cut", "flip", "empty", "segment", "store", "older"])
 def test_a_marker_that_does_not_verify_is_set_aside_and_one_is_kept(
     store: ColdStore, tmp_path: Path, damage: str
 ) -> None:
@@ -79,6 +79,8 @@ def test_a_marker_that_does_not_verify_is_set_aside_and_one_is_kept(
                 os.truncate(next(directory.glob("*.blocks")), 100)
             case "store":
                 (directory / "store").write_bytes(b"?" * 24)
+            case "older":  # its index has no slots, versions or sizes
+                clean.write_bytes(b"CLEAN3" + whole[6:])
         opened = store.open(wipe=False)
         assert isinstance(opened, Opened)
         assert opened.marker is None
