@@ -165,6 +165,8 @@ class ShardEngine:
         from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
         tier_map, replica_state = self.view.map, self.replica_state
         self.receiver.use_map(now)
+        if tier_map.is_stopped and not self.store.is_sealed:
+            self._count_unsaved()
         holds_nothing = self.store.is_sealed or tier_map.is_stopped
         is_new_table = replica_state.use_map(TierMap() if holds_nothing else tier_map)
         replica_state.note_time(now)
@@ -182,6 +184,13 @@ class ShardEngine:
         if is_new_table:
             self._refill.stop()
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
+
+    def _count_unsaved(self) -> None:
+        """A stopped map may await a disk that this process has not closed: it was cut off, and the
+        others took it for stopped. It joins again empty, and no other node knows what that cost."""
+        me, state = self.view.me, self.replica_state
+        if me is not None and me.disk_of == state.incarnation != "":
+            state.count_lost(slot for slot, held in enumerate(state.table) if held == (me.id,))
 
     def suspend(self, nodes: frozenset[str]) -> None:
         """In a minority: go on without these replicas, and without what only they have."""

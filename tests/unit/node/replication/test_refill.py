@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.unit.node.engines_world import Cluster
@@ -13,7 +15,16 @@ from tiercluster.node.messages import DrainDone
 from tiercluster.node.replication.receiver import FILLED_S, RESTART_S
 from tiercluster.node.replication.refill import MOST_AHEAD_BYTES, OUTAGE_S
 from tiercluster.node.settings import MiB
-from tiercluster.tiermap import FORCED, STOPPED, TIERS, AdminState, Health, NodeState, Tier
+from tiercluster.tiermap import (
+    FORCED,
+    STOPPED,
+    TIERS,
+    AdminState,
+    ClusterStop,
+    Health,
+    NodeState,
+    Tier,
+)
 
 MOST_SENT_BYTES = MOST_AHEAD_BYTES + PORTION_BYTES + MiB
 
@@ -404,3 +415,15 @@ def test_an_owner_gets_back_a_write_that_it_lost_before_its_replica_had_it() -> 
     cluster.settle()
     assert cluster.answers[written][0] is Status.OK
     assert (cluster.lacking({name: b"new"}), cluster.incomplete) == ([], {})
+
+
+@pytest.mark.parametrize(("replicas", "is_awaited"), [(1, True), (2, True), (1, False)])
+def test_a_node_that_was_taken_for_stopped_counts_the_slots_that_only_it_had(
+    replicas: int, is_awaited: bool
+) -> None:
+    cluster = Cluster(replicas=replicas)
+    only_here = cluster["n1"].shard.replica_state.table.count(("n1",))
+    cluster.map = replace(cluster.map, stop=ClusterStop(cluster.map.version + 1))
+    for _ in range(2):
+        cluster.change("n1", disk_of="n1#1" * is_awaited)
+    assert cluster["n1"].counter("slots_lost") == only_here * is_awaited
