@@ -223,3 +223,12 @@ def test_nodes_with_shards_have_room_for_their_ports() -> None:
     n1, n2 = plans(2, 7701, Path("/d"), ["--shards", str(dev.MAX_SHARDS)])
     assert (n2.listen, n2.redis) == ("127.0.0.1:7711", "127.0.0.1:8011")
     assert "--peer n2=127.0.0.1:7811" in n1.command
+
+
+def test_data_with_shards_is_not_started_on_the_ports_of_nodes_without(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dev, "run", lambda *_, **__: 0)
+    (tmp_path / "n1/shards/1").mkdir(parents=True)
+    assert run("dev", "--data", str(tmp_path)).code == 2
+    assert run("dev", "--data", str(tmp_path), "--shards", "1").code == 0

@@ -287,6 +287,9 @@ def dev(
         if nodes > (most := MAX_NODES // SHARD_PORTS):
             raise Stop(Code.USAGE, f"with --shards there are ports for {most} nodes at most")
         given["shards"], hosts = str(shards), hosts or nodes
+    elif data is not None and any(data.glob("n*/shards/[1-9]")):
+        # They would run until their keys have moved, at the ports of the next nodes.
+        raise Stop(Code.USAGE, f"the nodes in {data} have shards: add --shards N, which may be 1")
     # Report invalid settings once, before any node starts.
     load_or_stop(None, given)
     layout = _layout(nodes, hosts, zones)
