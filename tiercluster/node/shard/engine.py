@@ -190,7 +190,9 @@ class ShardEngine:
         others took it for stopped. It joins again empty, and no other node knows what that cost."""
         me, state = self.view.me, self.replica_state
         if me is not None and me.disk_of == state.incarnation != "":
-            state.count_lost(slot for slot, held in enumerate(state.table) if held == (me.id,))
+            whole = {m.id for m in self.view.map.members if m.disk_of and not m.filling}
+            table = enumerate(state.table)
+            state.count_lost(slot for slot, held in table if whole.intersection(held) == {me.id})
 
     def suspend(self, nodes: frozenset[str]) -> None:
         """In a minority: go on without these replicas, and without what only they have."""
