@@ -192,7 +192,7 @@ class ReplicaState:
                 self._forget_writes(slot)
 
     def _forget_writes(self, slot: int) -> None:
-        self.since[slot] = self.era
+        self.since[slot], self._began_empty[slot] = self.era, False
         self.witness.begin(slot)
 
     def _begin(self, slot: int, is_complete: bool) -> None:
@@ -224,7 +224,8 @@ class ReplicaState:
         return any(now - self._began.get(self.since[slot], -math.inf) < NEW_S for slot in slots)
 
     def began_empty(self, slots: Sequence[int]) -> bool:
-        """Whether no earlier owner has left anything in these slots, as there were no replicas."""
+        """Whether this node began these slots empty, as there were no replicas, and has seen every
+        write in them since."""
         return all(self._began_empty[slot] for slot in slots)
 
     # --- the writes of the owners ---------------------------------------------------------------
@@ -246,7 +247,7 @@ class ReplicaState:
         """This node has taken over an earlier owner's write in this slot, without its name. One
         reply may bring a thousand, so this goes through neither all slots nor all eras."""
         self.era += 1
-        self.since[slot] = self.era
+        self.since[slot], self._began_empty[slot] = self.era, False
         self.witness.since[slot] = max(self.witness.since[slot], now)
         self.note_time(now)
 

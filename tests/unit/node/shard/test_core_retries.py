@@ -262,6 +262,25 @@ def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again(
     assert status(again) is Status.UNKNOWN_OUTCOME
 
 
+def test_the_first_node_does_not_count_twice_in_slots_that_it_once_began_empty() -> None:
+    """n3 sends an INCR to n2 alone, and dies. n2 passes it on without its name, and dies."""
+    three = map_of(2, N1, N2, N3, replicas=3)
+    table, names = holders(three), (key(f"k{i}") for i in range(2000))
+    counter = next(k for k in names if table[slot_of(k)] == ("n3", "n2", "n1"))
+    world = World(map_of(1, N1, replicas=3))
+    world.use(three)
+    told_by(world, "n3", 1, counter, b"5")
+    world.now += NEW_S
+    began = world.now
+    world.use(map_of(3, N1, N2, down(N3, 3), replicas=3))
+    told_by(world, "n2", 1, counter, b"6", version=7)
+    world.use(map_of(4, N1, down(N2, 4), replace(N3, filling=True), replicas=3))
+    settle(world)
+    again = world.begin(1, Incr(counter, 1, 1, None), prior=70, began=began)
+    world.confirm()
+    assert status(again) is Status.UNKNOWN_OUTCOME
+
+
 class LosesOwner(World):
     """n1 has long replicated the keys of n3, together with n2, but is incomplete. n3 dies."""
 
