@@ -29,6 +29,10 @@ ELSEWHERE = {
         "chaos/test_shards.py::test_only_the_cold_tiers_on_a_failed_disk_fail_over",
         "chaos/test_shards.py::test_a_machine_that_is_the_whole_cluster_changes_its_shards",
     ],
+    "Hosts and zones": [
+        "chaos/test_lost_domain.py::test_six_nodes_in_three_zones_lose_no_value_with_a_zone",
+        "chaos/test_lost_domain.py::test_three_hosts_of_four_shards_lose_no_value_with_a_host",
+    ],
     "The direct port": [
         "integration/test_direct_with_keys.py::test_values_of_every_size_take_the_direct_connection",
         "integration/test_direct_with_keys.py::test_calls_take_zeromq_while_the_port_does_not_answer",
