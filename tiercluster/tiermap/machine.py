@@ -1178,6 +1178,8 @@ def node_stopping(tier_map: TierMap, command: NodeStopping) -> Verdict:
 
 
 def stop_cluster(tier_map: TierMap) -> Verdict:
+    if tier_map.stop.ordered and all(m.stopping for m in tier_map.up):
+        return noop("the cluster is stopping already")
     after = _stopped(tier_map)
     members = tuple(replace(m, stopping=m.state is NodeState.UP) for m in after.members)
     stop = replace(after.stop, ordered=tier_map.version + 1)
