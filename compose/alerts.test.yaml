@@ -33,6 +33,22 @@ tests:
               summary: "n3 is down: one node less may be lost"
               what_to_do: docs/operations.md#a-node-does-not-answer
 
+  - name: A start that waits for nodes wakes somebody only if it lasts
+    interval: 1m
+    input_series:
+      - series: 'tiercluster_finding{instance="a",kind="stopped",subject=""}'
+        values: "1x20"
+    alert_rule_test:
+      - alertname: TierclusterStopped
+        eval_time: 4m
+      - alertname: TierclusterStopped
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: the cluster is stopped, and serves nothing until its nodes are back
+              what_to_do: docs/operations.md#stopping-and-starting-the-whole-cluster
+
   - name: A node that was drained on purpose may serve nothing, another may not
     interval: 1m
     input_series:

@@ -13,6 +13,15 @@ groups:
           summary: "{{ $labels.instance }} sees no quorum: no failover can be decided"
           what_to_do: docs/operations.md#no-quorum
 
+      - alert: TierclusterStopped
+        expr: max(tiercluster_finding{kind="stopped"})
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: the cluster is stopped, and serves nothing until its nodes are back
+          what_to_do: docs/operations.md#stopping-and-starting-the-whole-cluster
+
       - alert: TierclusterNodeDown
         expr: max by (subject) (tiercluster_finding{kind="node_down"})
         for: 5m
