@@ -194,7 +194,7 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
         if text.startswith("ctrl-c"):
             pid = int(told[0].split("pid=")[1].split()[0])
             os.kill(pid, signal.SIGKILL)
-        if "was killed by signal 9" in text:
+        if "the others keep running" in text:
             os.kill(os.getpid(), signal.SIGTERM)
 
     monkeypatch.setattr(dev, "print_note", listen)
@@ -204,7 +204,11 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
     cluster = "127.0.0.1:7701,127.0.0.1:7702"
     assert out == f"ready nodes=n1,n2 cluster={cluster} redis={redis} data={tmp_path}\n"
     assert any(t.startswith("n1 was killed by signal 9; the others keep running") for t in told)
-    assert told[-1] == "stopping"
+    assert told[told.index("stopping; a second ctrl-c loses what is not saved") + 1 :] == [
+        "n1 was killed by signal 9, and has saved nothing",
+        "n2 was killed by signal 15, and has saved nothing",
+        "values that no other node has saved are lost",
+    ]
 
 
 def test_a_stop_before_ready_is_no_error() -> None:

@@ -54,7 +54,7 @@ def test_a_write_that_waits_at_a_frozen_node_becomes_a_new_request_at_the_next_o
     first = triple["n2"].asked(Kind.INCR)[0]
     last = triple[triple.owner(key)].asked(Kind.INCR)[-1]
     assert last.rid != first.rid
-    assert last.retry is False
+    assert last.prior == first.rid  # without replicas, too: n2 may have been handing the key over
     assert caller.stats().rerouted == 1
 
 

@@ -49,9 +49,12 @@ def holders_of(ring: Ring, tier_map: TierMap, slot: int) -> tuple[str, ...]:
     members = {m.id: m for m in tier_map.members}
     order = [members[node] for node in ring.preference(slot) if node in members]
     serving = [m for m in order if m.serves]
-    if not serving or tier_map.copies == 1:
-        return tuple(m.id for m in serving[:1])
+    if not serving:
+        return ()
     owner, copies = serving[0].id, tier_map.copies
+    if copies == 1:  # each filling member that is ahead of the owner may own the slot next
+        ahead = order[: order.index(serving[0])]
+        return (owner, *(m.id for m in ahead if m.fills and owner not in m.apart))
     kept = [m.id for m in serving if owner not in m.apart][:copies]
     best = [m for m in order if m.serves or m.fills][:copies]
     return (*kept, *(m.id for m in best if m.fills and owner not in m.apart))

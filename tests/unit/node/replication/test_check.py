@@ -64,7 +64,7 @@ class Returning(Cluster):
         node.cold.log.clear()
         self.change("n1", state=NodeState.UP, incarnation=f"{token}#1", filling=True)
         before_open()
-        ownership = SlotOwnership("n1", token, 0.5)
+        ownership = SlotOwnership("n1", token)
         ownership.use_map(self.map, self.now)
         node.shard.startup.store_opened(node.cold.opened(), self.now)
         node.shard.startup.adopt_or_wipe(ownership, self.now)
