@@ -142,7 +142,10 @@ class Excuses:
         if old.is_stopped and new.is_stopped:
             return
         self.holders = holders(new)
+        # These leave the holders in this map, before `look` can see their processes let go.
+        gone = {m.id for m in new.members if m.handed_over}
         for number, slot in self._slots.items():
+            slot.out |= gone.intersection(before[number]).difference(self.holders[number])
             is_single = slot.is_single or old.copies == 1 or new.copies == 1
             if is_single and before[number][:1] != self.holders[number][:1]:
                 slot.lost_at = self._loop.now
