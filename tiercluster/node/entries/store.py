@@ -454,6 +454,7 @@ class Completeness:
 
     def __init__(self) -> None:
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
+        self._newest: dict[int, int] = {}  # the last loss of each slot, made up for or not
         self.incomplete: set[int] = set()
         self.postponed: dict[int, float] = {}
         self.fillable: dict[int, int] = {}
@@ -473,8 +474,14 @@ class Completeness:
         self.ticket += 1
         lost = dict.fromkeys(slots, self.ticket)
         self._losses.setdefault(place, {}).update(lost)
+        self._newest.update(lost)
         self.incomplete.update(lost)
         return lost
+
+    def lost_since(self, ticket: int) -> list[int]:
+        """The slots that have had a later loss, even if they are complete again."""
+        newest = self._newest.items() if ticket < self.ticket else ()
+        return [slot for slot, number in newest if number > ticket]
 
     def end_outage(self, place: int, *, is_kept: bool) -> None:
         """The entries of a tier that was out can be read again, or never will."""

@@ -128,7 +128,7 @@ class Walk:
 
         def arrived(now: float) -> None:
             mine = self._own_keys(listing, now)
-            incomplete = before | self._store.completeness.incomplete
+            incomplete.update(completeness.lost_since(ticket))
             doubtful = [
                 slot
                 for slot in (listing.slots if everywhere or incomplete else ())
@@ -136,21 +136,34 @@ class Walk:
                 if (everywhere or slot in incomplete) and self._replicas.exist(slot)
             ]
             if mine is None or not doubtful:
-                then(None if mine is None else (mine, listing.end), now)
+                finish(None if mine is None else (mine, listing.end), now)
                 return
 
             def joined(theirs: tuple[list[bytes], int] | None, now: float) -> None:
                 if theirs is not None:
                     end, keys = min(listing.end, theirs[1]), dict.fromkeys(mine + theirs[0])
                     theirs = [key for key in keys if position_of(key) < end], end
-                then(theirs, now)
+                finish(theirs, now)
 
             self._replicas.keys(listing.prefix, doubtful, listing.first, joined, now)
 
+        def finish(page: tuple[list[bytes], int] | None, now: float) -> None:
+            # 1. The page is chosen while its slot lacks x. Then a refill brings x.
+            # 2. This node says that it lacks nothing, so the replica's drain leaves x behind.
+            # 3. The replica is asked. Unless the page is chosen again, x is on neither list.
+            if page is None or not incomplete or completeness.incomplete:
+                then(page, now)
+            elif listing.rounds:
+                self.keys(listing, then, now, everywhere)
+            else:
+                then(None, now)
+
+        # A slot counts as incomplete if it was so at any moment from now on:
         # 1. The page is chosen while its slot lacks x. Some of it must be read from disk.
         # 2. Meanwhile a refill brings x, and completes the slot.
-        # 3. By the state of the slot now, no replica would be asked, and x would be on no page.
-        before = set(self._store.completeness.incomplete)
+        # 3. By the state of the slot then, no replica would be asked, and x would be on no page.
+        completeness = self._store.completeness
+        incomplete, ticket = set(completeness.incomplete), completeness.ticket
         self.read(listing, arrived, now)
 
     def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:
@@ -163,10 +176,12 @@ class Walk:
         slots, hot_keys = [slot for slot, _ in listing.hot], [one.key for _, one in listing.hot]
         rows = store.visible_rows(hot_keys, slots, now)
         for (slot, entry), row in zip(listing.hot, rows, strict=True):
-            if not is_hot_out:  # without a row, it may have been demoted while the page was read
-                if row or (entry.expires > now and self._exists(entry.record, slot, now)):
-                    keys.append(entry.key)
-            elif store.place_of(entry.key, slot, now) == HOT:
+            # Only its place now counts. While the page was read, the entry may have got a new
+            # expiry and been demoted, also by a drain that has closed hot since.
+            place = HOT if row else store.place_of(entry.key, slot, now)
+            if row or (place != HOT and self._exists(entry.record, slot, now)):
+                keys.append(entry.key)
+            elif place == HOT and is_hot_out:
                 store.directory.remove(entry.key, slot)
                 store.lose((slot,), "unreadable")
         for slot, address in listing.below:

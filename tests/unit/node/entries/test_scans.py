@@ -15,6 +15,7 @@ from tiercluster.cluster.protocol.messages import (
     Scan,
     Status,
     Store,
+    Touch,
     wire_key,
 )
 from tiercluster.cluster.protocol.routing import slot_of
@@ -24,7 +25,7 @@ from tiercluster.node.entries.sweep import AGAIN_S
 from tiercluster.node.entries.walk import PAGE
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers import hot
-from tiercluster.tiermap import TIERS, Tier
+from tiercluster.tiermap import TIERS, AdminState, Tier
 
 
 def all_pages(world: World, prefix: bytes, limit: int) -> list[Page]:
@@ -118,6 +119,31 @@ def test_a_key_that_moves_between_tiers_during_a_scan_is_listed_once() -> None:
         for _ in range(2):
             world.get(len(keys) * 7 % 100)
     assert sorted(k for k in keys if b"other" not in k) == sorted(map(key, range(100)))
+
+
+@pytest.mark.parametrize("what", ["drained", "touched and demoted"])
+def test_a_key_that_leaves_hot_while_its_page_waits_for_the_disk_is_listed(what: str) -> None:
+    world = only(Tier.COLD)
+    world.store("on disk", b"v")
+    for tier in (Tier.HOT, Tier.WARM):
+        world.recover(tier)
+    world.store("k", b"v", ttl=0.1)
+    world.hold_cold = True
+    rid = world.send(Scan(b"\0", 0, PAGE))
+    if what == "drained":
+        world.set_tier(Tier.HOT, admin=AdminState.DRAINING)
+        world.tick(times=3)
+    else:
+        world.ask(Touch((key("k"),), 60.0))
+        entry = world.shard.store.directory.get(key("k"), slot := slot_of(key("k")))
+        assert entry is not None
+        world.shard.tiering.demote(entry, slot, world.now)
+        world.now += 0.2
+    assert (world.place("k"), rid in world.answers) == ("warm", False)
+    world.release_cold()
+    page = world.answers[rid][1]
+    assert isinstance(page, Page)
+    assert set(page.keys) == {key("k"), key("on disk")}
 
 
 def test_a_scan_reads_nothing_of_other_namespaces() -> None:

@@ -222,3 +222,58 @@ def test_a_slot_that_becomes_complete_while_its_page_is_read_is_listed_whole() -
     assert isinstance(page, Page)
     end = page.cursor >> 24 if page.cursor >= 0 else SLOTS
     assert set(page.keys) >= {name for name in values if slot_of(name) < end} != set()
+
+
+def on_disk_and_in_hot() -> tuple[Cluster, bytes, bytes]:
+    """n1 owns both keys. n2 has them in hot."""
+    cluster = Cluster()
+    on_disk, in_hot = cluster.keys_of("n1", "n2", count=2)
+    for tier in (Tier.HOT, Tier.WARM):
+        cluster.fail("n1", tier)
+    cluster.store(on_disk, b"v")
+    cluster.recover("n1", Tier.HOT)
+    cluster.store(in_hot, b"v")
+    cluster.settle()
+    return cluster, on_disk, in_hot
+
+
+def test_a_key_is_listed_if_the_replica_gives_it_up_once_the_owner_has_it_again() -> None:
+    cluster, on_disk, in_hot = on_disk_and_in_hot()
+    without_refill(cluster).recover("n1", Tier.HOT)
+    cluster["n1"].shard.store.forget(in_hot, slot_of(in_hot))  # as the sweep does
+    cluster["n1"].holds_cold = True
+    rid = cluster.send("n1", Scan(b"\0", 0, 1000))
+    cluster.release()
+    cluster.tick(0.06, 3)
+    assert "n1" not in cluster.incomplete
+    cluster.holds = lambda message: message.kind is Kind.FILL
+    cluster.recover("n2", Tier.HOT)  # as a drain may, now that n1 lacks nothing
+    cluster["n1"].holds_cold = False
+    cluster.run()
+    page = cluster.answers[rid][1]
+    assert isinstance(page, Page)
+    assert set(page.keys) == {on_disk, in_hot}
+
+
+def test_a_key_that_is_lost_and_refilled_while_its_page_is_read_is_listed() -> None:
+    cluster, damaged, in_hot = on_disk_and_in_hot()
+    node = cluster["n1"]
+    node.cold.blocks.update(dict.fromkeys(node.cold.blocks, b"garbage"))
+    node.holds_cold = True
+    rid = cluster.send("n1", Scan(b"\0", 0, 1000))
+    read = node.for_cold.popleft()
+    node.holds_cold = False
+    cluster.fail("n1", Tier.HOT)  # so the page, which is chosen again, waits again
+    cluster.store(in_hot, b"v")
+    node.holds_cold = True
+    answer = node.cold.do(read)
+    assert answer is not None
+    node.shard.cold_answer(answer, cluster.now)
+    cluster.recover("n1", Tier.HOT)
+    cluster.tick(0.06, 3)
+    assert ("n1" in cluster.incomplete, rid in cluster.answers) == (False, False)
+    node.holds_cold = False
+    cluster.run()
+    page = cluster.answers[rid][1]
+    assert isinstance(page, Page)
+    assert set(page.keys) == {damaged, in_hot}
