@@ -56,7 +56,7 @@ class FakePeer:
         left = [k for k in alive if slot_of(k) in slots and position_of(k) >= first]
         left.sort(key=position_of)
         after = divmod(position_of(left[PAGE]), 1 << WORD_BITS) if left[PAGE:] else (-1, 0)
-        return ReplicaPage(tuple(left[:PAGE]), *after)
+        return ReplicaPage(tuple(left[:PAGE]), (), *after)
 
 
 class Replicas(ReplicationSender):

@@ -300,9 +300,11 @@ class Page(Result):
 
 @message
 class ReplicaPage(Result):
-    """A replica's keys, and where its next page begins; ``slot`` -1: the end."""
+    """A replica's keys, those of the slots asked for that are ``incomplete`` there, and where its
+    next page begins; ``slot`` -1: the end."""
 
     keys: ManyKeys
+    incomplete: Int32s
     slot: int
     word: Unsigned
 

@@ -510,6 +510,10 @@ class Completeness:
             if ticket is None or min(newest, self.fillable.get(slot, 0)) <= ticket:
                 self.fillable.pop(slot, None)
 
+    def lacks_for_good(self, slot: int) -> bool:
+        """Whether the slot lacks more than the entries of a tier that may return."""
+        return slot in self._losses[GONE]
+
     def write_off(self, slots: Iterable[int]) -> int:
         """No other node has what these slots lack. Returns for how many that is news: a slot is
         written off only once until it is complete again."""

@@ -11,9 +11,10 @@ replica. So the replica marks it, with the place ORPHAN, and the owner writes it
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
+from itertools import chain
 
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
@@ -37,7 +38,7 @@ from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.entries.cold_queue import PATIENCE_S
 from tiercluster.node.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
 from tiercluster.node.entries.packed_index import WORD_BITS
-from tiercluster.node.entries.store import FAILED, LATER, Found, Keys, ReplicaEntries
+from tiercluster.node.entries.store import FAILED, LATER, Completeness, Found, Keys, ReplicaEntries
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import Gathering
 from tiercluster.node.entries.walk import END, Listing, Walk, position_of
@@ -143,6 +144,7 @@ class ReplicaReads:
         for slot in slots:
             for node in self._sender.replicas_of(slot):
                 by_node[node].append(slot)
+        asked_of = Counter(chain(*by_node.values()))  # how many replicas, by slot
         pages: list[ReplicaPage | None] = []
         # A refill, which has no prefix, also looks up the keys that are on their way. Otherwise:
         # 1. The owner stores a key and sends it on. Then its tier fails.
@@ -153,8 +155,12 @@ class ReplicaReads:
         def finish(reply: Reply | None, now: float) -> None:
             fields = reply.fields if reply else None
             pages.append(fields if isinstance(fields, ReplicaPage) else None)
-            if len(pages) == len(by_node):
-                then(_joined(pages, late, first), now)
+            if len(pages) < len(by_node):
+                return
+            if not prefix and all(pages):
+                lacking = Counter(slot for page in pages if page for slot in page.incomplete)
+                self._state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
+            then(_joined(pages, late, first), now)
 
         for node, its in by_node.items():
             asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS))
@@ -203,6 +209,7 @@ class ReplicaAnswers:
         self,
         lookup: Lookup,
         walk: Walk,
+        completeness: Completeness,
         tail: Tail,
         outbox: Outbox,
         may_answer: Callable[[Sequence[int], int], bool],
@@ -210,6 +217,7 @@ class ReplicaAnswers:
     ) -> None:
         self._lookup = lookup
         self._walk = walk
+        self._completeness = completeness
         self._tail = tail
         self._outbox = outbox
         self._may_answer = may_answer
@@ -251,7 +259,8 @@ class ReplicaAnswers:
                 return
             keys, end = page
             after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
-            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), *after), b""))
+            incomplete = tuple(filter(self._completeness.incomplete.__contains__, slots))
+            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), incomplete, *after), b""))
 
         if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA

@@ -133,6 +133,14 @@ class ReplicaState:
         """The last other node that may have had all entries of these slots has gone."""
         self.slots_lost += self._completeness.write_off(slots)
 
+    def lacked_by_all(self, slots: Iterable[int]) -> None:
+        """All replicas of these slots have said that they are incomplete."""
+        # The map cannot tell whether a holder that is left has all entries:
+        # 1. A restarts. B stands in for it, and copies nothing. A is back, and begins to fill.
+        # 2. The owner dies. Each of the two lacks entries, and counts on the other.
+        # 3. B's refill makes the slot complete with what they have, and nobody would be told.
+        self.count_lost(filter(self._completeness.lacks_for_good, slots))
+
     def _lost_slots(self, before: Choices, incarnations: set[str]) -> list[int]:
         """The slots that this node lacks entries of, and whose other holders have all gone with
         theirs. Only the owner counts a slot that it did not hold."""

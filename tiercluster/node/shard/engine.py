@@ -121,6 +121,7 @@ class ShardEngine:
         self._as_replica = ReplicaAnswers(
             lookup,
             walk,
+            store.completeness,
             self.sender.tail,
             self.outbox,
             self.receiver.may_answer,

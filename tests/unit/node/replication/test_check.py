@@ -151,7 +151,8 @@ def test_nothing_is_shown_before_the_owner_has_confirmed_it() -> None:
     cluster.settle()
     name = cluster.mine[0]
     assert cluster.ask("n1", ReplicaGet((name,)))[1].sizes == (MISS,)  # type: ignore[attr-defined]
-    assert cluster.ask("n1", ReplicaKeys(b"", (slot_of(name),), 0, 0))[1] == ReplicaPage((), -1, 0)
+    slots = (slot_of(name),)
+    assert cluster.ask("n1", ReplicaKeys(b"", slots, 0, 0))[1] == ReplicaPage((), slots, -1, 0)
     assert (cluster.shown, cluster["n1"].counter("slots_unchecked") > 0) == ({}, True)
     cluster.finish()
 
@@ -347,3 +348,27 @@ def test_a_replica_that_has_lost_its_memory_is_not_sent_what_is_on_its_disk() ->
     cluster.settle()
     assert cluster.lacking(values | {small: b"x"}) == []
     assert cluster["n2"].counter("filled_entries") == 0
+
+
+@pytest.mark.parametrize("is_checked", [False, True])
+def test_slots_count_as_lost_if_their_owner_dies_before_the_check(is_checked: bool) -> None:
+    """n3 stands in for n1, and has copied nothing. The map does not say what n1 has so far."""
+    cluster = Returning(SMALL)
+    cluster.holds = lambda message: message.kind is Kind.FILL and not is_checked
+    cluster.start()
+    cluster.settle()
+    stood_in = cluster.incomplete["n3"]
+    cluster.held.clear()
+    cluster.holds = lambda message: message.node == "n2"
+    cluster.change("n2", state=NodeState.DOWN)
+    cluster.settle()
+    lost = cluster["n3"].counter("slots_lost")
+    assert lost == (0 if is_checked else stood_in)
+    assert any(cluster.get(name) is None for name in cluster.values) == (lost > 0)
+
+
+def test_no_slot_counts_as_lost_while_its_owners_disk_may_return() -> None:
+    cluster = Returning()
+    cluster.fail("n2", Tier.COLD)
+    cluster.settle()
+    assert cluster["n2"].counter("slots_lost") == 0
