@@ -234,8 +234,8 @@ def holders(tier_map: TierMap) -> Choices:
     replicas for that owner; the next node on the list does. That stand-in stays while members
     before it are ``catching_up``, with this owner or with one from which the slot came.
 
-    Where each entry has one copy, all that may own a slot next replicate it: each filling member
-    ahead of its owner, and those behind an owner that is leaving, up to one that stays."""
+    All that may own a slot next replicate it: each filling member ahead of its owner and, where
+    each entry has one copy, those behind an owner that is leaving, up to one that stays."""
     ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
     leaving = frozenset(m.id for m in tier_map.members if copies == 1 and m.is_leaving)
     filling, upcoming = filling_nodes(tier_map), Ring(tier_map.new_ring)
@@ -257,13 +257,12 @@ def _holders(
     catching_up: Apart,
     copies: int,
 ) -> Choices:
-    if copies > 1:
-        soon, later = (one.best(serving | filling, copies) for one in (ring, upcoming))
-    else:  # new members all begin to serve in one step
-        soon = _in_line(ring, serving | filling, filling | leaving)
-        later = _in_line(upcoming, serving | filling, filling & {node for node, *_ in ring.nodes})
+    among = serving | filling
+    returning = filling & {node for node, *_ in ring.nodes}  # new members all serve in one step
+    soon = ring.best(among, copies), _in_line(ring, among, filling | leaving)
+    later = upcoming.best(among, copies), _in_line(upcoming, among, returning)
     if not apart and not catching_up:
-        rows = list(zip(ring.best(serving, copies), soon, later, strict=True))
+        rows = list(zip(ring.best(serving, copies), *soon, *later, strict=True))
         merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
         return tuple(map(merged.__getitem__, rows))
     # Each owner reports an unreachable member in a separate map: recompute only affected slots.
@@ -282,16 +281,18 @@ def _holders(
             sound = (n for n in order if n in serving and n not in behind)
             count = domains.needed([*islice(sound, most)], copies) if domains else copies
             reached = (n for n in order if n in serving and n not in out)
-            wanted = (n for n in (*soon[slot], *later[slot]) if n not in out)
+            wanted = (n for table in (*soon, *later) for n in table[slot] if n not in out)
             found[slot] = tuple(dict.fromkeys((*_with_stand_ins(reached, behind, count), *wanted)))
     return tuple(found)
 
 
+@lru_cache(CACHED_RINGS)
 def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choices:
     """For every slot the best nodes ``among``, up to the first that is not ``passing``."""
-    # Any of them may own the slot next, and there is no replica that it could ask:
+    # Any of them may own the slot next, and may have nobody left to ask. With one copy:
     # 1. A and B fill, and both are ahead of the owner C. Only A, the best, gets the slot's entries.
     # 2. B is filled first, and owns the slot without them. C gives up the only complete copy.
+    # With two copies it takes four that fill: the last two are filled first, and push C out.
     # Members that are leaving may likewise hand over in any order.
 
     def line(order: Iterable[str]) -> Iterator[str]:

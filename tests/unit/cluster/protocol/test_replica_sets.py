@@ -52,11 +52,9 @@ def holders_of(ring: Ring, tier_map: TierMap, slot: int) -> tuple[str, ...]:
     if not serving:
         return ()
     owner, copies = serving[0].id, tier_map.copies
-    if copies == 1:  # each filling member that is ahead of the owner may own the slot next
-        ahead = order[: order.index(serving[0])]
-        return (owner, *(m.id for m in ahead if m.fills and owner not in m.apart))
     kept = [m.id for m in serving if owner not in m.apart][:copies]
-    best = [m for m in order if m.serves or m.fills][:copies]
+    best = [m for m in order if m.serves or m.fills]
+    best = best[: max(copies, best.index(serving[0]))]  # all ahead of the owner may own it next
     return (*kept, *(m.id for m in best if m.fills and owner not in m.apart))
 
 
@@ -136,6 +134,21 @@ def test_a_node_that_fills_while_another_joins_also_holds_its_slots_of_the_old_r
     filled = replace(during, members=(*old, joining))
     for now, soon in zip(holders(during), holders(filled), strict=True):
         assert set(soon) <= set(now)
+
+
+def test_whichever_of_many_returning_members_serves_first_has_the_slots_that_it_will_own() -> None:
+    back = [replace(m, filling=at < 4) for at, m in enumerate(plain(6))]
+    before = holders(map_of(*back))
+    for first in NODES[:4]:
+        after = holders(map_of(*(replace(m, filling=m.filling and m.id != first) for m in back)))
+        assert all(now[0] in was for was, now in zip(before, after, strict=True))
+
+
+def test_a_new_member_has_the_slots_that_it_will_own_until_those_ahead_of_it_are_filled() -> None:
+    members = [replace(m, filling=at not in (2, 3)) for at, m in enumerate(plain(6))]
+    before = holders(replace(map_of(*members), old_ring=map_of(*plain(4)).ring))
+    after = holders(map_of(*members[:4], *plain(6)[4:]))
+    assert all(now[0] in was for was, now in zip(before, after, strict=True))
 
 
 def test_the_old_ring_holds_until_all_members_have_their_entries_of_the_new_one() -> None:
