@@ -22,11 +22,13 @@ def write_all(fd: int, data: bytes, at: int) -> None:
         view, at = view[written:], at + written
 
 
-def replace_file(path: os.PathLike[str], data: bytes) -> None:
-    """Replace the file's content durably, fully or not at all."""
-    beside = f"{os.fspath(path)}.new"
+def replace_file(path: str | os.PathLike[str], *parts: bytes) -> None:
+    """Replace the file's content with these parts durably, fully or not at all."""
+    beside, at = f"{os.fspath(path)}.new", 0
     with open(beside, "wb", buffering=0) as file:
-        write_all(file.fileno(), data, 0)
+        for part in parts:
+            write_all(file.fileno(), part, at)
+            at += len(part)
         os.fsync(file.fileno())
     os.replace(beside, path)
     sync_directory(os.path.dirname(beside) or ".")

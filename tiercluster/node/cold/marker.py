@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import xxhash
 
-from tiercluster.files import sync_directory, write_all
+from tiercluster.files import replace_file
 
 from .disk import Damaged
 from .log import Segment
@@ -42,13 +42,7 @@ def write_marker(directory: str, clean: CleanClose) -> None:
     """Write the file atomically and durably. OSError if the disk fails."""
     table = _pack(clean)
     head = HEAD.pack(MARKER_MAGIC, checksum(table, clean.index), len(table), len(clean.index))
-    path = os.path.join(directory, MARKER_NAME)
-    with open(path + ".new", "wb", buffering=0) as file:
-        write_all(file.fileno(), head + table, 0)
-        write_all(file.fileno(), clean.index, HEAD.size + len(table))
-        os.fsync(file.fileno())
-    os.replace(path + ".new", path)
-    sync_directory(directory)
+    replace_file(os.path.join(directory, MARKER_NAME), head, table, clean.index)
 
 
 def read_marker(directory: str) -> CleanClose | None:
