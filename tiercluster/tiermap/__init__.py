@@ -91,6 +91,7 @@ from .types import (
     check_domain_name,
     check_node_id,
     evidence,
+    listed,
     process_of,
 )
 
@@ -165,6 +166,7 @@ __all__ = [
     "apply",
     "are_strangers",
     "brief",
+    "listed",
     "check_domain_name",
     "check_node_id",
     "decode_command",

@@ -92,6 +92,7 @@ from .types import (
     VoterChange,
     brief,
     half_of,
+    listed,
 )
 
 DIGEST_CHARS = 32
@@ -1512,10 +1513,9 @@ def _share(members: Sequence[Member], out: tuple[str, ...]) -> float:
 
 def _too_many(tier: Tier, were_out: tuple[str, ...], members: int, allowed: int) -> str:
     verb = "is" if len(were_out) == 1 else "are"
-    named = ", ".join(f"{node}/{tier}" for node in were_out[:3])
-    more = ", …" if len(were_out) > 3 else ""
+    named = listed(f"{node}/{tier}" for node in were_out)
     already = f"{len(were_out)} of {members} {tier} tiers {verb} already out"
-    return f"{already} ({named}{more}); max_unavailable allows {allowed}"
+    return f"{already} ({named}); max_unavailable allows {allowed}"
 
 
 def _nothing_left(before: TierMap, after: TierMap) -> str:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated
@@ -110,6 +110,13 @@ def brief(text: str, limit: int = MAX_REASON_BYTES) -> str:
     if len(raw) <= limit:
         return raw.decode()
     return raw[: limit - 3].decode("utf-8", "ignore") + "…"
+
+
+def listed(names: Iterable[str], most: int = 3, between: str = ", ") -> str:
+    """The first of these, and how many more there are."""
+    names = list(names)
+    more = [f"and {len(names) - most} more"] if len(names) > most else []
+    return between.join([*names[:most], *more])
 
 
 def evidence(**facts: str | int | float) -> Evidence:
@@ -522,7 +529,7 @@ class TierMap:
         """What a stopped cluster is doing, as a sentence."""
         if not any(map(self.is_back, self.members)):
             return "the cluster is stopping" if self.up else "the cluster is stopped"
-        names = ", ".join(self.awaited[:5]) + (", …" if self.awaited[5:] else "")
+        names = listed(self.awaited, 5)
         return "the cluster is starting" + (f", and waits for {names}" if names else "")
 
     @property

@@ -101,7 +101,7 @@ def test_the_figures_count_the_slots_that_lack_copies(run: Run, cluster: StagedC
     assert " slots_to_fill=14 " in run("check").out
 
 
-@pytest.mark.parametrize(("count", "rest"), [(MAX_LISTED, ""), (MAX_LISTED + 2, "; 2 more")])
+@pytest.mark.parametrize(("count", "rest"), [(MAX_LISTED, ""), (MAX_LISTED + 2, "; and 2 more")])
 def test_findings_beyond_the_limit_are_only_counted(
     run: Run, cluster: StagedCluster, count: int, rest: str
 ) -> None:

@@ -19,7 +19,7 @@ from tiercluster.cluster.errors import TierclusterError, Unauthorized
 from tiercluster.node.health import findings as health
 from tiercluster.node.health.findings import TIER_OUT, Finding, FindingKind, findings
 from tiercluster.node.health.view import View
-from tiercluster.tiermap import AdminState
+from tiercluster.tiermap import AdminState, listed
 
 MAX_LISTED = 5
 
@@ -148,8 +148,7 @@ def judged(view: View, limits: Limits) -> CheckResult:
         return CheckResult(
             PluginLevel.OK, f"{len(view.map.present)} nodes, {_tiers(view)} tiers up"
         )
-    more = f"; {len(found) - MAX_LISTED} more" if len(found) > MAX_LISTED else ""
-    return CheckResult(found[0].level, "; ".join(one.text for one in found[:MAX_LISTED]) + more)
+    return CheckResult(found[0].level, listed((one.text for one in found), MAX_LISTED, "; "))
 
 
 def _level(finding: Finding, of_tiers: PluginLevel) -> PluginLevel:

@@ -10,9 +10,8 @@ from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.node.health.findings import new_voter_for
-from tiercluster.node.health.machines import listed
 from tiercluster.node.health.view import View
-from tiercluster.tiermap import LEAST_FOR_COPIES, NodeState, OutcomeCode, RemoveNode
+from tiercluster.tiermap import LEAST_FOR_COPIES, NodeState, OutcomeCode, RemoveNode, listed
 
 from . import proposals, voter
 from .documents import node_list_document

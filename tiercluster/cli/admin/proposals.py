@@ -21,7 +21,7 @@ from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.rendering import print_json
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.cluster.protocol.messages import Decided
-from tiercluster.node.health.machines import listed, machines, members_named
+from tiercluster.node.health.machines import machines, members_named
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     TIERS,
@@ -35,6 +35,7 @@ from tiercluster.tiermap import (
     TierRef,
     TierState,
     brief,
+    listed,
 )
 
 from .documents import state_of

@@ -26,11 +26,12 @@ from tiercluster.tiermap import (
     TierRecord,
     TierRef,
     TierState,
+    listed,
 )
 from tiercluster.units import short_size, short_time
 
 from . import domains
-from .machines import Machine, listed, machines
+from .machines import Machine, machines
 from .view import RefillStatus, View
 
 

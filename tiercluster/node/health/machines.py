@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from tiercluster.tiermap import Member, NodeState, TierMap
@@ -59,13 +59,6 @@ def members_named(tier_map: TierMap, name: str) -> list[Member]:
     last = max((m.since_version for m in named), default=0)
     present = [m for m in named if m.state is not NodeState.LEFT]
     return sorted(present or [m for m in named if m.since_version == last], key=_order)
-
-
-def listed(names: Iterable[str], most: int = 3, between: str = ", ") -> str:
-    """The first of these, and how many more there are."""
-    names = list(names)
-    more = [f"and {len(names) - most} more"] if len(names) > most else []
-    return between.join([*names[:most], *more])
 
 
 def _node_of(member: Member, hosts: dict[str, str]) -> str:

@@ -8,7 +8,7 @@ from typing import Any
 
 from tiercluster.cluster.protocol.keys import decode_text
 from tiercluster.cluster.protocol.usage import NodeUsage, Usage
-from tiercluster.tiermap import Member, NodeState, TierMap
+from tiercluster.tiermap import Member, NodeState, TierMap, listed
 
 DEFAULT, OTHER = "(default)", "(other)"
 MOST_LISTED = 5  # nodes in one sentence
@@ -86,12 +86,7 @@ def _in_words(gaps: Mapping[str, str]) -> tuple[str, ...]:
     nodes: dict[str, list[str]] = {}
     for node, gap in gaps.items():
         nodes.setdefault(gap, []).append(node)
-    return tuple(f"{_listed(ids)}: {gap}" for gap, ids in nodes.items() if gap)
-
-
-def _listed(ids: list[str]) -> str:
-    more = f" and {len(ids) - MOST_LISTED} more" if ids[MOST_LISTED:] else ""
-    return ", ".join(ids[:MOST_LISTED]) + more
+    return tuple(f"{listed(ids, MOST_LISTED)}: {gap}" for gap, ids in nodes.items() if gap)
 
 
 def namespaces_document(summary: Summary) -> dict[str, Any]:

@@ -46,7 +46,7 @@ def test_the_refusal_says_what_is_out_and_what_is_allowed() -> None:
         "1 of 3 cold tiers is already out (n0/cold); max_unavailable allows 1"
     )
     assert Guard().refusal(nodes(15, 5), nodes(15, 6)) == (
-        "5 of 15 cold tiers are already out (n0/cold, n1/cold, n2/cold, …); "
+        "5 of 15 cold tiers are already out (n0/cold, n1/cold, n2/cold, and 2 more); "
         "max_unavailable allows 5"
     )
 
