@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Sequence
-from operator import attrgetter
+from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
@@ -47,14 +47,12 @@ def overloaded(tier_map: TierMap) -> tuple[str, float] | None:
     for member in present:
         if member.machine in shares:
             shares[member.machine] += SLOTS * copies * member.weight / total
-    over = [
-        name for name, share in shares.items() if held[name] > OVERLOAD * share + ROUNDING_SLOTS
-    ]
-    return max(((name, held[name] / shares[name]) for name in over), key=_times, default=None)
-
-
-def _times(burden: tuple[str, float]) -> float:
-    return burden[1]
+    times = {
+        name: held[name] / share
+        for name, share in shares.items()
+        if held[name] > OVERLOAD * share + ROUNDING_SLOTS
+    }
+    return max(times.items(), key=itemgetter(1), default=None)
 
 
 def shared_votes(tier_map: TierMap) -> SharedVotes | None:
