@@ -8,7 +8,6 @@ a machine give up their keys in one step.
 
 from __future__ import annotations
 
-import argparse
 import sys
 from collections.abc import Callable
 from dataclasses import replace
@@ -27,6 +26,7 @@ from .busy_host import BusyHost
 from .checkers import Call
 from .node_model import SimNode
 from .plan import Plan, roomy_plan, rough_plan
+from .seeds import run_seeds, seed_parser
 from .workload import Operators, Workload
 from .world import World, small_ring
 
@@ -145,22 +145,11 @@ class RollingWorld(World):
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("seed", type=int)
-    parser.add_argument("--trace", action="store_true", help="print everything that happened")
-    parser.add_argument("--count", type=int, default=1, help="run so many seeds, from SEED on")
-    arguments = parser.parse_args()
     alarms, longest_s = 0, 0.0
-    for seed in range(arguments.seed, arguments.seed + arguments.count):
-        world, alarm = RollingWorld(seed, arguments.trace), None
-        try:
-            world.run()
-        except Exception as found:  # noqa: BLE001 - a core that raises is a finding, too
-            alarms, alarm = alarms + 1, found
-        for line in world.loop.trace.lines:
-            print(line)
-        if alarm is not None:
-            print(f"seed {seed}: {type(alarm).__name__}: {alarm}", flush=True)
+    for seed, world, alarm in run_seeds(seed_parser(__doc__).parse_args(), RollingWorld):
+        if alarm:
+            alarms += 1
+            print(f"seed {seed}: {alarm}", flush=True)
         longest_s = max(longest_s, world.longest_s)
     print(f"{alarms} alarms; the longest call took {longest_s:.2f} s")
     return alarms > 0
