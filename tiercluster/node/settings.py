@@ -132,7 +132,7 @@ class NodeSettings:
     replicas: int = DEFAULT_REPLICAS
     write_ack: str = "all"  # answer a write when all replicas have it; "owner": at once
     stop_grace_s: float = 5.0
-    stop_together_s: float = 2.0  # for the others' signals, if leaving alone loses keys or quorum
+    stop_together_s: float = 2.0  # for the others' signals, if leaving alone is costly
     stay_after_stop: bool = False  # `tiercluster stop` leaves the process running, until a signal
     start_wait_s: float = 60.0  # for late members, when a stopped cluster starts
     hot: TierSettings = field(default_factory=lambda: TierSettings(64 * MiB, 5))

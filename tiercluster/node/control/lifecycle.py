@@ -144,6 +144,7 @@ class Lifecycle:
         if (me and me.stopping) or (is_caught_up and tier_map.stop.ordered > old.version):
             actions += self.stop(now)
         if me and me.stopping and _stopping(tier_map) - _stopping(old):
+            # Without replicas the others would have to hold all our values, and may lack the room.
             is_costly = tier_map.copies == 1 or not _keeps_quorum(tier_map)
             self._gathers_until = now + (self._settings.stop_together_s if is_costly else GATHER_S)
         return actions
