@@ -12,7 +12,7 @@ from tiercluster.cli.exit_codes import Stop
 from tiercluster.cli.run import layout
 from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.cli.run.layout import Layout, Record, lay_out
-from tiercluster.cli.run.machine import RECORD, open_machine
+from tiercluster.cli.run.machine import MAX_RECORD_BYTES, RECORD, open_machine
 from tiercluster.node.resources import usable_cores
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import MIN_WEIGHT
@@ -143,3 +143,32 @@ def test_usable_cores_are_those_of_the_affinity_within_every_quota(
 def test_settings_that_cannot_be_divided_are_refused(flags: dict[str, Any], error: str) -> None:
     with pytest.raises(ConfigError, match=error):
         load(None, {}, flags)
+
+
+def test_a_disk_without_a_shard_does_not_pass_its_size_on_to_the_others() -> None:
+    before = laid_out(shards=4, cold_dir=["/a", "/b"]).record
+    size = {"cold.size": "600MiB"}
+    shards = laid_out(before, shards=4, cold_dir=["/a", "/b", "/c"], **size).shards.values()
+    assert [shard.cold.capacity_bytes // MiB for shard in shards] == [100] * 4
+    assert [(shard.hot.capacity_bytes // MiB, shard.weight) for shard in shards] == [(16, 0.25)] * 4
+
+
+@pytest.mark.parametrize(("data", "shards"), [("x/n1", ""), ("x/n1/data", "1"), ("x/n1.1", "2")])
+def test_the_data_directory_may_not_lie_in_that_of_a_cold_tier(data: str, shards: str) -> None:
+    flags = {"data": data, "cold_dir": ["x"]} | ({"shards": shards} if shards else {})
+    with pytest.raises(ConfigError, match="choose another --data"):
+        load(None, {}, flags)
+
+
+def test_the_data_directory_may_share_a_disk_with_the_cold_tiers() -> None:
+    assert disks_of(laid_out(shards=2, data="/x", cold_dir=["/x"])) == ["/x/n1", "/x/n1.1"]
+
+
+def test_a_record_is_read_only_up_to_its_limit(tmp_path: Path) -> None:
+    record = '{"disks": {"0": ""}, "kept": 1, "seeds": []}'
+    for name, size in (("fits", MAX_RECORD_BYTES), ("long", MAX_RECORD_BYTES + 1)):
+        (tmp_path / name / RECORD).parent.mkdir(parents=True)
+        (tmp_path / name / RECORD).write_text(record.rjust(size))
+    assert open_machine(load(None, {}, {"data": tmp_path / "fits"}).settings) is None
+    with pytest.raises(Stop, match="is damaged"):
+        open_machine(load(None, {}, {"data": tmp_path / "long"}).settings)

@@ -9,6 +9,7 @@ directory keeps each shard on its disk, and names those that a lower number leav
 
 from __future__ import annotations
 
+import os
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -87,17 +88,19 @@ def problems(settings: NodeSettings) -> Iterator[str]:
 
 
 def lay_out(settings: NodeSettings, before: Record) -> Layout:
-    """ValueError says why a shard cannot have its id, its ports or its sizes."""
+    """ValueError says why a shard cannot have its id, its directory, its ports or its sizes."""
     count = count_of(settings)
-    disks = _dealt([str(disk) for disk in settings.cold_dirs] or [BELOW_DATA], count, before)
+    given = [str(disk) for disk in settings.cold_dirs] or [BELOW_DATA]
+    disks = _dealt(given, count, before)
     record = Record(disks, min(before.kept, count), before.seeds)
     layout = Layout(settings, count, dict.fromkeys(disks, settings), before, record)
+    _check_data(settings, disks)
     if not layout.is_supervised:
         return layout
     _check_ports(settings, max(disks) + 1)
     on_disk = Counter(disks[number] for number in range(count))
     shards = {
-        number: _sized(_placed(settings, number, disk), on_disk[disk], len(on_disk))
+        number: _sized(_placed(settings, number, disk), on_disk[disk], len(on_disk), len(given))
         if number < count
         else _left_over(_placed(settings, number, disk), len(disks))
         for number, disk in disks.items()
@@ -115,6 +118,18 @@ def _dealt(given: list[str], count: int, before: Record) -> dict[int, str]:
     return dict(sorted(disks.items()))
 
 
+def _id_of(settings: NodeSettings, number: int) -> str:
+    return f"{settings.id}.{number}" if number else settings.id
+
+
+def _check_data(settings: NodeSettings, disks: Mapping[int, str]) -> None:
+    """A cold tier deletes files in its directory, and a shard that is removed deletes all of it."""
+    data = Path(os.path.abspath(settings.data))
+    for cold in (Path(disk, _id_of(settings, n)) for n, disk in disks.items() if disk):
+        if data.is_relative_to(cold):
+            raise ValueError(f"{cold} is for a cold tier and nothing else: choose another --data")
+
+
 def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
     first = replace(
         settings,
@@ -128,7 +143,7 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
     )
     if not number:
         return first
-    if len(node := f"{settings.id}.{number}") > MAX_NODE_ID_CHARS:
+    if len(node := _id_of(settings, number)) > MAX_NODE_ID_CHARS:
         raise ValueError(f"{node} would exceed {MAX_NODE_ID_CHARS} characters: shorten --id")
     return replace(
         first,
@@ -143,10 +158,12 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
     )
 
 
-def _sized(shard: NodeSettings, on_its_disk: int, disks: int) -> NodeSettings:
-    """Each disk gets an equal part of the machine's keys and sizes, and its shards divide that."""
-    parts = on_its_disk * disks
-    hot, warm, cold = (_part(shard, tier, parts) for tier in ("hot", "warm", "cold"))
+def _sized(shard: NodeSettings, on_its_disk: int, used: int, named: int) -> NodeSettings:
+    """Each disk in use gets an equal part of the machine's keys and memory, and its shards divide
+    that. The cold size is that of all ``named`` disks: no disk can hold an idle one's part."""
+    parts = on_its_disk * used
+    hot, warm = (_part(shard, tier, parts) for tier in ("hot", "warm"))
+    cold = _part(shard, "cold", on_its_disk * named)
     if shard.weight / parts < 2 * MIN_WEIGHT:
         raise ValueError(f"weight {shard.weight:g} is too small for so many shards")
     return replace(shard, hot=hot, warm=warm, cold=cold, weight=shard.weight / parts)
