@@ -10,8 +10,10 @@ from tiercluster.cli.run.children import Ended, Ready, Said, StopRequested
 from tiercluster.cli.run.layout import Record, lay_out
 from tiercluster.cli.run.supervision import (
     HUNG_CHECKS,
+    REMIND_S,
     STEADY_S,
     Announce,
+    AskingFailed,
     Checked,
     Delete,
     Deleted,
@@ -172,3 +174,10 @@ def test_a_shard_that_is_left_over_runs_on_while_all_that_stay_are_drained() -> 
     machine = Machine(1, had=2).serving()
     first, last = machine.map().tier_map.members
     assert machine.tell(MapSeen(TierMap(members=(replace(first, tiers=DRAINED), last)))) == []
+
+
+def test_a_supervisor_that_gets_no_answer_says_why_but_not_each_time() -> None:
+    core, failed = Machine(1).serving().core, AskingFailed("no quorum")
+    [first], second, [third] = (core.handle(failed, now) for now in (0.0, 1.0, REMIND_S))
+    assert isinstance(first, Log)
+    assert (dict(first.facts), second, third) == ({"why": "no quorum"}, [], first)

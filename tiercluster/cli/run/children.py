@@ -7,13 +7,15 @@ from __future__ import annotations
 
 import subprocess
 import threading
+import time
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
 from tiercluster.node.inbox import Inbox
 
-MAX_EVENTS = 1000  # unread messages; a process sends four at most
+MAX_EVENTS = 1000  # unread; threads then wait, and the reader has as much room again for its own
+AGAIN_S = 0.05
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +51,7 @@ class StopRequested:
 class Children:
     """``events`` has what they report, and whatever else their parent waits for."""
 
-    events: Inbox[object] = field(default_factory=lambda: Inbox(MAX_EVENTS))
+    events: Inbox[object] = field(default_factory=lambda: Inbox(2 * MAX_EVENTS))
     running: dict[str, subprocess.Popen[bytes]] = field(default_factory=dict)
 
     def spawn(self, node: str, command: Sequence[str], **options: Any) -> int:
@@ -61,13 +63,19 @@ class Children:
         threading.Thread(target=self._read_output, args=(node, process), daemon=True).start()
         return process.pid
 
+    def report(self, event: object) -> None:
+        """Tell the parent from another thread. Waits while that is behind."""
+        while len(self.events) >= MAX_EVENTS:
+            time.sleep(AGAIN_S)
+        self.events.tell(event)
+
     def _read_output(self, node: str, process: subprocess.Popen[bytes]) -> None:
         assert process.stdout is not None
         with process.stdout as lines:
             for line in lines:
                 word, _, text = line.decode(errors="replace").strip().partition(" ")
-                self.events.tell(Ready(node) if word == "ready" else Said(node, word, text))
-        self.events.tell(Ended(node, process.wait()))
+                self.report(Ready(node) if word == "ready" else Said(node, word, text))
+        self.report(Ended(node, process.wait()))
 
 
 def how_it_ended(code: int) -> str:

@@ -45,7 +45,7 @@ from tiercluster.tiermap.raft import lock_directory
 from . import supervision as decided
 from .children import Children, Ended, StopRequested
 from .layout import BELOW_DATA, MAX_SHARDS, Layout, Record, lay_out
-from .supervision import Action, Checked, Deleted, MapSeen, Supervision
+from .supervision import Action, AskingFailed, Checked, Deleted, MapSeen, Supervision
 
 RECORD = "shards/record.json"
 MAX_RECORD_BYTES = 2**20
@@ -246,7 +246,7 @@ class Machine:
     def _check_health(self) -> None:
         while True:
             time.sleep(CHECK_S)
-            self._events.tell(Checked(ask_all(self._view.ports, "/healthz", ANSWER_S)))
+            self._children.report(Checked(ask_all(self._view.ports, "/healthz", ANSWER_S)))
 
     def _propose(self, make: Callable[..., Command]) -> None:
         by = f"the supervisor of {self._settings.id}"
@@ -257,15 +257,19 @@ class Machine:
         while True:
             first = self._commands.receive(LOOK_S if self._is_changing else CALM_LOOK_S)
             commands = [one for one in (first, *self._commands.drain()) if one is not None]
-            if self._seeds:
-                with suppress(TierclusterError, ValueError), self._admin() as admin:
+            if not self._seeds:
+                continue
+            try:
+                with self._admin() as admin:
                     self._follow(admin, commands)
+            except (TierclusterError, ValueError) as error:  # ValueError: of the keys
+                self._children.report(AskingFailed(str(error)))
 
     def _follow(self, admin: Admin, commands: list[Command]) -> None:
         while True:
             for command in commands:
                 admin.propose(command)
-            self._events.tell(MapSeen(admin.hello()))
+            self._children.report(MapSeen(admin.hello()))
             if not self._is_changing:
                 return
             time.sleep(LOOK_S)
@@ -283,4 +287,4 @@ class Machine:
             shutil.rmtree(directory, ignore_errors=True)
             if os.path.exists(directory):
                 log.warning("directory_not_removed", shard=shard.id, directory=str(directory))
-        self._events.tell(Deleted(number))
+        self._children.report(Deleted(number))

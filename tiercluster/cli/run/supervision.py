@@ -33,7 +33,7 @@ from .layout import Layout, Record, local_address
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0  # before a restart; it doubles with each
 STEADY_S = 60.0  # a process that has lived so long is restarted as if for the first time
 HUNG_CHECKS = 6  # failed health checks in a row, after which a shard is killed
-REMIND_S = 30.0  # between two log lines about a change that waits
+REMIND_S = 30.0  # between two log lines about a change that waits, or about a lack of answers
 
 # --- events, beside those of `children` -----------------------------------------------------------
 
@@ -41,6 +41,13 @@ REMIND_S = 30.0  # between two log lines about a change that waits
 @dataclass(frozen=True, slots=True)
 class MapSeen:
     tier_map: TierMap
+
+
+@dataclass(frozen=True, slots=True)
+class AskingFailed:
+    """The map could not be read, or a command was not decided."""
+
+    why: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,7 +156,7 @@ class Supervision:
             for n, settings in layout.shards.items()
         }
         self._is_ready = self._is_settled = self.is_stopping = False
-        self._remind_at = now + REMIND_S
+        self._remind_at, self._warn_at = now + REMIND_S, now
         self.code, self.error = Code.DONE, ""
 
     @property
@@ -196,6 +203,9 @@ class Supervision:
                 actions += self._checked(answers)
             case MapSeen(tier_map) if not self.is_stopping:
                 actions += self._map_seen(tier_map, now)
+            case AskingFailed(why) if not self.is_stopping and now >= self._warn_at:
+                self._warn_at = now + REMIND_S
+                actions.append(log("warning", "supervisor_got_no_answer", why=why))
             case Deleted(number):
                 disks = {n: disk for n, disk in self._record.disks.items() if n != number}
                 actions += self._save(replace(self._record, disks=disks))
