@@ -12,9 +12,11 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Run
+from tests.harness.cluster import wait_until
 from tiercluster.cli.exit_codes import Stop
 from tiercluster.cli.lab.demo.command import HIGHEST_PORT
 from tiercluster.cli.run import dev
+from tiercluster.cli.run.children import MAX_EVENTS
 from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopRequested, plans
 from tiercluster.cluster.client.options import DEFAULT_PORT
 from tiercluster.node.settings import NodeSettings
@@ -154,6 +156,41 @@ def test_dev_counts_what_each_shard_has_saved(
     facts = ({"shard": s, "event": event, "entries": 7, "lost": lost} for s, event, lost in lines)
     plan.log.write_text("\n".join(map(json.dumps, facts)))
     assert said in dev.what_is_kept([plan], nodes)[0]
+
+
+def said_after(tmp_path: Path, script: str) -> str:
+    nodes = Nodes(command=("sh", "-c", script))
+    [plan] = plans(1, 7701, tmp_path)
+    nodes.start(plan)
+    assert next_event(nodes) == Ended("n1", 0)
+    nodes.stop_all(is_patient=True)
+    return dev.what_is_kept([plan], nodes)[0]
+
+
+def test_dev_tells_of_a_loss_however_much_was_logged_after_it(tmp_path: Path) -> None:
+    lossy = {"shard": "n1.1", "event": "saved", "entries": 7, "lost": 2}
+    lines = [lossy, *[{"event": "noise" * 200}] * 100, {**lossy, "shard": "n1", "lost": 0}]
+    (tmp_path / "lines").write_text("\n".join(map(json.dumps, lines)))
+    assert said_after(tmp_path, f"cat {tmp_path}/lines >&2") == "n1.1 could not save 2 entries"
+
+
+def test_what_an_earlier_run_has_saved_does_not_count(tmp_path: Path) -> None:
+    line = '{"event": "saved", "entries": 7, "lost": 0}'
+    assert "data is kept" in said_after(tmp_path, f"echo '{line}' >&2")
+    assert "has saved nothing" in said_after(tmp_path, "true")
+
+
+def test_neither_the_end_of_a_node_nor_a_signal_is_lost_among_too_many_lines(
+    tmp_path: Path,
+) -> None:
+    lines = 3 * MAX_EVENTS
+    nodes = Nodes(command=("sh", "-c", f"yes | head -n {lines}"))
+    nodes.start(*plans(1, 7701, tmp_path))
+    nodes.running["n1"].wait()
+    wait_until(lambda: len(nodes.events) >= MAX_EVENTS, "the lines fill the inbox")
+    assert nodes.events.tell(StopRequested())
+    assert Ended("n1", 0) in [next_event(nodes) for _ in range(lines + 2)]
+    nodes.stop_all()
 
 
 def test_a_node_that_does_not_stop_is_killed(

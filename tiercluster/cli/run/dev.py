@@ -15,9 +15,10 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -42,7 +43,7 @@ RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET = 100, 200, 300
 OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET
 STOP_S = 15.0  # for a clean stop of temporary data; then the process is killed
 LOG = "log"
-LAST_BYTES = 64 * 1024  # read from the end of a log
+MAX_LINE_BYTES = 64 * 1024  # a longer line of a log is read in pieces
 UNTIL_EOF = "--until-eof"
 COMMAND = (sys.executable, "-m", "tiercluster", "start")
 
@@ -77,14 +78,17 @@ class NodePlan:
 
 @dataclass(slots=True)
 class Nodes(Children):
-    """The running node processes. ``command`` replaces COMMAND if it is given."""
+    """The running node processes. ``command`` replaces COMMAND if it is given. ``logged_before``:
+    the bytes of each node's log that are from earlier runs."""
 
     command: Sequence[str] = ()
+    logged_before: dict[str, int] = field(default_factory=dict)
 
     def start(self, plan: NodePlan) -> int:
         """Start the node's process and return its id; OSError if that fails."""
         plan.data.mkdir(parents=True, exist_ok=True)
         with plan.log.open("ab") as log:
+            self.logged_before[plan.id] = log.tell()
             command = [*(self.command or COMMAND), *plan.arguments]
             return self.spawn(plan.id, command, stderr=log, start_new_session=True)
 
@@ -135,16 +139,15 @@ def _ended_by(process: subprocess.Popen[bytes], deadline: float | None) -> bool:
 
 def _last_line(log: Path) -> str:
     """The last line in the log of a node that ended; empty if there is none."""
-    return next((line.strip() for line in reversed(_last_lines(log)) if line.strip()), "")
+    last = deque(filter(None, map(str.strip, _lines(log))), maxlen=1)
+    return "".join(last)
 
 
-def _last_lines(log: Path) -> list[str]:
-    try:
-        with log.open("rb") as stream:
-            stream.seek(max(0, log.stat().st_size - LAST_BYTES))
-            return stream.read(LAST_BYTES).decode(errors="replace").split("\n")
-    except OSError:
-        return []
+def _lines(log: Path, start: int = 0) -> Iterator[str]:
+    with suppress(OSError), log.open("rb") as stream:
+        stream.seek(start)
+        while line := stream.readline(MAX_LINE_BYTES):
+            yield line.decode(errors="replace")
 
 
 @dataclass(frozen=True, slots=True)
@@ -333,7 +336,7 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     problems, entries = [], 0
     for plan in cluster:
         code = nodes.running[plan.id].returncode
-        members = _saved(plan) if code == 0 else {}
+        members = _saved(plan, nodes) if code == 0 else {}
         if not members:
             problems.append(f"{plan.id} {how_it_ended(code)}, and has saved nothing")
         for member, saved in members.items():
@@ -347,12 +350,12 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     return [f"data is kept: {entries:,} entries, replicas included, in {cluster[0].data.parent}"]
 
 
-def _saved(plan: NodePlan) -> dict[str, dict[str, int]]:
-    """The facts of the line ``saved`` in a node's log, by member; empty for a shard that has not
-    written it since it was last started. Shards that were removed do not count."""
+def _saved(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]]:
+    """The facts of the line ``saved`` in a node's log of this run, by member; empty for a shard
+    that has not written it since it was last started. Shards that were removed do not count."""
     saved: dict[str, dict[str, int]] = {}
     removed: set[str] = set()
-    for facts in _last_events(plan.log):
+    for facts in _events(_lines(plan.log, nodes.logged_before[plan.id])):
         member = facts.get("shard", plan.id)
         match facts.get("event"):
             case "saved":
@@ -365,8 +368,8 @@ def _saved(plan: NodePlan) -> dict[str, dict[str, int]]:
     return {member: facts for member, facts in saved.items() if member not in removed}
 
 
-def _last_events(log: Path) -> Iterator[dict[str, Any]]:
-    for line in _last_lines(log):
+def _events(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
+    for line in lines:
         with suppress(ValueError):
             if isinstance(facts := json.loads(line), dict):
                 yield facts
@@ -414,7 +417,9 @@ def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
         match nodes.events.receive():
             case Ended(node, code):
                 plan, has_failed = alive.pop(node), code != 0
-                if not has_failed and any(s.get("with_cluster") for s in _saved(plan).values()):
+                if not has_failed and any(
+                    s.get("with_cluster") for s in _saved(plan, nodes).values()
+                ):
                     continue  # `tiercluster stop`
                 print_note(
                     f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}"
