@@ -442,6 +442,10 @@ def _raft_address_of(tier_map: TierMap, command: NodeJoined) -> str:
 
 
 def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
+    if not command.expected and _is_shard_of_drained_node(tier_map, member):
+        why = f"{member.first_shard} is drained"
+        out = tuple(replace(r, admin=AdminState.OUT, reason=why) for r in member.tiers)
+        member = replace(member, tiers=out)
     if not tier_map.cluster and not tier_map.members:
         founded = replace(
             tier_map,
@@ -455,6 +459,16 @@ def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
         return done(_with_joined(tier_map, member, command))
     noted = replace(member, reason="; ".join((member.reason, *unused)))
     return done(_with_joined(tier_map, noted, command), noted.reason)
+
+
+def _is_shard_of_drained_node(tier_map: TierMap, member: Member) -> bool:
+    """Whoever has drained a machine counts on it to hold nothing, also once it has more shards.
+    Shards that were taken back, and have not joined yet, do not count."""
+    node_of = with_member(tier_map, member).started_as()
+    node = node_of[member.id]
+    others = [m for m in tier_map.present if node_of[m.id] == node and m.incarnation]
+    states = {record.admin for other in others for record in other.tiers}
+    return node != member.id and bool(states) and AdminState.IN not in states
 
 
 def _with_joined(tier_map: TierMap, member: Member, command: NodeJoined) -> TierMap:
@@ -1308,6 +1322,9 @@ def _refusal_of_change(waiting: TierMap) -> str:
     down = [m.id for m in voters if m.state is not NodeState.UP]
     if len(voters) > MAX_VOTERS:
         return f"there are {MAX_VOTERS} voters, which is the limit"
+    node_of, learner = waiting.started_as(), waiting.voter_change.learner
+    if twins := [m.id for m in voters if m.id != learner and node_of[m.id] == node_of.get(learner)]:
+        return f"{twins[0]} votes already, and the shards of a node have one vote"
     if not voters:
         return f"{waiting.voter_change.node} is the only voter: add another one first"
     if 2 * len(down) >= len(voters):

@@ -253,6 +253,12 @@ def process_of(incarnation: str) -> str:
     return incarnation.partition("#")[0]
 
 
+def first_shard_of(node: str) -> str:
+    """``n1`` for ``n1.3``, by the ids that `start --shards` gives; any other id as it is."""
+    first, _, number = node.rpartition(".")
+    return first if first and number.isdigit() else node
+
+
 def _check_tiers(records: tuple[TierRecord, ...]) -> None:
     if tuple([record.tier for record in records]) != TIERS:
         raise ValueError("a member needs the three tiers in their order")
@@ -308,9 +314,8 @@ class Member:
 
     @property
     def first_shard(self) -> str:
-        """``n1`` for the shard ``n1.3``, by the ids that `start --shards` gives; else its id."""
-        first, _, number = self.id.rpartition(".")
-        return first if first and number.isdigit() and self.host else self.id
+        """Judged by its id alone; see `TierMap.started_as`."""
+        return first_shard_of(self.id) if self.host else self.id
 
     @property
     def votes(self) -> bool:
@@ -622,6 +627,15 @@ class TierMap:
         """Whether there is no map between the two."""
         step = self.version - earlier.version
         return step <= 1 or (step == LEAP and self.version == self.recovered_in)
+
+    def started_as(self) -> dict[str, str]:
+        """For each member, the id that was given to `start`: the same for all shards of a node. An
+        id like 10.0.0.2 only looks like that of a shard."""
+        hosts = {m.id: m.host for m in self.members}
+        return {
+            m.id: m.first_shard if hosts.get(m.first_shard) == m.host else m.id
+            for m in self.members
+        }
 
     def member(self, node: str) -> Member | None:
         for member in self.members:

@@ -35,13 +35,13 @@ class Machine:
 def machines(tier_map: TierMap) -> list[Machine]:
     """Those of the members that have not LEFT. If all share one host, as with `dev`, each node
     counts as a machine: one line for all would say nothing."""
-    present, hosts = tier_map.present, {m.id: m.host for m in tier_map.members}
+    present, node_of = tier_map.present, tier_map.started_as()
     is_one_host = len({m.host for m in present}) == 1
     groups: dict[str, list[Member]] = {}
     for member in sorted(present, key=_order):
-        key = _node_of(member, hosts) if is_one_host else member.machine
+        key = node_of[member.id] if is_one_host else member.machine
         groups.setdefault(key, []).append(member)
-    return [Machine(_name(members, hosts), tuple(members)) for members in groups.values()]
+    return [Machine(_name(members, node_of), tuple(members)) for members in groups.values()]
 
 
 def is_grouped(found: Sequence[Machine]) -> bool:
@@ -53,22 +53,16 @@ def members_named(tier_map: TierMap, name: str) -> list[Member]:
     """What an operator means by a name: a node with all its shards, else all members of a host.
     Members that have LEFT count only if all have, and then those that left last: a machine may have
     had more shards once."""
-    hosts = {m.id: m.host for m in tier_map.members}
-    named = [m for m in tier_map.members if name in (m.id, _node_of(m, hosts))]
+    node_of = tier_map.started_as()
+    named = [m for m in tier_map.members if name in (m.id, node_of[m.id])]
     named = named or [m for m in tier_map.members if name and m.host == name]
     last = max((m.since_version for m in named), default=0)
     present = [m for m in named if m.state is not NodeState.LEFT]
     return sorted(present or [m for m in named if m.since_version == last], key=_order)
 
 
-def _node_of(member: Member, hosts: dict[str, str]) -> str:
-    """The id that it was started with. An id like 10.0.0.2 only looks like that of a shard."""
-    first = member.first_shard
-    return first if hosts.get(first) == member.host else member.id
-
-
-def _name(members: list[Member], hosts: dict[str, str]) -> str:
-    nodes = {_node_of(member, hosts) for member in members}
+def _name(members: list[Member], node_of: dict[str, str]) -> str:
+    nodes = {node_of[member.id] for member in members}
     return nodes.pop() if len(nodes) == 1 else members[0].host
 
 

@@ -11,8 +11,14 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import join
+from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.raft_groups import RaftWorkers, with_voters_on_disk
+from tiercluster.node.workers.raft_groups import (
+    NO_KEY,
+    RaftWorkers,
+    raft_keys_of,
+    with_voters_on_disk,
+)
 from tiercluster.tiermap import ChangeVoters, MapState, RecoverVoters, Voters, apply
 from tiercluster.tiermap.raft import Applied, groups
 from tiercluster.tiermap.raft.data_directory import DataDirectory
@@ -116,3 +122,13 @@ def test_the_next_log_gets_the_room_that_the_last_one_has_reserved(
     worker = workers.next(the_voters_are_three(is_late=False), had_vote=True)
     assert worker is not None
     worker.prepare()
+
+
+def test_a_shard_votes_with_the_key_of_its_node_unless_that_votes_itself() -> None:
+    own = KeyPair(b"public", b"secret")
+    keys = NodeKeys(own, own, (), (("n1", b"one"),), frozenset(), frozenset())
+    alone = raft_keys_of(keys, (("n1.1", "a:2"),))
+    both = raft_keys_of(keys, (("n1", "a:1"), ("n1.1", "a:2")))
+    assert alone is not None
+    assert both is not None
+    assert (alone.peers, both.peers) == ((("n1.1", b"one"),), (("n1", b"one"), ("n1.1", NO_KEY)))
