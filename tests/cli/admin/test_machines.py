@@ -8,6 +8,7 @@ import pytest
 
 from tests.cli.conftest import Run
 from tests.cli.staged import StagedCluster, of_machines
+from tiercluster.cli.admin.proposals import MAX_REASONS
 from tiercluster.cli.admin.status import MAX_EXCEPTIONS, MAX_NOTES
 from tiercluster.node.health.findings import OF_LAYOUT, findings
 from tiercluster.node.health.machines import machines, members_named
@@ -155,3 +156,13 @@ def test_shards_that_a_machine_once_had_do_not_come_back_with_it() -> None:
     left = zip(map_of("n1@h", "n1.1@h", "n1.2@h").members, (9, 9, 4), strict=True)
     members = (replace(m, state=NodeState.LEFT, since_version=at) for m, at in left)
     assert [m.id for m in members_named(TierMap(members=tuple(members)), "n1")] == ["n1", "n1.1"]
+
+
+def test_a_command_that_waits_names_only_the_first_reasons(
+    run: Run, cluster: StagedCluster
+) -> None:
+    cluster.state = of_machines(20, 1).state
+    cluster.said = {m.id: {"counters": {"slots_to_fill": 7}} for m in cluster.map.members}
+    ran = run("status", "--wait", "--timeout", "0")
+    assert (ran.code, ran.err.count("lacks copies")) == (5, MAX_REASONS)
+    assert f"; and {20 - MAX_REASONS} more" in ran.err
