@@ -476,6 +476,8 @@ def restore(store: EntryStore, data: bytes, slots: Container[int], wall_offset_s
     store.clears.forget_slots(slot for slot in range(SLOTS) if slot not in slots)
     for chunk, key in found.get("chunks", ()):
         store.chunks.add(chunk, key)
+    for value in store.chunks.values.values():  # or a full disk would evict others for their sake
+        store.chunks.note_finished(value)
     return True
 
 

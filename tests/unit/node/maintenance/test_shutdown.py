@@ -77,6 +77,21 @@ def test_the_next_process_knows_whose_chunks_it_has() -> None:
     assert restarted(world).shard.store.chunks.saved() == [(chunk_key(lease, 0), key("k"))]
 
 
+def test_after_a_restart_no_large_value_makes_way_for_others_that_were_saved() -> None:
+    world = World(is_alone=True)
+    for number in range(60):  # they fill the disk
+        name = chunk_key(lease_key(number.to_bytes(16)), 0)
+        chunk = head_for(key("k")) + noise(number, 70_000)
+        world.send(Store(0, (name,), (len(chunk),), bytes((CHUNK,)), (None,)), chunk)
+    stop(world)
+    table = restarted(world).shard.store.chunks
+    saved = table.saved()
+    for value in list(table.values.values())[:10]:  # the collector's first round
+        table.note_finished(value)
+    world.tick(0.01, 10)
+    assert table.saved() == saved
+
+
 def test_deletes_touches_and_clears_hold_after_a_restart() -> None:
     world = only(Tier.COLD)
     for name in ("kept", "deleted", "touched", "expired", "cleared"):
