@@ -138,6 +138,8 @@ class Excuses:
         self.map = new
         if old.is_stopped or new.is_stopped:
             self._note_stop(command, old, new)
+        else:
+            self._note_ousted(old, new)
         self.look(clears=False)  # who held the slots until now
         if old.is_stopped and new.is_stopped:
             return
@@ -160,6 +162,17 @@ class Excuses:
             member = new.member(was.id)
             if member and not member.disk_of and (was.disk_of if old.is_stopped else was.has_tier):
                 self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
+
+    def _note_ousted(self, old: TierMap, new: TierMap) -> None:
+        """A member that is voted out or put apart while it still keeps its copies loses them
+        through a fault, even if it was about to stop by the book."""
+        for node in self.nodes:
+            was, member = old.member(node.name), new.member(node.name)
+            if not (was and member and was.has_tier and node.is_up and was.process == node.token):
+                continue
+            is_ousted = member.state is NodeState.DOWN or member.apart_version == new.version
+            if is_ousted and not internals.has_let_go(node):
+                self._stopped.discard(node.name)
 
     def applied(self, node: SimNode, old: TierMap, new: TierMap) -> None:
         """A process takes writes for a slot until it learns that the slot has moved, or ends."""

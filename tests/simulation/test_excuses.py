@@ -1,0 +1,101 @@
+"""Two holders that are out excuse a miss if a fault had a part in it, and only then."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+
+import pytest
+
+from tiercluster.tiermap import Member, NodeState
+
+from . import internals
+from .plan import plan_of
+from .world import World, small_ring
+
+
+class Story:
+    """n1, n2 and n3 are well, and nobody calls. n1 owns ``key``, and n2 replicates it."""
+
+    def __init__(self) -> None:
+        plan = replace(plan_of(0), nodes=3, replicas=2, stop_grace_s=8.0, on_quorum_loss="serve")
+        self.world = world = World(0, plan=replace(plan, is_roomy=False, late=0, clients=0))
+        self.n1, self.n2, self.n3 = world.nodes
+        self.excuses = world.checkers.excuses
+
+    def begin(self) -> None:
+        self.world.consensus.start()
+        for node in self.world.nodes:
+            node.start()
+        self.world.wait_until_well(9.0)
+        self.world.loop.run(self.world.loop.now + 0.1)
+        self.since, keys = self.world.loop.now, self.world.plan.fillers
+        self.key = next(key for key in keys if self.excuses.holders_of(key) == ("n1", "n2"))
+
+    def until(self, is_so: Callable[[], object]) -> None:
+        loop, end = self.world.loop, self.world.loop.now + 20.0
+        while not is_so():
+            assert loop.now < end
+            loop.run(loop.now + 0.002)
+
+    def member(self, name: str) -> Member:
+        member = self.excuses.map.member(name)
+        assert member is not None
+        return member
+
+    def restart_n2(self) -> None:
+        self.n2.stop()
+        self.until(lambda: not self.n2.is_up)
+        self.n2.start()
+        self.until(lambda: self.member("n2").fills)
+
+    @property
+    def is_excused(self) -> bool:
+        self.excuses.look()
+        return self.excuses.may_be_lost(self.key, self.since)
+
+    @property
+    def slots_lost(self) -> int:
+        return sum(internals.counters(n)["slots_lost"] for n in self.world.nodes if n.core)
+
+
+@pytest.fixture
+def story() -> Iterator[Story]:
+    story = Story()
+    with small_ring(0):
+        story.begin()
+        yield story
+
+
+def test_an_owner_that_stops_while_its_replica_returns_excuses_nothing(story: Story) -> None:
+    story.restart_n2()
+    story.n1.stop()
+    story.until(lambda: not story.n1.is_up)
+    assert (story.is_excused, story.slots_lost) == (False, 0)
+
+
+def test_an_owner_that_crashes_while_its_replica_returns_excuses_a_miss(story: Story) -> None:
+    story.restart_n2()
+    story.n1.crash()
+    story.until(lambda: story.slots_lost)
+    assert story.is_excused
+
+
+def test_an_owner_that_is_voted_out_while_it_stops_is_out_through_a_fault(story: Story) -> None:
+    story.restart_n2()
+    story.n1.stop()
+    story.n1.pause()
+    story.until(lambda: story.member("n1").state is NodeState.DOWN)
+    story.until(lambda: story.slots_lost)
+    assert story.is_excused
+
+
+def test_a_replica_that_is_put_apart_while_it_stops_is_out(story: Story) -> None:
+    story.world.network.cut("n1", "n2")
+    story.world.network.cut("n2", "n1")
+    story.until(lambda: story.world.loop.now > story.since + 0.3)
+    story.n2.stop()
+    story.until(lambda: story.member("n2").apart)
+    story.n1.crash()
+    story.until(lambda: story.slots_lost)
+    assert story.is_excused
