@@ -351,6 +351,8 @@ class Startup:
         changes, gapped = _unsettled_in(opened.index, self._wall.offset_s)
         renamed = [(names.get(source, source), ops, clear) for source, ops, clear in changes]
         self._sender.inherit(state.incarnation, renamed, gapped)
+        # But not in a slot whose owner may have gone on without us: it would undo later writes.
+        self._sender.tail.pop(set(range(SLOTS)) - slots)
 
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
         """Restore the index of the entries on disk, in these slots. Call this before anything is

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from tests.unit.node.fake_cold import FakeCold
-from tests.unit.node.replicas_world import TABLE, World
+from tests.unit.node.replicas_world import TABLE, World, replicated
 from tests.unit.node.shard_world import key, put, settings
 from tiercluster.cluster.protocol.messages import (
     Confirmed,
@@ -145,8 +145,8 @@ def a_key(tier_map: TierMap, *kept_by: str) -> bytes:
     return next(k for k in names if table[slot_of(k)] == kept_by)
 
 
-def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> bytes | None:
-    """All have left, n1 last, and n1 is the first to return. Returns its value of the key."""
+def started(committed: Committed, disk: FakeCold) -> World:
+    """All have left, n1 last. It returns, and the cluster resumes."""
     before, me = committed.map, committed.map.member("n1")
     assert me is not None
     after = committed.join("n1", "again#1", me.incarnation, disk.marker is not None)
@@ -165,6 +165,11 @@ def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> by
         world.now += 0.1
         world.step(TurnBegan(world.now))
         world.tick()
+    return world
+
+
+def found_after_a_start(committed: Committed, disk: FakeCold, name: bytes) -> bytes | None:
+    world = started(committed, disk)
     read = world.get(1, name)
     for command in world.cold:
         answer = disk.do(command)
@@ -243,6 +248,19 @@ def test_a_copy_that_its_owner_changed_during_the_stop_is_not_adopted() -> None:
     assert world.core.is_stopped
     committed.stop("n3", "n2", "n1")
     assert found_after_a_start(committed, world.disk, name) is None
+
+
+def test_nor_is_such_a_copy_sent_to_the_replicas_because_it_was_unsettled() -> None:
+    committed = Committed()
+    world = Shutdown(committed)
+    replicated(world, a_key(committed.map, "n3", "n1"), b"old", b"", position=100)
+    world.step(StopServing(5.0))
+    world.run(200)
+    committed.commit(CopiesApart, "n3", node="n1", incarnation="boot#1", by_incarnation="i3")
+    committed.stop("n3", "n2", "n1")
+    committed.join("n2", "again2#1", "i2")
+    sent = [one for _, one in started(committed, world.disk).sent if isinstance(one, Replicate)]
+    assert not any(message.keys for message in sent)
 
 
 def test_pings_tell_a_stopping_node_how_many_slots_a_member_lacks() -> None:
