@@ -505,9 +505,9 @@ class Verbs:
 
         first = slot << WORD_BITS | words_of(args.prefix)[tag]
         listing = Listing(args.prefix, self._owned(), first, enough=min(max(args.limit, 1), PAGE))
-        # A replica may still have what was evicted here, and would serve it after a failover.
-        everywhere = args.to_delete and self._store.left["evicted"] > 0
-        self._walk.keys(listing, listed, now, everywhere)
+        # A replica may still have what was evicted, here or by an earlier process or owner, and
+        # would serve it after a failover.
+        self._walk.keys(listing, listed, now, everywhere=args.to_delete)
         return None
 
     def delete_prefix(self, args: DeletePrefix, origin: Origin, now: float) -> Answer | None:

@@ -175,6 +175,14 @@ def test_a_scan_for_a_delete_lists_keys_that_only_the_replica_still_has() -> Non
     assert set(scanned(cluster, "n1", to_delete=True)) >= set(values)
 
 
+def test_a_scan_for_a_delete_lists_a_key_that_an_earlier_process_or_owner_evicted() -> None:
+    cluster = Cluster()
+    (name,) = cluster.keys_of("n1", "n2")
+    cluster.store(name, b"v")
+    cluster["n1"].shard.store.forget(name, slot_of(name))  # and no eviction is counted
+    assert scanned(cluster, "n1", to_delete=True) == [name]
+
+
 @pytest.mark.parametrize("keep", [False, True])
 @pytest.mark.parametrize("ttl", [0.0, 1.0, 100.0])
 def test_a_touch_holds_while_the_tier_is_out_and_afterwards(ttl: float, keep: bool) -> None:
