@@ -45,6 +45,7 @@ class Grants:
         self._longest_s = max(LONGEST * settings.lease_s + DRIFT_S, ETCD_BLIND_S)
         self._holders: dict[_Process, _Holder] = {}
         self._awaited: set[_Process] = set()
+        self._ousted: list[tuple[Member, float]] = []  # and until when a lease may run
         self._incarnation = ""  # the last one with which this process was an observer
         self._changed_at = now  # when this process began, or saw the observers change
         self._began_in = self._required = 0  # versions
@@ -55,6 +56,8 @@ class Grants:
         view = self._view
         if view.has_new_observers:
             self._changed_at = now
+        if self._incarnation:
+            self._note_ousted(now)
         self.is_observer = bool(view.incarnation) and view.node in view.observers
         if not self.is_observer:
             self.confirms = False
@@ -75,6 +78,18 @@ class Grants:
             if not begins:
                 self._required = max(view.map.ring_version, self._began_in)
         self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
+
+    def _note_ousted(self, now: float) -> None:
+        """Remember the processes that were removed or replaced while they were UP."""
+        # No vote has ended their leases, which may not rest on our grant:
+        # 1. A is cut off from the map, has the grants of B and C, and is removed by force.
+        # 2. We owe A nothing, and confirm. One of three observers is too few for A's successor.
+        # 3. C loses its seat. One of two is enough, and the successor would serve beside A.
+        self._ousted = [(member, until) for member, until in self._ousted if now < until]
+        for was in self._view.previous.up:
+            member = self._view.members.get(was.id)
+            if member is None or member.state is NodeState.LEFT or member.process != was.process:
+                self._ousted.append((was, now + self._longest_s))
 
     def _holder(self, member: Member) -> _Holder:
         return self._holders.setdefault((member.id, member.process), _Holder(member.address))
@@ -98,6 +113,7 @@ class Grants:
         view = self._view
         is_recovery = view.map.recovered_in != view.previous.recovered_in  # which ends no lease
         members = view.map.members + (() if is_recovery else view.previous.members)
+        members += tuple(member for member, _ in self._ousted)
         is_first = not self._incarnation
         return [
             m

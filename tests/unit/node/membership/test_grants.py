@@ -109,6 +109,28 @@ def test_after_a_change_of_the_observers_each_member_is_doubted_again() -> None:
     assert observer.grants.is_doubted("n4", 19.9 + ETCD_BLIND_S)
 
 
+@pytest.mark.parametrize(
+    ("after", "changed_at", "waits"),
+    [
+        (replace(FOLLOWER, state=NodeState.LEFT), 11.0, True),
+        (replace(FOLLOWER, address="10.0.0.9:1", incarnation="next#1"), 11.0, True),
+        (replace(FOLLOWER, state=NodeState.LEFT), 10.0 + ETCD_BLIND_S, False),
+        (DOWN, 11.0, False),
+    ],
+    ids=["removed", "replaced", "removed long ago", "voted out"],
+)
+def test_a_process_ousted_just_before_the_observers_change_may_have_the_grants_of_others(
+    after: Member, changed_at: float, waits: bool
+) -> None:
+    observer = Observer()
+    observer.use(0.0, N1, N2, N3, FOLLOWER, heard="n2 n3 n4")
+    heard = "n2 n3" + " n4" * (after.process == "next")
+    observer.use(10.0, N1, N2, N3, after, heard=heard)
+    observer.use(changed_at, N1, N2, replace(N3, raft=""), after, heard=heard)
+    assert observer.confirms(changed_at + ETCD_BLIND_S - 0.1) is not waits
+    assert observer.confirms(changed_at + ETCD_BLIND_S)
+
+
 @pytest.mark.parametrize(("reason", "waits"), [("removed", False), (REMOVED_BY_FORCE, True)])
 def test_a_new_process_waits_only_for_members_that_were_removed_while_they_served(
     reason: str, waits: bool
