@@ -42,6 +42,7 @@ LOST = 4.0  # times the silence that a report requires
 LEAD_S = 0.05  # how long grants are withheld before the report
 STUCK_S = 5.0  # enough for a follower to give up two members and hear a third
 TOGETHER = 0.5  # of the timeout: silences that began within it are reported together
+MOST_TOGETHER = 256  # members in one command; with the longest ids that is 50 of its 64 KiB
 
 _Command = ReportUnreachable | ReportReachable | NodeStopped
 
@@ -232,13 +233,15 @@ class FailureDetector:
 
 
 def _merged(commands: list[_Command]) -> list[_Command]:
-    """One command for all reports of a kind, and one for all withdrawals."""
+    """The reports of a kind, and the withdrawals, in as few commands as will hold them."""
     merged: list[_Command] = [c for c in commands if isinstance(c, NodeStopped)]
     kinds: dict[bool | None, list[ReportUnreachable | ReportReachable]] = {}
     for command in commands:
         if not isinstance(command, NodeStopped):
             lost = command.lost if isinstance(command, ReportUnreachable) else None
             kinds.setdefault(lost, []).append(command)
-    for first, *rest in kinds.values():
-        merged.append(replace(first, also=tuple((c.node, c.incarnation) for c in rest)))
+    for kind in kinds.values():
+        for start in range(0, len(kind), MOST_TOGETHER):
+            first, *rest = kind[start : start + MOST_TOGETHER]
+            merged.append(replace(first, also=tuple((c.node, c.incarnation) for c in rest)))
     return merged

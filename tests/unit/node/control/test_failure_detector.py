@@ -21,8 +21,11 @@ from tiercluster.tiermap import (
     ReportUnreachable,
     TierMap,
     apply,
+    decode_command,
+    encode_command,
     outcome_of,
 )
+from tiercluster.tiermap.types import MAX_ID_BYTES, MAX_MEMBERS, MAX_NODE_ID_CHARS
 
 RULES = DetectorSettings()
 NOBODY: frozenset[str] = frozenset()
@@ -181,6 +184,14 @@ def test_a_node_counts_silence_only_from_its_own_join() -> None:
     run.map = a_map(*others)
     assert run.run(0.4) == ()
     assert [found.also for found in run.run(0.2)] == [(("n3", "n3#1"),)]
+
+
+def test_the_reports_of_an_observer_that_hears_nobody_in_the_largest_cluster_can_be_sent() -> None:
+    ids = [f"{number:0{MAX_NODE_ID_CHARS}}" for number in range(MAX_MEMBERS - 1)]
+    run = Run(a_map(*(Member(node, "b:1", incarnation="t" * MAX_ID_BYTES) for node in ids)))
+    sent = [decode_command(encode_command(replace(one, id="c"))) for one in run.run(0.6)]
+    reports = [one for one in sent if isinstance(one, ReportUnreachable)]
+    assert [node for report in reports for node, _ in report.about] == ids
 
 
 def test_a_member_that_is_not_up_is_ignored() -> None:
