@@ -719,7 +719,9 @@ def _is_voted_out(member: Member, observers: int, tier_map: TierMap) -> bool:
     needed = half_of(observers)
     if member.state is not NodeState.UP or len(member.unreachable_by) < needed:
         return False
-    return len(member.lost_by) >= needed or _is_room_for(member, tier_map)
+    # Saving keeps all hosts busy at once, and a member that is DOWN cannot say what it has saved.
+    is_saving = tier_map.is_stopped and member.stopping
+    return len(member.lost_by) >= needed or (not is_saving and _is_room_for(member, tier_map))
 
 
 def _is_room_for(member: Member, tier_map: TierMap) -> bool:

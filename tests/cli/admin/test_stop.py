@@ -7,7 +7,7 @@ import pytest
 from tests.cli.conftest import Run
 from tests.cli.staged import StagedCluster
 from tiercluster.cli.admin import stop
-from tiercluster.tiermap import NodeSaved
+from tiercluster.tiermap import NodeSaved, NodeStopped
 
 
 @pytest.fixture(autouse=True)
@@ -40,6 +40,18 @@ def test_stop_fails_if_a_node_has_lost_entries(run: Run, cluster: StagedCluster)
     ran = run("stop")
     assert ran.code == 1
     assert "not everything was saved by n2" in ran.err
+
+
+def test_stop_does_not_claim_a_loss_of_a_node_that_has_not_reported(
+    run: Run, cluster: StagedCluster
+) -> None:
+    will_save(cluster, n1=0, n2=0)
+    mine = cluster.member("n3").incarnation
+    cluster.later.append(NodeStopped(id="gone", by="n3", node="n3", incarnation=mine))
+    ran = run("stop")
+    assert ran.code == 1
+    assert "no report from n3" in ran.err
+    assert "not everything was saved" not in ran.err
 
 
 def test_a_stop_that_takes_too_long_names_the_nodes_that_still_save(run: Run) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -78,9 +79,17 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
         rows = [["-" if cell is None else cell for cell in one] for one in found]
         print_table(("id", "#saved", "#lost", "note"), rows)
     was_up = {member.id for member in before.up}
-    if lacking := [one.id for one in found if one.id in was_up and one.lost != 0]:
+    if problems := list(_problems([one for one in found if one.id in was_up])):
+        raise Stop(Code.FAILED, ". ".join(problems))
+
+
+def _problems(found: list[Outcome]) -> Iterator[str]:
+    if lacking := ", ".join(one.id for one in found if one.lost):
         text = "values that no other node has saved are lost; its log says why"
-        raise Stop(Code.FAILED, f"not everything was saved by {', '.join(lacking)}: {text}")
+        yield f"not everything was saved by {lacking}: {text}"
+    if silent := ", ".join(one.id for one in found if one.lost is None):
+        text = "it has died, is cut off, or is still saving; the line `saved` in its log tells"
+        yield f"no report from {silent}: {text}"
 
 
 def _last_map(admin: AdminLike, tier_map: TierMap, version: int, deadline: float) -> TierMap:

@@ -28,6 +28,7 @@ from tiercluster.tiermap import (
     OutcomeCode,
     Rebalanced,
     RemoveNode,
+    ReportUnreachable,
     ResumeCluster,
     StopCluster,
     Tier,
@@ -95,6 +96,13 @@ def test_members_go_down_together_and_their_events_say_what_they_saved() -> None
     state = after(state, *[command(NodeSaved, node, entries=9, lost=0) for node in NODES[1:]])
     assert not state.map.up
     assert [dict(event.evidence)["lost"] for event in state.events[-3:]] == [2, 0, 0]
+
+
+@pytest.mark.parametrize("lost", [False, True])
+def test_a_member_that_saves_is_voted_out_only_after_a_long_silence(lost: bool) -> None:
+    reports = [command(ReportUnreachable, "n1", by=by, lost=lost) for by in NODES[1:]]
+    state = after(running(), command(StopCluster), *reports)
+    assert (member(state, "n1").state is NodeState.DOWN) is lost
 
 
 def test_members_with_their_disks_go_on_as_they_were() -> None:
