@@ -577,7 +577,10 @@ class Propose(Fields):
 
 @message
 class StatusQuery(Fields):
-    """Answered with a `node_status.NodeStatus` in a Report."""
+    """Answered with a `node_status.NodeStatus` in a Report. ``brief``: only with what a follower
+    of the map asks for every second: ``id``, ``leader`` and ``quorum``."""
+
+    brief: bool = False
 
 
 @message

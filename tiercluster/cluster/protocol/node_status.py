@@ -94,6 +94,10 @@ def encode_status(status: NodeStatus) -> Report:
     return Report(cbor2.dumps(_FORM.plain(status)))
 
 
+def encode_brief_status(node: str, leader: str | None, quorum: bool) -> Report:
+    return Report(cbor2.dumps({"id": node, "leader": leader, "quorum": quorum}))
+
+
 def decode_status(result: object) -> NodeStatus:
     """ProtocolError unless ``result`` is a Report whose fields have the right types."""
     if not isinstance(result, Report):

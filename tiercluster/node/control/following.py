@@ -132,7 +132,8 @@ class Follower:
         if is_new or now - self._renewed_at > RENEW_S:
             known = self._followed.map
             subscribe = Subscribe(known.version, True, known.digest if self._is_ours else "")
-            if self._send(Kind.SUBSCRIBE, subscribe) and self._send(Kind.STATUS, StatusQuery()):
+            query = StatusQuery(brief=True)
+            if self._send(Kind.SUBSCRIBE, subscribe) and self._send(Kind.STATUS, query):
                 self._renewed_at = now
 
     def tick(self, now: float) -> None:

@@ -27,6 +27,7 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Route,
     Status,
+    StatusQuery,
 )
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdFailed, ColdOpened
 from tiercluster.node.effects import Effect, LinkPeers, Origin, ToClient, ToCold, ToControl, ToPeer
@@ -263,8 +264,9 @@ class ShardCore:
                 self._requests.serve_watched(origin, request, now, has_room)
             case Route.CONTROL:
                 self._pass_to_control(origin, request, now)
-            case _ if request.kind is Kind.STATUS:
-                self._replies.send(origin, Status.OK, self.status(now), b"", now)
+            case _ if isinstance(request.fields, StatusQuery):
+                status = self.reports.brief() if request.fields.brief else self.status(now)
+                self._replies.send(origin, Status.OK, status, b"", now)
             case _:
                 self._replies.send(origin, *self.reports.answer(request), b"", now)
 

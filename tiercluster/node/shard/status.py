@@ -16,7 +16,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Welcome,
 )
-from tiercluster.cluster.protocol.node_status import encode_status
+from tiercluster.cluster.protocol.node_status import encode_brief_status, encode_status
 from tiercluster.node.health.view import node_status
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats
@@ -75,3 +75,8 @@ class StatusReports:
             map_age_s=round(now - view.applied_at, 3),
         )
         return encode_status(status)
+
+    def brief(self) -> Result:
+        """Answer a follower's STATUS."""
+        consensus = self.leader_status
+        return encode_brief_status(self._settings.id, consensus.leader, consensus.is_first_hand)

@@ -6,8 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.unit.node.shard_world import settings
-from tiercluster.cluster.protocol.node_status import decode_status
+from tiercluster.cluster.protocol.messages import StatusQuery
+from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.node.health.findings import WHEN_ALONE
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats, TierStats
@@ -35,3 +37,11 @@ def test_a_node_claims_only_a_quorum_that_it_sees_itself(is_first_hand: bool) ->
     reports.leader_status = ConsensusReport("n2", True, True, "", is_first_hand=is_first_hand)
     said = decode_status(reports.report(STATS, SERVING, 1.0))
     assert (said.quorum, said.hears_quorum) == (is_first_hand, True)
+    assert decode_status(reports.brief()) == NodeStatus(said.id, leader="n2", quorum=is_first_hand)
+
+
+def test_a_follower_gets_the_few_facts_that_it_needs_and_no_figures() -> None:
+    node = MemoryCluster([joined("n1")], lambda: 100.0)["n1"]
+    whole = decode_status(node.ask(StatusQuery()).fields)
+    brief = decode_status(node.ask(StatusQuery(brief=True)).fields)
+    assert brief == NodeStatus(id="n1", leader=whole.leader, quorum=whole.quorum)
