@@ -104,6 +104,7 @@ class Lifecycle:
         self._counters = counters
         self.cold: ColdReady | None = None
         self._started_at = self._behind_at = now
+        self._turned_at: float | None = None  # the shard's last turn
         self._joined_at: float | None = None
         self.is_ready = self._is_held_down = self.is_given_up = False
         self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
@@ -229,7 +230,9 @@ class Lifecycle:
         patience_s = max(COLD_PATIENCE_S, COLD_DEADLINES * self._settings.cold.deadline_s)
         if self._settings.id in self._map.awaited:
             patience_s = max(patience_s, self._settings.start_wait_s)
-        knows_cold = self.cold is not None or now - self._behind_at > patience_s
+        # A shard that has fallen silent may be unpacking the index of that disk.
+        waited_s = (self._turned_at or now) - self._behind_at
+        knows_cold = self.cold is not None or waited_s > patience_s
         return is_outside and knows_cold
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
@@ -429,6 +432,7 @@ class Lifecycle:
         ]
 
     def shard_turned(self, now: float) -> None:
+        self._turned_at = now
         if self._stop_by is not None:
             self._stop_by = now + SILENT_SHARD_S
 

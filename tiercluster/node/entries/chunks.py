@@ -7,7 +7,7 @@ list chunks that have gone. `Collector` finds out which values have ended.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -61,17 +61,20 @@ class ChunkTable:
     def add(self, chunk: bytes, key: bytes) -> None:
         """The chunk with this key, of the value under ``key``, is on its way to the disk."""
         self._strike(chunk)
+        self._enter(chunk, key)
+        if self.size_bytes > max(self._packed.disk.capacity // TABLE_SHARE, LEAST_TABLE_BYTES):
+            if not self._leaving:
+                self.remove(next(iter(self._chunks.values())))
+                self._overflowed += 1
+            self.remove_some()
+
+    def _enter(self, chunk: bytes, key: bytes) -> None:
         lease = lease_of(chunk)
         if (value := self.values.get(lease)) is None:
             value = self.values[lease] = LargeValue(lease, key)
             self._unfinished[value] = None
         value.chunks[chunk], self._chunks[chunk] = None, value
         self.added += 1
-        if self.size_bytes > max(self._packed.disk.capacity // TABLE_SHARE, LEAST_TABLE_BYTES):
-            if not self._leaving:
-                self.remove(next(iter(self._chunks.values())))
-                self._overflowed += 1
-            self.remove_some()
 
     def _strike(self, chunk: bytes) -> None:
         if value := self._chunks.pop(chunk, None):
@@ -88,8 +91,20 @@ class ChunkTable:
             value.read_at = now
 
     def saved(self) -> list[tuple[bytes, bytes]]:
-        """The arguments of `add` that make this table again."""
+        """For `of`: the key of each chunk, and that of its value."""
         return [(chunk, value.key) for chunk, value in self._chunks.items()]
+
+    @classmethod
+    def of(cls, packed: PackedEntries, saved: Iterable[tuple[bytes, bytes]]) -> ChunkTable:
+        table = cls(packed)
+        for chunk, key in saved:
+            table._enter(chunk, key)
+        return table
+
+    def take_over(self, saved: ChunkTable) -> None:
+        """Become this table of an earlier process. Its values count as finished, or a full disk
+        would evict others for their sake."""
+        self.values, self._chunks, self.added = saved.values, saved._chunks, saved.added
 
     # --- removing ---------------------------------------------------------------------------------
 

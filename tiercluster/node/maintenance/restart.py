@@ -16,6 +16,7 @@ earlier is valid only for the slots that it owned, as the other owners may have 
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Container
 from dataclasses import dataclass, replace
 from enum import Enum, auto
@@ -28,6 +29,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, holders
 from tiercluster.node.cold_messages import ColdClose, ColdFailed, ColdOpen, ColdOpened
 from tiercluster.node.effects import Outbox
 from tiercluster.node.entries.block_writer import BlockWriter
+from tiercluster.node.entries.chunks import ChunkTable
 from tiercluster.node.entries.clears import Mark
 from tiercluster.node.entries.cold_queue import (
     SERVICE_DEADLINE_S,
@@ -60,6 +62,7 @@ STOP_STEP_BYTES = 4 * 2**20  # per tick
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 
 Unsettled = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unsettled`
+Unpacked = dict[str, Any]  # the items of a saved index, in the form in which a store has them
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,6 +260,7 @@ class Startup:
         self.is_opening = False
         self.undecided: ColdOpened | None = None
         self.entries = 0
+        self._unpacked: Unpacked | None = None
 
     def begin(self) -> None:
         self.is_opening = True
@@ -273,6 +277,11 @@ class Startup:
         if locks := locks_in(answer.index):
             self._locks.restore(locks, now, self._wall.offset_s)
             self.entries = holding_in(answer.index).entries
+        # This takes seconds for millions of entries, so the join waits for it. Otherwise:
+        # 1. The node joins, and its shard unpacks the index. It pings nobody meanwhile.
+        # 2. It is voted out, and joins again without its entries.
+        if answer.index and not self._replica_state.incarnation:
+            self._unpacked = unpacked(self._store, answer.index)
         incarnation, generation = answer.marker or ("", 0)
         self._outbox.control(ColdReady(answer.marker is not None, incarnation, generation, None))
 
@@ -297,11 +306,7 @@ class Startup:
         store, every = self._store, range(SLOTS)
         is_of_use = self._may_be_checked(opened) and store.tier_health.tiers[COLD].is_usable
         # A key that is in hot must have no row. One may be there if the disk has opened late.
-        if (
-            is_of_use
-            and not store.held
-            and restore(store, opened.index, every, self._wall.offset_s)
-        ):
+        if is_of_use and not store.held and self._restore(opened, every):
             store.doubt(every)
         else:
             self.wipe(now)
@@ -357,12 +362,17 @@ class Startup:
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
         """Restore the index of the entries on disk, in these slots. Call this before anything is
         stored."""
-        if restore(self._store, opened.index, slots, self._wall.offset_s):
+        if self._restore(opened, slots):
             self._close_if_drained(now)
         else:
             self.wipe(now)
 
+    def _restore(self, opened: ColdOpened, slots: Container[int]) -> bool:
+        found, self._unpacked = self._unpacked or unpacked(self._store, opened.index), None
+        return restore(self._store, found, slots, self._wall.offset_s)
+
     def wipe(self, now: float) -> None:
+        self._unpacked = None
         if self._store.count(COLD):
             self._store.abandon(COLD)
         self._queue.submit(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
@@ -454,10 +464,22 @@ def _early(data: bytes, name: str) -> Any:
     return decoder.decode()
 
 
-def restore(store: EntryStore, data: bytes, slots: Container[int], wall_offset_s: float) -> bool:
+def unpacked(store: EntryStore, data: bytes) -> Unpacked:
+    """All the work for `restore` that grows with the number of entries. The store is unchanged."""
+    found: Unpacked = cbor2.loads(data)
+    columns = zip(_COLUMNS, found["columns"], strict=True)
+    found["columns"] = [array(getattr(store.packed.disk, n).typecode, its) for n, its in columns]
+    found["parts"] = {slot: list(map(_part, parts)) for slot, parts in found["parts"].items()}
+    found["dead"] = list(map(_part, found["dead"]))
+    found["chunks"] = ChunkTable.of(store.packed, found["chunks"])
+    return found
+
+
+def restore(
+    store: EntryStore, found: Unpacked, slots: Container[int], wall_offset_s: float
+) -> bool:
     """Restore the previous process's entries in these slots. False, with nothing restored, if there
     are none."""
-    found: dict[str, Any] = cbor2.loads(data)
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
     store.directory.version = max(store.directory.version, found["version"])
     others = [slot for slot in found["parts"] if slot not in slots]
@@ -467,19 +489,16 @@ def restore(store: EntryStore, data: bytes, slots: Container[int], wall_offset_s
     for name, figure in zip(_FIGURES, found["figures"], strict=True):
         setattr(disk, name, figure)
     for name, column in zip(_COLUMNS, found["columns"], strict=True):
-        getattr(disk, name).frombytes(column)
+        setattr(disk, name, column)
     for prefix, covered, version in found["marks"]:
         store.clears.add(Mark(prefix, bytearray(covered), version))
     index.shift_s = found["wall"] - wall_offset_s  # each process has its own monotonic clock
-    index.parts = {slot: list(map(_part, parts)) for slot, parts in found["parts"].items()}
+    index.parts = found["parts"]
     index.count = sum(len(part.words) for parts in index.parts.values() for part in parts)
-    packed.unreleased += map(_part, found["dead"])
+    packed.unreleased += found["dead"]
     packed.forget_slots(others)
     store.clears.forget_slots(slot for slot in range(SLOTS) if slot not in slots)
-    for chunk, key in found.get("chunks", ()):
-        store.chunks.add(chunk, key)
-    for value in store.chunks.values.values():  # or a full disk would evict others for their sake
-        store.chunks.note_finished(value)
+    store.chunks.take_over(found["chunks"])
     return True
 
 

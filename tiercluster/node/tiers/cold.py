@@ -39,13 +39,19 @@ class ColdTier:
         self.raw_kib, self.counts = array("H"), array("B")
         self.large, self.large_shares = array("Q"), array("B")  # see `Block`
         self.versions = array("Q")  # of each block's first entry
-        sizes = self.stored, self.raw_kib, self.counts, self.large, self.large_shares
-        self._rows = self.live, self.read, self.versions, *sizes
         # By group: where the versions of each block begin, 0 if they are not known; then those.
         self._learnt: dict[int, array[int]] = {}
         self._learnt_bytes = 0
         self.run_numbers, self.run_serials, self.run_sizes = array("Q"), array("Q"), array("I")
-        self._runs = self.run_numbers, self.run_serials, self.run_sizes
+
+    @property
+    def _rows(self) -> tuple[array[int], ...]:
+        sizes = self.stored, self.raw_kib, self.counts, self.large, self.large_shares
+        return self.live, self.read, self.versions, *sizes
+
+    @property
+    def _runs(self) -> tuple[array[int], ...]:
+        return self.run_numbers, self.run_serials, self.run_sizes
 
     @property
     def end(self) -> int:

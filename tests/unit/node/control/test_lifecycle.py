@@ -46,6 +46,14 @@ def test_on_etcd_the_last_node_stays_so_that_it_can_be_restored() -> None:
     assert not Process().is_stopped_by(7, NodeState.LEFT, gone, is_caught_up=True)
 
 
+def test_a_node_does_not_join_while_its_shard_is_busy_with_the_index_of_its_disk() -> None:
+    lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0)
+    lifecycle.shard_turned(1.0)
+    assert not lifecycle.proposals(MapState(), True, 9.0, 0)[0]
+    lifecycle.shard_turned(9.0)
+    assert lifecycle.proposals(MapState(), True, 9.0, 0)[0]
+
+
 def test_a_node_with_a_longer_deadline_for_its_disk_waits_longer_for_it_to_open() -> None:
     def joins_without_its_disk(deadline_s: float, now: float) -> bool:
         settings = replace(SETTINGS, cold=replace(SETTINGS.cold, deadline_s=deadline_s))

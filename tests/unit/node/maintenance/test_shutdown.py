@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
@@ -55,6 +57,17 @@ def test_a_clean_stop_saves_everything_and_a_start_takes_it_over() -> None:
     assert (body, values.flags) == (b"a" * 10_000, b"\t")
     assert values.ttls[0] == pytest.approx(58.0, abs=2)
     assert world.store("n", b"v") > newest
+
+
+def test_the_index_is_unpacked_before_the_node_joins_when_a_pause_costs_it_nothing() -> None:
+    world = only(Tier.COLD)
+    world.store("k", b"v")
+    stop(world)
+    world.shard, opened = world.start("boot-2"), world.cold.opened()
+    world.shard.startup.store_opened(opened, world.now)
+    world.shard.use_map(MapState(world.map), world.now)
+    world.shard.startup.adopt(replace(opened, index=b""), range(SLOTS), world.now)
+    assert world.get("k") == b"v"
 
 
 def test_entries_expire_by_the_wall_clock_through_any_number_of_processes() -> None:
