@@ -84,7 +84,9 @@ class ReplicaHealth:
         self._note_apart(tier_map, now)
         found, changes = [], self._changes(tier_map, me, now)
         is_filled = me.filling and not is_newcomer(tier_map, me)
-        gives_up = self._is_full or now > self._phase_at + FILL_PATIENCE_S
+        # Without replicas, the present owners would give up the only copies of what is to come.
+        is_late = tier_map.copies > 1 and now > self._phase_at + FILL_PATIENCE_S
+        gives_up = self._is_full or is_late
         if is_filled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
             found.append(self._filled(tier_map, me))
         # Only a node that serves may say that it has caught up:

@@ -81,6 +81,12 @@ def test_a_node_that_cannot_be_filled_serves_after_a_timeout() -> None:
     assert filled.evidence == (("whole", 0),)
 
 
+def test_without_replicas_a_node_fills_for_as_long_as_it_takes() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3, replicas=1)
+    health.shard_turned(turn(10.0))
+    assert wanted(health, tier_map, 10.0) == wanted(health, tier_map, 2 * FILL_PATIENCE_S) == []
+
+
 def test_the_fill_timeout_restarts_with_each_incarnation() -> None:
     health = ReplicaHealth("n1")
     wanted(health, map_of(FILLING, N2, N3), 10.0)
