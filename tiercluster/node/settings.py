@@ -143,7 +143,6 @@ class NodeSettings:
     slowness: SlownessSettings = field(default_factory=SlownessSettings)
     shard_of: str = field(default="", metadata=OF_A_SHARD)  # the id of its machine's first shard
     shared_redis: str = field(default="", metadata=OF_A_SHARD)  # where all shards listen together
-    is_health_only: bool = field(default=False, metadata=OF_A_SHARD)  # its machine has no HTTP port
 
     @property
     def key_name(self) -> str:

@@ -45,8 +45,8 @@ def test_the_first_shard_is_the_node_and_the_others_follow_it_at_the_next_ports(
 
 
 def test_shards_show_the_cluster_over_http_only_if_their_machine_does() -> None:
-    assert all(shard.is_health_only for shard in laid_out(shards=2).shards.values())
-    assert not laid_out(shards=2, http="127.0.0.1:7901").shards[1].is_health_only
+    assert not any(shard.http for shard in laid_out(shards=2).shards.values())
+    assert laid_out(shards=2, http="[::]:7901").shards[1].http == "127.0.0.1:0"
 
 
 def test_on_etcd_no_shard_follows_another() -> None:

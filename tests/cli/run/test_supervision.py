@@ -13,8 +13,9 @@ from tiercluster.cli.run.supervision import (
     REMIND_S,
     STEADY_S,
     Announce,
+    AskIfAlive,
     AskingFailed,
-    Checked,
+    CheckDue,
     Delete,
     Deleted,
     EndLoan,
@@ -130,10 +131,10 @@ def test_a_removed_shard_stays_away_and_the_machine_ends_with_the_last() -> None
 
 
 def test_a_shard_that_fails_its_checks_in_a_row_is_killed() -> None:
-    machine, hangs = Machine(1).serving(), [Checked({"n1": None})] * (HUNG_CHECKS - 1)
-    machine.tell(Said("n1", "http", "127.0.0.1:1"))
-    assert machine.tell(*hangs, Checked({"n1": (200, b"")}), *hangs) == []
-    assert machine.tell(Checked({"n1": (503, b"")})) == [Signal("n1", SIGKILL)]
+    machine, checks, alive = Machine(1), [CheckDue()] * HUNG_CHECKS, Said("n1", "alive", "")
+    assert machine.tell(*checks, *checks) == [], "it is still being loaded"
+    assert machine.tell(alive, *checks, alive, *checks) == [AskIfAlive("n1")] * 2 * HUNG_CHECKS
+    assert machine.tell(*checks) == [Signal("n1", SIGKILL)]
 
 
 def test_a_shard_that_is_left_over_is_stopped_removed_and_deleted_each_in_its_time() -> None:

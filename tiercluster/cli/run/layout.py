@@ -24,6 +24,7 @@ from tiercluster.tiermap import MAX_NODE_ID_CHARS, MIN_WEIGHT
 AUTO = "auto"
 MAX_SHARDS = 100  # with more, the client ports would reach the Raft port
 BELOW_DATA = ""  # in place of a disk
+SHARD_HTTP = "127.0.0.1:0"  # for the machine's HTTP port to ask
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,8 +137,7 @@ def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
         shards="",
         shard_of=settings.id,
         cold_dirs=(Path(disk),) if disk else (),
-        http="",
-        is_health_only=not settings.http,
+        http=SHARD_HTTP if settings.http else "",
         redis=_above(settings.redis, 1 + number),
         shared_redis=settings.redis,
     )

@@ -37,7 +37,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers import member
 from tiercluster.node.workers.http import HttpPort
 from tiercluster.node.workers.logs import log_to_stderr
-from tiercluster.node.workers.machine_http import ANSWER_S, ask_all, machine_handler
+from tiercluster.node.workers.machine_http import machine_handler
 from tiercluster.node.workers.supervisor import Supervisor
 from tiercluster.tiermap import TIERS, Command, RemoveNode, Restore
 from tiercluster.tiermap.raft import lock_directory
@@ -45,7 +45,7 @@ from tiercluster.tiermap.raft import lock_directory
 from . import supervision as decided
 from .children import Children, Ended, StopRequested
 from .layout import BELOW_DATA, MAX_SHARDS, Layout, Record, lay_out
-from .supervision import Action, AskingFailed, Checked, Deleted, MapSeen, Supervision
+from .supervision import Action, AskingFailed, CheckDue, Deleted, MapSeen, Supervision
 
 RECORD = "shards/record.json"
 MAX_RECORD_BYTES = 2**20
@@ -141,13 +141,16 @@ class Machine:
         self._handle_signals()
         if self._settings.http:
             HttpPort(self._settings.http, partial(machine_handler, lambda: self._view)).start()
-        for work in (self._watch_map, self._check_health):
-            threading.Thread(target=work, daemon=True).start()
+        threading.Thread(target=self._watch_map, daemon=True).start()
         self._systemd.start()
+        check_at = time.monotonic() + CHECK_S
         with self._events.woken_by_signals():
             while not self._core.is_over:
-                pause_s = min(CHECK_S, max(0.0, self._core.due - time.monotonic()))
+                pause_s = max(0.0, min(check_at, self._core.due) - time.monotonic())
                 self._turn(self._events.receive(pause_s), time.monotonic())
+                if (now := time.monotonic()) >= check_at:
+                    check_at = now + CHECK_S
+                    self._turn(CheckDue(), now)
 
     def _turn(self, event: object, now: float) -> None:
         if isinstance(event, Ended):
@@ -168,8 +171,10 @@ class Machine:
             case decided.Signal(node, number):
                 if process := self._children.running.get(node):
                     process.send_signal(number)
+            case decided.AskIfAlive(node):
+                self._write(node, member.IS_ALIVE)
             case decided.EndLoan(node):
-                self._write(node, b"\n")
+                self._write(node, member.END_LOAN)
             case decided.Remove(node):
                 self._propose(partial(RemoveNode, node=node))
             case decided.TakeBack(node):
@@ -242,11 +247,6 @@ class Machine:
             signal.signal(signal.SIGHUP, pass_on)
 
     # --- threads, for what may block ------------------------------------------------------------
-
-    def _check_health(self) -> None:
-        while True:
-            time.sleep(CHECK_S)
-            self._children.report(Checked(ask_all(self._view.ports, "/healthz", ANSWER_S)))
 
     def _propose(self, make: Callable[..., Command]) -> None:
         by = f"the supervisor of {self._settings.id}"

@@ -21,10 +21,9 @@ from signal import SIGKILL, SIGTERM
 
 from tiercluster.cli.exit_codes import Code
 from tiercluster.node.control.actions import Log, log
-from tiercluster.node.page.machine import Answers
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.machine_http import MachineView
-from tiercluster.node.workers.member import Exit
+from tiercluster.node.workers.member import ALIVE, Exit
 from tiercluster.tiermap import MAX_VOTERS, MIN_WEIGHT, AdminState, Member, NodeState, TierMap
 
 from .children import Ended, Ready, Said, StopRequested, how_it_ended
@@ -32,8 +31,8 @@ from .layout import Layout, Record, local_address
 
 FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0  # before a restart; it doubles with each
 STEADY_S = 60.0  # a process that has lived so long is restarted as if for the first time
-HUNG_CHECKS = 6  # failed health checks in a row, after which a shard is killed
 REMIND_S = 30.0  # between two log lines about a change that waits, or about a lack of answers
+HUNG_CHECKS = 6  # unanswered health checks in a row, after which a shard is killed
 
 # --- events, beside those of `children` -----------------------------------------------------------
 
@@ -51,10 +50,8 @@ class AskingFailed:
 
 
 @dataclass(frozen=True, slots=True)
-class Checked:
-    """The answers to /healthz."""
-
-    answers: Answers
+class CheckDue:
+    """It is time for the next health check."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +74,11 @@ class Spawn:
 class Signal:
     node: str
     number: int
+
+
+@dataclass(frozen=True, slots=True)
+class AskIfAlive:
+    node: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +111,7 @@ class Announce:
     """All shards serve."""
 
 
-Action = Spawn | Signal | EndLoan | Remove | TakeBack | Delete | Save | Announce | Log
+Action = Spawn | Signal | AskIfAlive | EndLoan | Remove | TakeBack | Delete | Save | Announce | Log
 
 
 class _State(Enum):
@@ -133,7 +135,7 @@ class _Shard:
     starts: int = 0
     started_at: float = 0.0
     pause_s: float = 0.0
-    failed_checks: int = 0
+    unanswered: int | None = None  # checks; None until its process has been loaded
     http: str = ""
     error: str = ""
     has_loan: bool = False
@@ -193,14 +195,16 @@ class Supervision:
         match event:
             case Said(node, "http", address):
                 self._shards[node].http = address
+            case Said(node, word) if word == ALIVE:
+                self._shards[node].unanswered = 0
             case Said(node, "error", text):
                 self._shards[node].error = text
             case Ready(node) if self._shards[node].state is _State.STARTING:
                 self._shards[node].state, self._shards[node].has_served = _State.SERVING, True
             case Ended(node, code):
                 actions += self._ended(self._shards[node], code, now)
-            case Checked(answers):
-                actions += self._checked(answers)
+            case CheckDue():
+                actions += self._check()
             case MapSeen(tier_map) if not self.is_stopping:
                 actions += self._map_seen(tier_map, now)
             case AskingFailed(why) if not self.is_stopping and now >= self._warn_at:
@@ -227,7 +231,7 @@ class Supervision:
 
     def _start(self, shard: _Shard, now: float) -> Spawn:
         shard.state, shard.started_at, shard.starts = _State.STARTING, now, shard.starts + 1
-        shard.failed_checks, shard.error, shard.has_loan = 0, "", True
+        shard.error, shard.has_loan = "", True
         settings = shard.settings
         if shard.number and not settings.map:
             settings = replace(settings, join=self._join_of(shard))
@@ -245,7 +249,7 @@ class Supervision:
 
     def _ended(self, shard: _Shard, code: int, now: float) -> list[Action]:
         was, shard.state, shard.http, shard.has_loan = shard.state, _State.GONE, "", False
-        why = shard.error or f"{shard.node} {how_it_ended(code)}"
+        why, shard.unanswered = shard.error or f"{shard.node} {how_it_ended(code)}", None
         if self.is_stopping:
             if code not in (Exit.DONE, Exit.TERMINATED, Exit.DISMISSED, -SIGTERM):
                 self._fail(Code.FAILED, why)
@@ -290,14 +294,17 @@ class Supervision:
             shard.state = _State.STOPPING if shard.state in _RUNNING else _State.GONE
         return actions
 
-    def _checked(self, answers: Answers) -> list[Action]:
+    def _check(self) -> list[Action]:
         """Checks are counted, and not seconds: the whole machine may have been paused."""
         actions: list[Action] = []
-        for node, answer in answers.items():
-            shard = self._shards[node]
-            is_hung = bool(shard.http) and (answer is None or answer[0] != 200)
-            shard.failed_checks = shard.failed_checks + 1 if is_hung else 0
-            if shard.failed_checks == HUNG_CHECKS:
+        for node, shard in self._shards.items():
+            if shard.unanswered is None:
+                continue
+            if shard.unanswered < HUNG_CHECKS:
+                shard.unanswered += 1
+                actions.append(AskIfAlive(node))
+            else:
+                shard.unanswered = None
                 actions += [log("error", "shard_hangs", shard=node), Signal(node, SIGKILL)]
         return actions
 

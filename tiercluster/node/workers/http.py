@@ -104,8 +104,7 @@ class HttpPort:
 
 
 class HttpServer(HttpPort):
-    """The port of one member. ``is_alive``: whether no worker hangs. ``is_health_only``: it
-    answers nothing but /healthz."""
+    """The port of one member. ``is_alive``: whether no worker hangs."""
 
     def __init__(
         self,
@@ -113,13 +112,12 @@ class HttpServer(HttpPort):
         view: GetView,
         keys: NodeKeys | None = None,
         is_alive: Callable[[], bool] = lambda: True,
-        is_health_only: bool = False,
     ) -> None:
         self._page = page = StatusPage(view, MemberReports(view().node, keys))
         self.use_keys = page.use_keys
         super().__init__(
             address,
-            lambda counters: make_handler(view, page, counters, is_alive, is_health_only),
+            lambda counters: make_handler(view, page, counters, is_alive),
             page.close_if_idle,
         )
 
@@ -174,15 +172,12 @@ def make_handler(
     page: StatusPage,
     counters: Counter[str],
     is_alive: Callable[[], bool] = lambda: True,
-    is_health_only: bool = False,
 ) -> type[BaseHTTPRequestHandler]:
     """The class that answers one connection to a member."""
     scraping = threading.Lock()  # each thread that computes takes time from the shard's
 
     def respond(path: str, query: str) -> Response:
         match path:
-            case _ if is_health_only and path != "/healthz":
-                return 404, b"only /healthz, without --http\n", TEXT
             case "/metrics":
                 with scraping:
                     return 200, metrics_text(view(), counters, query != OWN_ONLY), METRICS

@@ -1,8 +1,11 @@
 """One shard of a machine: ``python -m tiercluster.node.workers.member ID``.
 
 An ordinary node, which only `cli/run/machine.py` starts. Its input begins with its settings, and
-with how much disk it is lent; a further byte ends that loan, and the end of the input stops it. Its
-output has a line ``http ADDRESS``, then ``ready``, or ``error TEXT``.
+with how much disk it is lent; each further byte is an order, and the end of the input stops it. Its
+output has the lines ``http ADDRESS`` and ``alive``, then ``ready``, or ``error TEXT``.
+
+Health checks go through these pipes, as every user of the machine could crowd a port, and so have
+the shard killed.
 """
 
 from __future__ import annotations
@@ -14,14 +17,14 @@ import sys
 import threading
 import time
 from contextlib import suppress
-from dataclasses import replace
 from enum import IntEnum
 
 from tiercluster.node.settings import NodeSettings
 
 from .process import Dismissed, MainMessage, Node, StartError, WrongSettings, run_node
 
-HTTP = "127.0.0.1:0"  # for the supervisor only
+END_LOAN, IS_ALIVE = b"\n", b"?"  # the orders
+ALIVE = "alive"  # the answer, unless a worker hangs
 AGAIN_S = 0.1
 
 
@@ -44,7 +47,7 @@ def main() -> Exit:
     except (EOFError, pickle.UnpicklingError):  # the supervisor is gone
         return Exit.DONE
     try:
-        return _run(replace(settings, http=HTTP), lent_bytes)
+        return _run(settings, lent_bytes)
     except StartError as error:
         _say(f"error {error}")
         codes = {WrongSettings: Exit.WRONG_SETTINGS, Dismissed: Exit.DISMISSED}
@@ -70,6 +73,7 @@ def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
         node.lend_disk(lent_bytes)
         threading.Thread(target=_read_input, args=(node,), name="stdin", daemon=True).start()
         _say(f"http {node.http_address}")
+        _say(ALIVE)
 
     if run_node(settings, lambda _: _say("ready"), attend):
         return Exit.FAILED
@@ -77,8 +81,10 @@ def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
 
 
 def _read_input(node: Node) -> None:
-    while os.read(0, 1):
-        while not node.lend_disk(0):
+    while order := os.read(0, 1):
+        if order == IS_ALIVE and node.control.is_alive():
+            _say(ALIVE)
+        while order == END_LOAN and not node.lend_disk(0):
             time.sleep(AGAIN_S)
     node.stop()
 

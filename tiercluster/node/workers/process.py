@@ -179,9 +179,7 @@ class Node:
         self._http: HttpServer | None = None
         if settings.http:
             control = self.control
-            self._http = HttpServer(
-                settings.http, control.view, keys, control.is_alive, settings.is_health_only
-            )
+            self._http = HttpServer(settings.http, control.view, keys, control.is_alive)
 
     def start(self) -> None:
         """Start all workers; StartError if the client port cannot be bound."""

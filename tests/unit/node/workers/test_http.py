@@ -22,12 +22,10 @@ from tiercluster.node.workers.http import MAX_CONNECTIONS, HttpServer
 class Scraped(Monitored):
     """A coordinator and the port that shows its view."""
 
-    def __init__(self, **options: bool) -> None:
+    def __init__(self) -> None:
         super().__init__()
         self.hangs = False
-        self.server = HttpServer(
-            "127.0.0.1:0", self.node.view, None, lambda: not self.hangs, **options
-        )
+        self.server = HttpServer("127.0.0.1:0", self.node.view, None, lambda: not self.hangs)
         self.server.start()
 
     def metrics(self) -> str:
@@ -52,16 +50,6 @@ def scraped() -> Iterator[Scraped]:
 def test_a_node_whose_workers_hang_is_not_alive(scraped: Scraped) -> None:
     scraped.hangs = True
     assert scraped.get("/healthz") == (503, "a worker hangs\n")
-
-
-def test_a_port_that_is_only_for_the_supervisor_shows_nothing_of_the_cluster() -> None:
-    scraped = Scraped(is_health_only=True)
-    try:
-        assert scraped.get("/healthz") == (200, "alive\n")
-        for path in ("/", "/metrics", "/readyz", "/cluster.json", "/usage.json"):
-            assert scraped.get(path)[0] == 404
-    finally:
-        scraped.server.stop()
 
 
 def test_only_a_serving_node_is_ready(scraped: Scraped) -> None:
