@@ -161,6 +161,8 @@ def test_a_shard_that_was_once_removed_is_taken_back_when_the_number_grows_again
     machine.tell(Ready("n1"), Ended("n1.1", Exit.DISMISSED))
     assert machine.tell(machine.map(state=NodeState.LEFT)) == [TakeBack("n1.1")]
     machine.now = machine.core.due
+    machine.tell(None, machine.map(state=NodeState.DOWN), Ended("n1.1", Exit.DISMISSED))  # late
+    machine.now = machine.core.due
     assert machine.spawns(None) == ["n1.1"]
 
 
@@ -182,3 +184,13 @@ def test_a_supervisor_that_gets_no_answer_says_why_but_not_each_time() -> None:
     [first], second, [third] = (core.handle(failed, now) for now in (0.0, 1.0, REMIND_S))
     assert isinstance(first, Log)
     assert (dict(first.facts), second, third) == ({"why": "no quorum"}, [], first)
+
+
+def test_a_new_shard_that_an_operator_removes_during_the_change_stays_away() -> None:
+    machine = Machine(2, had=1).serving()
+    machine.tell(machine.map(weight=1.0), Ended("n1.1", 1))
+    assert machine.tell(machine.map(state=NodeState.LEFT)) == []
+    machine.now = machine.core.due
+    machine.tell(None, Ended("n1.1", Exit.DISMISSED))
+    machine.now += 100
+    assert machine.tell(machine.map(state=NodeState.LEFT)) == [EndLoan("n1")]

@@ -138,6 +138,7 @@ class _Shard:
     unanswered: int | None = None  # checks; None until its process has been loaded
     http: str = ""
     error: str = ""
+    is_kept: bool = False  # it has joined, so its removal is an operator's wish
     has_loan: bool = False
     has_served: bool = False
     has_left: bool = False
@@ -157,6 +158,8 @@ class Supervision:
             settings.id: _Shard(n, settings, n >= layout.count, now if n in old else math.inf)
             for n, settings in layout.shards.items()
         }
+        for shard in self._shards.values():
+            shard.is_kept = shard.number < layout.record.kept
         self._is_ready = self._is_settled = self.is_stopping = False
         self._remind_at, self._warn_at = now + REMIND_S, now
         self.code, self.error = Code.DONE, ""
@@ -261,7 +264,7 @@ class Supervision:
         if code in (Exit.WRONG_SETTINGS, Exit.CANNOT_START) and shard.starts == 1:
             self._fail(Code.USAGE if code == Exit.WRONG_SETTINGS else Code.FAILED, why)
             return self._stop()
-        if code == Exit.DISMISSED and shard.number < self._record.kept:
+        if code == Exit.DISMISSED and shard.is_kept:
             return self._dismissed(shard, why)
         is_steady = now - shard.started_at >= STEADY_S
         pause_s = FIRST_PAUSE_S if is_steady else max(FIRST_PAUSE_S, 2 * shard.pause_s)
@@ -275,7 +278,7 @@ class Supervision:
 
     def _dismissed(self, shard: _Shard, why: str) -> list[Action]:
         actions: list[Action] = [log("error", "shard_dismissed", shard=shard.node, why=why)]
-        kept = (s for s in self._shards.values() if s.number < self._record.kept)
+        kept = (s for s in self._shards.values() if s.is_kept)
         if all(other.state is _State.GONE for other in kept):
             self._fail(Code.FAILED, why)
             actions += self._stop()
@@ -321,10 +324,12 @@ class Supervision:
 
     def _map_seen(self, tier_map: TierMap, now: float) -> list[Action]:
         wanted = [(shard, tier_map.member(shard.node)) for shard in self._wanted()]
+        for shard, member in wanted:
+            shard.is_kept |= member is not None and member.state is NodeState.UP
         actions: list[Action] = [
             TakeBack(shard.node)
             for shard, member in wanted
-            if shard.number >= self._record.kept and member and member.state is NodeState.LEFT
+            if not shard.is_kept and member and member.state is NodeState.LEFT
         ]
         is_moving = bool(tier_map.old_ring) or tier_map.is_stopped
         is_placed = not is_moving and all(_is_placed(*pair) for pair in wanted)
