@@ -194,3 +194,11 @@ def test_a_new_shard_that_an_operator_removes_during_the_change_stays_away() -> 
     machine.tell(None, Ended("n1.1", Exit.DISMISSED))
     machine.now += 100
     assert machine.tell(machine.map(state=NodeState.LEFT)) == [EndLoan("n1")]
+
+
+def test_a_shard_that_stays_down_lifts_the_others_disk_sizes_only_during_a_change() -> None:
+    for had, expected in ((2, [EndLoan("n1")]), (1, [])):
+        machine = Machine(2, had=had)
+        machine.tell(Ready("n1"), Ended("n1.1", 1))
+        down = machine.map(state=NodeState.DOWN)
+        assert machine.tell(down, down) == expected

@@ -10,11 +10,13 @@ A change of the number is level-triggered, so it goes on wherever the last run w
                 is removed --LEFT--> its directories are deleted
 
 Until all keys are where they belong, each shard may use the disk size of the whole machine.
+Without a change that ends for each by itself, so that one which stays down holds up no other.
 """
 
 from __future__ import annotations
 
 import math
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from signal import SIGKILL, SIGTERM
@@ -162,6 +164,8 @@ class Supervision:
             shard.is_kept = shard.number < layout.record.kept
         self._is_ready = self._is_settled = self.is_stopping = False
         self._remind_at, self._warn_at = now + REMIND_S, now
+        before = layout.before
+        self._is_as_before = before == layout.record and before.kept == len(layout.shards)
         self.code, self.error = Code.DONE, ""
 
     @property
@@ -333,6 +337,8 @@ class Supervision:
         ]
         is_moving = bool(tier_map.old_ring) or tier_map.is_stopped
         is_placed = not is_moving and all(_is_placed(*pair) for pair in wanted)
+        if not is_moving and (self._is_as_before or self._is_settled):
+            actions += _end_loans(shard for shard, member in wanted if _is_placed(shard, member))
         left_over = [s for s in self._shards.values() if s.is_left_over and not s.has_left]
         may_go = is_placed and any(member.weight > MIN_WEIGHT for member in tier_map.serving)
         for shard in left_over:
@@ -365,12 +371,9 @@ class Supervision:
         return []
 
     def _settle(self) -> list[Action]:
-        self._is_settled, lent = True, [s for s in self._wanted() if s.has_loan]
-        for shard in lent:
-            shard.has_loan = False
-        actions: list[Action] = [EndLoan(shard.node) for shard in lent]
+        self._is_settled, actions = True, _end_loans(self._wanted())
         if self._record.kept < self._layout.count or len(self._shards) > self._layout.count:
-            actions += [log("info", "shards_settled", shards=self._layout.count)] * bool(lent)
+            actions += [log("info", "shards_settled", shards=self._layout.count)] * bool(actions)
         return actions + self._save(replace(self._record, kept=self._layout.count))
 
     def _reminders(self, tier_map: TierMap, left_over: list[_Shard]) -> list[Action]:
@@ -382,6 +385,13 @@ class Supervision:
     def _save(self, record: Record) -> list[Action]:
         was, self._record = self._record, record
         return [Save(record)] if record != was else []
+
+
+def _end_loans(shards: Iterable[_Shard]) -> list[Action]:
+    lent = [shard for shard in shards if shard.has_loan]
+    for shard in lent:
+        shard.has_loan = False
+    return [EndLoan(shard.node) for shard in lent]
 
 
 def _is_placed(shard: _Shard, member: Member | None) -> bool:
