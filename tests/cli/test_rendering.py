@@ -74,3 +74,10 @@ def test_a_frame_of_top_fits_the_terminal(cluster: StagedCluster) -> None:
     assert heads.endswith("HIT RATIO  LOOKUPS/S")
     assert first.split()[0] == "n1/hot"
     assert first.endswith("123456")
+
+
+def test_a_name_that_the_output_cannot_encode_is_escaped(monkeypatch: pytest.MonkeyPatch) -> None:
+    written = io.BytesIO()
+    monkeypatch.setattr("sys.stdout", io.TextIOWrapper(written, "latin-1"))
+    rendering.print_table(["namespace"], [["日"], ["é"]])
+    assert written.getvalue().split() == [b"NAMESPACE", b"\\u65e5", b"\xe9"]

@@ -96,8 +96,10 @@ def records(headings: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
 
 
 def styled(value: object) -> Text:
-    """The value as text; states and results have their colour."""
-    text = str(value)
+    """The value as text; states and results have their colour. Names come from clients, so what
+    the output cannot encode is escaped."""
+    encoding = getattr(sys.stdout, "encoding", None) or "utf-8"
+    text = str(value).encode(encoding, "backslashreplace").decode(encoding)
     return Text(text, style=STYLES.get(text, ""))
 
 
