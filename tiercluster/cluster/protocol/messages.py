@@ -300,11 +300,11 @@ class Page(Result):
 
 @message
 class ReplicaPage(Result):
-    """A replica's keys, those of the slots asked for that are ``incomplete`` there, and where its
+    """A replica's keys, the slots asked for in which it is ``lacking`` entries, and where its
     next page begins; ``slot`` -1: the end."""
 
     keys: ManyKeys
-    incomplete: Int32s
+    lacking: Int32s
     slot: int
     word: Unsigned
 

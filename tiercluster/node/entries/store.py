@@ -462,7 +462,8 @@ class Completeness:
         self.ticket = 0
 
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
-        """These slots lack entries: for good, or while the tier at ``place`` is out."""
+        """These slots lack entries: for good, or while the tier at ``place`` is out. With ORPHAN
+        they lack none, but need a refill to lose those that their owner never saw."""
         self.fillable.update(self._note(slots, place))
 
     def postpone(self, slot: int, until: float) -> None:
@@ -511,7 +512,7 @@ class Completeness:
                 self.fillable.pop(slot, None)
 
     def lacks_for_good(self, slot: int) -> bool:
-        """Whether the slot lacks more than the entries of a tier that may return."""
+        """Whether the slot may lack entries that only another holder can bring back."""
         return slot in self._losses[GONE]
 
     def write_off(self, slots: Iterable[int]) -> int:

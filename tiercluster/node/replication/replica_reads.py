@@ -158,7 +158,7 @@ class ReplicaReads:
             if len(pages) < len(by_node):
                 return
             if not prefix and all(pages):
-                lacking = Counter(slot for page in pages if page for slot in page.incomplete)
+                lacking = Counter(slot for page in pages if page for slot in page.lacking)
                 self._state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
             then(_joined(pages, late, first), now)
 
@@ -259,8 +259,8 @@ class ReplicaAnswers:
                 return
             keys, end = page
             after = (-1, 0) if end == END else divmod(end, 1 << WORD_BITS)
-            incomplete = tuple(filter(self._completeness.incomplete.__contains__, slots))
-            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), incomplete, *after), b""))
+            lacking = tuple(filter(self._completeness.lacks_for_good, slots))
+            self._outbox.answer(origin, (OK, ReplicaPage(tuple(keys), lacking, *after), b""))
 
         if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA

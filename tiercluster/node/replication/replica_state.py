@@ -28,6 +28,7 @@ from collections.abc import Iterable, Sequence
 from tiercluster.cluster.protocol.messages import PRIOR_S
 from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, ring_of
 from tiercluster.node.entries.store import NOBODYS, Completeness
+from tiercluster.node.tiers.entry import ORPHAN
 from tiercluster.tiermap import NodeState, TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
@@ -134,7 +135,7 @@ class ReplicaState:
         self.slots_lost += self._completeness.write_off(slots)
 
     def lacked_by_all(self, slots: Iterable[int]) -> None:
-        """All replicas of these slots have said that they are incomplete."""
+        """All replicas of these slots have said that they lack entries for good."""
         # The map cannot tell whether a holder that is left has all entries:
         # 1. A restarts. B stands in for it, and copies nothing. A is back, and begins to fill.
         # 2. The owner dies. Each of the two lacks entries, and counts on the other.
@@ -249,7 +250,7 @@ class ReplicaState:
         self.note_time(now)
         for slot in slots:
             self._forget_writes(slot)
-            self._completeness.lose((slot,))
+            self._completeness.lose((slot,), ORPHAN)
 
     def adopted(self, slot: int, now: float) -> None:
         """This node has taken over an earlier owner's write in this slot, without its name. One

@@ -260,3 +260,15 @@ def test_writes_are_shed_while_a_replicas_tail_is_too_long(
     assert owner.is_full(slots)
     cluster.release()
     assert not owner.is_full(slots)
+
+
+def test_a_replica_that_may_only_have_too_much_keeps_a_slot_from_counting_as_lost() -> None:
+    cluster = Cluster(replicas=3)
+    (name,) = cluster.keys_of("n1", "n2", "n3")
+    cluster.holds = lambda message: message.node == "n2"
+    cluster.store(name, b"only n3 gets this")
+    cluster["n2"].shard.store.lose((slot_of(name),), "unreadable")
+    dies(cluster, "n1")
+    assert cluster.incomplete == {"n2": 1, "n3": 1}
+    cluster.settle()
+    assert cluster["n2"].counter("slots_lost") == 0
