@@ -53,6 +53,7 @@ from tiercluster.tiermap import (
     TierMap,
     TierRecovered,
     TierRef,
+    process_of,
 )
 
 from .copies import EACH, ReplicationReceiver
@@ -170,8 +171,9 @@ class Checkers:
         match command:
             case TierRecovered(ref=about, keep=keep):
                 return int(about == ref and not keep)
-            case NodeJoined(node=node):
-                return int(node == ref.node and ref.tier is not Tier.COLD)
+            case NodeJoined(node=node, disk_of=disk_of, incarnation=incarnation):
+                goes_on = process_of(disk_of) == process_of(incarnation)  # taken for stopped
+                return int(node == ref.node and ref.tier is not Tier.COLD and not goes_on)
             case _:
                 return 0
 

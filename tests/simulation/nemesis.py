@@ -25,7 +25,7 @@ MOMENTS = ("taken", "taken", "answered", "told")  # of a write
 KILL_S = 0.002  # after that
 DOUBT_S = 1.5  # until a member learns the outcome of its report
 IN_A_CHECK = ("stop", "come_back", "crash", "disk", "cut")
-VOTED_S = 6.0  # until observers that have just started vote a member out
+VOTED_S = (2.5, 6.0)  # before and after observers that have just started vote a member out
 LOOK_S = 0.02  # between two checks of a condition
 
 
@@ -304,7 +304,8 @@ class Nemesis:
             for node in others:
                 if not node.is_up:
                     node.start()
-            self._once(lambda: not last.is_settled_member, lambda: end(heal), VOTED_S)
+            longest_s = self._loop.random.choice(VOTED_S)
+            self._once(lambda: not last.is_settled_member, lambda: end(heal), longest_s)
 
         def end(heal: Callable[[], None]) -> None:
             self.is_restarting = False

@@ -60,7 +60,8 @@ class NodeJoined(CommandHeader):
     Conditional: the map's incarnation of the node is ``expected`` ("" if it has none). Raises the
     generation of hot and warm. Cold keeps its generation only if ``disk_of``, the incarnation that
     closed the disk, was the last to hold these keys: the cluster is stopped and awaits that disk,
-    or that incarnation still serves in the map.
+    or that incarnation still serves in the map. If it is one of this very process, which was taken
+    for stopped, all tiers keep theirs.
 
     ``voters``: as this node was configured, if it is one of them. The first such list becomes the
     map's. From then on the map says who votes, and ``raft`` only says where."""
@@ -322,7 +323,7 @@ class HandedOver(CommandHeader):
     incarnation: Id
     known: Count
     stops: bool = False
-    along: Annotated[tuple[tuple[NodeId, Id], ...], Size(MAX_MEMBERS)] = ()
+    along: Incarnations = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

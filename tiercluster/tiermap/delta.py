@@ -45,6 +45,7 @@ class MapDelta:
     recovered_in: Count = 0
     recovery: Name = ""
     stop: ClusterStop = NO_STOP
+    displaced_in: Count = 0
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:

@@ -93,6 +93,7 @@ from .types import (
     brief,
     half_of,
     listed,
+    process_of,
 )
 
 DIGEST_CHARS = 32
@@ -206,6 +207,24 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
         ring_version=version if is_new_ring else before.ring_version,
         members=members,
         digest=_digest(before.digest, command, version),
+        displaced_in=version if _may_displace(before, settled) else before.displaced_in,
+    )
+
+
+def _may_displace(before: TierMap, after: TierMap) -> bool:
+    """Whether a member that goes on serving may lose a slot in this step. While others only go, or
+    begin to fill, it moves up in each preference list. That is not so simple for those that hold a
+    slot because of a domain, a partition or the next ring."""
+    if before.recovered_in != after.recovered_in:
+        return True
+    if before.is_stopped or after.is_stopped:
+        return not after.is_stopped
+    was, now = ({m.id: m.is_leaving for m in one.serving} for one in (before, after))
+    return (
+        any(node not in was or was[node] > is_leaving for node, is_leaving in now.items())
+        or (before.ring, before.copies) != (after.new_ring, after.copies)
+        or any(host for *_, host in before.ring)
+        or any(m.apart or m.catching_up for m in (*before.members, *after.members))
     )
 
 
@@ -519,6 +538,7 @@ def _newcomer(command: NodeJoined) -> Member:
 
 def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
     keeps_cold = command.disk_of == _valid_disk(tier_map, member) != ""
+    keeps_all = keeps_cold and process_of(command.disk_of) == process_of(command.incarnation)
     return replace(
         member,
         address=command.address,
@@ -535,7 +555,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         stopping=False,
         disk_of=command.disk_of if keeps_cold else "",
         reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
-        tiers=tuple(_after_restart(r, keeps_cold) for r in member.tiers),
+        tiers=tuple(r if keeps_all else _after_restart(r, keeps_cold) for r in member.tiers),
     )
 
 

@@ -479,7 +479,8 @@ class TierMap:
     ``cluster`` is the configured name. ``founded`` is the incarnation of the first node that ever
     joined. It distinguishes clusters of the same name, such as one whose nodes were wiped and set
     up again. ``ring_version`` is the last version that changed who may own keys (the serving
-    members, their weights or incarnations).
+    members, their weights or incarnations). ``displaced_in`` is the last that may have taken a slot
+    from a member that went on serving.
 
     ``max_unavailable`` is the guard's limit, ``replicas`` the number of nodes that hold each entry
     (0 until a node joins). Both come from the first node that joined, so they cannot differ between
@@ -509,6 +510,7 @@ class TierMap:
     recovered_in: Count = 0
     recovery: Name = ""
     stop: ClusterStop = NO_STOP
+    displaced_in: Count = 0
 
     @property
     def is_stopped(self) -> bool:
@@ -636,6 +638,12 @@ class TierMap:
             m.id: m.first_shard if hosts.get(m.first_shard) == m.host else m.id
             for m in self.members
         }
+
+    def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
+        """Whether ``node``, if it serves in both maps as one incarnation, has held its slots of the
+        earlier one in all maps between the two. Then no write was acknowledged without it."""
+        was = earlier.member(node)
+        return was is not None and was.serves and 0 < self.displaced_in <= earlier.version
 
     def member(self, node: str) -> Member | None:
         for member in self.members:

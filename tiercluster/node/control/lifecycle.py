@@ -45,6 +45,7 @@ from tiercluster.tiermap import (
     Tier,
     TierMap,
     TierRef,
+    process_of,
 )
 
 from .actions import Action, BecomeReady, Finish, TellShard, log
@@ -261,8 +262,11 @@ class Lifecycle:
 
     @property
     def disk_of(self) -> str:
-        """The incarnation that closed this node's disk, if the map has that generation of it."""
+        """The incarnation that closed this node's disk, if the map has that generation of it. Or
+        one of this process that was taken for stopped: its shard has kept everything."""
         cold, me = self.cold, self._map.member(self._settings.id)
+        if me is not None and self._map.is_stopped and process_of(me.disk_of) == self._token:
+            return me.disk_of
         if me is None or cold is None or not cold.keepable:
             return ""
         return cold.incarnation if cold.generation == me.tier(Tier.COLD).generation else ""

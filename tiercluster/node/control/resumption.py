@@ -14,7 +14,15 @@ from __future__ import annotations
 
 from tiercluster.node.messages import PingReceived
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import STOPPED, AwaitDisks, NodeState, ResumeCluster, TierMap, process_of
+from tiercluster.tiermap import (
+    STOPPED,
+    AwaitDisks,
+    Member,
+    NodeState,
+    ResumeCluster,
+    TierMap,
+    process_of,
+)
 
 from .actions import Action, log
 from .failure_detector import LOST
@@ -31,7 +39,7 @@ class Resumption:
         self._settings = settings
         self._heard: dict[str, str] = {}  # incarnations
         self._doubts_since: float | None = None
-        self._is_sure = self.holds_join = False
+        self._is_sure = self.holds_join = self._follows_stop = False
         self._waits_since: float | None = None
         self._log_at = 0.0
 
@@ -53,10 +61,14 @@ class Resumption:
         me, others = tier_map.member(node), [m for m in tier_map.serving if m.id != node]
         has_joined = me is not None and me.process == process_of(incarnation)
         has_disk = me is not None and me.serves and me.incarnation == disk_of
-        if self._doubts_since is None and (has_disk or (others and _gave_up_quorum(tier_map))):
+        self._follows_stop |= node in tier_map.observers and any(map(_has_stopped, tier_map.voters))
+        lacked_quorum = self._follows_stop and bool(others) and _are_few(others, tier_map)
+        if self._doubts_since is None and (has_disk or lacked_quorum):
             self._doubts_since = now
         is_running = any(self._heard.get(m.id) == m.incarnation for m in others)
-        is_moot = has_joined if self._doubts_since is None else not (others or has_disk)
+        # A voter that has crashed still serves in the map, until its next process has joined.
+        may_doubt = self._follows_stop or self._doubts_since is not None
+        is_moot = not (others or has_disk) if may_doubt else has_joined
         self._is_sure = tier_map.is_stopped or is_running or is_moot
         self.holds_join = self.is_in_doubt and me is not None and me.serves and not has_joined
         if self._is_sure or self._doubts_since is None:
@@ -74,9 +86,11 @@ class Resumption:
             return [], []
         late, back = tier_map.awaited, [m for m in tier_map.up if tier_map.is_back(m)]
         # The few must not give up the many. One node that was started by mistake would end the
-        # stop, and no other disk would be valid any more.
+        # stop, and no other disk would be valid any more. New members do not count.
         # Nor does the time count in which others are still saving.
-        is_held = len(back) < len(late) or any(m.stopping for m in tier_map.members)
+        placed = {node for node, *_ in tier_map.ring}
+        are_few = sum(bool(m.disk_of) or m.id in placed for m in back) < len(late)
+        is_held = are_few or any(m.stopping for m in tier_map.members)
         if self._waits_since is None or is_held:
             self._waits_since = now
         left_s = self._waits_since + self._settings.start_wait_s - now
@@ -96,8 +110,10 @@ class Resumption:
         return [log("info", "waits_for_members", members=", ".join(late), left_s=round(left_s))]
 
 
-def _gave_up_quorum(tier_map: TierMap) -> bool:
-    """Whether so many voters have stopped cleanly that the others could decide nothing."""
-    voters = tier_map.raft_voters or tier_map.voters
-    down = [m for m in tier_map.voters if m.state is NodeState.DOWN]
-    return 2 * len(down) >= len(voters) and any(m.reason == STOPPED for m in down)
+def _has_stopped(member: Member) -> bool:
+    return member.state is NodeState.DOWN and member.reason == STOPPED
+
+
+def _are_few(members: list[Member], tier_map: TierMap) -> bool:
+    """Whether these members could decide nothing by themselves."""
+    return 2 * sum(m.votes for m in members) <= len(tier_map.raft_voters or tier_map.voters)

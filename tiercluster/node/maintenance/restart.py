@@ -9,15 +9,17 @@ The store is closed with a marker, which says that the index beside it is valid.
 slots that the node owned or replicated when its store was *sealed*: just before a map took them
 away, or when it stopped serving. From then on no entry changes, and none is given up.
 
-The map says whether a disk is still valid (`Member.disk_of`). One that was sealed by the stop of
-the cluster is valid for all its slots, and replication goes on where it ended. One that was sealed
-earlier is valid only for the slots that it owned, as the other owners may have gone on without it.
+The map says whether a disk is still valid (`Member.disk_of`). It is so for all its slots if no map
+between the seal and the stop of the cluster has taken any away, and replication goes on where it
+ended. Otherwise it is valid only for the slots that it owned.
+
+A process that the others took for stopped seals its store too, and later goes on in the same way.
 """
 
 from __future__ import annotations
 
 from array import array
-from collections.abc import Container
+from collections.abc import Container, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from io import BytesIO
@@ -68,15 +70,13 @@ Unpacked = dict[str, Any]  # the items of a saved index, in the form in which a 
 @dataclass(frozen=True, slots=True)
 class Holding:
     """The slots that an incarnation owned or replicated under ``map``, when its store was sealed.
-    It lacks entries of those that are ``incomplete``. ``stop``: the next version, if the cluster
-    stopped in it; else 0. ``entries``: how many are on the disk."""
+    It lacks entries of those that are ``incomplete``. ``entries``: how many are on the disk."""
 
     map: TierMap
     incarnation: str
     slots: frozenset[int]
     owned: frozenset[int]
     incomplete: frozenset[int]
-    stop: int = 0
     entries: int = 0
 
 
@@ -138,15 +138,20 @@ class Shutdown:
     def _cold_is_usable(self) -> bool:
         return COLD in self._store.tier_health.writable
 
-    def seal(self, tier_map: TierMap, incarnation: str, unsettled: Unsettled, stop: int) -> None:
+    def seal(self, tier_map: TierMap, incarnation: str, unsettled: Unsettled) -> None:
         """Keep the entries that this node has under this map, whatever later maps say."""
         store, directory = self._store, self._store.directory
         slots = frozenset(slot for slot, floor in enumerate(directory.floors) if floor != NOBODYS)
         owned = frozenset(slot for slot in slots if directory.owned[slot])
         lacking = frozenset(store.completeness.incomplete)
-        self._holding = Holding(tier_map, incarnation, slots, owned, lacking, stop)
+        self._holding = Holding(tier_map, incarnation, slots, owned, lacking)
         self._unsettled, self._left_before = unsettled, store.left.total()
         store.seal()
+
+    def unseal(self) -> None:
+        """The cluster resumes, and this process has not stopped after all."""
+        self._store.is_sealed = False
+        self._startup.in_memory = self._holding, self._unsettled
 
     def begin(self, now: float, grace_s: float) -> None:
         """Call `seal` first. The grace begins anew whenever entries have moved."""
@@ -209,7 +214,8 @@ class Shutdown:
         self._phase = _Phase.CLOSING
         store = self._store
         marker, index = self._to_save(now)
-        entries = holding_in(index).entries if marker else 0
+        on_disk = self._startup.entries or store.packed.disk.count
+        entries = on_disk if marker else 0
         held = store.held + store.left.total() - self._left_before + self._startup.entries
 
         def closed(outcome: ColdResult, now: float) -> None:
@@ -238,7 +244,8 @@ class Shutdown:
 
 class Startup:
     """Opens the cold store, and adopts its entries if they are known to be fresh. ``undecided``:
-    what it found there, until then; ``entries``: how many."""
+    what it found there, until then; ``entries``: how many. ``in_memory``: what an earlier
+    incarnation of this process has kept through a stop of the cluster."""
 
     def __init__(
         self,
@@ -261,6 +268,7 @@ class Startup:
         self.undecided: ColdOpened | None = None
         self.entries = 0
         self._unpacked: Unpacked | None = None
+        self.in_memory: tuple[Holding, Unsettled] | None = None
 
     def begin(self) -> None:
         self.is_opening = True
@@ -289,6 +297,9 @@ class Startup:
         """Decide, once the store is open and this incarnation is in a map that is not stopped. Call
         this before the slots of that map are taken."""
         opened, me = self.undecided, self._view.me
+        kept, self.in_memory = self.in_memory, None
+        if kept and me and me.disk_of == kept[0].incarnation != "":
+            self._go_on(*kept, self._store.directory.floors)
         # A process that has not joined has no incarnation, and nor has a member that was taken
         # back, in one of the old maps that a starting node applies.
         if opened is None or me is None or not me.incarnation == ownership.incarnation != "":
@@ -297,7 +308,7 @@ class Startup:
             return
         self.undecided, self.entries = None, 0
         if me.disk_of and opened.marker == (me.disk_of, me.tier(Tier.COLD).generation):
-            self._resume(opened, me.id, now)
+            self._resume(opened, now)
         else:
             self._not_trusted(opened, now)
 
@@ -321,29 +332,43 @@ class Startup:
         is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
         return is_same_history and then.version < now.version
 
-    def _resume(self, opened: ColdOpened, node: str, now: float) -> None:
-        """Take up the slots of the previous process, as if this one had held them all along."""
-        holding, store, state = holding_in(opened.index), self._store, self._replica_state
-        before, new = self._view.previous, self._view.map
-        is_unbroken = 0 < holding.stop == before.stop.since and new.follows(before)
-        table, slots = holders(new), set(holding.slots)
-        if not is_unbroken:
-            slots = {slot for slot in holding.owned if table[slot][:1] == (node,)}
+    def _resume(self, opened: ColdOpened, now: float) -> None:
+        holding, store = holding_in(opened.index), self._store
+        slots = self._valid_slots(holding)
         if not slots:
             self._not_trusted(opened, now)
             return
         self.adopt(opened, range(SLOTS), now)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
         store.packed.unchecked |= holding.incomplete & store.packed.index.parts.keys()  # as before
+        self._go_on(holding, _unsettled_in(opened.index, self._wall.offset_s), [0] * SLOTS)
+
+    def _is_unbroken(self, holding: Holding) -> bool:
+        """Whether this node has held those slots until the stop that has just ended."""
+        stopped, then = self._view.previous, holding.map
+        is_last = stopped.stop.since == then.version + 1
+        has_held = is_last or stopped.leaves_slots_with(self._view.node, then)
+        return has_held and stopped.is_stopped and self._view.map.follows(stopped)
+
+    def _valid_slots(self, holding: Holding) -> frozenset[int]:
+        if self._is_unbroken(holding):
+            return holding.slots
+        table = holders(self._view.map)
+        return frozenset(slot for slot in holding.owned if table[slot][:1] == (self._view.node,))
+
+    def _go_on(self, holding: Holding, unsettled: Unsettled, floors: Sequence[int]) -> None:
+        """Take up the slots of an earlier incarnation, as if this one had held them all along."""
+        store, state, new = self._store, self._replica_state, self._view.map
         names = {m.disk_of: m.incarnation for m in new.members if m.disk_of}
         members = tuple(
             replace(m, incarnation=names.get(m.incarnation, m.incarnation))
             for m in holding.map.members
         )
         # To `ReplicaState`, the new map follows that one at once, or after a gap.
-        version = new.version - 1 if is_unbroken else 0
+        version = new.version - 1 if self._is_unbroken(holding) else 0
+        saved = {slot: floors[slot] for slot in self._valid_slots(holding)}
         state.resume(
-            replace(holding.map, members=members, version=version), slots, holding.incomplete
+            replace(holding.map, members=members, version=version), saved, holding.incomplete
         )
         store.set_floors(state.floors, state.era)
         if not store.tier_health.tiers[COLD].is_readable:
@@ -353,11 +378,11 @@ class Startup:
         # 1. A applies x = 2, and the cluster stops before its replica B has that.
         # 2. After the start a client reads x = 2 from A's disk.
         # 3. A dies, and B answers with x = 1 from its own.
-        changes, gapped = _unsettled_in(opened.index, self._wall.offset_s)
+        changes, gapped = unsettled
         renamed = [(names.get(source, source), ops, clear) for source, ops, clear in changes]
         self._sender.inherit(state.incarnation, renamed, gapped)
         # But not in a slot whose owner may have gone on without us: it would undo later writes.
-        self._sender.tail.pop(set(range(SLOTS)) - slots)
+        self._sender.tail.pop(set(range(SLOTS)) - saved.keys())
 
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
         """Restore the index of the entries on disk, in these slots. Call this before anything is
@@ -429,9 +454,9 @@ def locks_in(data: bytes) -> bytes:
 
 def holding_in(data: bytes) -> Holding:
     """The slots of a saved index, and the map under which they were held."""
-    encoded, incarnation, slots, stop, entries = _early(data, "holding")
+    encoded, incarnation, slots, entries = _early(data, "holding")
     held, owned, incomplete = map(frozenset, slots)
-    return Holding(decode_map(encoded), incarnation, held, owned, incomplete, stop, entries)
+    return Holding(decode_map(encoded), incarnation, held, owned, incomplete, entries)
 
 
 def _unsettled_in(data: bytes, wall_offset_s: float) -> Unsettled:
@@ -505,7 +530,7 @@ def restore(
 def _plain_holding(holding: Holding) -> tuple[object, ...]:
     slots = holding.slots, holding.owned, holding.incomplete
     plain = list(map(sorted, slots))
-    return encode_map(holding.map), holding.incarnation, plain, holding.stop, holding.entries
+    return encode_map(holding.map), holding.incarnation, plain, holding.entries
 
 
 def _plain_unsettled(unsettled: Unsettled, wall_offset_s: float) -> tuple[object, ...]:

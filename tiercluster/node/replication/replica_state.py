@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from tiercluster.cluster.protocol.messages import PRIOR_S
 from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, ring_of
@@ -100,8 +100,9 @@ class ReplicaState:
         me = new.member(self._node)
         if me is None or not (me.serves or me.fills) or me.process != self._token:
             return self._drop_all()
-        signature, has_gap = _signature(new), not new.follows(old)
-        if me.incarnation != self.incarnation:
+        signature = _signature(new)
+        has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))
+        if is_new := me.incarnation != self.incarnation:
             self._drop_all()
             self.incarnation = me.incarnation
         elif signature == self._signature and not has_gap:
@@ -111,24 +112,30 @@ class ReplicaState:
         # Members that were filling together with this node cannot be counted on for what it lacks.
         was_filling = any(m.fills and m.id == self._node for m in old.members)
         sources = {m.incarnation for m in old.members if not (was_filling and m.fills)}
-        lost = self._lost_slots(before, sources)
+        lost = self._lost_slots(before, sources, has_gap, old.copies)
+        if is_new and me.serves and new.copies > 1 and new.founded not in ("", me.incarnation):
+            # Nobody was left to fill this node.
+            lost = [slot for slot, kept_by in enumerate(self.table) if kept_by[0] == self._node]
         self._compare(before, has_gap, old)
         self.count_lost(lost)
         return True
 
-    def resume(self, held_under: TierMap, saved: set[int], incomplete: Iterable[int]) -> None:
-        """Go on from the last map of an earlier process, of whose slots this one has the ``saved``.
-        That map must name this incarnation; call `use_map` next."""
+    def resume(
+        self, held_under: TierMap, saved: Mapping[int, int], incomplete: Iterable[int]
+    ) -> None:
+        """Go on from the last map of an earlier incarnation. ``saved``: those of its slots that
+        this one has, with their floors. The map must name this incarnation; call `use_map` next."""
         me = held_under.member(self._node)
         assert me is not None
         self._map, self.incarnation, self._signature = held_under, me.incarnation, None
         self.table, self.era = holders(held_under), self.era + 1
         for slot, kept_by in enumerate(self.table):
             if self._node in kept_by:
-                self.floors[slot], self._had[slot] = 0, slot in saved
+                self.floors[slot] = saved.get(slot, 0)
+                self._had[slot] |= slot in saved
                 self._forget_writes(slot)
         held = {slot for slot, floor in enumerate(self.floors) if floor != NOBODYS}
-        self._completeness.lose(held - saved.difference(incomplete))
+        self._completeness.lose(held - (saved.keys() - incomplete))
 
     def count_lost(self, slots: Iterable[int]) -> None:
         """The last other node that may have had all entries of these slots has gone."""
@@ -142,35 +149,42 @@ class ReplicaState:
         # 3. B's refill makes the slot complete with what they have, and nobody would be told.
         self.count_lost(filter(self._completeness.lacks_for_good, slots))
 
-    def _lost_slots(self, before: Choices, incarnations: set[str]) -> list[int]:
+    def _lost_slots(
+        self, before: Choices, incarnations: set[str], has_gap: bool, copies: int
+    ) -> list[int]:
         """The slots that this node lacks entries of, and whose other holders have all gone with
-        theirs. Only the owner counts a slot that it did not hold."""
+        theirs. Only the owner counts a slot that it did not hold, and nobody the only copy that the
+        settings allow."""
         lost = []
         stayed = {m.id for m in self._map.members if m.incarnation in incarnations}
         for slot, was in enumerate(before):
             kept_by = self.table[slot]
             if self._node in was:
-                lacks = slot in self._completeness.incomplete and self._node in kept_by
+                is_void = has_gap and was[0] != self._node
+                lacks = (is_void or slot in self._completeness.incomplete) and self._node in kept_by
             else:
                 lacks = kept_by[:1] == (self._node,)
-            if lacks and len(was) > 1 and stayed.intersection(was, kept_by) <= {self._node}:
+            is_second_fault = len(was) > (copies == 1)
+            if lacks and is_second_fault and stayed.intersection(was, kept_by) <= {self._node}:
                 lost.append(slot)
         return lost
 
     def _drop_all(self) -> bool:
-        had_any = self.incarnation != ""
+        if not self.incarnation:
+            return False
         self.incarnation, self._signature = "", None
         self.table = ((),) * SLOTS
         self.floors = [NOBODYS] * SLOTS
         self._completeness.complete(range(SLOTS))
-        return had_any
+        return True
 
     def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
         """Start and stop keeping slots. ``has_gap``: this node has skipped maps, under which
-        another node may have owned the slots that it replicates."""
+        it may not have held the slots that it replicates."""
         if self.table is before and not has_gap:
             return
         node, floors, era = self._node, self.floors, self.era + 1
+        has_skipped = not self._map.follows(old)
         for slot, kept_by in enumerate(self.table):
             if kept_by == before[slot] and not has_gap:
                 continue
@@ -187,9 +201,12 @@ class ReplicaState:
             # An owner can ignore them: nobody else served before this node had confirmed the map
             # that says so. An incomplete slot stays so with a new owner.
             stayed = [holder for holder in kept_by if holder in was]
-            if node not in was or (has_gap and not (is_owner and was[0] == node)):
+            is_void = has_gap and not (is_owner and was[:1] == (node,))
+            # A new owner's tail is good only for a change that both have seen.
+            is_void |= has_skipped and kept_by[0] not in (node, *was[:1])
+            if node not in was or is_void:
                 self.era = era
-                others_may_have = bool(was and kept_by[1:] if has_gap else stayed)
+                others_may_have = bool(was and kept_by[1:] if has_skipped else stayed)
                 self._begin(slot, is_complete=is_owner and not others_may_have)
             elif kept_by[0] not in was and node != _source(stayed, slot, was[0], old):
                 # The new owner was apart from the old one. It has no tail that would make the

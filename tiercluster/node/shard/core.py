@@ -387,12 +387,15 @@ class ShardCore:
         """Tiers, members, slots; then everything that follows from a change of slots."""
         old, new = self.view.map, state.map
         me = new.member(self._settings.id)
+        is_resumed = old.is_stopped and not new.is_stopped
+        if is_resumed and self.engine.store.is_sealed and not self.engine.shutdown.is_begun:
+            self.engine.shutdown.unseal()
         # A disk counts for the slots that its node owned to the end, and nobody else can serve them
         # until this node confirms a newer map, or is out. So a sealed store confirms none.
         if self.engine.store.is_sealed and me is not None and me.serves and not new.is_stopped:
             return
         if me is not None and me.incarnation == self._ownership.incarnation:
-            self._seal_if_over(me, old, new)
+            self._seal_if_over(me, new)
         self._outbox.append(LinkPeers(new))
         self.engine.use_map(state, now)
         self._heartbeats.update_members(now)
@@ -409,11 +412,11 @@ class ShardCore:
         if new.version != old.version:
             self._subscribers.push_change(now)
 
-    def _seal_if_over(self, me: Member, old: TierMap, new: TierMap) -> None:
-        """Seal the store of a stopping node, before a map takes its slots."""
-        if me.stopping and new.is_stopped:
-            self.engine.seal(new.stop.since if new.stop.since == old.version + 1 else 0)
-        elif self._heartbeats.hands_over and (me.handed_over or me.state is not NodeState.UP):
+    def _seal_if_over(self, me: Member, new: TierMap) -> None:
+        """Seal the store before a map takes its slots, if this node stops or seems to have."""
+        is_awaited = me.disk_of == self.engine.replica_state.incarnation != ""
+        has_left = self._heartbeats.hands_over and (me.handed_over or me.state is not NodeState.UP)
+        if has_left or (new.is_stopped and (me.stopping or is_awaited)):
             self.engine.seal()
 
     # --- whether this node serves -----------------------------------------------------------------

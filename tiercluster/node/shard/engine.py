@@ -166,8 +166,6 @@ class ShardEngine:
         from `SlotOwnership`; ``changed``: the set of owned slots may have changed."""
         tier_map, replica_state = self.view.map, self.replica_state
         self.receiver.use_map(now)
-        if tier_map.is_stopped and not self.store.is_sealed:
-            self._count_unsaved()
         holds_nothing = self.store.is_sealed or tier_map.is_stopped
         is_new_table = replica_state.use_map(TierMap() if holds_nothing else tier_map)
         replica_state.note_time(now)
@@ -185,15 +183,6 @@ class ShardEngine:
         if is_new_table:
             self._refill.stop()
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
-
-    def _count_unsaved(self) -> None:
-        """A stopped map may await a disk that this process has not closed: it was cut off, and the
-        others took it for stopped. It joins again empty, and no other node knows what that cost."""
-        me, state = self.view.me, self.replica_state
-        if me is not None and me.disk_of == state.incarnation != "":
-            whole = {m.id for m in self.view.map.members if m.disk_of and not m.filling}
-            table = enumerate(state.table)
-            state.count_lost(slot for slot, held in table if whole.intersection(held) == {me.id})
 
     def suspend(self, nodes: frozenset[str]) -> None:
         """In a minority: go on without these replicas, and without what only they have."""
@@ -256,12 +245,11 @@ class ShardEngine:
         if self.tiering.held_writers or not isinstance(answer, ColdBlocks):  # a read frees nothing
             self.tiering.rebalance(now)
 
-    def seal(self, stop: int = 0) -> None:
-        """Keep what this node holds for its next process, and accept no more changes. ``stop``: the
-        next version of the map, if the cluster stops in it."""
+    def seal(self) -> None:
+        """Keep what this node holds for its next incarnation, and accept no more changes."""
         if not self.store.is_sealed:
             incarnation, unsettled = self.replica_state.incarnation, self.sender.unsettled()
-            self.shutdown.seal(self.view.map, incarnation, unsettled, stop)
+            self.shutdown.seal(self.view.map, incarnation, unsettled)
             self._refill.stop()
 
     def begin_stop(self, now: float, grace_s: float) -> None:

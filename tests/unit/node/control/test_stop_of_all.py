@@ -250,3 +250,18 @@ def test_the_last_member_is_awaited_if_it_stopped_without_a_quorum(is_running: b
     assert bool(world.of(AwaitDisks)) is not is_running
     assert ("n3" in world.state.map.awaited) is not is_running
     assert member(world.state, "n1").state is NodeState.UP
+
+
+def test_new_members_do_not_make_the_few_many() -> None:
+    world = World(state=after(stopped(running()), join("n4")), cold=DISK)
+    world.others = ["n4"]
+    world.run(SETTINGS.start_wait_s + 1.0)
+    assert world.state.map.awaited == ("n2", "n3")
+
+
+def test_the_last_member_is_awaited_if_a_stop_and_a_crash_took_its_quorum() -> None:
+    world = World(state=after(running(), command(NodeStopped, "n1")))
+    world.commit(back("n2", has_disk=False))
+    world.others = ["n2"]
+    world.run(3.0)
+    assert "n3" in world.state.map.awaited

@@ -6,6 +6,8 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from tests.unit.node.fake_cold import FakeCold
 from tests.unit.node.replicas_world import TABLE, World, replicated
 from tests.unit.node.shard_world import key, put, settings
@@ -24,9 +26,11 @@ from tiercluster.node.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.effects import ToControl
 from tiercluster.node.maintenance.restart import holding_in
 from tiercluster.node.messages import HandOver, PingReceived, StopServing, UseMap, Withhold
+from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Requested, Started, TurnBegan
 from tiercluster.tiermap import (
+    AwaitDisks,
     Command,
     CopiesApart,
     HandedOver,
@@ -231,7 +235,7 @@ def test_while_the_store_is_closed_nothing_is_confirmed() -> None:
     world.run(2)
     assert world.core.is_stopped
     committed.stop("n3", "n2", "n1")
-    assert found_after_a_start(committed, world.disk, name) is None
+    assert found_after_a_start(committed, world.disk, name) == b"old"
 
 
 def test_a_copy_that_its_owner_changed_during_the_stop_is_not_adopted() -> None:
@@ -261,6 +265,64 @@ def test_nor_is_such_a_copy_sent_to_the_replicas_because_it_was_unsettled() -> N
     committed.join("n2", "again2#1", "i2")
     sent = [one for _, one in started(committed, world.disk).sent if isinstance(one, Replicate)]
     assert not any(message.keys for message in sent)
+
+
+@pytest.mark.parametrize(("is_filled", "found"), [(False, b"old"), (True, None)])
+def test_a_copy_on_disk_outlives_its_owner_unless_that_has_served_again(
+    is_filled: bool, found: bytes | None
+) -> None:
+    committed = Committed()
+    world = Shutdown(committed)
+    name = a_key(committed.map, "n3", "n1")
+    world.told(1, name, 5, b"old")
+    world.step(StopServing(5.0))
+    world.run(200)
+    known = committed.join("n3", "i3b", "i3").version
+    if is_filled:
+        committed.commit(NodeFilled, node="n3", incarnation="i3b", known=known)
+    committed.commit(NodeStopped, node="n3", incarnation="i3b")
+    committed.stop("n2", "n1")
+    assert found_after_a_start(committed, world.disk, name) == found
+
+
+def test_a_node_that_was_taken_for_stopped_keeps_what_it_has_in_memory() -> None:
+    committed = Committed()
+    world = Shutdown(committed)
+    name = a_key(committed.map, "n1", "n2")
+    world.begin(1, put(name, b"mine"), b"mine")
+    world.confirm()
+    committed.stop("n2", "n3")
+    world.use(committed.commit(AwaitDisks, known=committed.map.version))
+    world.use(committed.join("n1", "boot#2", "boot#1", keep=True))
+    world.use(committed.commit(ResumeCluster, since=committed.map.stop.since))
+    assert world.core.engine.store.held == 1
+    assert world.core.engine.replica_state.floors[slot_of(name)] == 0
+    assert not world.core.engine.store.is_sealed
+
+
+@pytest.mark.parametrize("is_displaced", [False, True])
+def test_a_replica_that_skips_a_hand_over_keeps_the_slot_or_counts_it(is_displaced: bool) -> None:
+    committed, state = Committed(), ReplicaState("n1", "boot")
+    state.use_map(committed.map)
+    slots = tuple(slot for slot, kept_by in enumerate(state.table) if kept_by == ("n3", "n1"))
+    state.filled("n3", slots)
+    if is_displaced:
+        committed.commit(CopiesApart, "n2", node="n1", incarnation="boot#1", by_incarnation="i2")
+    known = committed.map.version
+    committed.commit(HandedOver, node="n3", incarnation="i3", known=known, stops=True)
+    committed.stop("n3")
+    state.use_map(committed.map)
+    assert (state.floors[slots[0]] > 0, state.slots_lost) == (
+        is_displaced,
+        len(slots) * is_displaced,
+    )
+
+
+def test_a_node_that_finds_nobody_to_fill_it_counts_its_slots_as_lost() -> None:
+    committed, state = Committed(), ReplicaState("n1", "again")
+    committed.stop("n2", "n3")
+    state.use_map(committed.join("n1", "again#1", "boot#1"))
+    assert state.slots_lost == state.kept > 0
 
 
 def test_pings_tell_a_stopping_node_how_many_slots_a_member_lacks() -> None:

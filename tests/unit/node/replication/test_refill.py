@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
 
 from tests.unit.node.engines_world import Cluster
 from tests.unit.node.shard_world import key, noise
 from tiercluster.cluster.protocol.messages import DeletePrefix, Kind, Status
-from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.entries import tiering
 from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.messages import DrainDone
@@ -21,7 +18,6 @@ from tiercluster.tiermap import (
     STOPPED,
     TIERS,
     AdminState,
-    ClusterStop,
     Health,
     NodeState,
     Tier,
@@ -416,26 +412,3 @@ def test_an_owner_gets_back_a_write_that_it_lost_before_its_replica_had_it() -> 
     cluster.settle()
     assert cluster.answers[written][0] is Status.OK
     assert (cluster.lacking({name: b"new"}), cluster.incomplete) == ([], {})
-
-
-@pytest.mark.parametrize(("replicas", "is_awaited"), [(1, True), (2, True), (1, False)])
-def test_a_node_that_was_taken_for_stopped_counts_the_slots_that_only_it_had(
-    replicas: int, is_awaited: bool
-) -> None:
-    cluster = Cluster(replicas=replicas)
-    only_here = cluster["n1"].shard.replica_state.table.count(("n1",))
-    members = tuple(replace(m, disk_of=m.incarnation) for m in cluster.map.members)
-    cluster.map = replace(cluster.map, members=members, stop=ClusterStop(cluster.map.version + 1))
-    for _ in range(2):
-        cluster.change("n1", disk_of="n1#1" * is_awaited)
-    assert cluster["n1"].counter("slots_lost") == only_here * is_awaited
-
-
-@pytest.mark.parametrize("others_fill", [True, False])
-def test_replicas_that_still_fill_do_not_save_the_slots_of_such_a_node(others_fill: bool) -> None:
-    cluster = Cluster()
-    for node in ("n2", "n3"):
-        cluster.change(node, filling=others_fill)
-    cluster.map = replace(cluster.map, stop=ClusterStop(cluster.map.version + 1))
-    cluster.use(tuple(replace(m, disk_of=m.incarnation) for m in cluster.map.members), True)
-    assert cluster["n1"].counter("slots_lost") == SLOTS * others_fill
