@@ -17,10 +17,10 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import Annotated
+from typing import Annotated, Generic, TypeVar, cast
 
 from tiercluster.codec import Range, Size
 
@@ -50,6 +50,8 @@ LEAP = 10_000  # versions, at a recovery: more than the lost voters can have dec
 CLUSTER = "cluster"  # in place of a node, in the events of a stop and a start of all
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
 REMOVED_BY_FORCE = "removed while UP"  # so begins the reason of one that may have had a lease
+
+T = TypeVar("T")
 
 _NODE_ID = re.compile(rf"[A-Za-z0-9][A-Za-z0-9._-]{{0,{MAX_NODE_ID_CHARS - 1}}}", re.ASCII)
 _DOMAIN = re.compile(rf"[A-Za-z0-9._-]{{0,{MAX_ID_BYTES}}}", re.ASCII)
@@ -472,7 +474,21 @@ class History:
         return is_later and not other.gives_way_to(self)
 
 
-@dataclass(frozen=True, slots=True)
+class _Kept(Generic[T]):
+    """A property that each map computes once. Before Python 3.12, `functools.cached_property` takes
+    a lock, which a client's forked child may inherit in the locked state."""
+
+    def __init__(self, compute: Callable[[TierMap], T]) -> None:
+        self._compute, self.__doc__ = compute, compute.__doc__
+
+    def __get__(self, tier_map: TierMap | None, owner: type) -> T:
+        if tier_map is None:
+            return cast(T, self)
+        value = vars(tier_map)[self._compute.__name__] = self._compute(tier_map)
+        return value
+
+
+@dataclass(frozen=True)  # no slots, for `_Kept`
 class TierMap:
     """The state that the cluster has agreed on, at one version.
 
@@ -516,7 +532,7 @@ class TierMap:
     def is_stopped(self) -> bool:
         return self.stop.since > 0
 
-    @property
+    @_Kept
     def up(self) -> tuple[Member, ...]:
         return tuple([m for m in self.members if m.state is NodeState.UP])
 
@@ -539,7 +555,7 @@ class TierMap:
         names = listed(self.awaited, 5)
         return "the cluster is starting" + (f", and waits for {names}" if names else "")
 
-    @property
+    @_Kept
     def copies(self) -> int:
         """How many nodes hold each entry, including its owner. It is one in a cluster of fewer than
         three: one node of two cannot know whether it is the only one left."""
@@ -551,19 +567,19 @@ class TierMap:
         """Whether another member may have, or have had, a copy of an entry."""
         return len(self.members) > 1
 
-    @property
+    @_Kept
     def is_replicating(self) -> bool:
         """Whether slots may have replicas now. Without others, a slot has those to which it is
         about to move."""
         is_moving = bool(self.old_ring) or any(m.fills or m.is_leaving for m in self.members)
         return self.copies > 1 or is_moving
 
-    @property
+    @_Kept
     def present(self) -> tuple[Member, ...]:
         """The members that have not LEFT, UP or not."""
         return tuple([m for m in self.members if m.state is not NodeState.LEFT])
 
-    @property
+    @_Kept
     def voters(self) -> tuple[Member, ...]:
         """The voting members, UP or not. Excludes configured voters that never joined."""
         return tuple([m for m in self.members if m.votes])
@@ -578,7 +594,7 @@ class TierMap:
         """Whether the member has shown that it can vote after `voter_change`."""
         return member.state is NodeState.UP and member.incarnation in self.voter_change.ready
 
-    @property
+    @_Kept
     def raft_voters(self) -> Voters:
         """All that Raft counts, joined or not. Empty until a voter has joined, and on etcd."""
         if not self.voters_since and not self.first_voters:
@@ -587,7 +603,7 @@ class TierMap:
             sorted((dict(self.first_voters) | {m.id: m.raft for m in self.voters}).items())
         )
 
-    @property
+    @_Kept
     def observers(self) -> tuple[str, ...]:
         """The nodes that grant leases and report silent members, UP or not: the voters, or on etcd
         a few members in their place. All members, in a map that names neither."""
@@ -595,12 +611,12 @@ class TierMap:
         named = voters or [m.id for m in self.members if m.votes or m.observes]
         return tuple(named or [m.id for m in self.present])
 
-    @property
+    @_Kept
     def serving(self) -> tuple[Member, ...]:
         """The members that may own keys."""
         return tuple([m for m in self.members if m.serves])
 
-    @property
+    @_Kept
     def new_ring(self) -> Places:
         """The members that have not LEFT, with their weights and, if there are copies to spread,
         their domains. Keys are placed among them as soon as all have received their entries."""
@@ -620,7 +636,7 @@ class TierMap:
     def history(self) -> History:
         return History(self.recovered_in, self.recovery, self.version)
 
-    @property
+    @_Kept
     def is_on_etcd(self) -> bool:
         """Whether the map is kept in etcd: no majority of members is needed to change it."""
         return any(m.raft == ON_ETCD for m in self.members)
@@ -646,10 +662,11 @@ class TierMap:
         return was is not None and was.serves and 0 < self.displaced_in <= earlier.version
 
     def member(self, node: str) -> Member | None:
-        for member in self.members:
-            if member.id == node:
-                return member
-        return None
+        return self._by_id.get(node)
+
+    @_Kept
+    def _by_id(self) -> dict[str, Member]:
+        return {m.id: m for m in self.members}
 
     def record(self, ref: TierRef) -> TierRecord | None:
         member = self.member(ref.node)

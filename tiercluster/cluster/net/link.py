@@ -232,7 +232,7 @@ class Link:
 
     def read_monitor(self, now: float) -> bool:
         """Process the events of the connection; True if there were any."""
-        seen = list(_events(self.monitor))
+        seen = list(_events(self.monitor)) if is_readable(self.monitor) else []
         for event in seen:
             self._note(event, now)
         keys_in_doubt = not self.is_up and not DOUBTFUL.isdisjoint(seen)

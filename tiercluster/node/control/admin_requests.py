@@ -160,7 +160,7 @@ class AdminRequests:
 
     def _late_probes(self, now: float) -> list[AdminAnswer]:
         late: list[AdminAnswer] = []
-        for tier in TIERS:
+        for tier in filter(self._probes.get, TIERS):
             report = _report(tier, False, "timeout", "the probe was not answered", PROBE_S)
             late += self._give_up_probes(tier, now, report)
         return late

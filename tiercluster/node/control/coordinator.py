@@ -148,7 +148,9 @@ class Coordinator:
     def _consensus_report(self) -> ConsensusReport:
         report = self._consensus.report(self.counters["digest_mismatches"])
         note = self._next_voters.obstacle(self._state.map) or report.note
-        return replace(report, note=note, latched=self._tiers.prober.latched)
+        latched = self._tiers.prober.latched
+        is_same = (note, latched) == (report.note, report.latched)  # `replace` is slow
+        return report if is_same else replace(report, note=note, latched=latched)
 
     # --- events ---------------------------------------------------------------------------------
 

@@ -192,9 +192,9 @@ class SlowTiers:
         self._forget(tier_map)
         found: list[Slow] = []
         for tier in TIERS:
-            works = (self._judge_work(tier_map, tier, at, now) for at in range(len(WORK)))
-            slow = [work for work in works if work is not None]
-            found += sorted(slow, key=lambda s: s.mine.p95_s / s.bar_s)[-1:]
+            works = [self._judge_work(tier_map, tier, at, now) for at in range(len(WORK))]
+            if slow := [work for work in works if work is not None]:
+                found += sorted(slow, key=lambda s: s.mine.p95_s / s.bar_s)[-1:]
         return found
 
     def _bar_s(self, tier_map: TierMap, tier: Tier, now: float) -> float:

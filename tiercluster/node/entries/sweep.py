@@ -58,6 +58,8 @@ class ExpirySweep:
         slot = self._slot = (self._slot + (not self._unswept)) % SLOTS
         rows = store.directory.rows[slot]
         self._unswept = self._unswept or list(rows)
+        if not self._unswept:
+            return 0
         keys, self._unswept[-SWEPT_KEYS:] = self._unswept[-SWEPT_KEYS:], ()
         generation = store.tier_health.generation(HOT)
         current = store.current_rows(keys, [slot] * len(keys), now, generation)
