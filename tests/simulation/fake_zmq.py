@@ -13,6 +13,7 @@ from .network import Connection, Host, Network
 
 CLIENT_TIMEOUT_S = 0.3  # HEARTBEAT_TIMEOUT_MS of cluster/net/link.py
 _AGAIN = zmq.Again()  # one for all: making it takes long
+_SNDMORE, _STATE, _POLLIN = int(zmq.SNDMORE), int(zmq.EVENTS), int(zmq.POLLIN)  # enums are slow
 _EVENTS = {
     "up": zmq.EVENT_HANDSHAKE_SUCCEEDED,
     "lost": zmq.EVENT_DISCONNECTED,
@@ -51,8 +52,8 @@ class FakeSocket:
         return self._rest.popleft()
 
     def get(self, option: int) -> int:
-        if option == zmq.EVENTS:
-            return zmq.POLLIN if self.waiting or self._rest else 0
+        if option == _STATE:
+            return _POLLIN if self.waiting or self._rest else 0
         assert option == zmq.RCVMORE
         return len(self._rest)
 
@@ -96,7 +97,7 @@ class FakeDealer(FakeSocket):
 
     def send(self, frame: bytes, flags: int = 0) -> None:
         frames, self._begun = [*self._begun, frame], []
-        if not flags & zmq.SNDMORE:
+        if not flags & _SNDMORE:
             self.send_multipart(frames, flags)
         elif self._connection is None or not self._connection.is_up:
             raise _AGAIN.with_traceback(None)

@@ -27,8 +27,9 @@ Judge = Callable[[int], None]  # receives the place (`node/tiers/entry.py`) that
 
 
 def counters(node: SimNode) -> dict[str, int]:
-    """The counters of its status."""
-    return dict(_engine(node).counters())
+    """The counters of its status about lost entries and about replicas."""
+    engine = _engine(node)
+    return dict(engine.receiver.counters(), **engine.store.left)
 
 
 def uses_all_tiers(node: SimNode) -> bool:
@@ -73,7 +74,9 @@ def visible(node: SimNode, key: bytes) -> Found | None:
         if not store.is_visible(entry.key, slot, now):
             return None
         return Found(entry.version, entry.flags, entry.expires, entry.value, HOT)
-    address, expires = store.packed.index.find(key, slot) or (0, now)
+    if (row := store.packed.index.find(key, slot)) is None:
+        return None
+    address, expires = row
     place, serial, _ = store.packed.locate(address)
     if expires <= now or place == GONE or store.tier_health.live[place] == NOT_LIVE:
         return None

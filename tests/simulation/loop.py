@@ -40,11 +40,16 @@ class Loop:
 
     def at(self, when: float, action: Callable[..., object], *args: Any) -> None:
         """Call ``action(*args)`` at ``when`` (virtual seconds), or now if that is past."""
-        self._count += 1
-        heapq.heappush(self._events, (max(when, self.now), self._count, action, args))
+        self._add(when, action, args)
 
     def after(self, delay_s: float, action: Callable[..., object], *args: Any) -> None:
-        self.at(self.now + delay_s, action, *args)
+        self._add(self.now + delay_s, action, args)
+
+    def _add(self, when: float, action: Callable[..., object], args: tuple[Any, ...]) -> None:
+        if when < self.now:  # `max` takes as long as all the rest
+            when = self.now
+        self._count += 1
+        heapq.heappush(self._events, (when, self._count, action, args))
 
     def note(self, who: str, what: str) -> None:
         self.trace.note(self.now, who, what)
