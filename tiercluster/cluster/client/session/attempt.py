@@ -24,6 +24,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from itertools import count
 from typing import NamedTuple, assert_never
 
 from tiercluster.cluster.errors import (
@@ -56,6 +57,7 @@ RESERVE_PER_S = 0.5  # refills the reserve, however few calls there are
 MAX_SAVED = 100.0  # the most retries saved up: those of a thousand calls
 POLL_S = 0.02
 
+_NUMBERS = count(1)  # unlike an `id`, a number does not pass to a later call
 _NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.SHED})  # by the node asked last
 
 Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
@@ -73,6 +75,7 @@ class Attempt:
         "began",
         "deadline",
         "error",
+        "number",
         "operation",
         "rerouted",
         "retries",
@@ -93,6 +96,7 @@ class Attempt:
         """``jitter`` draws from 0 to 1; ``parts``: the keys to ask for, None: all; ``budget``: that
         of the session, None: one for this call alone; ``calls``: how many the session has made so
         far."""
+        self.number = next(_NUMBERS)
         self.operation = operation
         self.began = began
         self.deadline = deadline

@@ -611,7 +611,7 @@ class Session:
     def _outage_error(self, attempt: Attempt, now: float) -> TierclusterError | None:
         """The error to fail with at once, if earlier calls have waited in vain for all members that
         this one needs."""
-        absent, call = self.members.absent(attempt), id(attempt)
+        absent, call = self.members.absent(attempt), attempt.number
         self._step_at = min(self._step_at, now + PROBE_S)
         should_fail = self._outages.should_fail_fast
         if not absent or not all(should_fail(who, call, attempt.began, now) for who in absent):

@@ -19,7 +19,7 @@ class FakeConnection:
         self.epoch, self.is_up, self.is_ready, self.cluster = 1, True, True, "c"
         self.offset_ms: float | None = 0.0
         self.silent_since = self.greeted_at = self.failed_at = 0.0
-        self.refusal = None
+        self.refusal, self.objection, self.is_searching = None, "", False
         self.takes = True
         self.answers: Callable[[Request], list[list[bytes]]] = lambda request: []
         self.sent: list[Request] = []

@@ -6,6 +6,7 @@ from typing import Any, cast
 
 import pytest
 
+from tiercluster.cluster.client.session.members import PROBE_EVERY_S
 from tiercluster.cluster.client.session.operations import IncrOp, MapOp
 from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.protocol.codec import encode_reply
@@ -135,3 +136,20 @@ def test_while_a_member_refuses_calls_the_others_are_asked_for_the_map(status: S
         session.end(attempt)
         kinds = [request.kind for link in links.values() for request in link.sent]
         assert kinds == [Kind.SUBSCRIBE] * asked
+
+
+def test_no_call_inherits_the_turn_to_wait_for_an_absent_member() -> None:
+    """Python gives the address of a call that has ended to a later one."""
+    link = FakeConnection("n1", "a:1")
+    link.is_up = link.is_ready = False
+    session = connected(Router(OLD), link)
+
+    def waits(now: float) -> bool:
+        attempt = session.begin(incr(), now, now + 1.0)
+        session.end(attempt)
+        return not attempt.is_done
+
+    in_vain = session.begin(incr(), 10.0, 11.0)
+    session.pump(11.0)
+    session.end(in_vain)
+    assert [waits(11.0 + PROBE_EVERY_S) for _ in range(20)] == [True] + [False] * 19
