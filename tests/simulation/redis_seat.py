@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import hiredis
@@ -20,6 +21,7 @@ from tiercluster.node.redis.port import RedisPort, Serve
 from tiercluster.node.redis.resp import encode_each
 from tiercluster.node.redis.state import ServerState
 
+from .fake_stream import FakeStream
 from .fake_zmq import FakeContext
 from .loop import Loop
 from .network import Network
@@ -54,7 +56,9 @@ class RedisSeat:
     ) -> None:
         self._node, self._loop, self._wake = node, loop, wake
         context: Any = FakeContext(network, node, wake)  # its sockets wake the thread by themselves
-        session = Session(context, (node.settings.listen,), None, opened=lambda link: None)
+        connect: Any = partial(FakeStream, context)
+        seeds = (node.settings.listen,)
+        session = Session(context, seeds, None, opened=lambda link: None, connect=connect)
         session.client = f"{node.name}-{node.boot:<8}".encode()[:8]
         self.port = RedisPort(
             ServerState(node.name, node.wall), serve, session, node.clock, Counter()
