@@ -33,7 +33,14 @@ class Patience:
         self._stalled_until = float("-inf")
 
     def silence_ended(self, silence_s: float, now: float) -> None:
-        """A member was heard again after ``silence_s``."""
+        """A member was heard again after ``silence_s``. One that no patience would have bridged was
+        an outage, which counts once for all members that were behind it."""
+        if silence_s > LONGEST * self._usual_s:
+            self.stalled(silence_s, now)
+        else:
+            self._count(silence_s, now)
+
+    def _count(self, silence_s: float, now: float) -> None:
         lately_s = self._longest_lately_s(now)
         silence_s = min(silence_s, 2 * max(lately_s, self._least_s))
         self._longest_s, self._at = max(silence_s, lately_s), now
@@ -42,7 +49,7 @@ class Patience:
         """A worker of this node stalled for this long. Overlapping stalls count once."""
         if now - stalled_s / 2 > self._stalled_until:
             self._stalled_until = now
-            self.silence_ended(stalled_s, now)
+            self._count(stalled_s, now)
 
     def _longest_lately_s(self, now: float) -> float:
         return float(self._longest_s * 0.5 ** ((now - self._at) / HALVED_S))

@@ -35,3 +35,11 @@ def test_old_silences_are_forgotten() -> None:
     patience = patience_after(*[0.9] * 6)
     assert patience.factor(106.0) > 3.0
     assert patience.factor(160.0) == 1.0
+
+
+def test_the_end_of_a_partition_counts_once_however_many_members_were_behind_it() -> None:
+    """Otherwise the next failover, up to minutes later, takes eight times as long."""
+    patience = patience_after(0.1)
+    for member in range(32):
+        patience.silence_ended(600.0, 700.0 + member / 10)
+    assert patience.factor(704.0) == 1.0
