@@ -340,10 +340,12 @@ class Welcome(Result):
 
 @message
 class MapUpdate(Result):
-    """A snapshot, or the difference from ``base`` (0: snapshot)."""
+    """A snapshot, or the difference from ``base`` (0: snapshot). ``is_alone``, in the answer to a
+    Subscribe: the member is in a minority, so others may have a newer map."""
 
     base: int
     data: bytes
+    is_alone: bool = False
 
 
 @message

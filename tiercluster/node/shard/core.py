@@ -257,7 +257,7 @@ class ShardCore:
             case Route.HEARTBEATS:
                 self._answer_peer(origin, request, now)
             case Route.SUBSCRIBERS:
-                self._subscribers.subscribe(origin, request, now)
+                self._subscribers.subscribe(origin, request, self._is_alone(now), now)
             case Route.NEAR_CACHE if request.kind is Kind.NEAR_LEASE:
                 self._requests.renew_near(origin, request, now)
             case Route.NEAR_CACHE:
@@ -449,9 +449,11 @@ class ShardCore:
         settling = "" if self._ownership.is_settled else ", settling"
         return state is not LeaseState.WAITING, f"lease {state.value}{settling}"
 
+    def _is_alone(self, now: float) -> bool:
+        return self._gate.open and self._lease.state(now) is LeaseState.MINORITY
+
     def _serving_report(self, now: float) -> ServingChanged:
-        is_alone = self._gate.open and self._lease.state(now) is LeaseState.MINORITY
-        return ServingChanged(*self.serving_state(now), self.view.version, is_alone)
+        return ServingChanged(*self.serving_state(now), self.view.version, self._is_alone(now))
 
     def status(self, now: float) -> Result:
         """The answer to STATUS."""

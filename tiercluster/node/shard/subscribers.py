@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from dataclasses import replace
 from itertools import dropwhile
 
 from tiercluster.cluster.protocol.messages import (
@@ -35,7 +36,7 @@ class Subscribers:
         self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
         self.refused = 0
 
-    def subscribe(self, origin: Origin, request: Request, now: float) -> None:
+    def subscribe(self, origin: Origin, request: Request, is_alone: bool, now: float) -> None:
         """Send the map to this connection, and every change from now on. A follower first gets the
         changes that it has missed: a node that skips a map must drop its replicas. If they are too
         many, the answer is the newest change, which shows the follower that it must ask again."""
@@ -48,7 +49,7 @@ class Subscribers:
         answer = missed[-1] if len(missed) > REPLAYED_CHANGES else self._replies.whole_map()
         if args.digest and args.digest == self._view.map.digest:
             answer = MapUpdate(self._view.version, b"")
-        self._replies.send(origin, Status.OK, answer, b"", now)
+        self._replies.send(origin, Status.OK, replace(answer, is_alone=is_alone), b"", now)
 
     def _changes_since(self, version: int) -> list[MapUpdate]:
         """The map changes after ``version``; empty if the first one is no longer kept."""

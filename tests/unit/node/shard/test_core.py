@@ -192,6 +192,19 @@ def test_that_the_keys_had_moved_is_said_once() -> None:
     assert world.replies[b"new", 8].status is Status.OK
 
 
+def test_a_node_in_a_minority_tells_its_subscribers() -> None:
+    n3 = Member("n3", "a:3", incarnation="y")
+    three = replace(WITH_N2, version=3, ring_version=3, members=(*WITH_N2.members, n3), replicas=2)
+    world, said = CoreWorld(three, "serve"), []
+    for rid in range(1, 14):
+        world.step(Requested(b"c", Request(Kind.SUBSCRIBE, rid, 0, 0, CLIENT, False, Subscribe(0))))
+        update = world.replies[b"c", rid].fields
+        assert isinstance(update, MapUpdate)
+        said.append(update.is_alone)
+        world.pass_by(0.1)
+    assert (said[0], said[-1]) == (False, True)
+
+
 def test_in_a_minority_the_audit_of_a_peer_is_refused() -> None:
     """It would take its copies for stale; a client is answered."""
     n3 = Member("n3", "a:3", incarnation="y")

@@ -6,9 +6,12 @@ Times are monotonic seconds.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
+from itertools import count
+from operator import attrgetter
 
 import zmq
 
@@ -55,7 +58,7 @@ KEYS_S = 5.0  # between checks of the key directory for new keys
 KEYS_HURRIED_S = 0.1  # the same, when a member has rejected our key
 OLD_KEYS_S = 0.3  # after new keys were read, a failure may still be that of the old ones
 NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
-MAX_SPARE_LINKS = 8  # opened at once in search of a member that is alive
+MAX_SPARE_LINKS = 8  # opened at once in search of one that is alive: to members, and to seeds
 
 PROBE_EVERY_S = 1.0
 PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
@@ -248,12 +251,12 @@ class Members:
             self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
 
     def ask_others_for_map(self, refusing: Link, now: float) -> None:
-        """Ask the other members for the map, in turn. One that refuses calls may be cut off from
-        the majority, as may the one that we follow: then neither hears who has its keys now."""
+        """Ask the other members for the map, in turn. One that refuses calls, or is in a minority,
+        may be cut off, as may the one that we follow: then neither hears who has its keys now."""
         if now < self._elsewhere_at:
             return
         self._elsewhere_at, self._elsewhere_turn = now + ELSEWHERE_S, self._elsewhere_turn + 1
-        others = [member.id for member in self._up() if member.id != refusing.node]
+        others = [member.id for member in _spread(self._up()) if member.id != refusing.node]
         link = self._connect(others[self._elsewhere_turn % len(others)]) if others else None
         if link is not None and link.is_ready:  # else its welcome brings the map
             self.ask_for_map(link)
@@ -327,12 +330,14 @@ class Members:
 
     def open_more(self) -> None:
         """Connect to further members and seeds, in search of one that is alive."""
-        spare = MAX_SPARE_LINKS - sum(not link.is_ready for link in self.links.values())
-        for address in self._addresses():
-            if spare > 0 and address not in self.links:
-                self._open(address)
-                self.routed = None
-                spare -= 1
+        for addresses in ([m.address for m in _spread(self._up())], list(self._seeds)):
+            tried = filter(None, map(self.links.get, addresses))
+            spare = MAX_SPARE_LINKS - sum(not link.is_ready for link in tried)
+            for address in addresses:
+                if spare > 0 and address not in self.links:
+                    self._open(address)
+                    self.routed = None
+                    spare -= 1
 
     def _addresses(self) -> list[str]:
         return [*self._up_addresses(), *self._seeds]
@@ -418,6 +423,15 @@ class Members:
 
 def _ignore(link: Link) -> None:
     pass
+
+
+def _spread(members: list[Member]) -> list[Member]:
+    """Zones take turns, and so do hosts: the members of one fail together."""
+    for level in attrgetter("machine"), attrgetter("domain"):
+        turns = defaultdict[str, Iterator[int]](count)
+        turn_of = {member.id: next(turns[level(member)]) for member in members}
+        members = sorted(members, key=lambda member: turn_of[member.id])
+    return members
 
 
 def _first_refusal(links: Iterable[Link]) -> TierclusterError | None:

@@ -43,6 +43,7 @@ from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     OK,
     Kind,
+    MapUpdate,
     Refusal,
     Reply,
     Request,
@@ -517,6 +518,8 @@ class Session:
         elif self.members.pop_own(reply.rid):
             self._apply_map(link, reply)
             self._complete_map_calls(link, reply.rid)
+            if isinstance(reply.fields, MapUpdate) and reply.fields.is_alone:
+                self.members.ask_others_for_map(link, now)
         else:
             self.counts.late_answers += 1
         if reply.map_version > self.feed.version:

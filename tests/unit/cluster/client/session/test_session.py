@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from typing import Any, cast
+from unittest import mock
 
 import pytest
 
 from tiercluster.cluster.client.session.members import PROBE_EVERY_S
 from tiercluster.cluster.client.session.operations import IncrOp, MapOp
 from tiercluster.cluster.client.session.session import Session
+from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import (
     Incr,
@@ -153,3 +155,42 @@ def test_no_call_inherits_the_turn_to_wait_for_an_absent_member() -> None:
     session.pump(11.0)
     session.end(in_vain)
     assert [waits(11.0 + PROBE_EVERY_S) for _ in range(20)] == [True] + [False] * 19
+
+
+def of_large_hosts(zones: str) -> Router:
+    """Three hosts of twelve shards each, in these zones."""
+    members = (
+        Member(f"n{host}.{port}", f"127.0.0.{host}:{port}", host=f"h{host}", zone=zone)
+        for host, zone in enumerate(zones, 1)
+        for port in range(10, 22)
+    )
+    return Router(TierMap("c", 5, 5, tuple(members)))
+
+
+@pytest.mark.parametrize("zones", ["abc", "aaa"])
+def test_the_search_for_a_live_member_reaches_all_hosts_and_the_seeds(zones: str) -> None:
+    """A whole host may be dead, or the whole cluster may be back at other addresses."""
+    context = new_context()
+    session = Session(context, ("127.0.0.4:10",), None, of_large_hosts(zones))
+    with mock.patch("zmq.Socket.connect"):
+        session.members.open_more()
+    hosts = {link.address.partition(":")[0] for link in session.members}
+    session.members.close()
+    context.term()
+    assert hosts == {"127.0.0.1", "127.0.0.2", "127.0.0.3", "127.0.0.4"}
+
+
+@pytest.mark.parametrize(("is_alone", "hosts"), [(False, set()), (True, {"n2", "n3"})])
+def test_a_client_that_follows_a_minority_asks_the_other_hosts_for_the_map(
+    is_alone: bool, hosts: set[str]
+) -> None:
+    """The minority serves its keys, so no call shows that the majority has taken them over."""
+    router = of_large_hosts("abc")
+    followed, *others = (FakeConnection(m.id, m.address) for m in router.members)
+    session = connected(router, followed, *others)
+    update = MapUpdate(0, encode_map(router.tier_map), is_alone)
+    for now in (10.0, 20.0, 30.0):
+        session.pump(now)
+        rid = sent(followed, Kind.SUBSCRIBE)[-1].rid
+        deliver(session, followed, Reply(Kind.SUBSCRIBE, rid, 5, 0, Status.OK, update), now)
+    assert {link.node[:2] for link in others if link.sent} - {"n1"} == hosts
