@@ -164,6 +164,13 @@ class ColdOpened:
     size_bytes: int
 
 
+@dataclass(frozen=True, slots=True)
+class ColdOpening:
+    """Comes before the answer to a ColdOpen that has a marker of this size to read."""
+
+    size_bytes: int
+
+
 UNASKED = -1
 
 
@@ -185,7 +192,7 @@ class ColdDied:
     reason: str
 
 
-ColdAnswer = ColdDone | ColdWritten | ColdBlocks | ColdOpened | ColdFailed | ColdDied
+ColdAnswer = ColdDone | ColdWritten | ColdBlocks | ColdOpening | ColdOpened | ColdFailed | ColdDied
 
 
 @dataclass(frozen=True, slots=True)

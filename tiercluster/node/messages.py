@@ -140,6 +140,13 @@ class DrainDone:
 
 
 @dataclass(frozen=True, slots=True)
+class ColdAwaited:
+    """The cold store is reading what a clean stop has left, and has time for that ``until``."""
+
+    until: float
+
+
+@dataclass(frozen=True, slots=True)
 class ColdReady:
     """The cold store was opened at start. ``keepable``: it holds the data of a clean stop, of
     ``generation`` and written by ``incarnation``."""
@@ -209,6 +216,7 @@ ShardReport = (
     | ShardTurn
     | AdminRequested
     | DrainDone
+    | ColdAwaited
     | ColdReady
     | ServingChanged
     | ShardStats

@@ -26,6 +26,7 @@ from tiercluster.node.cold_messages import (
     ColdNote,
     ColdOpen,
     ColdOpened,
+    ColdOpening,
     ColdProbe,
     ColdRead,
     ColdStop,
@@ -178,6 +179,8 @@ class ColdWorker:
             self._send(ColdDone(token, self._store.probed_s, not self._store.size_bytes))
 
     def _open(self, command: ColdOpen, started: float) -> None:
+        if not command.wipe and (marker_bytes := self._store.marker_bytes):
+            self._send(ColdOpening(marker_bytes))
         opened = self._store.open(wipe=command.wipe)
         self._gone = None
         if isinstance(opened, Failure):

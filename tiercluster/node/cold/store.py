@@ -61,6 +61,11 @@ class ColdStore:
     def size_bytes(self) -> int:
         return self._log.size_bytes if self._log else 0
 
+    @property
+    def marker_bytes(self) -> int:
+        """The size of what the last clean close has left; 0 if there is nothing."""
+        return _size_of(os.path.join(self._path, MARKER_NAME))
+
     # --- open and close -------------------------------------------------------------------------
 
     def open(self, *, wipe: bool) -> Opened | Failure:
@@ -283,6 +288,13 @@ def _sync_now(fd: int) -> None:
     """Afterwards a read comes from the disk."""
     os.fsync(fd)
     drop_cached(fd)
+
+
+def _size_of(path: str) -> int:
+    try:
+        return os.path.getsize(path)
+    except OSError:
+        return 0
 
 
 def _random() -> int:

@@ -25,6 +25,7 @@ from dataclasses import replace
 from tiercluster.node.messages import (
     AdminAnswer,
     AdminRequested,
+    ColdAwaited,
     ColdReady,
     ConsensusReport,
     DrainDone,
@@ -199,6 +200,8 @@ class Coordinator:
                 self._admin_requested(event, now)
             case DrainDone():
                 self._tiers.drained(event)
+            case ColdAwaited(until):
+                self._lifecycle.awaits_cold_until = until
             case ColdReady():
                 self._lifecycle.cold = event
             case ShardStats():

@@ -54,7 +54,7 @@ from .proposals import Proposal
 REJOIN_PAUSE_S = 1.0  # between two joins of one process
 FREE_LOSSES = 2  # recent losses of a node that do not delay its return
 LATELY_S = 300.0
-COLD_PATIENCE_S = 3.0  # wait for the cold store after catching up; then it starts empty
+COLD_PATIENCE_S = 3.0  # wait for the cold store after catching up, unless it has a marker
 COLD_DEADLINES = 12  # or this many of its deadlines, if that is longer
 READY_PATIENCE_S = 2.0  # for the shard to serve after joining
 HAND_OVER_S = 60.0  # in which no other member completes a slot; then a stop gives up on them
@@ -104,6 +104,7 @@ class Lifecycle:
         self._rejoin_at = 0.0
         self._counters = counters
         self.cold: ColdReady | None = None
+        self.awaits_cold_until = now
         self._started_at = self._behind_at = now
         self._turned_at: float | None = None  # the shard's last turn
         self._joined_at: float | None = None
@@ -232,8 +233,8 @@ class Lifecycle:
         if self._settings.id in self._map.awaited:
             patience_s = max(patience_s, self._settings.start_wait_s)
         # A shard that has fallen silent may be unpacking the index of that disk.
-        waited_s = (self._turned_at or now) - self._behind_at
-        knows_cold = self.cold is not None or waited_s > patience_s
+        until = max(self._behind_at + patience_s, self.awaits_cold_until)
+        knows_cold = self.cold is not None or (self._turned_at or now) > until
         return is_outside and knows_cold
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:

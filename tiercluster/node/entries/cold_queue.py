@@ -23,6 +23,7 @@ from tiercluster.node.cold_messages import (
     ColdCommand,
     ColdDied,
     ColdFailed,
+    ColdOpening,
     ColdRead,
     ColdWrite,
     ColdWritten,
@@ -205,6 +206,8 @@ class ColdQueue:
                 self._tier_health.trip(COLD, failure, now)
             case ColdFailed(token, failure):
                 self._end(token, failure, now)
+            case ColdOpening():
+                pass
             case _:
                 sent = self._in_flight.pop(answer.token, None)
                 if sent is not None:

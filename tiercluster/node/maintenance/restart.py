@@ -47,7 +47,7 @@ from tiercluster.node.failures import Failure
 from tiercluster.node.locks import LockRequests
 from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.slots import SlotOwnership
-from tiercluster.node.messages import ColdReady, StoreClosed
+from tiercluster.node.messages import ColdAwaited, ColdReady, StoreClosed
 from tiercluster.node.replication.receiver import ReplicationReceiver
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
@@ -61,6 +61,7 @@ from .drain import Evacuation, HotEvacuation, WarmEvacuation
 
 SWEEP_A_TICK = 128  # slots
 STOP_STEP_BYTES = 4 * 2**20  # per tick
+OPEN_S = 60.0  # for a store with a marker to check its files, beside the time to read the marker
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 
 Unsettled = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unsettled`
@@ -169,6 +170,8 @@ class Shutdown:
         match self._phase:
             case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
                 pass
+            case _Phase.SWEEPING if self._startup.is_reading(now):
+                self._deadline = now + self._grace_s
             case _Phase.SWEEPING if self._startup.is_opening and not self._is_late(now):
                 pass
             case _Phase.SWEEPING:
@@ -265,6 +268,7 @@ class Startup:
         self._outbox = outbox
         self._replica_state, self._sender, self._receiver = replication
         self.is_opening = False
+        self._reads_until = 0.0
         self.undecided: ColdOpened | None = None
         self.entries = 0
         self._unpacked: Unpacked | None = None
@@ -273,6 +277,15 @@ class Startup:
     def begin(self) -> None:
         self.is_opening = True
         self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False))
+
+    def marker_found(self, size_bytes: int, now: float) -> None:
+        """The disk answers, and has entries to lose, so the join waits for it."""
+        self._reads_until = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
+        self._outbox.control(ColdAwaited(self._reads_until))
+
+    def is_reading(self, now: float) -> bool:
+        """Whether the store is busy with a marker, and still has time for it."""
+        return self.is_opening and now < self._reads_until
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
         """Handle the answer to `begin`. Its locks count, whatever becomes of its entries."""

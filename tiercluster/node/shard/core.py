@@ -29,7 +29,13 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     StatusQuery,
 )
-from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdFailed, ColdOpened
+from tiercluster.node.cold_messages import (
+    ColdAnswer,
+    ColdCommand,
+    ColdFailed,
+    ColdOpened,
+    ColdOpening,
+)
 from tiercluster.node.effects import Effect, LinkPeers, Origin, ToClient, ToCold, ToControl, ToPeer
 from tiercluster.node.maintenance.restart import OPEN_TOKEN
 from tiercluster.node.membership.heartbeats import Heartbeats, Pulse
@@ -300,6 +306,8 @@ class ShardCore:
         match event:
             case events.PeerReplied():
                 self._peer_replied(event.node, event.reply, now)
+            case ColdOpening(size_bytes):
+                self.engine.startup.marker_found(size_bytes, now)
             case ColdOpened(token=token) | ColdFailed(token=token) if token == OPEN_TOKEN:
                 self.engine.startup.store_opened(event, now)
                 self.engine.startup.adopt_or_wipe(self._ownership, now)

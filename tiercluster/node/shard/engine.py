@@ -288,7 +288,7 @@ class ShardEngine:
         self._recovery.tick(now)
         self._readonly.tick(now)
         self.cold_queue.tick(now)
-        if not self.shutdown.is_begun:
+        if not (self.shutdown.is_begun or self.startup.is_reading(now)):  # a probe would time out
             self._routine.tick(now)
         self.store.watch_tiers()
         self._reads.tick(now)

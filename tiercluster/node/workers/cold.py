@@ -30,6 +30,7 @@ from tiercluster.node.cold_messages import (
     ColdKill,
     ColdNote,
     ColdOpen,
+    ColdOpening,
     ColdProbe,
     ColdStop,
 )
@@ -98,6 +99,8 @@ class ColdProcess:
                         getattr(log, level)(event, **dict(fields))
                     case ColdDied(reason):
                         child.cause_of_death = reason  # reported together with the exit code
+                    case ColdOpening() as news:
+                        answers.append(news)
                     case answer:
                         child.count_answer(answer)
                         answers.append(answer)

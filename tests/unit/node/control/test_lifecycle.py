@@ -63,3 +63,10 @@ def test_a_node_with_a_longer_deadline_for_its_disk_waits_longer_for_it_to_open(
     assert joins_without_its_disk(0.25, now=3.1)
     assert not joins_without_its_disk(5.0, now=59.0)
     assert joins_without_its_disk(5.0, now=61.0)
+
+
+def test_a_node_does_not_join_while_its_disk_has_time_to_read_its_marker() -> None:
+    lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0)
+    lifecycle.awaits_cold_until = 100.0
+    assert not lifecycle.proposals(MapState(), True, 99.0, 0)[0]
+    assert lifecycle.proposals(MapState(), True, 101.0, 0)[0]

@@ -15,7 +15,7 @@ from tiercluster.node.cold_messages import ColdOpen
 from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.maintenance import restart
-from tiercluster.node.messages import StoreClosed, TierTripped
+from tiercluster.node.messages import ColdAwaited, StoreClosed, TierTripped
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import MapState, Tier
@@ -68,6 +68,22 @@ def test_the_index_is_unpacked_before_the_node_joins_when_a_pause_costs_it_nothi
     world.shard.use_map(MapState(world.map), world.now)
     world.shard.startup.adopt(replace(opened, index=b""), range(SLOTS), world.now)
     assert world.get("k") == b"v"
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_disk_that_reads_a_large_marker_is_neither_probed_nor_closed(is_stopped: bool) -> None:
+    world = only(Tier.COLD)
+    world.cold.silent = True
+    world.shard.startup.begin()
+    world.shard.startup.marker_found(1600 * MiB, world.now)
+    awaited = ColdAwaited(world.now + restart.OPEN_S + 100)
+    if is_stopped:
+        world.shard.begin_stop(world.now, 5.0)
+    world.tick(1.0, 150)
+    assert world.reported(ColdAwaited) == [awaited]
+    assert world.cold.log[-1] == ColdOpen(restart.OPEN_TOKEN, wipe=False)
+    world.tick(1.0, 40)
+    assert not isinstance(world.cold.log[-1], ColdOpen), "its time is up"
 
 
 def test_entries_expire_by_the_wall_clock_through_any_number_of_processes() -> None:

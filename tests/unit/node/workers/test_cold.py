@@ -25,6 +25,7 @@ from tiercluster.node.cold_messages import (
     ColdKill,
     ColdOpen,
     ColdOpened,
+    ColdOpening,
     ColdProbe,
     ColdRead,
     ColdTrim,
@@ -122,7 +123,10 @@ def test_a_marked_close_is_found_by_the_next_open_and_by_the_next_process(shard:
     shard.ask(write(2, 1, 2))
     assert isinstance(shard.ask(ColdClose(3, ("n1#1", 4), b"index" * 10_000)), ColdDone)
     shard.cold.close(PATIENCE_S)
-    opened = shard.ask(ColdOpen(4, wipe=False))
+    shard.tell(ColdOpen(4, wipe=False))
+    opening, opened = shard.next(), shard.next()
+    assert isinstance(opening, ColdOpening)
+    assert opening.size_bytes > 50_000
     assert isinstance(opened, ColdOpened)
     assert (opened.marker, opened.index, opened.oldest) == (("n1#1", 4), b"index" * 10_000, 1)
 
