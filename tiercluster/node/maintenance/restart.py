@@ -19,7 +19,7 @@ A process that the others took for stopped seals its store too, and later goes o
 from __future__ import annotations
 
 from array import array
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from io import BytesIO
@@ -439,10 +439,17 @@ def saved(
     store: EntryStore, holding: Holding, unsettled: Unsettled, wall_offset_s: float, locks: bytes
 ) -> bytes:
     """The serialized index. ``wall_offset_s``: the wall clock minus the monotonic clock, which
-    expiry times use. ``locks``: kept with it, for `locks_in`."""
+    expiry times use. ``locks``: kept with it, for `locks_in`.
+
+    It is a map in CBOR, followed by all columns. So they are copied only once, which sets how long
+    the shard stands still, and how much memory a stop needs."""
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
     dead = [*packed.unreleased, *(part for mark in store.clears for part in mark.cut)]
-    return cbor2.dumps(
+    table = [getattr(disk, name) for name in _COLUMNS]
+    columns = table + [
+        column for its in (*index.parts.values(), dead) for p in its for column in _columns_of(p)
+    ]
+    head = cbor2.dumps(
         {
             "locks": locks,
             "holding": _plain_holding(holding),
@@ -451,13 +458,15 @@ def saved(
             "wall": wall_offset_s + index.shift_s,
             "last": packed.numbers.last,
             "figures": [getattr(disk, name) for name in _FIGURES],
-            "columns": [getattr(disk, name).tobytes() for name in _COLUMNS],
+            "columns": list(map(len, table)),
             "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
             "parts": {slot: list(map(_plain, parts)) for slot, parts in index.parts.items()},
             "chunks": store.chunks.saved(),
             "dead": list(map(_plain, dead)),
+            "column_bytes": sum([len(column) * column.itemsize for column in columns]),
         }
     )
+    return b"".join([head, *columns])
 
 
 def locks_in(data: bytes) -> bytes:
@@ -504,11 +513,19 @@ def _early(data: bytes, name: str) -> Any:
 
 def unpacked(store: EntryStore, data: bytes) -> Unpacked:
     """All the work for `restore` that grows with the number of entries. The store is unchanged."""
-    found: Unpacked = cbor2.loads(data)
-    columns = zip(_COLUMNS, found["columns"], strict=True)
-    found["columns"] = [array(getattr(store.packed.disk, n).typecode, its) for n, its in columns]
-    found["parts"] = {slot: list(map(_part, parts)) for slot, parts in found["parts"].items()}
-    found["dead"] = list(map(_part, found["dead"]))
+    stream = BytesIO(data)
+    found: Unpacked = cbor2.CBORDecoder(stream).decode()
+    stream.seek(len(data) - found["column_bytes"])
+
+    def fill(column: array[Any], rows: int) -> None:
+        column.frombytes(stream.read(rows * column.itemsize))
+
+    table = [array(getattr(store.packed.disk, name).typecode) for name in _COLUMNS]
+    for column, rows in zip(table, found["columns"], strict=True):
+        fill(column, rows)
+    found["columns"] = table
+    found["parts"] = {slot: [_part(p, fill) for p in its] for slot, its in found["parts"].items()}
+    found["dead"] = [_part(plain, fill) for plain in found["dead"]]
     found["chunks"] = ChunkTable.of(store.packed, found["chunks"])
     return found
 
@@ -557,15 +574,16 @@ def _plain_unsettled(unsettled: Unsettled, wall_offset_s: float) -> tuple[object
 
 
 def _plain(part: Part) -> tuple[object, ...]:
-    columns = part.words, part.locations, part.expiries, part.sizes
-    return part.first, part.earliest, *(column.tobytes() for column in columns)
+    return part.first, part.earliest, len(part.words)
 
 
-def _part(plain: list[Any]) -> Part:
-    part = Part(*plain[:2])
-    words, locations, expiries, sizes = plain[2:]
-    part.words.frombytes(words)
-    part.locations.frombytes(locations)
-    part.expiries.frombytes(expiries)
-    part.sizes.frombytes(sizes)
+def _columns_of(part: Part) -> tuple[array[Any], ...]:
+    return part.words, part.locations, part.expiries, part.sizes
+
+
+def _part(plain: list[Any], fill: Callable[[array[Any], int], None]) -> Part:
+    first, earliest, rows = plain
+    part = Part(first, earliest)
+    for column in _columns_of(part):
+        fill(column, rows)
     return part

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import tracemalloc
+from array import array
 from dataclasses import replace
 
 import pytest
@@ -13,6 +15,7 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.cold_messages import ColdOpen
 from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
+from tiercluster.node.entries.packed_index import Part
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.maintenance import restart
 from tiercluster.node.messages import ColdAwaited, StoreClosed, TierTripped
@@ -84,6 +87,19 @@ def test_a_disk_that_reads_a_large_marker_is_neither_probed_nor_closed(is_stoppe
     assert world.cold.log[-1] == ColdOpen(restart.OPEN_TOKEN, wipe=False)
     world.tick(1.0, 40)
     assert not isinstance(world.cold.log[-1], ColdOpen), "its time is up"
+
+
+def test_a_stop_copies_the_index_only_once() -> None:
+    world = only(Tier.COLD)
+    world.shard.store.packed.index.parts[0] = [Part(sizes=array("B", bytes(20 * MiB)))]
+    tracemalloc.start()
+    try:
+        world.shard.begin_stop(world.now, 5.0)
+        world.tick(0.01, 20)
+        peak = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    assert 20 * MiB < len(world.cold.index) < peak < 30 * MiB
 
 
 def test_entries_expire_by_the_wall_clock_through_any_number_of_processes() -> None:
