@@ -75,7 +75,7 @@ class ColdOpen:
 class ColdClose:
     """Flush and close the store, so that the disk may be unmounted; answered by ColdDone.
     ``marker`` (incarnation, generation) marks it as clean: a restart may trust it, and gets
-    ``index`` back."""
+    ``index`` back. If blocks were evicted to make room for that, the answer is ColdWritten."""
 
     token: int
     marker: tuple[str, int] | None = None

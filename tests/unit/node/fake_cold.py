@@ -78,9 +78,7 @@ class FakeCold:
         match command:
             case ColdWrite(token, blocks, capacity):
                 self.blocks.update(blocks)
-                while self.size_bytes > capacity:
-                    del self.blocks[min(self.blocks)]
-                return ColdWritten(token, self.oldest, self.size_bytes, 0.001)
+                return self._do_trim(token, capacity)
             case ColdTrim(token, capacity):
                 return self._do(ColdWrite(token, (), capacity))
             case ColdRead(token, numbers, ordinals, heads):
@@ -99,8 +97,15 @@ class FakeCold:
                 return ColdOpened(token, None, b"", self.oldest, self.size_bytes)
             case ColdClose(token, marker, index):
                 self.closed, self.marker, self.index = True, marker, index
+                if marker and self.size_bytes + len(index) > self.room_bytes > len(index):
+                    return self._do_trim(token, self.room_bytes - len(index))
                 return ColdDone(token, 0.001)
         return None
+
+    def _do_trim(self, token: int, capacity: float) -> ColdWritten:
+        while self.size_bytes > capacity:
+            del self.blocks[min(self.blocks)]
+        return ColdWritten(token, self.oldest, self.size_bytes, 0.001)
 
     @property
     def oldest(self) -> int:

@@ -142,8 +142,8 @@ class ColdWorker:
                 self._probe(token, started)
             case ColdOpen():
                 self._open(command, started)
-            case ColdClose(token, marker, index):
-                self._finish(token, self._store.close(marker, index), started)
+            case ColdClose():
+                self._close(command, started)
             case ColdFault() | ColdStop() | ColdKill():
                 raise ValueError(f"{type(command).__name__} is unexpected here")
             case _:
@@ -190,6 +190,15 @@ class ColdWorker:
             self._send(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
         oldest, size_bytes = self._store.oldest, self._store.size_bytes
         self._send(ColdOpened(command.token, opened.marker, opened.index, oldest, size_bytes))
+
+    def _close(self, command: ColdClose, started: float) -> None:
+        store, had_bytes = self._store, self._store.size_bytes
+        failure = store.close(command.marker, command.index)
+        if failure is not None or store.size_bytes == had_bytes:
+            self._finish(command.token, failure, started)
+        else:
+            took_s = time.monotonic() - started
+            self._send(ColdWritten(command.token, store.oldest, store.size_bytes, took_s))
 
     def _finish(self, token: int, failure: Failure | None, started: float) -> None:
         took_s = time.monotonic() - started

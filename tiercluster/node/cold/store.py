@@ -6,6 +6,7 @@ empty: data left by a crash is never trusted. A damaged marker is set aside as `
 
 from __future__ import annotations
 
+import errno
 import os
 import time
 from collections.abc import Callable, Sequence
@@ -122,7 +123,7 @@ class ColdStore:
 
     def close(self, marker: tuple[str, int] | None = None, index: bytes = b"") -> Failure | None:
         """Flush and close; with ``marker``, a restart may trust the stored data. No file is open
-        afterwards, even if it fails."""
+        afterwards, even if it fails. On a full file system the oldest blocks make room for it."""
         failure = self._caught(lambda: self._flush(marker, index)) if self._directory else None
         self.release()
         self.flusher.wait()
@@ -132,9 +133,18 @@ class ColdStore:
         directory, log = self._opened()
         directory.check()
         log.finish()  # first: after a power cut, a marker must not name blocks that were lost
-        if marker is not None:
+        while marker is not None:
             segments = tuple(segment for segment in log.segments if segment)
-            write_marker(self._path, CleanClose(*self._identity, marker, segments, index))
+            try:
+                write_marker(self._path, CleanClose(*self._identity, marker, segments, index))
+                return
+            except OSError as error:
+                if from_oserror(error).kind is not FailureKind.NO_SPACE or not segments:
+                    raise
+            lacking = len(index) - _size_of(os.path.join(self._path, f"{MARKER_NAME}.new"))
+            log.append((), max(0, log.size_bytes - max(1, lacking)))
+            if not log.size_bytes:
+                raise OSError(errno.ENOSPC, "no room for the marker beside any block")
 
     def release(self) -> None:
         """Close all files, without waiting for the disk."""

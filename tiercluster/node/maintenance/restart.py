@@ -28,7 +28,13 @@ from typing import Any
 import cbor2
 
 from tiercluster.cluster.protocol.routing import SLOTS, holders
-from tiercluster.node.cold_messages import ColdClose, ColdFailed, ColdOpen, ColdOpened
+from tiercluster.node.cold_messages import (
+    ColdClose,
+    ColdFailed,
+    ColdOpen,
+    ColdOpened,
+    ColdWritten,
+)
 from tiercluster.node.effects import Outbox
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.chunks import ChunkTable
@@ -223,6 +229,8 @@ class Shutdown:
 
         def closed(outcome: ColdResult, now: float) -> None:
             saved = 0 if isinstance(outcome, Failure) else entries
+            if isinstance(outcome, ColdWritten):
+                saved -= store.packed.disk.evict(min(outcome.oldest, store.packed.disk.end))
             self._phase, self.closed = _Phase.OVER, StoreClosed(saved, max(0, held - saved))
             self._outbox.control(self.closed)
 
@@ -407,7 +415,13 @@ class Startup:
 
     def _restore(self, opened: ColdOpened, slots: Container[int]) -> bool:
         found, self._unpacked = self._unpacked or unpacked(self._store, opened.index), None
-        return restore(self._store, found, slots, self._wall.offset_s)
+        if not restore(self._store, found, slots, self._wall.offset_s):
+            return False
+        disk = self._store.packed.disk
+        if disk.oldest < opened.oldest <= disk.end:  # those blocks have made room for the marker
+            disk.evict(opened.oldest)
+            disk.size_bytes = opened.size_bytes
+        return True
 
     def wipe(self, now: float) -> None:
         self._unpacked = None

@@ -37,6 +37,25 @@ def test_after_a_clean_close_everything_is_there_once(store: ColdStore) -> None:
     assert get(store, 6) is None
 
 
+@pytest.mark.parametrize("index_bytes", [150_000, 2_000_000])
+def test_on_a_full_file_system_the_oldest_blocks_make_room_for_the_marker(
+    tmp_path: Path, faults: Faults, index_bytes: int
+) -> None:
+    mount_tmpfs(tmp_path / "cold", "1m")
+    store, index = ColdStore(str(tmp_path / "cold"), faults), bytes(index_bytes)
+    store.open(wipe=False)
+    for number in range(1, 9):
+        assert store.write([(number, bytes(100_000))], ROOM) is None
+    fill(tmp_path / "cold")
+    failure = store.close(MARKER, index)
+    if index_bytes > 2**20:
+        assert kind_of(failure) is FailureKind.NO_SPACE
+    else:
+        assert store.open(wipe=False) == Opened(MARKER, index)
+        assert (store.oldest, get(store, 8)) == (3, bytes(100_000))
+    store.close()
+
+
 def test_after_a_crash_nothing_is_trusted(store: ColdStore, tmp_path: Path) -> None:
     put(store, 1)
     store.close(MARKER)

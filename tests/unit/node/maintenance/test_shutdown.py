@@ -102,6 +102,19 @@ def test_a_stop_copies_the_index_only_once() -> None:
     assert 20 * MiB < len(world.cold.index) < peak < 30 * MiB
 
 
+def test_entries_that_make_room_for_the_index_count_as_lost() -> None:
+    world = only(Tier.COLD)
+    for number in range(10):
+        world.store(number, noise(number, 20_000))
+    world.tick(0.01, 20)
+    world.cold.room_bytes = world.cold.size_bytes + 1
+    stop(world)
+    lost = unsaved(world)
+    assert 0 < lost < 10
+    assert restarted(world).shard.store.count(COLD) == 10 - lost
+    assert sum(world.get(number) is None for number in range(10)) == lost
+
+
 def test_entries_expire_by_the_wall_clock_through_any_number_of_processes() -> None:
     world = only(Tier.COLD)
     world.store("k", b"v", ttl=100.0)
