@@ -85,8 +85,7 @@ class ReplicaHealth:
         found, changes = [], self._changes(tier_map, me, now)
         is_filled = me.filling and not is_newcomer(tier_map, me)
         # Without replicas, the present owners would give up the only copies of what is to come.
-        is_late = tier_map.copies > 1 and now > self._phase_at + FILL_PATIENCE_S
-        gives_up = self._is_full or is_late
+        gives_up = tier_map.copies > 1 and (self._is_full or now > self._phase_at + FILL_PATIENCE_S)
         if is_filled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
             found.append(self._filled(tier_map, me))
         # Only a node that serves may say that it has caught up:

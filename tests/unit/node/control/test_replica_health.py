@@ -189,3 +189,9 @@ def test_a_node_without_room_serves_only_if_those_that_serve_lack_nothing() -> N
     for now in (10.0, 11.0 + FILL_PATIENCE_S):
         assert health.proposals(tier_map, "i1", now, others_have_all=False) == []
         assert len(wanted(health, tier_map, now)) == 1
+
+
+def test_without_replicas_a_node_without_room_leaves_its_keys_with_the_others() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3, replicas=1)
+    health.shard_turned(replace(turn(10.0), is_full=True))
+    assert wanted(health, tier_map, 10.0) == []
