@@ -79,10 +79,12 @@ def snapshot(
     return PageState(_json(head), changes.use(view.events))
 
 
-def usage_document(view: NodeView, others: Mapping[str, NodeUsage]) -> bytes:
+def usage_document(
+    view: NodeView, others: Mapping[str, NodeUsage], unasked: frozenset[str] = frozenset()
+) -> bytes:
     """The body of /usage.json. ``others``: the USAGE of the other members that answered."""
     own = {view.node: view.stats.usage} if view.stats and view.stats.usage else {}
-    summary = summarize(view.map, {**others, **own}, MAX_NAMESPACES)
+    summary = summarize(view.map, {**others, **own}, MAX_NAMESPACES, unasked)
     return json.dumps(namespaces_document(summary)).encode()  # in ASCII: a name may not be UTF-8
 
 

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
+from typing import Generic, TypeVar
 
-from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.tiermap import NodeState, TierMap
 
+T = TypeVar("T")
 
-class Turns:
+
+class Turns(Generic[T]):
     """``node`` is this node's id, and ``most`` members are asked at a time. ``statuses``: what each
     said in its last turn. ``unasked``: as in `View`."""
 
@@ -17,7 +19,7 @@ class Turns:
         self._node, self._most = node, most
         self._next = 0
         self._silent: set[str] = set()  # in their last turn
-        self.statuses: dict[str, NodeStatus] = {}
+        self.statuses: dict[str, T] = {}
         self.unasked: frozenset[str] = frozenset()
 
     def due(self, tier_map: TierMap) -> TierMap:
@@ -32,7 +34,7 @@ class Turns:
         self.unasked = frozenset(rest - self._silent)
         return replace(tier_map, members=tuple(due))
 
-    def answered(self, asked: TierMap, statuses: Mapping[str, NodeStatus]) -> None:
+    def answered(self, asked: TierMap, statuses: Mapping[str, T]) -> None:
         """Take the answers of the members that `due` has named."""
         self.statuses |= statuses
         self._silent |= {m.id for m in asked.members} - statuses.keys()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -34,8 +34,11 @@ class Summary:
         return self.read_gaps + self.count_gaps
 
 
-def summarize(tier_map: TierMap, reports: Mapping[str, NodeUsage], limit: int) -> Summary:
-    """``reports``: of the nodes that answered. ``limit``: the namespaces to name, and the keys."""
+def summarize(
+    tier_map: TierMap, reports: Mapping[str, NodeUsage], limit: int, unasked: Container[str] = ()
+) -> Summary:
+    """``reports``: of the nodes that answered. ``limit``: the namespaces to name, and the keys.
+    ``unasked``: nodes whose turn is still to come."""
     # Under another ring a node has counted slots that others have counted, too.
     counts = [one for one in reports.values() if one.ring_version == tier_map.ring_version]
     by_name = {None: Usage(None)} | _sums(
@@ -54,7 +57,9 @@ def summarize(tier_map: TierMap, reports: Mapping[str, NodeUsage], limit: int) -
         usages=(*ranked[:limit], sum(ranked[limit:], other)),
         is_sampled=any(one.is_sampled for one in counts),
         age_s=max((one.age_s or 0.0 for one in counts), default=0.0),
-        read_gaps=_in_words({m.id: _silence(m) for m in tier_map.present if m.id not in reports}),
+        read_gaps=_in_words(
+            {m.id: _silence(m, unasked) for m in tier_map.present if m.id not in reports}
+        ),
         count_gaps=_in_words({n: _gap(one, tier_map) for n, one in sorted(reports.items())}),
         hot=tuple(sorted(hot.items(), key=lambda pair: (-pair[1], pair[0]))[:limit]),
         big=tuple(sorted(big.items(), key=lambda pair: (-pair[1], pair[0]))[:limit]),
@@ -69,7 +74,9 @@ def _sums(*lists: Iterable[Usage]) -> dict[bytes | None, Usage]:
     return sums
 
 
-def _silence(member: Member) -> str:
+def _silence(member: Member, unasked: Container[str]) -> str:
+    if member.id in unasked:
+        return "not asked yet, so the entries and reads there are missing"
     if member.state is NodeState.UP:
         return "no answer, so the entries and reads there are missing"
     return "down, so the reads that were answered there are missing"

@@ -287,7 +287,8 @@ class StatusPage:
     def __init__(self, view: Callable[[], NodeView], members: MemberReports) -> None:
         self._view = view
         self._members = members
-        self._turns = Turns(view().node, MAX_MEMBERS)
+        self._turns = Turns[NodeStatus](view().node, MAX_MEMBERS)
+        self._usage_turns = Turns[NodeUsage](view().node, MAX_MEMBERS)
         self._lock = threading.Lock()
         self._snapshot = PageState()
         self._changes = Changes()
@@ -313,8 +314,10 @@ class StatusPage:
         with self._lock:
             self._read_at = time.monotonic()
             if self._read_at - self._usage_at >= USAGE_FRESH_S:
-                view = self._view()
-                self._usage = usage_document(view, self._members.usages(view.map))
+                view, turns = self._view(), self._usage_turns
+                asked = turns.due(view.map)
+                turns.answered(asked, self._members.usages(asked))
+                self._usage = usage_document(view, turns.statuses, turns.unasked)
                 self._usage_at = time.monotonic()
             return self._usage
 

@@ -6,13 +6,15 @@ import json
 import re
 import urllib.request
 from collections.abc import Iterator
+from dataclasses import replace
 
 import pytest
 
 from tests.fuzz.seeds import view
+from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.workers import http
 from tiercluster.node.workers.http import HttpServer, MemberReports
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import Member, TierMap
 
 LINK = re.compile(r"""(?:src|href|from|import|url)(?:=|\(| )["'](.+?)["']""")
 
@@ -81,3 +83,18 @@ def test_members_are_asked_once_a_second_however_many_read_the_page(
     monkeypatch.setattr(http, "FRESH_S", 0.0)
     shown.document(0)
     assert members.asked == 2
+
+
+def test_members_take_turns_to_tell_their_usage(monkeypatch: pytest.MonkeyPatch) -> None:
+    class Counted(Members):
+        def usages(self, tier_map: TierMap) -> dict[str, NodeUsage]:
+            return {m.id: NodeUsage(age_s=0.0) for m in tier_map.members[: http.MAX_MEMBERS]}
+
+    monkeypatch.setattr(http, "MAX_MEMBERS", 2)
+    monkeypatch.setattr(http, "USAGE_FRESH_S", 0.0)
+    others = TierMap(members=tuple(Member(f"m{n}", f"a:{n}") for n in (1, 2, 3)))
+    seen = replace(view(), map=others)
+    shown = http.StatusPage(lambda: seen, Counted("n1", None))
+    first, second = (" ".join(json.loads(shown.usage())["partial"]) for _ in range(2))
+    assert "m3: not asked yet" in first
+    assert "m3" not in second
