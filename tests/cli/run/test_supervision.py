@@ -10,6 +10,7 @@ from tiercluster.cli.run.children import Ended, Ready, Said, StopRequested
 from tiercluster.cli.run.layout import Record, lay_out
 from tiercluster.cli.run.supervision import (
     HUNG_CHECKS,
+    LOADING_CHECKS,
     REMIND_S,
     STEADY_S,
     Announce,
@@ -135,6 +136,12 @@ def test_a_shard_that_fails_its_checks_in_a_row_is_killed() -> None:
     assert machine.tell(*checks, *checks) == [], "it is still being loaded"
     assert machine.tell(alive, *checks, alive, *checks) == [AskIfAlive("n1")] * 2 * HUNG_CHECKS
     assert machine.tell(*checks) == [Signal("n1", SIGKILL)]
+
+
+def test_a_shard_that_hangs_while_it_is_loaded_is_killed_too() -> None:
+    machine = Machine(1)
+    assert machine.tell(*[CheckDue()] * (LOADING_CHECKS + HUNG_CHECKS))[-1] == AskIfAlive("n1")
+    assert machine.tell(CheckDue()) == [Signal("n1", SIGKILL)]
 
 
 def test_a_shard_that_is_left_over_is_stopped_removed_and_deleted_each_in_its_time() -> None:

@@ -35,6 +35,7 @@ FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0  # before a restart; it doubles with 
 STEADY_S = 60.0  # a process that has lived so long is restarted as if for the first time
 REMIND_S = 30.0  # between two log lines about a change that waits, or about a lack of answers
 HUNG_CHECKS = 6  # unanswered health checks in a row, after which a shard is killed
+LOADING_CHECKS = 18  # that a new process is spared, unless it says earlier that it is alive
 
 # --- events, beside those of `children` -----------------------------------------------------------
 
@@ -137,7 +138,7 @@ class _Shard:
     starts: int = 0
     started_at: float = 0.0
     pause_s: float = 0.0
-    unanswered: int | None = None  # checks; None until its process has been loaded
+    unanswered: int | None = None  # checks; negative while its process is being loaded
     http: str = ""
     error: str = ""
     is_kept: bool = False  # it has joined, so its removal is an operator's wish
@@ -238,7 +239,7 @@ class Supervision:
 
     def _start(self, shard: _Shard, now: float) -> Spawn:
         shard.state, shard.started_at, shard.starts = _State.STARTING, now, shard.starts + 1
-        shard.error, shard.has_loan = "", True
+        shard.error, shard.has_loan, shard.unanswered = "", True, -LOADING_CHECKS
         settings = shard.settings
         if shard.number and not settings.map:
             settings = replace(settings, join=self._join_of(shard))
@@ -309,7 +310,7 @@ class Supervision:
                 continue
             if shard.unanswered < HUNG_CHECKS:
                 shard.unanswered += 1
-                actions.append(AskIfAlive(node))
+                actions += [AskIfAlive(node)] if shard.unanswered > 0 else []
             else:
                 shard.unanswered = None
                 actions += [log("error", "shard_hangs", shard=node), Signal(node, SIGKILL)]
