@@ -339,7 +339,13 @@ def _of_domains(tier_map: TierMap) -> Iterator[Finding]:
 
 def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
     """A finding if the quorum depends on one host or zone that has several votes."""
-    if shared := domains.shared_votes(tier_map):
+    shared = domains.shared_votes(tier_map)
+    if shared and tier_map.is_on_etcd:
+        share = f"{len(shared.voters)} of {len(tier_map.observers)} observers"
+        text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
+        advice = "run nodes in at least three zones, or on three hosts"
+        yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)
+    elif shared:
         share = f"{len(shared.voters)} of {len(tier_map.raft_voters or tier_map.voters)} voters"
         text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
         advice = "spread three or five voters over at least three zones, or hosts"

@@ -12,7 +12,7 @@ from tiercluster.cli.admin.doctor import diagnose_cluster
 from tiercluster.cli.admin.status import notes
 from tiercluster.node.health.findings import awaited, findings
 from tiercluster.node.health.view import View
-from tiercluster.tiermap import NodeState, TierMap
+from tiercluster.tiermap import ON_ETCD, NodeState, TierMap
 
 from .test_findings import WELL
 
@@ -47,6 +47,14 @@ def test_a_cluster_on_one_machine_is_told_so_and_fails_no_command() -> None:
     assert judged(view, Limits(0, 2)).level is PluginLevel.OK
     assert awaited(view) == []
     assert notes(view) == []
+
+
+def test_on_etcd_the_observers_are_judged_like_voters() -> None:
+    def of(places: str) -> str:
+        return said(changed(map_of(places, 2), "n0", "n1", "n2", raft=ON_ETCD, observes=True))
+
+    assert "2 of 3 observers are on host h1: without it there is no quorum" in of("/h1 /h1 /h2")
+    assert of("/h1 /h2 /h3") == ""
 
 
 def test_hosts_of_one_zone_share_that() -> None:
