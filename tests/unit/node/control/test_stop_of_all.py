@@ -103,6 +103,7 @@ def test_a_member_that_saves_is_voted_out_only_after_a_long_silence(lost: bool) 
     reports = [command(ReportUnreachable, "n1", by=by, lost=lost) for by in NODES[1:]]
     state = after(running(), command(StopCluster), *reports)
     assert (member(state, "n1").state is NodeState.DOWN) is lost
+    assert member(state, "n1").disk_of == "n1-t#1"
 
 
 def test_members_with_their_disks_go_on_as_they_were() -> None:
