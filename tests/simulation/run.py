@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import gc
 import sys
 import time
 import traceback
@@ -36,6 +35,7 @@ from .plan import (
 )
 from .planted import BUGS
 from .promises import Violation
+from .seeds import run_seeds, seed_parser
 from .users import REDIS_COMMANDS
 from .world import World
 
@@ -44,10 +44,7 @@ PUSHES = ("MAP_PUSH", "INVALIDATE")  # nodes send them, and are never asked
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("seed", type=int)
-    parser.add_argument("--trace", action="store_true", help="print everything that happened")
-    parser.add_argument("--count", type=int, default=1, help="run so many seeds, from SEED on")
+    parser = seed_parser(__doc__)
     parser.add_argument("--starved", action="store_true", help="each of them on a busy host")
     parser.add_argument("--planned", action="store_true", help="only planned work, in each of them")
     parser.add_argument("--moves", action="store_true", help="the same, without replicas")
@@ -87,7 +84,7 @@ def main() -> int:
     }
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:
-        return _run_many(arguments.seed, arguments.count, kind)
+        return _run_many(arguments, kind)
     return _run_one(arguments.seed, arguments.trace, kind)
 
 
@@ -125,18 +122,15 @@ def _run_one(seed: int, trace: bool, kind: Kind) -> int:
     return violation is not None
 
 
-def _run_many(first: int, count: int, kind: Kind) -> int:
+def _run_many(arguments: argparse.Namespace, kind: Kind) -> int:
     """Print a line for each world that fails, and a summary."""
-    gc.set_threshold(100_000, 50, 1000)  # a quarter less time
+    first, count = arguments.seed, arguments.count
     alarms, started = 0, time.process_time()
     reached: set[str] = set()
-    for seed in range(first, first + count):
-        world = _world(seed, False, kind)
-        try:
-            world.run()
-        except Exception as found:  # noqa: BLE001 - a core that raises is a finding, too
+    for seed, world, alarm in run_seeds(arguments, lambda seed, _: _world(seed, False, kind)):
+        if alarm:
             alarms += 1
-            print(f"seed {seed}: {type(found).__name__}: {found}", flush=True)
+            print(f"seed {seed}: {alarm}", flush=True)
         reached |= world.checkers.reached
     took_s = time.process_time() - started
     print(f"seeds {first} to {first + count - 1}: {alarms} alarms, {took_s:.0f} s of CPU")
