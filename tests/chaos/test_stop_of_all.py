@@ -19,6 +19,7 @@ from tests.harness.machines import Machines
 from tests.harness.ports import free_block
 from tests.harness.process import NodeProcess, environment
 from tiercluster import Client
+from tiercluster.cli.run.dev import Nodes, plans, what_is_kept
 from tiercluster.errors import Unavailable
 
 pytestmark = pytest.mark.slow
@@ -150,6 +151,21 @@ def dev(directory: Path, port: int) -> Iterator[Client]:
         assert "data is kept" in process.tail(1)
     finally:
         process.kill()
+
+
+@pytest.mark.parametrize("flags", [(), ("--shards", "1")])
+def test_dev_does_not_cut_short_a_node_that_has_had_a_signal_too(
+    tmp_path: Path, flags: tuple[str, ...]
+) -> None:
+    nodes, cluster = Nodes(), plans(1, free_block(303), tmp_path, flags)
+    try:
+        nodes.start(*cluster)
+        assert nodes.wait_until_ready(cluster, STOP_S)
+        nodes.running["n1"].terminate()
+        wait_until(lambda: "asked_to_stop" in cluster[0].log.read_text(), "its stop has begun")
+    finally:
+        nodes.stop_all()
+    assert "data is kept: 0 entries" in what_is_kept(cluster, nodes)[0]
 
 
 def test_ctrl_c_of_dev_keeps_every_value(tmp_path: Path) -> None:

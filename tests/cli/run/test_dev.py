@@ -20,6 +20,7 @@ from tiercluster.cli.run.children import MAX_EVENTS
 from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopRequested, plans
 from tiercluster.cluster.client.options import DEFAULT_PORT
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers.process import END_OF_INPUT
 
 # A node as its parent sees it: ready, then running until its input ends or it is told to stop.
 NODE = "import sys; print('ready id=x', flush=True); sys.stdin.read()"
@@ -106,7 +107,7 @@ def test_a_node_is_ready_and_stops_when_asked(nodes: Nodes, tmp_path: Path) -> N
     nodes.start(plan)
     assert next_event(nodes) == Ready("n1")
     assert nodes.stop_all() == []
-    assert next_event(nodes) == Ended("n1", -signal.SIGTERM)
+    assert next_event(nodes) == Ended("n1", 0)
 
 
 def test_a_node_ends_when_our_end_of_its_input_is_closed(nodes: Nodes, tmp_path: Path) -> None:
@@ -141,6 +142,8 @@ def test_dev_says_that_data_is_kept_only_if_it_is(
         ([("saved", 0)], "data is kept: 14 entries"),
         ([("saved", 2)], "n1.1 could not save 2"),
         ([("saved", 0), ("shard_started", 0), ("shard_died", 0)], "n1.1 has saved nothing"),
+        ([("shard_started", 0)], "data is kept in"),
+        ([("shard_started", 0), ("shard_died", 0), ("shard_started", 0)], "n1.1 has saved nothing"),
         ([("shard_removed", 0), ("saved", 2)], "data is kept: 7 entries"),
     ],
 )
@@ -156,6 +159,14 @@ def test_dev_counts_what_each_shard_has_saved(
     facts = ({"shard": s, "event": event, "entries": 7, "lost": lost} for s, event, lost in lines)
     plan.log.write_text("\n".join(map(json.dumps, facts)))
     assert said in dev.what_is_kept([plan], nodes)[0]
+
+
+def test_a_node_that_is_stopped_before_it_opens_its_disk_has_lost_nothing(tmp_path: Path) -> None:
+    nodes = Nodes(command=("sh", "-c", f"cat; kill -{END_OF_INPUT:d} $$"))
+    [plan] = plans(1, 7701, tmp_path)
+    nodes.start(plan)
+    nodes.stop_all(is_patient=True)
+    assert dev.what_is_kept([plan], nodes) == [f"data is kept in {tmp_path}"]
 
 
 def said_after(tmp_path: Path, script: str) -> str:
@@ -197,7 +208,7 @@ def test_a_node_that_does_not_stop_is_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dev, "STOP_S", 0.2)
-    deaf = f"import signal; signal.signal(signal.SIGTERM, signal.SIG_IGN); {NODE}"
+    deaf = f"{NODE}; import signal; signal.pause()"
     nodes = Nodes(command=(sys.executable, "-c", deaf))
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
@@ -243,7 +254,7 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
     assert any(t.startswith("n1 was killed by signal 9; the others keep running") for t in told)
     assert told[told.index("stopping; a second ctrl-c loses what is not saved") + 1 :] == [
         "n1 was killed by signal 9, and has saved nothing",
-        "n2 was killed by signal 15, and has saved nothing",
+        "n2 ended with code 0, and has saved nothing",
         "values that no other node has saved are lost",
     ]
 

@@ -1,8 +1,8 @@
 """`tiercluster dev`: a whole local cluster in one command, with one process per node.
 
 The nodes are started with ordinary `tiercluster start` flags. Each has its own session, so ctrl-c
-reaches only us and we stop them in order. Each also reads a pipe from us (`start --until-eof`), so
-they stop by themselves if we are killed.
+reaches only us. Each stops when its pipe from us ends (`start --until-eof`), so also if we are
+killed.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import DEFAULT_CLUSTER
 from tiercluster.cli.options import Location
+from tiercluster.node.workers.process import END_OF_INPUT
 
 from .children import Children, Ended, Ready, StopRequested, how_it_ended
 from .config import load_or_stop
@@ -45,6 +46,7 @@ STOP_S = 15.0  # for a clean stop of temporary data; then the process is killed
 LOG = "log"
 MAX_LINE_BYTES = 64 * 1024  # a longer line of a log is read in pieces
 UNTIL_EOF = "--until-eof"
+NOT_OPENED = {"lost": 0}  # in place of the line `saved`: the disk is as the last run has left it
 COMMAND = (sys.executable, "-m", "tiercluster", "start")
 
 
@@ -111,20 +113,20 @@ class Nodes(Children):
         return True
 
     def terminate(self) -> None:
-        """The first time this begins a clean stop; the second ends the nodes at once."""
+        """End the nodes that are stopping at once."""
         for process in self.running.values():
             process.terminate()
 
     def stop_all(self, is_patient: bool = False) -> list[str]:
         """Stop all nodes; kill those that are late, and return their ids. ``is_patient``: none is
         late. A node gives up by itself when its stop makes no progress."""
-        self.terminate()
-        deadline = None if is_patient else time.monotonic() + STOP_S
-        killed = [n for n, p in self.running.items() if not _ended_by(p, deadline)]
+        # Not by a signal: whoever has sent ours may have sent the nodes one, too, as a machine
+        # does that shuts down. A second one would end them before they have saved anything.
         for process in self.running.values():
             if process.stdin is not None:
                 process.stdin.close()
-        return killed
+        deadline = None if is_patient else time.monotonic() + STOP_S
+        return [n for n, p in self.running.items() if not _ended_by(p, deadline)]
 
 
 def _ended_by(process: subprocess.Popen[bytes], deadline: float | None) -> bool:
@@ -333,26 +335,31 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
 
 def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     """What the nodes have saved, by their exit codes and their logs."""
-    problems, entries = [], 0
+    problems, entries, is_counted = [], 0, True
     for plan in cluster:
         code = nodes.running[plan.id].returncode
         members = _saved(plan, nodes) if code == 0 else {}
+        if code == -END_OF_INPUT:
+            members = {plan.id: NOT_OPENED}
         if not members:
             problems.append(f"{plan.id} {how_it_ended(code)}, and has saved nothing")
         for member, saved in members.items():
             entries += saved.get("entries", 0)
+            is_counted &= saved is not NOT_OPENED
             if not saved:
                 problems.append(f"{member} has saved nothing")
             elif saved["lost"]:
                 problems.append(f"{member} could not save {saved['lost']:,} entries")
     if problems:
         return [*problems, "values that no other node has saved are lost"]
-    return [f"data is kept: {entries:,} entries, replicas included, in {cluster[0].data.parent}"]
+    count = f": {entries:,} entries, replicas included," if is_counted else ""
+    return [f"data is kept{count} in {cluster[0].data.parent}"]
 
 
 def _saved(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]]:
     """The facts of the line ``saved`` in a node's log of this run, by member; empty for a shard
-    that has not written it since it was last started. Shards that were removed do not count."""
+    that has died since. One that was stopped without that line had not opened its disk yet. Shards
+    that were removed do not count."""
     saved: dict[str, dict[str, int]] = {}
     removed: set[str] = set()
     for facts in _events(_lines(plan.log, nodes.logged_before[plan.id])):
@@ -360,7 +367,10 @@ def _saved(plan: NodePlan, nodes: Nodes) -> dict[str, dict[str, int]]:
         match facts.get("event"):
             case "saved":
                 saved[member] = facts
-            case "shard_started" | "shard_died":
+            case "shard_started":
+                saved.setdefault(member, NOT_OPENED)
+                removed.discard(member)
+            case "shard_died":
                 saved[member] = {}
                 removed.discard(member)
             case "shard_removed" | "shard_dismissed":

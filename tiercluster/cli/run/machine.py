@@ -38,6 +38,7 @@ from tiercluster.node.workers import member
 from tiercluster.node.workers.http import HttpPort
 from tiercluster.node.workers.logs import log_to_stderr
 from tiercluster.node.workers.machine_http import machine_handler
+from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.node.workers.supervisor import Supervisor
 from tiercluster.tiermap import TIERS, Command, RemoveNode, Restore
 from tiercluster.tiermap.raft import lock_directory
@@ -234,6 +235,8 @@ class Machine:
                 process.send_signal(number)
 
         def stop(number: int, frame: object) -> None:
+            if self._is_asked_to_stop and number == END_OF_INPUT:
+                return
             if self._is_asked_to_stop:
                 pass_on(signal.SIGKILL)
                 os._exit(128 + number)
@@ -241,7 +244,7 @@ class Machine:
             self._systemd.notify("STOPPING=1")
             self._events.tell(StopRequested())
 
-        for number in (signal.SIGTERM, signal.SIGINT):
+        for number in (signal.SIGTERM, signal.SIGINT, END_OF_INPUT):
             signal.signal(number, stop)
         if self._settings.keys or self._settings.redis_secrets or self._systemd.is_present:
             signal.signal(signal.SIGHUP, pass_on)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import sys
 import threading
 from pathlib import Path
@@ -16,7 +15,7 @@ from tiercluster.cli.exit_codes import Code, Stop, drop_output
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.process import StartError, WrongSettings, run_node
+from tiercluster.node.workers.process import END_OF_INPUT, StartError, WrongSettings, run_node
 
 from .config import exposed, load_or_stop, open_to_etcd, open_to_redis_clients
 from .machine import open_machine, supervise
@@ -236,4 +235,4 @@ def _watch_input(until_eof: bool) -> None:
 def _stop_at_eof() -> None:
     while os.read(0, 4096):
         pass
-    os.kill(os.getpid(), signal.SIGTERM)
+    os.kill(os.getpid(), END_OF_INPUT)

@@ -54,6 +54,9 @@ INBOX_LIMIT = 10  # messages queued for the main thread; see _handle_signals
 KEPT_FREE_BYTES = 32 * 2**20  # between trims: a large answer's values, and the answer made of them
 HELLO_S = 1.5  # for a namesake; a dead host does not even refuse the connection
 POLL_S = 0.05
+# Begins a clean stop, and never counts as the second signal. Before the node has a handler for it,
+# it ends the process, which has not opened its disk by then.
+END_OF_INPUT = signal.SIGUSR1
 
 log = structlog.get_logger("tiercluster.node")
 
@@ -136,12 +139,12 @@ def _handle_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) 
     """SIGTERM or SIGINT: the first stops cleanly, the second at once. SIGHUP reloads the keys."""
 
     def stop(number: int, frame: object) -> None:
-        if node.control.is_stopping:
+        if node.control.is_stopping and number != END_OF_INPUT:
             os._exit(128 + number)
         supervisor.notify("STOPPING=1")
         node.stop()
 
-    for number in (signal.SIGTERM, signal.SIGINT):
+    for number in (signal.SIGTERM, signal.SIGINT, END_OF_INPUT):
         signal.signal(number, stop)
 
     def renew(number: int, frame: object) -> None:
