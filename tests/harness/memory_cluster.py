@@ -265,6 +265,10 @@ class MemoryNode:
             else:
                 self.scripts[kind] = script
 
+    def skip_maps(self) -> None:
+        """Of the maps that it has missed, the node gets only the newest, as by a snapshot."""
+        self._applied = max(self._applied, len(self._cluster.log) - 1)
+
     def asked(self, *kinds: Kind) -> list[Request]:
         return [request for request in self.seen if request.kind in kinds]
 

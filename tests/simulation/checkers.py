@@ -29,8 +29,9 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
 )
-from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.cold_messages import ColdCommand, ColdRead, ColdWrite
+from tiercluster.node.entries.store import NOBODYS
 from tiercluster.node.membership.serving_lease import RELINK_S, LeaseState
 from tiercluster.node.membership.slots import SlotState
 from tiercluster.node.messages import TierTripped
@@ -72,6 +73,7 @@ __all__ = ["Call", "Checkers", "Violation"]
 
 MOST_DRIFT = 1e-3  # of a node's clock
 NO_LEASE = "voted out means without a lease"
+GAPS_ARE_KNOWN = "gaps are known"
 _NO_MAP = TierMap()
 _OF_CLIENTS = DATA | {Kind.WATCH_GET}
 
@@ -93,6 +95,8 @@ class Checkers:
         self._losses = None if waits else Losses(keys, self.promises)
         self._moments: dict[str, Callable[[str], None]] = {}
         self._digests: dict[int, str] = {0: ""}
+        self._maps: dict[int, TierMap] = {}
+        self._floors: dict[str, list[int]] = {}  # by node, when it took its map
         self._masks: dict[bytes, int] = {}
         self._map_of: dict[str, tuple[int, TierMap]] = {}  # process and map of a node
         self._weak: set[tuple[str, int]] = set()  # (client, rid) answered in a minority
@@ -119,7 +123,7 @@ class Checkers:
             for node in (command.node, *command.along):
                 for tier in command.tiers:
                     self._out_since.pop(TierRef(node, tier), None)
-        self._digests[new.version] = new.digest
+        self._digests[new.version], self._maps[new.version] = new.digest, new
         self._loop.note("map", f"{new.version}: {_brief(command)}")
         if isinstance(command, RecoverVoters) and new.version > old.version:
             return  # it may follow an earlier map than the newest
@@ -127,6 +131,8 @@ class Checkers:
             raise Violation("versions grow", f"map {old.version} then {new.version}")
         if isinstance(command, ReportUnreachable):
             self._judge_vote(old, new, command)
+        if new.displaced_in < new.version and not new.is_stopped:
+            self._judge_holders(old, new)
         for ref, record in new.refs():
             was = old.record(ref)
             if was is None:
@@ -136,6 +142,13 @@ class Checkers:
                 raise Violation("generations grow", text)
             if record.health is Health.UP and was.health is not Health.UP:
                 self._judge_return(ref, command)
+
+    def _judge_holders(self, old: TierMap, new: TierMap) -> None:
+        """A node that skips this map will trust that it took no slot from a serving member."""
+        serving, before, after = {m.id for m in new.serving}, holders(old), holders(new)
+        for was, now in set(zip(before, after, strict=True)) if before is not after else ():
+            if lost := serving.intersection(was).difference(now):
+                raise Violation(GAPS_ARE_KNOWN, f"map {new.version} displaces {min(lost)}")
 
     def _judge_vote(self, old: TierMap, new: TierMap, command: ReportUnreachable) -> None:
         """A report has taken effect."""
@@ -223,10 +236,31 @@ class Checkers:
         self.excuses.applied(node, old, new)
         if old.version and not new.follows(old):  # it cannot trust its replicas any more
             self.excuses.struck(node.name)
+            self._judge_skip(node, old, new)
+        core: Any = node.core
+        self._floors[node.name] = list(core.engine.replica_state.floors)
         if new.version < old.version:
             raise Violation("versions grow", f"{node.name} goes from {old.version} {new.version}")
         if self._digests.get(new.version) != new.digest:
             raise Violation("one version, one map", f"{node.name} at {new.version}: {new.digest}")
+
+    def _judge_skip(self, node: SimNode, old: TierMap, new: TierMap) -> None:
+        """A slot that the node did not hold in a skipped map has a new floor, whether it was
+        written to or not. An owner need not notice as long as it had a tier: nobody else served."""
+        core: Any = node.core
+        name, before, floors = node.name, self._floors[node.name], core.engine.replica_state.floors
+        if old.recovered_in != new.recovered_in:
+            return
+        kept = [slot for slot in self._slots if before[slot] == floors[slot] != NOBODYS]
+        for version in range(old.version + 1, new.version) if kept else ():
+            skipped = self._maps[version]
+            me, tables = skipped.member(name), [holders(one) for one in (old, new, skipped)]
+            if me is None or old.is_stopped or skipped.is_stopped:
+                return
+            for slot in kept:
+                was, now, between = (table[slot] for table in tables)
+                if name not in between and not (me.has_tier and was[0] == now[0] == name):
+                    raise Violation(GAPS_ARE_KNOWN, f"{name} lacked slot {slot} in map {version}")
 
     def _judge_owners(self, node: SimNode) -> None:
         mine = self._served(node)

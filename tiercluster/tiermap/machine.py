@@ -222,6 +222,7 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
     was, now = ({m.id: m.is_leaving for m in one.serving} for one in (before, after))
     return (
         any(node not in was or was[node] > is_leaving for node, is_leaving in now.items())
+        or bool(before.old_ring)
         or (before.ring, before.copies) != (after.new_ring, after.copies)
         or any(host for *_, host in before.ring)
         or any(m.apart or m.catching_up for m in (*before.members, *after.members))
@@ -1151,7 +1152,11 @@ def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
         _with_replication_state(earlier.get(m.id), m, m.id in joined, is_on, version) for m in back
     )
     if not any(m.serves for m in members):
-        members = tuple(replace(m, filling=False) for m in members)
+        # One that serves from its join on may go on with its disk (`_valid_disk`).
+        members = tuple(
+            replace(m, filling=False, emptied_in=(was if m.id in joined else m).emptied_in)
+            for was, m in zip(back, members, strict=True)
+        )
     return replace(after, members=members, old_ring=_old_ring(before, after, members))
 
 
@@ -1192,6 +1197,7 @@ def _with_replication_state(
         apart=apart,
         catching_up=tuple(a for a in owners if a not in apart),
         apart_version=version if is_further else member.apart_version,
+        emptied_in=version if begins else member.emptied_in,
     )
 
 

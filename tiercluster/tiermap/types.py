@@ -295,6 +295,7 @@ class Member:
     stopping: bool = False  # it is UP, and was asked to stop
     disk_of: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
     observes: bool = False  # on etcd: it is one of `TierMap.observers`
+    emptied_in: Count = 0  # the last version in which it had to begin without what it held before
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -656,8 +657,8 @@ class TierMap:
         }
 
     def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
-        """Whether ``node``, if it serves in both maps as one incarnation, has held its slots of the
-        earlier one in all maps between the two. Then no write was acknowledged without it."""
+        """Whether ``node``, unless it was emptied since, has held its slots of the earlier map in
+        all maps up to this one. Then no write was acknowledged without it."""
         was = earlier.member(node)
         return was is not None and was.serves and 0 < self.displaced_in <= earlier.version
 

@@ -319,7 +319,7 @@ class Startup:
         this before the slots of that map are taken."""
         opened, me = self.undecided, self._view.me
         kept, self.in_memory = self.in_memory, None
-        if kept and me and me.disk_of == kept[0].incarnation != "":
+        if kept and me and me.disk_of == kept[0].incarnation != "" and self._counts(kept[0]):
             self._go_on(*kept, self._store.directory.floors)
         # A process that has not joined has no incarnation, and nor has a member that was taken
         # back, in one of the old maps that a starting node applies.
@@ -356,13 +356,17 @@ class Startup:
     def _resume(self, opened: ColdOpened, now: float) -> None:
         holding, store = holding_in(opened.index), self._store
         slots = self._valid_slots(holding)
-        if not slots:
+        if not slots or not self._counts(holding):
             self._not_trusted(opened, now)
             return
         self.adopt(opened, range(SLOTS), now)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
         store.packed.unchecked |= holding.incomplete & store.packed.index.parts.keys()  # as before
         self._go_on(holding, _unsettled_in(opened.index, self._wall.offset_s), [0] * SLOTS)
+
+    def _counts(self, holding: Holding) -> bool:
+        """False if this node had to begin anew after the seal, in a map that it has skipped."""
+        return self._view.me is not None and self._view.me.emptied_in <= holding.map.version
 
     def _is_unbroken(self, holding: Holding) -> bool:
         """Whether this node has held those slots until the stop that has just ended."""

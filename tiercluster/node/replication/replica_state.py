@@ -102,7 +102,11 @@ class ReplicaState:
             return self._drop_all()
         signature = _signature(new)
         has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))
-        if is_new := me.incarnation != self.incarnation:
+        # The incarnation does not show every time that this node held nothing:
+        # 1. Our last tier fails, and the others acknowledge writes without us.
+        # 2. Another tier returns with its entries, and we hold the same slots again.
+        # 3. A snapshot brings us that map only.
+        if is_new := me.incarnation != self.incarnation or 0 < old.version < me.emptied_in:
             self._drop_all()
             self.incarnation = me.incarnation
         elif signature == self._signature and not has_gap:

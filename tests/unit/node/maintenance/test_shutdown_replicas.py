@@ -300,6 +300,22 @@ def test_a_node_that_was_taken_for_stopped_keeps_what_it_has_in_memory() -> None
     assert not world.core.engine.store.is_sealed
 
 
+def test_a_disk_does_not_count_if_its_node_was_filling_in_a_map_that_it_skipped() -> None:
+    committed = Committed()
+    world = Shutdown(committed)
+    name = a_key(committed.map, "n1", "n2")
+    world.begin(1, put(name, b"old"), b"old")
+    world.confirm()
+    world.step(StopServing(5.0))
+    world.run(200)
+    committed.join("n1", "again#1", "boot#1", keep=True)
+    committed.stop("n2", "n3")
+    world.core = ShardCore(settings(), "again", world.now)
+    for event in Started(), world.disk.opened(), UseMap(committed.state):
+        world.step(event)
+    assert world.core.engine.store.packed.disk.count == 0
+
+
 @pytest.mark.parametrize("is_displaced", [False, True])
 def test_a_replica_that_skips_a_hand_over_keeps_the_slot_or_counts_it(is_displaced: bool) -> None:
     committed, state = Committed(), ReplicaState("n1", "boot")
