@@ -146,11 +146,14 @@ class ReplicaReads:
                 by_node[node].append(slot)
         asked_of = Counter(chain(*by_node.values()))  # how many replicas, by slot
         pages: list[ReplicaPage | None] = []
-        # A refill, which has no prefix, also looks up the keys that are on their way. Otherwise:
+        # The changes that are on their way count, too. Otherwise:
         # 1. The owner stores a key and sends it on. Then its tier fails.
         # 2. The replica lists its keys before it has that one, and the slot counts as complete.
         # 3. The replica confirms the write, the client is told that it is done, and reads miss.
-        late = [] if prefix else self._sender.unconfirmed_puts(set(slots))
+        # A scan would be as wrong, if such writes are acknowledged at once.
+        changed = self._sender.unconfirmed_keys(set(slots), now)
+        late = {key: exists for key, exists in changed.items() if key.startswith(prefix)}
+        cleared = self._sender.unconfirmed_clears() if prefix else ()  # a refill has no prefix
 
         def finish(reply: Reply | None, now: float) -> None:
             fields = reply.fields if reply else None
@@ -160,7 +163,9 @@ class ReplicaReads:
             if not prefix and all(pages):
                 lacking = Counter(slot for page in pages if page for slot in page.lacking)
                 self._state.lacked_by_all(s for s in lacking if lacking[s] == asked_of[s])
-            then(_joined(pages, late, first), now)
+            page = _joined(pages, late, first)
+            is_in_doubt = page and cleared and any(key.startswith(cleared) for key in page[0])
+            then(None if is_in_doubt else page, now)
 
         for node, its in by_node.items():
             asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS))
@@ -190,7 +195,7 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
 
 
 def _joined(
-    pages: list[ReplicaPage | None], late: list[bytes], first: int
+    pages: list[ReplicaPage | None], late: dict[bytes, bool], first: int
 ) -> tuple[list[bytes], int] | None:
     given = [page for page in pages if page is not None]
     if len(given) < len(pages):
@@ -198,7 +203,7 @@ def _joined(
     end = min(END if page.slot < 0 else page.slot << WORD_BITS | page.word for page in given)
     keys = [key for page in given for key in page.keys]
     keys += [key for key in late if first <= position_of(key) < end]
-    return [*dict.fromkeys(keys)], end
+    return [key for key in dict.fromkeys(keys) if late.get(key, True)], end
 
 
 class ReplicaAnswers:

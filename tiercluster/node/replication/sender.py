@@ -216,7 +216,7 @@ class ReplicationSender:
     def watch(self, entries: ReplicaEntries, keys: Sequence[bytes]) -> None:
         """Enter the keys whose changes all replicas have confirmed, and remove each again as soon
         as it changes, until `unwatch`."""
-        cleared = tuple([message.clear[0] for message in self._unconfirmed() if message.clear])
+        cleared = self.unconfirmed_clears()
         for key in keys:
             if not self._answers.is_dirty((key,)) and not key.startswith(cleared):
                 entries[key] = None
@@ -232,10 +232,15 @@ class ReplicationSender:
             for key in [key for key in entries if key.startswith(prefix)]:
                 del entries[key]
 
-    def unconfirmed_puts(self, slots: Container[int]) -> list[bytes]:
-        """The keys in these slots whose new values some replica may not have yet."""
+    def unconfirmed_keys(self, slots: Container[int], now: float) -> dict[bytes, bool]:
+        """The keys in these slots with a change that some replica may not have yet, and whether
+        they exist after the last one."""
         ops = (op for message in self._unconfirmed() for op in message.ops)
-        return [op.key for op in ops if op.kind == _PUT and op.slot in slots]
+        return {op.key: op.kind != _DROP and op.expires > now for op in ops if op.slot in slots}
+
+    def unconfirmed_clears(self) -> tuple[bytes, ...]:
+        """The prefixes whose keys some replica may not have removed yet."""
+        return tuple([message.clear[0] for message in self._unconfirmed() if message.clear])
 
     def unconfirmed_versions(self) -> set[int]:
         """The versions of the values that some replica may not have yet, or not with their TTL."""

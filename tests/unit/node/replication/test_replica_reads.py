@@ -167,6 +167,28 @@ def test_a_key_that_a_change_found_absent_is_gone_from_the_replicas_too(verb: st
     assert cluster.get(name) is None
 
 
+@pytest.mark.parametrize("change", ["set", "delete"])
+def test_a_scan_shows_the_changes_that_the_replica_does_not_have_yet(change: str) -> None:
+    """With ``write_ack = "owner"`` they have been acknowledged."""
+    cluster = Cluster()
+    old, new = cluster.keys_of("n1", "n2", count=2)
+    cluster.store(old, b"old")
+    cluster.holds = lambda message: message.kind is Kind.REPLICATE
+    if change == "set":
+        cluster.store(new, b"new")
+    else:
+        cluster.ask("n1", Delete((old,)))
+    cluster.fail("n1", Tier.HOT)
+    assert set(scanned(cluster, "n1")) == ({old, new} if change == "set" else set())
+
+
+def test_a_scan_lists_no_key_of_a_clear_that_the_replica_does_not_have_yet() -> None:
+    cluster, name = lost()
+    cluster.holds = lambda message: message.kind is Kind.REPLICATE
+    cluster.send("n1", DeletePrefix(name, 0))
+    assert cluster.ask("n1", Scan(b"\0", 0, 1000))[0] is Status.RETRY
+
+
 def test_a_scan_for_a_delete_lists_keys_that_only_the_replica_still_has() -> None:
     cluster = Cluster(cold=2**20)
     values = cluster.fill(cluster.keys_of("n1", "n2", count=20))
