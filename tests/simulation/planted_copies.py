@@ -12,6 +12,7 @@ from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.tiermap import CopiesApart, machine
 
+from .checkers import GAPS_ARE_KNOWN
 from .copies import OLDER
 from .misses import COMPLETE, LOST
 from .planting import COUNTED, EXPIRED, WELL, Bug, only, set_to, wrapped
@@ -165,6 +166,13 @@ COPY_BUGS: dict[str, Bug] = {
         every_s=0.6,
         lags=0.6,
         snapshots=1.0,
+        mute=(GAPS_ARE_KNOWN,),
+    ),
+    "no map says that it displaces": Bug(
+        set_to(machine, "_may_displace", lambda before, after: False),
+        0,
+        only(GAPS_ARE_KNOWN),
+        ("crash", "kill"),
     ),
     "a write that moved is said to be done": Bug(
         set_to(ReplicationSender, "_give_up_moved", lambda self, is_same_ring: None),

@@ -9,7 +9,7 @@ from inspect import isfunction, signature
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
-from .checkers import Checkers
+from .checkers import GAPS_ARE_KNOWN, Checkers
 from .copies import AGREE, KEPT, OLDER, ReplicationReceiver
 from .misses import COMPLETE, LOST, Misses
 from .plan import (
@@ -42,6 +42,7 @@ JUDGES: dict[str, tuple[tuple[type, str], ...]] = {
     KEPT: ((ReplicationReceiver, "_judge_keepers"),),
     AGREE: ((ReplicationReceiver, "compare"),),
     OWNER: ((Checkers, "_judge_owners"),),
+    GAPS_ARE_KNOWN: ((Checkers, "_judge_skip"), (Checkers, "_judge_holders")),
     COMPLETE: ((Misses, "_compare"),),
     LOST: ((Misses, "_judge_doubt"),),
 }
