@@ -29,6 +29,7 @@ from tiercluster.names import NAMES
 from .curve_keys import CurveKeys
 from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, Offer
 from .sockets import (
+    CONNECT_TIMEOUT_MS,
     NOBLOCK,
     Context,
     Socket,
@@ -51,7 +52,6 @@ HEARTBEAT_MS = 100
 HEARTBEAT_TIMEOUT_MS = 300
 SILENT_MS = 5000  # a node may close the connection after this much silence from us
 HANDSHAKE_MS = 300
-CONNECT_TIMEOUT_MS = 1000
 RECONNECT_MS = 20
 MAX_RECONNECT_MS = 600_000  # if nobody reads the monitor; otherwise we retry every RETRY_S
 

@@ -16,6 +16,9 @@ Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]
 
 SPARE_DESCRIPTORS = 16  # twice what the threads of a context take
+# Then a new attempt begins. The kernel would repeat an unanswered one less and less often, and so
+# notice the end of a partition up to a minute late.
+CONNECT_TIMEOUT_MS = 1000
 
 # As plain integers: combining pyzmq's enums costs as much as sending a frame.
 NOBLOCK = int(zmq.NOBLOCK)

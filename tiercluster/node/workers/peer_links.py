@@ -19,7 +19,7 @@ from typing import NamedTuple
 import zmq
 
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
-from tiercluster.cluster.net.sockets import is_readable, receive_parts
+from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS, is_readable, receive_parts
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.membership.patience import MANY
 from tiercluster.node.security import KeyPair, NodeKeys
-from tiercluster.tiermap import TierMap
+from tiercluster.tiermap import TierMap, process_of
 
 from .poller import Poller
 
@@ -73,7 +73,7 @@ class PeerLinks:
         self._node = node
         self._keys = keys
         self._links: dict[str, _Link] = {}
-        self._processes: dict[str, str] = {}  # by member
+        self._incarnations: dict[str, str] = {}  # by member
         self._quick: set[str] = set()  # members whose links have quick heartbeats
         self.receivers: dict[object, Callable[[], bool]] = {}  # by socket; see `_receive`
         self._on_reply = on_reply
@@ -84,13 +84,16 @@ class PeerLinks:
         for node in list(self._links):
             if wanted.get(node) != self._links[node].address:
                 self._drop(node)
-        before, self._processes = self._processes, {m.id: m.process for m in tier_map.members}
+        before, now = self._incarnations, {m.id: m.incarnation for m in tier_map.members}
+        was, mine = before.get(self._node, ""), now.get(self._node, "")
+        is_back = was != mine and process_of(was) == process_of(mine)  # perhaps from a partition
+        self._incarnations = now
         were_quick = self._quick
         self._quick = {*tier_map.observers, *list(dict.fromkeys([*self._links, *wanted]))[:MANY]}
         for node, address in wanted.items():
             if node not in self._links:
                 self._connect(node, address)
-            elif before[node] != self._processes[node] or node in self._quick - were_quick:
+            elif is_back or before[node] != now[node] or node in self._quick - were_quick:
                 # Writes wait for it from now on, and ZeroMQ may not try for RECONNECT_MAX_MS.
                 self._links[node].dialer.renew(self._opener(node), self._server_keys())
 
@@ -202,6 +205,7 @@ def _dealer(
         socket.heartbeat_ivl, socket.tcp_maxrt = RARE_HEARTBEAT_MS, UNACKNOWLEDGED_MS
         socket.heartbeat_timeout, socket.heartbeat_ttl = SILENT_MS, RARE_HEARTBEAT_MS + SILENT_MS
     socket.immediate = True
+    socket.connect_timeout = CONNECT_TIMEOUT_MS
     socket.reconnect_ivl, socket.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
     socket.connect(f"tcp://{way.endpoint}")
     return socket

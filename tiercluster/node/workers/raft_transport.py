@@ -26,6 +26,7 @@ from zmq.utils import z85
 from tiercluster.addresses import is_wildcard, split, versions
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
 from tiercluster.cluster.net.listener import Connections, Listener, Places, hang_up
+from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, RaftSettings
 
@@ -185,6 +186,7 @@ class ZmqWire:
             dialer = self._socket(zmq.DEALER, keys)
             dialer.immediate = True  # do not queue for a disconnected peer
             dialer.rcvhwm, dialer.maxmsgsize = 1, MAX_UNREAD_BYTES  # answers arrive at the listener
+            dialer.connect_timeout = CONNECT_TIMEOUT_MS
             dialer.reconnect_ivl, dialer.reconnect_ivl_max = RECONNECT_MS, RECONNECT_MAX_MS
             dialer.heartbeat_ivl, dialer.heartbeat_timeout = HEARTBEAT_MS, HEARTBEAT_TIMEOUT_MS
             dialer.ipv6 = way.endpoint.startswith("[")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from functools import partial
-from unittest.mock import Mock, call
+from unittest.mock import Mock, call, patch
 
 import pytest
 import zmq
 
 from tests.harness.cluster import wait_until
 from tests.harness.ports import free_ports
+from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Reply, Status, StatusQuery
 from tiercluster.node.workers import peer_links
@@ -66,3 +67,32 @@ def test_a_member_that_has_restarted_is_dialled_at_once(
             wait_until(lambda: ask() and node.poll(100), f"the {process} is reached")  # noqa: B023
     links.close()
     poller.close()
+
+
+@pytest.mark.parametrize(("rejoined", "dialled"), [("", []), ("n1", [2, 3]), ("n2", [2])])
+def test_links_do_not_wait_for_the_kernel_after_a_partition(
+    context: zmq.Context[zmq.Socket[bytes]], rejoined: str, dialled: list[int]
+) -> None:
+    """It repeats an unanswered attempt to connect less and less often, at last once a minute. A
+    member that is back would be voted out again and again."""
+
+    def map_with(back: str) -> TierMap:
+        incarnations = {n: f"p{n}#{1 + (f'n{n}' == back)}" for n in (1, 2, 3)}
+        members = (
+            Member(f"n{n}", f"127.0.0.1:{n}", incarnation=i) for n, i in incarnations.items()
+        )
+        return TierMap(members=tuple(members))
+
+    poller = Poller()
+    links = PeerLinks(context, poller, "n1", None, Mock(), Mock())
+    with patch.object(zmq.Socket, "connect", autospec=True) as connect:
+        links.use_map(map_with(""))
+        timeouts = {one.args[0].connect_timeout for one in connect.call_args_list}
+        connect.reset_mock()
+        links.use_map(map_with(rejoined))
+    links.close()
+    poller.close()
+    assert [one.args[1] for one in connect.call_args_list] == [
+        f"tcp://127.0.0.1:{n}" for n in dialled
+    ]
+    assert timeouts == {CONNECT_TIMEOUT_MS}

@@ -5,11 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import zmq
 
 from tests.harness.ports import free_ports
+from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.node.workers.raft_transport import ZmqWire
 from tiercluster.tiermap.raft import RaftSettings
 
@@ -69,6 +71,17 @@ def test_a_cut_off_wire_silently_drops_messages_in_both_directions(pair: Pair) -
     pair.send("n2", "n1", b"after")
     pair.until(lambda: all(b"after" in heard for heard in pair.heard.values()))
     assert pair.heard == {"n1": [b"before", b"after"], "n2": [b"before", b"after"]}
+
+
+def test_an_unanswered_attempt_to_connect_is_begun_anew(tmp_path: Path) -> None:
+    """Left to the kernel, the quorum would be back up to a minute after the end of a partition."""
+    with patch.object(zmq.Socket, "connect", autospec=True) as connect:
+        wires = Pair(tmp_path).wires
+    calls = [one.args for one in connect.call_args_list]
+    timeouts = {socket.connect_timeout for socket, where in calls if where.startswith("tcp:")}
+    for wire in wires.values():
+        wire.close()
+    assert timeouts == {CONNECT_TIMEOUT_MS}
 
 
 class Port:
