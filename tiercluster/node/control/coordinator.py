@@ -371,8 +371,8 @@ class Coordinator:
     def _start_proposals(self, now: float) -> list[Proposal]:
         """Those about a cluster that is stopped, or may be. Votes go on as ever."""
         lifecycle, map_, patience = self._lifecycle, self._state.map, self._detector.patience
-        incarnation, disk_of = lifecycle.incarnation, lifecycle.disk_of
-        proposals = self._resumption.listen(map_, incarnation, disk_of, patience, now)
+        disk_of = None if lifecycle.cold is None else lifecycle.disk_of
+        proposals = self._resumption.listen(map_, lifecycle.incarnation, disk_of, patience, now)
         if lifecycle.stage is not JoinStage.JOINED:
             return proposals
         if not self.is_stopping:

@@ -51,10 +51,10 @@ class Resumption:
         self._heard[ping.node] = ping.incarnation
 
     def listen(
-        self, tier_map: TierMap, incarnation: str, disk_of: str, patience: float, now: float
+        self, tier_map: TierMap, incarnation: str, disk_of: str | None, patience: float, now: float
     ) -> list[Proposal]:
         """`AwaitDisks`, if it is due. Call it once the map has caught up. ``disk_of``: the
-        incarnation that closed this node's disk."""
+        incarnation that closed this node's disk; None until that is open."""
         if self._is_sure:
             return []
         node = self._settings.id
@@ -68,7 +68,12 @@ class Resumption:
         is_running = any(self._heard.get(m.id) == m.incarnation for m in others)
         # A voter that has crashed still serves in the map, until its next process has joined.
         may_doubt = self._follows_stop or self._doubts_since is not None
-        is_moot = not (others or has_disk) if may_doubt else has_joined
+        # The last member must not be sure before it knows its disk:
+        # 1. It has the map first. Nobody else serves, so there seems to be nothing to wait for.
+        # 2. Its disk opens, and it joins a running cluster, in which nobody is left to fill others.
+        # 3. Those that are back serve at once, without the entries that are on that disk.
+        may_have_disk = disk_of is None and me is not None and me.serves and not has_joined
+        is_moot = not (others or has_disk or may_have_disk) if may_doubt else has_joined
         self._is_sure = tier_map.is_stopped or is_running or is_moot
         self.holds_join = self.is_in_doubt and me is not None and me.serves and not has_joined
         if self._is_sure or self._doubts_since is None:

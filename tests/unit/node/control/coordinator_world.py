@@ -72,7 +72,7 @@ class World:
         self,
         *others: str,
         state: MapState | None = None,
-        cold: ColdReady = OPEN,
+        cold: ColdReady | None = OPEN,
         leads: LeaderStatus = LEADS,
         token: str = "t",
     ) -> None:
@@ -96,7 +96,8 @@ class World:
         )
         self.tell(Applied(self.state))
         self.tell(leads)
-        self.tell(cold)
+        if cold is not None:
+            self.tell(cold)
         self.run(0.1)
 
     def tell(self, event: ControlEvent) -> None:

@@ -253,6 +253,16 @@ def test_the_last_member_is_awaited_if_it_stopped_without_a_quorum(is_running: b
     assert member(world.state, "n1").state is NodeState.UP
 
 
+def test_the_last_member_keeps_its_keys_if_it_has_the_map_before_its_disk_is_open() -> None:
+    state = after(running(), command(NodeStopped, "n2"), command(NodeStopped, "n3"))
+    world = World(state=after(state, back("n2", has_disk=False)), cold=None)
+    world.others = ["n2"]
+    world.tell(DISK)
+    world.run(3.0)
+    assert [m.id for m in world.state.map.serving] == ["n1"]
+    assert member(world.state, "n1").disk_of == DISK.incarnation
+
+
 def test_new_members_do_not_make_the_few_many() -> None:
     world = World(state=after(stopped(running()), join("n4")), cold=DISK)
     world.others = ["n4"]
