@@ -21,6 +21,7 @@ from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopRequested, plans
 from tiercluster.cluster.client.options import DEFAULT_PORT
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT
+from tiercluster.tiermap.raft.data_directory import DataDirectory, Marker
 
 # A node as its parent sees it: ready, then running until its input ends or it is told to stop.
 NODE = "import sys; print('ready id=x', flush=True); sys.stdin.read()"
@@ -284,3 +285,15 @@ def test_data_with_shards_is_not_started_on_the_ports_of_nodes_without(
     (tmp_path / "n1/shards/1").mkdir(parents=True)
     assert run("dev", "--data", str(tmp_path)).code == 2
     assert run("dev", "--data", str(tmp_path), "--shards", "1").code == 0
+
+
+def test_kept_data_keeps_its_voters_on_other_hosts(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """No node would vote with other --peer flags, and the cluster would never be ready."""
+    commands: list[str] = []
+    monkeypatch.setattr(dev, "run", lambda nodes, **_: commands.extend(n.command for n in nodes))
+    marker = Marker("default", "n1", peers=(("n2", "h:2"), ("n3", "h:3")))
+    DataDirectory(tmp_path / "n1/raft", marker, fsync=False).close()
+    run("dev", "--data", str(tmp_path), "--nodes", "4", "--hosts", "2")
+    assert ["--raft" in command for command in commands] == [True, True, True, False]

@@ -18,7 +18,7 @@ import time
 from collections import deque
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
@@ -30,6 +30,7 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import DEFAULT_CLUSTER
 from tiercluster.cli.options import Location
 from tiercluster.node.workers.process import END_OF_INPUT
+from tiercluster.tiermap.raft import JournalError, groups
 
 from .children import Children, Ended, Ready, StopRequested, how_it_ended
 from .config import load_or_stop
@@ -155,10 +156,12 @@ def _lines(log: Path, start: int = 0) -> Iterator[str]:
 @dataclass(frozen=True, slots=True)
 class Layout:
     """The pretended hosts and zones; 0 for none. Nodes go to the hosts in turn, and hosts to the
-    zones, so the first nodes are as far apart as any."""
+    zones, so the first nodes are as far apart as any. ``kept_voters``: how many an earlier run
+    had, if its data is used."""
 
     hosts: int = 0
     zones: int = 0
+    kept_voters: int = 0
 
     def flags(self, i: int) -> list[str]:
         if not self.hosts:
@@ -169,6 +172,8 @@ class Layout:
 
     def voters(self, nodes: int) -> int:
         """With three hosts or more, so many that the quorum outlives any one."""
+        if self.kept_voters:
+            return min(nodes, self.kept_voters)
         if self.hosts < FEW_VOTERS:
             return min(nodes, MAX_VOTERS)
         return MAX_VOTERS if self.hosts >= MAX_VOTERS else FEW_VOTERS
@@ -195,6 +200,14 @@ def _layout(nodes: int, hosts: int | None, zones: int | None) -> Layout:
         flag = "--hosts" if hosts else "--nodes"
         raise Stop(Code.USAGE, f"{zones} zones need as many hosts: give {flag} {zones} or more")
     return layout
+
+
+def _kept_voters(data: Path | None) -> int:
+    try:
+        peers = groups.peers_of(data / "n1", 0) if data else None
+    except JournalError:  # the node says what is wrong
+        return 0
+    return 0 if peers is None else 1 + len(peers)
 
 
 def _plan(
@@ -297,7 +310,7 @@ def dev(
         raise Stop(Code.USAGE, f"the nodes in {data} have shards: add --shards N, which may be 1")
     # Report invalid settings once, before any node starts.
     load_or_stop(None, given)
-    layout = _layout(nodes, hosts, zones)
+    layout = replace(_layout(nodes, hosts, zones), kept_voters=_kept_voters(data))
     extra = ["--allow-faults"] if allow_faults else []
     for name, value in given.items():
         extra += [f"--{name.removesuffix('.size')}", value]
