@@ -264,13 +264,13 @@ class Coordinator:
             ping.node, ping.incarnation, ping.map_version, ping.whole, ping.leaving
         )
         self._lifecycle.ping_received(ping)
-        self._resumption.ping_received(ping)
+        self._resumption.ping_received(ping, self._consensus.has_quorum)
         # Without a quorum nobody is behind: it could not be voted out, and we may need its grants.
         is_behind = self._consensus.has_quorum and ping.map_version < mine.version
         self._detector.ping_received(ping, is_behind)
-        if ping.map_version > mine.version:
+        if ping.map_version > mine.version or ping.leaving:
             self._rests_until = 0.0
-        elif ping.map_version == mine.version and ping.digest != mine.digest:
+        if ping.map_version == mine.version and ping.digest != mine.digest:
             self._maps_differ(ping)
 
     def _maps_differ(self, ping: PingReceived) -> None:

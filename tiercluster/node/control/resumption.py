@@ -8,6 +8,10 @@ have found such a map listens first, before it votes anybody out or takes its ow
 
     in doubt --a serving member pings--> the cluster is running
              --none does--> AwaitDisks --> stopped
+
+A few members may run on meanwhile. They must not give up the many either: whoever knows that a
+serving member has closed its disk proposes `AwaitDisks` at once. That is the member's next process,
+and any node that had no quorum when it heard the goodbye.
 """
 
 from __future__ import annotations
@@ -38,6 +42,8 @@ class Resumption:
     def __init__(self, settings: NodeSettings) -> None:
         self._settings = settings
         self._heard: dict[str, str] = {}  # incarnations
+        self._closed: dict[str, str] = {}  # those that said goodbye while there was no quorum
+        self._knows_of_disks = False
         self._doubts_since: float | None = None
         self._is_sure = self.holds_join = self._follows_stop = False
         self._waits_since: float | None = None
@@ -45,19 +51,23 @@ class Resumption:
 
     @property
     def is_in_doubt(self) -> bool:
-        return self._doubts_since is not None and not self._is_sure
+        return self._knows_of_disks or (self._doubts_since is not None and not self._is_sure)
 
-    def ping_received(self, ping: PingReceived) -> None:
+    def ping_received(self, ping: PingReceived, has_quorum: bool) -> None:
         self._heard[ping.node] = ping.incarnation
+        if ping.leaving and not has_quorum:
+            self._closed[ping.node] = ping.incarnation
 
     def listen(
         self, tier_map: TierMap, incarnation: str, disk_of: str | None, patience: float, now: float
     ) -> list[Proposal]:
         """`AwaitDisks`, if it is due. Call it once the map has caught up. ``disk_of``: the
         incarnation that closed this node's disk; None until that is open."""
-        if self._is_sure:
-            return []
         node = self._settings.id
+        self._knows_of_disks = _do_few_run_on(tier_map, self._closed | {node: disk_of or ""})
+        if self._is_sure and not self._knows_of_disks:
+            self.holds_join = False
+            return []
         me, others = tier_map.member(node), [m for m in tier_map.serving if m.id != node]
         has_joined = me is not None and me.process == process_of(incarnation)
         has_disk = me is not None and me.serves and me.incarnation == disk_of
@@ -74,12 +84,11 @@ class Resumption:
         # 3. Those that are back serve at once, without the entries that are on that disk.
         may_have_disk = disk_of is None and me is not None and me.serves and not has_joined
         is_moot = not (others or has_disk or may_have_disk) if may_doubt else has_joined
-        self._is_sure = tier_map.is_stopped or is_running or is_moot
+        self._is_sure |= tier_map.is_stopped or is_running or is_moot
         self.holds_join = self.is_in_doubt and me is not None and me.serves and not has_joined
-        if self._is_sure or self._doubts_since is None:
-            return []
-        silence_s = LOST * self._settings.detector.down_after_s * patience
-        if others and now < self._doubts_since + silence_s:
+        silence_s = LOST * self._settings.detector.down_after_s * patience if others else 0.0
+        is_silent = self._doubts_since is not None and now >= self._doubts_since + silence_s
+        if not (self._knows_of_disks or (is_silent and not self._is_sure)):
             return []
         command = AwaitDisks(id="", by=node, known=tier_map.version)
         return [Proposal(SUBJECT, ("await", tier_map.ring_version), command)]
@@ -117,6 +126,18 @@ class Resumption:
 
 def _has_stopped(member: Member) -> bool:
     return member.state is NodeState.DOWN and member.reason == STOPPED
+
+
+def _do_few_run_on(tier_map: TierMap, closed: dict[str, str]) -> bool:
+    """Whether some serving members are among the ``closed`` incarnations, and the rest are fewer
+    than half of the cluster."""
+    # If the rest went on without them:
+    # 1. A and B hand over their keys to C and D, and stop. That was the quorum.
+    # 2. C stops, with the only copies on its disk. D runs on.
+    # 3. All start again. C is DOWN or begins to fill, so D owns its keys, without their entries.
+    rest = sum(closed.get(m.id) != m.incarnation for m in tier_map.serving)
+    is_any_closed = rest < len(tier_map.serving)
+    return is_any_closed and 2 * rest < len(tier_map.present) and not tier_map.is_stopped
 
 
 def _are_few(members: list[Member], tier_map: TierMap) -> bool:

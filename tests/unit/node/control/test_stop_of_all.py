@@ -10,7 +10,14 @@ import pytest
 
 from tiercluster.node.control.actions import Finish, StopRequested
 from tiercluster.node.control.lifecycle import ELECTION_S
-from tiercluster.node.messages import ColdReady, Dismiss, ShardStopped, StopServing, StoreClosed
+from tiercluster.node.messages import (
+    ColdReady,
+    Dismiss,
+    PingReceived,
+    ShardStopped,
+    StopServing,
+    StoreClosed,
+)
 from tiercluster.tiermap import (
     AdminState,
     AwaitDisks,
@@ -36,7 +43,7 @@ from tiercluster.tiermap import (
 )
 
 from . import coordinator_world
-from .coordinator_world import SETTINGS, World, join
+from .coordinator_world import LEADS, LOST, SETTINGS, World, join
 
 NODES = ("n1", "n2", "n3")
 DISK = ColdReady(True, "n1-t#1", 1, None)
@@ -276,3 +283,39 @@ def test_the_last_member_is_awaited_if_a_stop_and_a_crash_took_its_quorum() -> N
     world.others = ["n2"]
     world.run(3.0)
     assert "n3" in world.state.map.awaited
+
+
+@pytest.mark.parametrize(
+    ("stopped_before", "has_quorum", "is_awaited"),
+    [(True, False, True), (True, True, False), (False, False, False)],
+)
+def test_the_few_that_run_on_await_a_member_that_stopped_without_a_quorum(
+    stopped_before: bool, has_quorum: bool, is_awaited: bool
+) -> None:
+    world = World("n2", "n3", "n4")
+    world.commit(command(Rebalanced, known=world.state.map.version))
+    assert len(world.state.map.serving) == 4
+    for node in ("n3", "n4") * stopped_before:
+        world.commit(command(NodeStopped, node))
+    world.silent, world.commits = {"n2"}, has_quorum
+    world.tell(LEADS if has_quorum else LOST)
+    now = world.state.map
+    goodbye = PingReceived("n2", "n2-t#1", world.now, now.version, now.digest, True)
+    world.tell(goodbye)
+    world.run(1.0)
+    world.commits = True
+    world.tell(LEADS)
+    world.run(2.0)
+    assert (member(world.state, "n2").state is NodeState.DOWN) is not is_awaited
+    assert ("n2" in world.state.map.awaited) is is_awaited
+
+
+def test_a_member_that_stopped_without_a_quorum_keeps_its_disk_although_a_few_ran_on() -> None:
+    state = after(running(), command(NodeStopped, "n2"))
+    world = World(state=state, cold=DISK, leads=LOST)
+    world.others = ["n3"]
+    world.run(0.5)
+    world.tell(LEADS)
+    world.run(3.0)
+    me = member(world.state, "n1")
+    assert (me.process, me.serves, me.disk_of) == ("t", True, "n1-t#1")
