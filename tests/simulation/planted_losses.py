@@ -95,7 +95,7 @@ LOSS_BUGS: dict[str, Bug] = {
         has_moves=True,
     ),
     "a replica's answer is taken for another key": _of_users(
-        wrapped(replica_reads, "_found", _in_another_order), 7, "another key's value", COMPLETE
+        wrapped(replica_reads, "_found", _in_another_order), 13, "another key's value", COMPLETE
     ),
     "a touch below hot is forgotten": _of_users(
         wrapped(EntryStore, "retime", _only_in_hot), 0, EXPIRED

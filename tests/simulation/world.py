@@ -86,8 +86,9 @@ def small_ring(seed: int) -> Iterator[None]:
 
 def _forget_rings() -> None:
     """Clear the results cached for another number of slots."""
-    for computed in (routing._choices, routing._best, routing._owners, routing._holders):
-        computed.cache_clear()
+    for computed in vars(routing).values():
+        if hasattr(computed, "cache_clear"):
+            computed.cache_clear()
 
 
 FORGOTTEN_S = 3.0  # after which no figure of a sick disk is held against it
