@@ -16,10 +16,9 @@ from tiercluster.cluster.client.session.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.cluster.protocol.keys import Space
+from tiercluster.cluster.protocol.keys import DATABASES, Space
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.node.redis.port import CALL_S
-from tiercluster.node.redis.values import PREFIX
 
 from . import scripts
 from .checkers import Checkers
@@ -71,7 +70,7 @@ class Users:
         self._loop, self._clients, self._nodes, self._checkers = loop, clients, nodes, checkers
         self._random = Random(f"users {plan.seed}")
         self._keys = list(plan.fillers)
-        self._of_redis = [key for key in self._keys if key.startswith(PREFIX)]
+        self._of_redis = [key for key in self._keys if key.startswith(DATABASES[0])]
         self._recent = self._keys[:LOAD_KEYS]  # written or touched lately
         self._sizes = [(size, weight) for size, weight in SIZES if size <= plan.largest_bytes]
         self._surge_ranks = (OWNED,) if plan.is_spacious else (OWNED, COPIED, COPIED)
@@ -215,7 +214,7 @@ class Users:
 
     def _command(self, name: str, who: str) -> tuple[list[bytes], Call]:
         keys = self._random.sample(self._of_redis, 6 if name == "MGET" else 1)
-        key, names = keys[0], [key.removeprefix(PREFIX) for key in keys]
+        key, names = keys[0], [key.removeprefix(DATABASES[0]) for key in keys]
         match name:
             case "GET" | "MGET":
                 return [name.encode(), *names], batch_of(who, "get", keys)
@@ -227,7 +226,7 @@ class Users:
                 ms = self._random.choice((0, 300, 60_000))
                 return [b"PEXPIRE", *names, b"%d" % ms], Call(who, "touch", key, ttl=ms / 1000)
             case "KEYS":
-                keys = [key for key in self._of_redis if key.startswith(PREFIX + b"g1")]
+                keys = [key for key in self._of_redis if key.startswith(DATABASES[0] + b"g1")]
                 return [b"KEYS", b"g1*"], batch_of(who, "scan", keys)
             case _:
                 kind = {"SET": "set", "NX": "add", "XX": "replace"}[name]
@@ -243,7 +242,7 @@ class Users:
                 part.deadline = self._loop.now + CALL_S  # it may have been passed on just now
             self._checkers.ended(call, "unknown")
         elif call.kind == "scan":
-            self._checkers.scan_ended(call, "ok", {PREFIX + key for key in answer})
+            self._checkers.scan_ended(call, "ok", {DATABASES[0] + key for key in answer})
         else:
             for part, one in zip(parts, answer if len(parts) > 1 else [answer], strict=True):
                 _take(part, one)

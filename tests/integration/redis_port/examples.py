@@ -139,6 +139,39 @@ KEYS {k}[0-9] -> ['{k}1']
 KEYS {k}[^1] -> []
 KEYS *k?1 -> ['{k}1']
 DBSIZE -> 1
+SELECT 16 -> (ERR DB index is out of range)
+SELECT -1 -> (ERR DB index is out of range)
+SELECT 00 -> (ERR value is not an integer or out of range)
+SELECT x -> (ERR value is not an integer or out of range)
+SELECT 1 -> OK
+GET {k}1 -> None
+MSET {k}1 one -> OK
+KEYS * -> ['{k}1']
+SELECT 15 -> OK
+SCAN 0 MATCH {k}* -> ['0', []]
+INCRBY {k}1 15 -> 15
+MULTI -> OK
+GET {k}1 -> QUEUED
+SELECT 0 -> QUEUED
+GET {k}1 -> QUEUED
+SELECT 1 -> QUEUED
+APPEND {k}1 ! -> QUEUED
+EXEC -> ['15', 'OK', '1', 'OK', 4]
+MULTI -> OK
+SELECT 2 -> QUEUED
+DISCARD -> OK
+MGET {k}1 -> ['one!']
+FLUSHDB -> OK
+DBSIZE -> 0
+SELECT 15 -> OK
+DBSIZE -> 1
+RESET -> RESET
+GET {k}1 -> '1'
+FLUSHALL -> OK
+DBSIZE -> 0
+SELECT 15 -> OK
+EXISTS {k}1 -> 0
+SELECT 0 -> OK
 """
 
 

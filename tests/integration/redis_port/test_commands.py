@@ -89,6 +89,18 @@ def test_our_clients_and_redis_clients_read_each_others_values(
     assert ours.get("b") == b"text"
 
 
+def test_a_database_is_a_namespace_and_flushall_leaves_other_namespaces(
+    wire: Wire, ours: Client
+) -> None:
+    names = ["redis-db1", "redis-db15", "redis-db16", "redis-db0", "shop"]
+    for name in names:
+        ours.namespaced(name).set("k", name)
+    wire.socket.sendall(b"SELECT 1\r\nGET k\r\nSELECT 15\r\nGET k\r\nFLUSHALL\r\n")
+    assert [wire.receive() for _ in range(5)] == [b"OK", b"redis-db1", b"OK", b"redis-db15", b"OK"]
+    assert [ours.namespaced(name).get("k") for name in names] == [None, None, *names[2:]]
+    assert b" db=15 " in wire.ask("CLIENT INFO")
+
+
 def test_a_value_that_is_not_text_is_answered_with_wrongtype(
     client: redis.Redis, ours: Client
 ) -> None:

@@ -61,7 +61,7 @@ def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) ->
 
     Each entry counts once, in whatever tier it is and however many replicas it has. Sizes are those
     of keys and values before compression. Hits and misses count from the start of each node. Keys
-    without a namespace, such as those of Redis clients, are in (default).
+    without a namespace, such as Redis database 0, are in (default).
 
     A note on stderr says if the figures are sampled, or partial because a node is down.
 

@@ -17,6 +17,10 @@ TAGS_MARK = b"\0tags:"
 RATES_MARK = b"\0rate:"
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 
+# The wire prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.
+DATABASE_MARK = b"redis-db"
+DATABASES = tuple(wire_key(DATABASE_MARK + b"%d" % n if n else b"", b"") for n in range(16))
+
 
 def encode_key(key: Key) -> bytes:
     """Encode a key to 1 to 1024 bytes; InvalidKey says why that is impossible."""

@@ -40,6 +40,7 @@ from tiercluster.tiermap import (
 )
 
 from .domains import EXTRA_HOLDERS, SPREAD, Domains
+from .keys import DATABASE_MARK, DATABASES
 
 SLOTS = 1024
 SLOT_MASK = SLOTS - 1
@@ -64,7 +65,10 @@ def slot_of(key: bytes) -> int:
 
     It is the CRC16 of the key, or of the text in its first braces, as in Redis Cluster: keys with
     the same ``{tag}`` share a slot. The zero byte before a key without a namespace does not change
-    the CRC."""
+    the CRC, and the namespace of a Redis database is left out: cluster clients hash only the key.
+    """
+    if key.startswith(DATABASE_MARK, 1) and key.startswith(DATABASES):
+        key = b"\0" + key[1 + key[0] :]
     return crc_hqx(_tag_of(key) if _BRACE in key else key, 0) >> NEIGHBOURS & SLOT_MASK
 
 
@@ -72,7 +76,8 @@ def slots_of(keys: Sequence[bytes]) -> list[int]:
     """`slot_of` for each key."""
     if len(keys) == 1:
         return [slot_of(keys[0])]
-    if _BRACE in b"".join(keys):
+    joined = b"".join(keys)
+    if _BRACE in joined or DATABASE_MARK in joined:
         return list(map(slot_of, keys))
     return [crc >> NEIGHBOURS & SLOT_MASK for crc in map(crc_hqx, keys, repeat(0))]
 

@@ -8,6 +8,7 @@ A scan visits the owners one by one. Its cursor is
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import product
 from math import inf
 
 from tiercluster.cluster.client.session.operations import (
@@ -19,6 +20,7 @@ from tiercluster.cluster.client.session.operations import (
     TouchOp,
 )
 from tiercluster.cluster.errors import Unavailable
+from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
 from tiercluster.cluster.protocol.routing import Router
 
@@ -27,7 +29,7 @@ from .changes import Current, retime, too_busy
 from .long_work import LongAnswer, slices
 from .resp import OK, CommandError, Simple
 from .state import ClientState, CommandSteps, ServerState, Steps
-from .values import PREFIX, check_keys, checked_key, prefixed, text_or_none
+from .values import check_keys, checked_key, prefixed, text_or_none
 
 ABSENT, FOREVER = -2, -1  # in place of a time
 
@@ -38,7 +40,7 @@ def delete(client: ClientState, args: list[bytes]) -> CommandSteps:
     check_keys(args)
     count = 0
     for some in slices(map(len, args)):
-        operation = DeleteOp(tuple(dict.fromkeys(prefixed(args[some]))))
+        operation = DeleteOp(tuple(dict.fromkeys(prefixed(client.prefix, args[some]))))
         yield operation
         count += sum(operation.found)
     return count
@@ -48,7 +50,7 @@ def exists(client: ClientState, args: list[bytes]) -> CommandSteps:
     check_keys(args)
     count = len(args)
     for some in slices(map(len, args)):
-        operation = PeekOp(prefixed(args[some]))
+        operation = PeekOp(prefixed(client.prefix, args[some]))
         yield operation
         count -= operation.versions.count(0)
     return count
@@ -56,7 +58,7 @@ def exists(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 def type_(client: ClientState, args: list[bytes]) -> CommandSteps:
     """`string`, or `object` for values that Redis clients cannot read."""
-    operation = GetOp((checked_key(args[0]),))
+    operation = GetOp((checked_key(client.prefix, args[0]),))
     yield operation
     data = operation.datas[0]
     if data is None:
@@ -72,7 +74,7 @@ def lifetime(*, is_ms: bool, is_at: bool) -> Callable[[ClientState, list[bytes]]
     """The TTL family: the remaining time, or the absolute expiry time."""
 
     def run(client: ClientState, args: list[bytes]) -> CommandSteps:
-        operation = PeekOp((checked_key(args[0]),), is_at)
+        operation = PeekOp((checked_key(client.prefix, args[0]),), is_at)
         yield operation
         if not operation.versions[0]:
             return ABSENT
@@ -91,7 +93,7 @@ def expire(
     """The EXPIRE family."""
 
     def run(client: ClientState, args: list[bytes]) -> CommandSteps:
-        key, time = checked_key(args[0]), Time(is_ms, is_at)
+        key, time = checked_key(client.prefix, args[0]), Time(is_ms, is_at)
         ttl = seconds(args[1], time, command)
         words = frozenset(map(bytes.upper, args[2:]))
         if words:
@@ -133,7 +135,9 @@ def _condition(words: frozenset[bytes], ttl: float) -> Condition:
 
 
 def persist(client: ClientState, args: list[bytes]) -> CommandSteps:
-    before = yield from retime(checked_key(args[0]), None, lambda old: old.ttl is not None)
+    before = yield from retime(
+        checked_key(client.prefix, args[0]), None, lambda old: old.ttl is not None
+    )
     return int(before is not None and before.ttl is not None)
 
 
@@ -152,7 +156,7 @@ def scan(client: ClientState, args: list[bytes]) -> CommandSteps:
     count, pattern, has_type = _scan_options(args[1:])
     if not has_type:
         return [b"0", []]
-    keys, after = yield from _page(client.server, pattern, at, min(count, MAX_SCAN_PAGE))
+    keys, after = yield from _page(client, pattern, at, min(count, MAX_SCAN_PAGE))
     return [b"%d" % after, keys]
 
 
@@ -179,7 +183,7 @@ def _scan_options(given: list[bytes]) -> tuple[int, bytes, bool]:
 def keys(client: ClientState, args: list[bytes]) -> CommandSteps:
     for _ in range(MAX_CHANGES):
         with LongAnswer(client) as answer:
-            if (yield from _all_pages(client.server, args[0], answer.extend)):
+            if (yield from _all_pages(client, args[0], answer.extend)):
                 return answer.whole()
     raise too_busy()
 
@@ -187,19 +191,20 @@ def keys(client: ClientState, args: list[bytes]) -> CommandSteps:
 def dbsize(client: ClientState, args: list[bytes]) -> CommandSteps:
     counts: list[int] = []
     for _ in range(MAX_CHANGES):
-        if (yield from _all_pages(client.server, b"*", lambda page: counts.append(len(page)))):
+        if (yield from _all_pages(client, b"*", lambda page: counts.append(len(page)))):
             return sum(counts)
         counts.clear()
     raise too_busy()
 
 
 def _all_pages(
-    server: ServerState, pattern: bytes, on_page: Callable[[list[bytes]], object]
+    client: ClientState, pattern: bytes, on_page: Callable[[list[bytes]], object]
 ) -> Steps[bool]:
     """False if keys changed owner meanwhile, so that some may have been seen twice."""
+    server = client.server
     ring, at = server.router.tier_map.ring_version, 0
     while True:
-        page, after = yield from _page(server, pattern, at, MAX_SCAN_PAGE)
+        page, after = yield from _page(client, pattern, at, MAX_SCAN_PAGE)
         on_page(page)
         if server.router.tier_map.ring_version != ring or after == at > 0:
             return False
@@ -209,23 +214,31 @@ def _all_pages(
 
 
 def flushdb(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return _flush(client.server, args, (client.prefix,))
+
+
+def flushall(client: ClientState, args: list[bytes]) -> CommandSteps:
+    return _flush(client.server, args, DATABASES)
+
+
+def _flush(server: ServerState, args: list[bytes], prefixes: Sequence[bytes]) -> CommandSteps:
     if [word.upper() for word in args] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
-    router = client.server.router
+    router = server.router
     for _ in range(MAX_CHANGES):
-        router = max(router, client.server.router, key=_version)
-        newest = yield from _flush(client.server, router)
+        router = max(router, server.router, key=_version)
+        newest = yield from _flush_owners(server, router, prefixes)
         if newest.tier_map.ring_version == router.tier_map.ring_version:
             return OK
         router = newest  # keys have changed owner meanwhile
     raise too_busy()
 
 
-def _flush(server: ServerState, router: Router) -> Steps[Router]:
+def _flush_owners(server: ServerState, router: Router, prefixes: Sequence[bytes]) -> Steps[Router]:
     """Delete the keys on every owner, stopping if the ring changes. Return the newest map."""
     ring = router.tier_map.ring_version
-    for node in _serving(router):
-        operation = DeletePrefixOp(node, PREFIX, 0)
+    for node, prefix in product(_serving(router), prefixes):
+        operation = DeletePrefixOp(node, prefix, 0)
         try:
             yield operation
         except Unavailable:
@@ -239,11 +252,12 @@ def _flush(server: ServerState, router: Router) -> Steps[Router]:
 
 
 def _page(
-    server: ServerState, pattern: bytes, at: int, count: int
+    client: ClientState, pattern: bytes, at: int, count: int
 ) -> Steps[tuple[list[bytes], int]]:
     """The matching keys from a cursor on, and the next cursor; 0: the end."""
     if len(pattern) > MAX_PATTERN_BYTES:
         raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
+    server, prefix = client.server, client.prefix
     nodes, ring = _serving(server.router), server.router.tier_map.ring_version
     first = ring % (1 << RING_BITS) << PLACE_BITS | 1  # above 0, which ends a scan
     node_at, cursor = divmod(at, 1 << CURSOR_BITS)
@@ -254,7 +268,7 @@ def _page(
     if not 0 <= node_at - first < len(nodes):
         node_at, cursor = first, 0
     while True:
-        operation = ScanOp(nodes[node_at - first], PREFIX + prefix_of(pattern), cursor, count)
+        operation = ScanOp(nodes[node_at - first], prefix + prefix_of(pattern), cursor, count)
         yield operation
         page = operation.page
         if (operation.router or server.router).tier_map.ring_version != ring:
@@ -265,17 +279,17 @@ def _page(
         after = node_at << CURSOR_BITS | page.cursor
     else:
         after = node_at + 1 << CURSOR_BITS if node_at + 1 - first < len(nodes) else 0
-    return (yield from _matching(pattern, page.keys)), after
+    return (yield from _matching(pattern, [key[len(prefix) :] for key in page.keys])), after
 
 
-def _matching(pattern: bytes, wire_keys: Sequence[bytes]) -> Steps[list[bytes]]:
+def _matching(pattern: bytes, keys: Sequence[bytes]) -> Steps[list[bytes]]:
     """A match may take as many steps as the pattern's length times the key's."""
     found, count = list[bytes](), MAX_PATTERN_BYTES // max(len(pattern), 1)
     yield None
     is_match = matcher(pattern).fullmatch
-    for at in range(0, len(wire_keys), count):
+    for at in range(0, len(keys), count):
         yield None
-        found += [key[1:] for key in wire_keys[at : at + count] if is_match(key, 1)]
+        found += filter(is_match, keys[at : at + count])
     return found
 
 

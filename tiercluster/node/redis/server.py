@@ -10,11 +10,12 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import groupby
 
 from tiercluster.addresses import join, split
+from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.cluster.protocol.routing import NEIGHBOURS, SLOTS
 from tiercluster.tiermap import Member, NodeState
 
-from .arguments import MAX_PATTERN_BYTES, SYNTAX, matcher
+from .arguments import MAX_PATTERN_BYTES, SYNTAX, integer, matcher
 from .long_work import SLICE_KEYS
 from .resp import OK, Answer, CommandError, Simple
 from .state import ClientState, Command, CommandSteps, ServerState
@@ -47,10 +48,10 @@ def echo(client: ClientState, args: list[bytes]) -> Answer:
 
 
 def select(client: ClientState, args: list[bytes]) -> Answer:
-    if not args[0].isdigit():
-        raise CommandError("ERR invalid DB index")
-    if int(args[0][:20]):
+    number = integer(args[0])
+    if not 0 <= number < len(DATABASES):
         raise CommandError("ERR DB index is out of range")
+    client.prefix = DATABASES[number]
     return OK
 
 
@@ -61,6 +62,7 @@ def quit_(client: ClientState, args: list[bytes]) -> Answer:
 
 def reset(client: ClientState, args: list[bytes]) -> Answer:
     client.queued, client.protocol, client.name = None, 2, b""
+    client.prefix = DATABASES[0]
     client.is_cluster_client = client.is_tracking = False
     client.is_authenticated = not client.server.password
     return Simple(b"RESET")
@@ -213,8 +215,8 @@ def _set_info(client: ClientState, attribute: bytes, value: bytes) -> None:
 def _client_line(client: ClientState) -> bytes:
     age = max(0, int(client.server.wall - client.connected_at))
     return (
-        f"id={client.id} addr={client.address} name={client.name.decode()} age={age} db=0 "
-        f"cmd={client.last_command} user=default resp={client.protocol} "
+        f"id={client.id} addr={client.address} name={client.name.decode()} age={age} "
+        f"db={client.database} cmd={client.last_command} user=default resp={client.protocol} "
         f"lib-name={client.library.decode()} lib-ver={client.library_version.decode()}\n"
     ).encode()
 
@@ -230,7 +232,7 @@ def unknown_subcommand(command: str, part: bytes) -> CommandError:
 # Fixed answers to the settings that clients query at startup; not the node's real configuration.
 SETTINGS = {
     b"appendonly": b"no",
-    b"databases": b"1",
+    b"databases": b"%d" % len(DATABASES),
     b"maxmemory": b"0",
     b"maxmemory-policy": b"allkeys-lru",
     b"proto-max-bulk-len": b"%d" % MAX_VALUE_BYTES,
@@ -368,7 +370,8 @@ def check_owner(client: ClientState, command: Command, request: list[bytes]) -> 
     first decide: any node serves any key."""
     keys = command.keys(request)[:SLICE_KEYS]
     server = client.server
-    owner = server.router.sole_owner([checked_key(key) for key in keys]) if keys else server.node
+    wires = [checked_key(client.prefix, key) for key in keys]
+    owner = server.router.sole_owner(wires) if keys else server.node
     member = server.router.tier_map.member(owner) if owner else None
     if owner != server.node and member is not None:
         host, port = _address(member)

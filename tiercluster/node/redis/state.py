@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.tiermap import TierMap
 
@@ -71,6 +72,7 @@ class ClientState:
     address: str = ""
     is_authenticated: bool = True  # has given the password, if there is one
     protocol: int = 2
+    prefix: bytes = DATABASES[0]  # of the wire keys in the selected database
     name: bytes = b""
     library: bytes = b""
     library_version: bytes = b""
@@ -85,6 +87,10 @@ class ClientState:
     is_closing: bool = False  # hang up after the answers
     is_closed: bool = False
     held_bytes: int = 0  # of what its running commands have gathered
+
+    @property
+    def database(self) -> int:
+        return DATABASES.index(self.prefix)
 
     @contextmanager
     def holding(self, size_bytes: int) -> Iterator[None]:

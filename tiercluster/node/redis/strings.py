@@ -56,7 +56,7 @@ LONGEST_FLOAT = 256
 
 
 def get(client: ClientState, args: list[bytes]) -> CommandSteps:
-    operation = GetOp((checked_key(args[0]),))
+    operation = GetOp((checked_key(client.prefix, args[0]),))
     yield operation
     data, flags = operation.datas[0], operation.flags[0]
     if data is None:
@@ -70,7 +70,7 @@ def mget(client: ClientState, args: list[bytes]) -> CommandSteps:
     check_keys(args)
     with LongAnswer(client) as answer:
         for some in slices(map(len, args)):
-            operation = BoundedRead(prefixed(args[some]))
+            operation = BoundedRead(prefixed(client.prefix, args[some]))
             yield operation
             missing = operation.datas.count(None)
             client.server.misses += missing
@@ -91,12 +91,12 @@ def _add_texts(client: ClientState, answer: LongAnswer, read: BoundedRead) -> St
 
 
 def strlen(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return len(text_in((yield from current(checked_key(args[0])))))
+    return len(text_in((yield from current(checked_key(client.prefix, args[0])))))
 
 
 def getrange(client: ClientState, args: list[bytes]) -> CommandSteps:
     start, end = integer(args[1]), integer(args[2])
-    text = text_in((yield from current(checked_key(args[0]))))
+    text = text_in((yield from current(checked_key(client.prefix, args[0]))))
     if start < 0 and end < 0 and start > end:
         return b""
     first, last = (max(at + len(text), 0) if at < 0 else at for at in (start, end))
@@ -107,7 +107,7 @@ def getrange(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def set_(client: ClientState, args: list[bytes]) -> CommandSteps:
-    key, value = checked_key(args[0]), args[1]
+    key, value = checked_key(client.prefix, args[0]), args[1]
     return _set(key, value, None) if len(args) == 2 else _set_with_options(client, key, value, args)
 
 
@@ -159,7 +159,7 @@ def mset(client: ClientState, args: list[bytes]) -> CommandSteps:
     flags_for(max(values, key=len))  # nothing is stored if one is too large
     is_stored = True
     for some in slices(map(len, values)):
-        pairs = dict(zip(prefixed(keys[some]), values[some], strict=True))
+        pairs = dict(zip(prefixed(client.prefix, keys[some]), values[some], strict=True))
         datas = tuple(pairs.values())
         operation = StoreOp(Mode.SET, tuple(pairs), datas, flags_for_all(datas), None)
         yield operation
@@ -170,7 +170,9 @@ def mset(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def setnx(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return int((yield from store_if(Mode.ADD, checked_key(args[0]), New(args[1], None))))
+    return int(
+        (yield from store_if(Mode.ADD, checked_key(client.prefix, args[0]), New(args[1], None)))
+    )
 
 
 def setex(client: ClientState, args: list[bytes]) -> CommandSteps:
@@ -185,7 +187,7 @@ def _set_for(client: ClientState, args: list[bytes], unit: bytes, command: str) 
     if integer(args[1]) <= 0:
         raise CommandError(f"ERR invalid expire time in '{command}' command")
     ttl = seconds(args[1], TIMES[unit], command)
-    return (yield from _set(checked_key(args[0]), args[2], ttl))
+    return (yield from _set(checked_key(client.prefix, args[0]), args[2], ttl))
 
 
 def getset(client: ClientState, args: list[bytes]) -> CommandSteps:
@@ -193,7 +195,7 @@ def getset(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def getex(client: ClientState, args: list[bytes]) -> CommandSteps:
-    key = checked_key(args[0])
+    key = checked_key(client.prefix, args[0])
     given = options(args[1:], (), (b"PERSIST", None), "getex")
     if given.is_timed:
         found = yield from retime(key, given.ttl, require_text)
@@ -203,7 +205,7 @@ def getex(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def getdel(client: ClientState, args: list[bytes]) -> CommandSteps:
-    found = yield from remove(checked_key(args[0]))
+    found = yield from remove(checked_key(client.prefix, args[0]))
     return found.text if found else None
 
 
@@ -211,12 +213,12 @@ def append(client: ClientState, args: list[bytes]) -> CommandSteps:
     def longer(before: Current | None) -> New:
         return New(text_in(before) + args[1])
 
-    before = yield from change(checked_key(args[0]), longer)
+    before = yield from change(checked_key(client.prefix, args[0]), longer)
     return len(longer(before).data)
 
 
 def setrange(client: ClientState, args: list[bytes]) -> CommandSteps:
-    key, offset, patch = checked_key(args[0]), integer(args[1]), args[2]
+    key, offset, patch = checked_key(client.prefix, args[0]), integer(args[1]), args[2]
     if offset < 0:
         raise CommandError("ERR offset is out of range")
     if offset + len(patch) > MAX_VALUE_BYTES:
@@ -236,22 +238,22 @@ def setrange(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def incr(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return (yield from _add(checked_key(args[0]), 1))
+    return (yield from _add(checked_key(client.prefix, args[0]), 1))
 
 
 def decr(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return (yield from _add(checked_key(args[0]), -1))
+    return (yield from _add(checked_key(client.prefix, args[0]), -1))
 
 
 def incrby(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return (yield from _add(checked_key(args[0]), integer(args[1])))
+    return (yield from _add(checked_key(client.prefix, args[0]), integer(args[1])))
 
 
 def decrby(client: ClientState, args: list[bytes]) -> CommandSteps:
     delta = -integer(args[1])
     if delta not in INT64:
         raise CommandError("ERR decrement would overflow")
-    return (yield from _add(checked_key(args[0]), delta))
+    return (yield from _add(checked_key(client.prefix, args[0]), delta))
 
 
 def _add(key: bytes, delta: int) -> CommandSteps:
@@ -288,7 +290,7 @@ def incrbyfloat(client: ClientState, args: list[bytes]) -> CommandSteps:
     def total(before: Current | None) -> bytes:
         return _written(_decimal(before.text if before else b"0") + delta)
 
-    before = yield from change(checked_key(args[0]), lambda old: New(total(old)))
+    before = yield from change(checked_key(client.prefix, args[0]), lambda old: New(total(old)))
     return total(before)
 
 

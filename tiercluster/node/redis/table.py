@@ -146,7 +146,7 @@ _keyless("scan", -2, keys.scan, "readonly")
 _keyless("keys", 2, keys.keys, "readonly")
 _keyless("dbsize", 1, keys.dbsize, "readonly")
 _keyless("flushdb", -1, keys.flushdb, "write")
-_keyless("flushall", -1, keys.flushdb, "write")
+_keyless("flushall", -1, keys.flushall, "write")
 
 _keyless("multi", 1, multi, "at_once")
 _keyless("exec", 1, exec_, "at_once")

@@ -25,7 +25,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.serialization import ENVELOPE
 
 from .resp import Push
-from .values import PREFIX
+from .values import bare_key
 
 MAX_TRACKED = 100_000  # tracked values, over all connections
 EXPIRED_PER_TURN = 500
@@ -92,7 +92,7 @@ class Tracker:
         """Send a connection an invalidation for each of these keys. One message for all would be
         valid, but redis-py fails on it if a cached answer depends on two of them."""
         for key in keys:
-            self._push(client_id, Push((b"invalidate", [key.removeprefix(PREFIX)])))
+            self._push(client_id, Push((b"invalidate", [bare_key(key)])))
 
     # --- changes --------------------------------------------------------------------------------
 

@@ -22,7 +22,7 @@ import re
 import struct
 from collections.abc import Sequence
 
-from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_VALUE_BYTES, wire_key
+from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_VALUE_BYTES
 from tiercluster.cluster.protocol.serialization import (
     INT,
     MAX_BIG_INT_BYTES,
@@ -36,7 +36,6 @@ from tiercluster.cluster.protocol.serialization import (
 
 from .resp import CommandError
 
-PREFIX = wire_key(b"", b"")
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 TOO_LARGE = (
     f"WRONGTYPE this value is larger than {MAX_VALUE_BYTES >> 20} MiB and stored in chunks: "
@@ -57,23 +56,29 @@ _FLOATS = {
 }
 
 
-def checked_key(key: bytes) -> bytes:
-    """The wire key of a Redis client's key; CommandError if it is too long or empty."""
+def checked_key(prefix: bytes, key: bytes) -> bytes:
+    """The wire key of a key in the database with this prefix; CommandError if it is too long or
+    empty."""
     if 0 < len(key) <= MAX_KEY_BYTES:
-        return PREFIX + key
+        return prefix + key
     raise CommandError(f"ERR a key is 1 to {MAX_KEY_BYTES} bytes long, this one is {len(key)}")
 
 
 def check_keys(keys: list[bytes]) -> None:
     """CommandError unless each of at least one key is valid."""
     by_size = sorted(keys, key=len)  # faster than min and max
-    checked_key(by_size[0])
-    checked_key(by_size[-1])
+    checked_key(b"", by_size[0])
+    checked_key(b"", by_size[-1])
 
 
-def prefixed(keys: list[bytes]) -> tuple[bytes, ...]:
+def prefixed(prefix: bytes, keys: list[bytes]) -> tuple[bytes, ...]:
     """The wire keys of keys that have passed `check_keys`."""
-    return tuple(map(PREFIX.__add__, keys))
+    return tuple(map(prefix.__add__, keys))
+
+
+def bare_key(wire: bytes) -> bytes:
+    """A wire key as Redis clients know it."""
+    return wire[1 + wire[0] :]
 
 
 def integer_in(data: bytes) -> int | None:

@@ -33,6 +33,12 @@ def test_slots_are_neighbouring_slots_of_redis_cluster() -> None:
     ]
 
 
+@pytest.mark.parametrize("database", [b"redis-db1", b"redis-db15"])
+def test_a_key_has_the_same_slot_in_every_redis_database(database: bytes) -> None:
+    for keys in (["a", "b", "redis-db1"], ["{a}b", "{}a"]):
+        assert slots_of(Space(database).wires(keys)) == slots_of(Space(b"").wires(keys))
+
+
 def test_braces_in_a_namespace_are_no_tag() -> None:
     space = Space(b"{app}")
     assert len({slot_of(space.wire(f"k{i}")) for i in range(100)}) > 50

@@ -9,7 +9,6 @@ from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.protocol.messages import Kind, Mode, Reply, Status, Store, Values
 from tiercluster.cluster.protocol.serialization import ValueCodec
 from tiercluster.node.redis.changes import NO_VERSION, BoundedRead, Current, DeleteOnceOp, remove
-from tiercluster.node.redis.values import checked_key
 
 KEY = b"\0k"
 
@@ -56,8 +55,6 @@ def test_getdel_confirms_a_miss_with_a_conditional_delete() -> None:
 @pytest.mark.parametrize("command", ["GETDEL k", "GETSET k v", "SET k v GET", "GETEX k EX 9"])
 def test_a_command_that_fails_for_the_type_of_a_value_changes_nothing(command: str) -> None:
     world, (empty_list, flags) = RedisWorld(), ValueCodec("cbor").encode([])
-    world.core.ask(
-        99, Store(Mode.SET, (checked_key(b"k"),), (1,), bytes((flags,)), (None,)), empty_list
-    )
+    world.core.ask(99, Store(Mode.SET, (b"\0k",), (1,), bytes((flags,)), (None,)), empty_list)
     assert "WRONGTYPE" in str(world.play(command))
     assert (world.play("TYPE k"), world.play("TTL k")) == ("object", -1)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import (
     MISS,
     Get,
@@ -61,6 +62,15 @@ def test_each_client_that_caches_a_key_gets_one_invalidation() -> None:
     world.write(A)
     world.write(A)
     assert sorted(world.pushed) == [(1, [b"a"]), (2, [b"a"])]
+
+
+def test_a_key_is_invalidated_only_by_writes_in_its_database() -> None:
+    world = World()
+    world.read(1, DATABASES[12] + b"a")
+    world.write(A)
+    assert world.pushed == []
+    world.write(DATABASES[12] + b"a")
+    assert world.pushed == [(1, [b"a"])]
 
 
 def test_a_write_during_the_read_invalidates_it() -> None:
