@@ -8,7 +8,7 @@ import socket
 import sys
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import cast
 
@@ -38,7 +38,12 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.serialization import Encoding
 from tiercluster.node.backpressure import MAX_UNREAD_REQUEST_BYTES
-from tiercluster.node.redis.resp import MAX_ARGUMENT_BYTES, MAX_ARGUMENTS
+from tiercluster.node.redis.resp import (
+    MAX_ARGUMENT_BYTES,
+    MAX_ARGUMENTS,
+    MAX_LINE_BYTES,
+    MAX_REQUEST_BYTES,
+)
 from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, MAX_QUEUED, TABLE
 
 from .redis_port.examples import Wire
@@ -50,9 +55,12 @@ PEAK_BYTES = 320 * MIB
 SIZES = {"hot": "128MiB", "warm": "16MiB", "cold": "512MiB"}
 SMALL_KEYS = 400_000
 
-LONG = [b"%0*d" % (MAX_KEY_BYTES, number) for number in range(MAX_ARGUMENTS - 1)]
+LONG = [b"%0*d" % (MAX_KEY_BYTES, number) for number in range(20_000)]
+# As many as a request may have, and as long as they may be together.
+MANY = [key[10 - MAX_REQUEST_BYTES // MAX_ARGUMENTS :] for key in LONG] * (MAX_ARGUMENTS // 20_000)
 KEY, VALUE = LONG[0], bytes(MAX_VALUE_BYTES)
 BIG = [b"big%d" % number for number in range(8)]
+SPREAD_BIG = [*BIG[:7], *[b"none"] * 249] * 3  # the answer grows to its limit
 JUNK = b"x" * MAX_ARGUMENT_BYTES
 # The first are slow to match, the others to compile.
 PATTERNS = [b"*" + b"?" * 510 + b"x*", b"*" + b"[0-9]" * 200 + b"x*", b"?*" * 512, b"[" * 1024]
@@ -89,15 +97,19 @@ COMMANDS: dict[bytes, Commands] = {
     b"GETEX": one_key(b"GETEX", b"EX", b"999"),
     b"MSET": [
         [b"MSET", *(word for key in LONG[:MAX_KEYS] for word in (key, bytes(5000)))],
-        [b"MSET", *(word for key in BIG[:7] for word in (key, VALUE))],
+        [b"MSET", *(word for key in (BIG * 2)[:15] for word in (key, VALUE))],
+        [b"MSET", *MANY],
     ],
-    b"MGET": [[b"MGET", *LONG], [b"MGET", *BIG], [b"MGET", *BIG * 2500], [b"MGET", *[b"json"] * 8]],
-    **each(b"EXISTS TOUCH DEL UNLINK", lambda name: [[name, *LONG]]),
+    b"MGET": [
+        [b"MGET", *keys]
+        for keys in (LONG, MANY, BIG, BIG * 2500, [b"json"] * 8, [b"k1"] * len(MANY), SPREAD_BIG)
+    ],
+    **each(b"EXISTS TOUCH DEL UNLINK", lambda name: [[name, *LONG], [name, *MANY]]),
     b"SCAN": [[b"SCAN", b"0", b"MATCH", pattern, b"COUNT", b"9999"] for pattern in PATTERNS],
     b"KEYS": [[b"KEYS", b"*"], [b"KEYS", b"0" * 9 + PATTERNS[0]]],
     b"EXEC": batch(*[[b"INCR", b"n"]] * MAX_QUEUED) + batch(*[[b"GET", BIG[0]]] * 100),
     b"MULTI": batch(*[[b"COMMAND"]] * 1000),
-    b"DISCARD": [[b"MULTI"], *[[b"SET", KEY, VALUE]] * 7, [b"DISCARD"]],
+    b"DISCARD": [[b"MULTI"], *[[b"SET", KEY, VALUE]] * 15, [b"DISCARD"]],
     b"CONFIG": [[b"CONFIG", b"GET", *(b"%d" % n + PATTERNS[n % 4][2:] for n in range(60))]],
     b"COMMAND": [[b"COMMAND"]] * 500 + [[b"COMMAND", b"INFO", *[b"get"] * (MAX_OPTIONS - 1)]],
     b"CLUSTER": [[b"CLUSTER", part] for part in (b"SLOTS", b"SHARDS", b"NODES")] * 100,
@@ -371,3 +383,29 @@ def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes
                 str(answer)[:99] if isinstance(answer, Exception) else "",
             )
         sent.result()
+
+
+@pytest.mark.slow
+def test_the_longest_inline_commands_stay_within_the_budget(node: FullNode) -> None:
+    client, count = Wire(node.cluster.redis_port()), MAX_LINE_BYTES // 2 - 10
+    with closing(client.socket), node.within_budget("inline", "redis"):
+        for words in (b"a " * count, b'"%b"' % (rb"\n" * count), b"\v" * 2 * count + b"a"):
+            client.socket.sendall(b"EXISTS %b\r\n" % words)
+            assert "Protocol" not in str(client.receive())
+
+
+@pytest.mark.slow
+def test_pipelines_that_are_never_read_stay_within_the_budget(node: FullNode) -> None:
+    def flood(client: Wire) -> None:
+        client.socket.settimeout(3)
+        with suppress(OSError):  # it is hung up on, or has to wait
+            for _ in range(1000):
+                client.socket.sendall(resp(b"ECHO", bytes(MIB)))
+
+    port = node.cluster.redis_port()
+    *floods, other = clients = [Wire(port) for _ in range(5)]
+    with ExitStack() as stack, node.within_budget("unread", "redis"), ThreadPoolExecutor(4) as pool:
+        for client in clients:
+            stack.enter_context(client.socket)
+        list(pool.map(flood, floods))
+        assert other.ask("PING") == b"PONG"

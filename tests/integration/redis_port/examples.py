@@ -174,6 +174,31 @@ EXISTS {k}1 -> 0
 SELECT 0 -> OK
 """
 
+UNBALANCED = "ERR Protocol error: unbalanced quotes in request"
+
+# An inline command and its answer; a text is an error.
+LINES: list[tuple[bytes, bytes | str]] = [
+    (b'ECHO "two words"', b"two words"),
+    (b" \t'ECHO' \t 'two words' ", b"two words"),
+    (b'ECHO ""', b""),
+    (b"ECHO ''", b""),
+    (rb'ECHO "\n\r\t\b\a\\\"\q\0"', b'\n\r\t\b\a\\"q0'),
+    (rb'ECHO "\x00\xfF\x4\xzz\X41\\x41"', b"\0\xffx4xzzX41\\x41"),
+    (rb"""ECHO '\n\x41\'"\\a'""", rb"""\n\x41'"\\a"""),
+    (rb"ECHO a\n\x41", rb"a\n\x41"),
+    (b'ECHO a"b \'c"', b"ab 'c"),
+    (b"ECHO \va\vb\f", b"a\vb\f"),
+    (b'ECHO\r"a\rb\xff"\v', b"a\rb\xff"),
+    (b"ECHO " + b"x" * 60_000, b"x" * 60_000),
+    (b" *1", "ERR unknown command '*1', with args beginning with: "),
+    (b'ECHO "a', UNBALANCED),
+    (b"ECHO it's", UNBALANCED),
+    (b'ECHO "a"b', UNBALANCED),
+    (b"ECHO 'a''b'", UNBALANCED),
+    (rb'ECHO "a\"', UNBALANCED),
+    (rb"ECHO 'a\\'", UNBALANCED),
+]
+
 
 def examples() -> list[tuple[str, str]]:
     lines = EXAMPLES.strip().splitlines()
@@ -228,4 +253,16 @@ def play(port: int) -> list[tuple[str, str, str]]:
         if said != wanted:
             wrong.append((command, wanted, said))
     wire.socket.close()
+    return wrong + _play_lines(port)
+
+
+def _play_lines(port: int) -> list[tuple[str, str, str]]:
+    wrong = []
+    for line, wanted in LINES:
+        wire = Wire(port)
+        with wire.socket:
+            wire.socket.sendall(line + b"\r\n")
+            answer = wire.receive()
+        if (answer if isinstance(answer, bytes) else str(answer)) != wanted:
+            wrong.append((repr(line), repr(wanted), repr(answer)))
     return wrong

@@ -186,7 +186,7 @@ def test_client_caching_is_accepted_only_in_its_tracking_mode(
         b"*1\r\n$99999999999\r\n",
         b"*1\r\n:5\r\n",
         b"*x\r\n",
-        b"x" * 10_000,
+        pytest.param(b"x" * 70_000, id="a long line"),
     ],
 )
 def test_malformed_input_is_refused_at_once(wire: Wire, sent: bytes) -> None:

@@ -4,26 +4,25 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import accumulate
+from itertools import accumulate, islice
 
-from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES
-
-from .resp import Answer, CommandError, Encoded, encode_each, pieces_of
+from .resp import MAX_REQUEST_BYTES, Answer, CommandError, Encoded, encode_each, pieces_of
 from .state import ClientState
 
 SLICE_KEYS, SLICE_BYTES = 256, 2**20  # what a command works on before others may have their turn
-MAX_ANSWER_BYTES = MAX_BODY_BYTES + 2**20  # the values, and what RESP puts around them
-TOO_LARGE = f"ERR the answer would exceed {MAX_BODY_BYTES} bytes: ask for less at a time"
+MAX_ANSWER_BYTES = MAX_REQUEST_BYTES
+TOO_LARGE = f"ERR the answer would exceed {MAX_ANSWER_BYTES} bytes: ask for less at a time"
+PIECE_BYTES = 4096  # smaller pieces of an answer are joined: each costs memory, and time to send
 
 
 def slices(sizes: Iterable[int]) -> Iterator[slice]:
     """Cut items of these sizes into runs within both limits; a larger item goes alone."""
-    before, start = list(accumulate(sizes, initial=0)), 0  # the bytes before each item
-    while start < len(before) - 1:
-        fits = bisect_right(before, before[start] + SLICE_BYTES) - 1
-        end = min(max(fits, start + 1), start + SLICE_KEYS)
-        yield slice(start, end)
-        start = end
+    later, start = iter(sizes), 0
+    some = list(islice(later, SLICE_KEYS))
+    while some:
+        count = max(bisect_right(list(accumulate(some)), SLICE_BYTES), 1)
+        yield slice(start, start + count)
+        some, start = [*some[count:], *islice(later, count)], start + count
 
 
 class LongAnswer:
@@ -56,7 +55,10 @@ class LongAnswer:
         size = sum(map(len, pieces))
         if self._size_bytes + size > MAX_ANSWER_BYTES or self._client.is_closed:
             raise CommandError(TOO_LARGE)
-        self._pieces += pieces
+        if size < PIECE_BYTES and self._pieces and len(self._pieces[-1]) < PIECE_BYTES:
+            self._pieces[-1] += b"".join(pieces)
+        else:
+            self._pieces += pieces
         self._count += count
         self._size_bytes += size
         self._client.held_bytes += size

@@ -109,17 +109,17 @@ def _one_line(text: str) -> bytes:
 
 # --- requests -------------------------------------------------------------------------------------
 
-MAX_ARGUMENTS = 20_001  # an MSET with our maximum number of keys
+MAX_ARGUMENTS = 200_001  # an MSET of 100,000 keys
 MAX_ARGUMENT_BYTES = MAX_VALUE_BYTES + 2**20  # a value that is a little too large gets an answer
-MAX_REQUEST_BYTES = 64 * 2**20
-MAX_LINE_BYTES = 4096  # of an inline command (plain text, not RESP)
+MAX_REQUEST_BYTES = 128 * 2**20  # with a kilobyte for each
+MAX_LINE_BYTES = 64 * 1024  # of an inline command (plain text, not RESP), as in Redis
 # Before a client has given its password, as in Redis.
 MAX_UNAUTHENTICATED_ARGUMENTS = 10
 MAX_UNAUTHENTICATED_BYTES = 16 * 1024
 ARGUMENT_BYTES = 48  # the memory that an argument takes besides its bytes
 
 _ARRAY = ord("*")
-_NOTHING = re.compile(rb"(?:\s++|\*0++\r\n)*+").match  # empty lines and empty arrays
+_NOTHING = re.compile(rb"(?:\s*\n|\*0++\r\n)*+").match  # empty lines and empty arrays
 _COUNT = re.compile(rb"\*([0-9]{1,7})\r\n").match
 _SIZE = re.compile(rb"\$([0-9]{1,9})\r\n").match
 _FEW, _SPLIT_BYTES = 8, 2**18
@@ -177,8 +177,9 @@ class RequestReader:
         """Read the header of a request, or an inline command. Like the methods below, it returns
         where to go on."""
         if (head := _COUNT(data, at)) and (count := int(head[1])):
-            if count > (MAX_ARGUMENTS if self.is_authenticated else MAX_UNAUTHENTICATED_ARGUMENTS):
-                raise MalformedRequest("Protocol error: invalid multibulk length")
+            most = MAX_ARGUMENTS if self.is_authenticated else MAX_UNAUTHENTICATED_ARGUMENTS
+            if count > most:
+                raise MalformedRequest(f"Protocol error: invalid multibulk length (at most {most})")
             self._missing = count
             return head.end()
         nothing = _NOTHING(data, at)
@@ -190,11 +191,12 @@ class RequestReader:
 
     def _read_line(self, data: bytes, at: int) -> int:
         stop = data.find(b"\n", at)
-        if (stop if stop >= 0 else len(data)) - at > MAX_LINE_BYTES:
+        most = MAX_LINE_BYTES if self.is_authenticated else MAX_UNAUTHENTICATED_BYTES
+        if (stop if stop >= 0 else len(data)) - at > most:
             raise MalformedRequest("Protocol error: too big inline request")
         if stop < 0:
             return self._keep(data, at, 0)
-        self._words = data[at:stop].split()
+        self._words = _words_in(data[at:stop])
         return stop + 1
 
     def _read_words(self, data: bytes, at: int) -> int:
@@ -240,5 +242,36 @@ class RequestReader:
         return len(data)
 
     def _check_size(self, size: int) -> None:
-        if size > (MAX_REQUEST_BYTES if self.is_authenticated else MAX_UNAUTHENTICATED_BYTES):
-            raise MalformedRequest("Protocol error: too big a request")
+        most = MAX_REQUEST_BYTES if self.is_authenticated else MAX_UNAUTHENTICATED_BYTES
+        if size > most:
+            raise MalformedRequest(f"Protocol error: too big a request (at most {most} bytes)")
+
+
+# --- inline commands ------------------------------------------------------------------------------
+
+_WORDS = re.compile(
+    rb"""(?=\S) ([^ \t\r"']*+)                                    # a word begins without quotes,
+    (?: "((?:\\.|[^"\\])*+)" | '((?:\\'|[^'])*+)' )? (?!\S)       # and may end within them
+    | (\S.*)                                                      # the rest, if that fails""",
+    re.VERBOSE,
+).findall
+_ESCAPE = re.compile(rb"\\(x[0-9a-fA-F]{2}|.)")
+_CONTROLS = {b"n": b"\n", b"r": b"\r", b"t": b"\t", b"b": b"\b", b"a": b"\a"}
+
+
+def _words_in(line: bytes) -> Request:
+    """The words of a line, by the rules of `sdssplitargs` in Redis."""
+    if b"\0" in line:  # Redis never finds the end of such a line
+        raise MalformedRequest('Protocol error: a zero byte in an inline request (write "\\x00")')
+    words = []
+    for plain, double, single, rest in _WORDS(line):
+        if rest:
+            raise MalformedRequest("Protocol error: unbalanced quotes in request")
+        quoted = _ESCAPE.sub(_unescaped, double) if double else single.replace(b"\\'", b"'")
+        words.append(plain + quoted)
+    return words
+
+
+def _unescaped(escape: re.Match[bytes]) -> bytes:
+    code = escape[1]
+    return _CONTROLS.get(code, code) if len(code) == 1 else bytes((int(code[1:], 16),))

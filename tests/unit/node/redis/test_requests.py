@@ -44,7 +44,7 @@ def test_requests_are_the_same_however_they_are_cut(seed: int) -> None:
 @pytest.mark.parametrize(
     "data",
     [
-        b"*20002\r\n",
+        b"*200002\r\n",
         b"*-1\r\n",
         b"*a\r\n",
         b"*99999999999\r\n",
@@ -88,9 +88,16 @@ def test_an_unauthenticated_client_may_send_only_small_requests() -> None:
     reader = RequestReader(is_authenticated=False)
     with pytest.raises(MalformedRequest):
         list(reader.feed(packed([b"x" * 17_000])))
+    with pytest.raises(MalformedRequest):
+        list(RequestReader(is_authenticated=False).feed(b"x" * 17_000))
 
 
 @pytest.mark.parametrize("value", VALUES)
 def test_a_request_of_many_arguments_may_contain_any_bytes(value: bytes) -> None:
     sent = [[b"MGET", *[b"k"] * 20, value], [b"MGET", value, *[b"k"] * 20]] * 2
     assert list(RequestReader().feed(b"".join(map(packed, sent)))) == sent
+
+
+def test_a_zero_byte_ends_a_connection_that_sends_lines() -> None:
+    with pytest.raises(MalformedRequest, match="zero byte"):
+        list(RequestReader().feed(b"SET a b\0c\r\n"))
