@@ -21,6 +21,9 @@ PORT_TURN_S = 0.004  # after this much of a turn, a port begins no more work
 MAX_OUTPUT_BYTES = 2**20  # above it, no more requests of the connection begin
 MAX_HELD_BYTES = 256 * 2**20  # of requests, batches and unsent answers, of all clients of a port
 FAIR_BYTES = 2**18  # a client that holds less is never dropped for the others
+# Input that is read before its requests can begin; see `ConnectionLimits.may_read`.
+AHEAD_BYTES = 32 * 2**20  # while all clients of the port hold less
+MAX_AHEAD_BYTES = 192 * 2**20  # while one that does not read its answers holds less
 
 # A stranger has connected with TLS, and has not identified itself yet.
 STRANGER_READ_BYTES = 2048  # at once
@@ -108,6 +111,10 @@ class ConnectionProtocol(Protocol):
         """No request waits, so more may be read."""
 
     @property
+    def reads_ahead(self) -> bool:
+        """It takes input while requests wait, too."""
+
+    @property
     def is_paused(self) -> bool:
         """A request waits for time, or for room in the output; `resume` starts it."""
 
@@ -120,10 +127,11 @@ class ConnectionProtocol(Protocol):
         """The client has shown that it belongs here, so it may stay idle."""
 
     def data_received(self, data: bytes) -> None:
-        """Start the requests that are complete now. Only called while it `wants_input`."""
+        """Start the requests that are complete now. Only called while it `wants_input` or
+        `reads_ahead`."""
 
     def eof_received(self) -> None:
-        """The client will send no more."""
+        """The client will send no more. Only called while it `wants_input`."""
 
     def resume(self) -> None:
         """Start as many waiting requests as possible."""
@@ -186,6 +194,22 @@ class ConnectionLimits(Generic[C]):
         del self._open[connection]
         self._held_bytes -= connection.counted_bytes
         connection.counted_bytes, connection.unsent = 0, b""
+
+    def may_read(self, connection: C) -> bool:
+        """Whether to take more of its input, as of the last `count_memory`."""
+        protocol = connection.protocol
+        if protocol.wants_input and not protocol.output.is_full:
+            return True
+        if not (protocol.reads_ahead and protocol.is_identified):
+            return False
+        # To make a client wait whose answers are stuck would be a deadlock:
+        # 1. It sends a long pipeline, and reads nothing until all of that is sent.
+        # 2. The answers fill the socket's buffers, so no more requests begin.
+        # 3. The requests fill the buffers of the other direction, and both sides wait.
+        if connection.unsent:
+            return connection.counted_bytes < MAX_AHEAD_BYTES
+        # What a client's system has not delivered when it hangs up is lost, so take it early.
+        return self._held_bytes < AHEAD_BYTES
 
     def count_memory(self, connection: C) -> None:
         """Count anew what it holds. While all together hold too much, drop the one that holds

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from typing import cast
 from unittest.mock import Mock
 
 import pytest
 
 from tiercluster.node import backpressure
 from tiercluster.node.backpressure import (
+    AHEAD_BYTES,
     FAIR_BYTES,
     HEARTBEAT_BYTES_PER_S,
+    MAX_AHEAD_BYTES,
     MAX_HELD_BYTES,
     MAX_UNREAD_ANSWER_BYTES,
     MAX_UNREAD_REQUEST_BYTES,
@@ -67,6 +70,27 @@ def test_unidentified_clients_are_dropped_for_memory_first_and_modest_ones_never
     unidentified = world.connect(is_identified=False, held_bytes=FAIR_BYTES + 1)
     largest = world.connect(held_bytes=MAX_HELD_BYTES)
     assert world.dropped == [(unidentified, "memory"), (largest, "memory")]
+
+
+@pytest.mark.parametrize(
+    ("is_identified", "is_stuck", "own_bytes", "others_bytes", "may_read"),
+    [
+        (True, False, 0, AHEAD_BYTES - 1, True),
+        (True, False, 0, AHEAD_BYTES, False),
+        (True, True, MAX_AHEAD_BYTES - 1, AHEAD_BYTES, True),
+        (True, True, MAX_AHEAD_BYTES, 0, False),
+        (False, False, 0, 0, False),
+        (False, True, 0, 0, False),
+    ],
+)
+def test_input_is_read_ahead_only_within_limits_and_never_that_of_a_stranger(
+    is_identified: bool, is_stuck: bool, own_bytes: int, others_bytes: int, may_read: bool
+) -> None:
+    world = TcpWorld()
+    world.connect(held_bytes=others_bytes)
+    connection = world.connect(is_identified=is_identified, held_bytes=own_bytes)
+    cast(Mock, connection.protocol).wants_input, connection.unsent = False, b"+" * is_stuck
+    assert world.limits.may_read(connection) is may_read
 
 
 def test_only_large_answers_are_refused_when_too_many_are_unread() -> None:

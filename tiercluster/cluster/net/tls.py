@@ -60,7 +60,8 @@ class TlsStream(Stream):
                     self._decrypt(view[at : at + FEED_BYTES], body, rest)
         finally:
             if self._outgoing.pending:
-                self._send_own()
+                with suppress(BrokenPipeError, ConnectionResetError):  # what it has sent counts
+                    self._send_own()
         return b"".join(rest)
 
     def _decrypt(self, data: bytes | memoryview, body: Body | None, rest: list[bytes]) -> None:

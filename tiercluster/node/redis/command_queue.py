@@ -1,11 +1,11 @@
 """The commands of one connection: parsed, started and answered in order.
 
-    input --parse--> blocked --start--> running --its answer, and all before it--> output
+    unread --parse--> blocked --start--> running --its answer, and all before it--> output
 
 A command is a script that yields operations. While one waits for its replicas, the disk or another
 node, later ones may run, unless they share a key with it or have no keys. So pipelined commands
 wait concurrently, and the client still reads its own writes. Nothing is parsed beyond the first
-command that cannot start.
+command that cannot start: the rest of a pipeline waits as the bytes that it came in.
 
 When the port's time in a turn is spent, no command starts, and a script is deferred before its next
 step.
@@ -22,6 +22,7 @@ from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.node.backpressure import Output
 
+from .long_work import SLICE_KEYS
 from .resp import (
     Answer,
     CommandError,
@@ -84,7 +85,10 @@ class CommandQueue:
         self._reader = RequestReader()
         self._unparsed: Iterator[Request] = iter(())  # the rest of the last input
         self._input_bytes = 0  # of the last input, until all of it is parsed
+        self._unread: deque[bytes] = deque()  # the input after that
+        self._unread_bytes = 0
         self._blocked: Request | None = None
+        self._blocked_bytes = 0  # once it has been counted
         self._running: deque[Run] = deque()
         self._running_bytes = 0  # their requests, and answers that wait for earlier ones
         self._started = 0  # since the output was taken
@@ -96,11 +100,17 @@ class CommandQueue:
         client = self.client
         held = self._input_bytes + self._reader.held_bytes + self._running_bytes + client.held_bytes
         held += client.queued_bytes if client.queued else 0
-        return held + size_of(self._blocked) if self._blocked else held
+        if self._blocked and not self._blocked_bytes:
+            self._blocked_bytes = size_of(self._blocked)
+        return held + self._blocked_bytes + self._unread_bytes
 
     @property
     def wants_input(self) -> bool:
-        return self._blocked is None and not self.client.is_closing
+        return self._blocked is None and not (self._unread or self.client.is_closing)
+
+    @property
+    def reads_ahead(self) -> bool:
+        return not self.client.is_closing
 
     @property
     def is_finished(self) -> bool:
@@ -113,8 +123,12 @@ class CommandQueue:
     # --- input ------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        self._unparsed, self._input_bytes = self._reader.feed(data), len(data)
-        self.resume()
+        if self.wants_input:
+            self._unparsed, self._input_bytes = self._reader.feed(data), len(data)
+            self.resume()
+        else:
+            self._unread.append(data)
+            self._unread_bytes += size_of([data])
 
     def eof_received(self) -> None:
         self.client.is_closing = True
@@ -125,10 +139,15 @@ class CommandQueue:
         # A running command may refer to this queue for seconds more.
         client.queued, self._blocked, self.output = None, None, Output()
         self._reader, self._unparsed = RequestReader(), iter(())
+        self._unread.clear()
         self._on_lost(client.id)
 
     def resume(self) -> None:
         self.is_paused = False
+        if self._unread and not self._input_bytes and self._blocked is None:
+            data = self._unread.popleft()
+            self._unread_bytes -= size_of([data])
+            self._unparsed, self._input_bytes = self._reader.feed(data), len(data)
         while not self.client.is_closing and (request := self._blocked or self._parse_next()):
             command, self._blocked = find(request), request
             if self._running and not self._may_join(command, request):
@@ -136,8 +155,9 @@ class CommandQueue:
             if self._started >= MAX_STARTED or self.output.is_full or not self._executor.has_time():
                 self.is_paused = True
                 return
-            self._blocked = None
+            self._blocked, self._blocked_bytes = None, 0
             self._start(command, request)
+        self.is_paused = bool(self._unread) and not self.client.is_closing
 
     def _parse_next(self) -> Request | None:
         """Malformed input is answered after the requests before it, and ends the connection."""
@@ -158,7 +178,7 @@ class CommandQueue:
             return False
         if self._running_bytes > MAX_RUNNING_BYTES or not all(run.keys for run in running):
             return False
-        if sum([len(run.keys) for run in running]) >= MAX_RUNNING:
+        if sum([len(run.keys) for run in running]) >= MAX_RUNNING or len(request) > SLICE_KEYS:
             return False
         # The order of the answers alone would not do. A client sends SET k and GET k:
         # 1. The core refuses the SET for now, so the session will repeat it after a backoff.

@@ -149,7 +149,7 @@ class _DirectProtocol:
         self.output = Output()
         self.take_output = self.output.take_view
         self.is_serving = self.is_identified = self.is_finished = self.is_paused = False
-        self.wants_input = True
+        self.wants_input, self.reads_ahead = True, False
 
     def data_received(self, data: bytes) -> None:
         if self.role is None:

@@ -3,6 +3,9 @@
 Each connection has a `ConnectionProtocol`, which turns its input into output. Those with work to do
 wait in one line, and a turn serves as many as its time slice allows. Strangers may have a line
 of their own, which gets a fixed share of the time. The limits are in `node/backpressure.py`.
+
+A connection outlives its client: however that hangs up, the requests that have arrived are carried
+out first. Only `TcpPort.drop` throws them away.
 """
 
 from __future__ import annotations
@@ -40,9 +43,10 @@ log = structlog.get_logger("tiercluster.clients")
 
 
 class TcpClient(Connection):
-    """One connection with its socket. ``events``: those that it is polled for."""
+    """One connection with its socket. ``events``: those that it is polled for. ``is_broken``: its
+    answers are thrown away."""
 
-    __slots__ = ("address", "events", "is_closed", "port", "socket", "stream")
+    __slots__ = ("address", "events", "is_broken", "is_closed", "port", "socket", "stream")
 
     def __init__(self, port: TcpPort, connection: socket.socket, address: str, now: float) -> None:
         super().__init__(now)
@@ -51,17 +55,17 @@ class TcpClient(Connection):
         self.stream = Stream(connection) if port.tls is None else TlsStream(connection, port.tls)
         self.address = address
         self.events = READ
-        self.is_closed = False
+        self.is_broken = self.is_closed = False
 
     def is_idle(self) -> bool:
         """Nothing is buffered for the client, and its socket is polled for input."""
-        if self.counted_bytes or self.unsent or self.events != READ:
+        if self.counted_bytes or self.unsent or self.events != READ or self.stream.is_over:
             return False
         protocol = self.protocol
         return protocol.wants_input and not (protocol.output.size_bytes or protocol.held_bytes)
 
-    def read(self) -> bool:
-        """Start the requests that have arrived; False: the connection is broken."""
+    def read(self) -> None:
+        """Give the protocol what has arrived."""
         protocol, stream = self.protocol, self.stream
         is_cheap = type(stream) is Stream or protocol.is_identified
         for _ in range(READS):
@@ -71,29 +75,35 @@ class TcpClient(Connection):
             except BlockingIOError:
                 break
             except OSError:
-                return False
+                stream.is_over = True
+                self._break()
+                break
             if data or protocol.body is not None:
                 protocol.data_received(data)
-            if stream.is_over and protocol.wants_input:
-                protocol.eof_received()
-            if protocol.body is None or not protocol.wants_input:
+            if protocol.body is None or not protocol.wants_input or stream.is_over:
                 break
-        return True
 
-    def send(self, now: float) -> bool:
-        """Send the next part of the output; False if the client has hung up."""
+    def send(self, now: float) -> None:
+        """Send the next part of the output."""
         protocol = self.protocol
         for _ in range(SENDS):
             output = self.unsent or protocol.take_output()
             if not output:
                 break
             try:
-                self.sent(output, self.stream.send(output), now)
+                count = len(output) if self.is_broken else self.stream.send(output)
             except OSError:
-                return False
+                count = len(output)
+                self._break()
+            self.sent(output, count, now)
             if self.unsent or not protocol.output.size_bytes:
                 break
-        return True
+
+    def _break(self) -> None:
+        """What the system has received can still be read, and then the input ends."""
+        self.is_broken = True
+        with contextlib.suppress(OSError):
+            self.socket.shutdown(socket.SHUT_RDWR)
 
 
 class TcpPort:
@@ -201,9 +211,12 @@ class TcpPort:
             return
         if client.protocol.is_paused:
             client.protocol.resume()
-        elif events & client.events & READ and client.protocol.wants_input and not client.read():
-            self.drop(client)
+        if events & client.events & READ and self._may_read(client):
+            client.read()
         self.flush(client)
+
+    def _may_read(self, client: TcpClient) -> bool:
+        return not (client.stream.is_over or client.is_closed) and self._clients.may_read(client)
 
     def _do_chores(self, now: float) -> None:
         self._chores_at = now + CHORES_S
@@ -267,19 +280,19 @@ class TcpPort:
         """Send the answers, and decide what to wait for."""
         if client.is_closed:
             return
-        if not client.send(self._now):
-            self.drop(client)
-            return
+        client.send(self._now)
         if client.is_idle():
             return
         protocol, has_room = client.protocol, not client.protocol.output.is_full
+        if client.stream.is_over and protocol.wants_input:
+            protocol.eof_received()
         if protocol.is_finished and not client.unsent_bytes:
             self.drop(client)
             return
         if protocol.is_paused and has_room and not client.unsent:
             self._line.setdefault(client, 0)
             self.due = 0.0
-        self._watch(client, has_room and protocol.wants_input)
+        self._watch(client, self._may_read(client))
         self._clients.count_memory(client)
 
     def _watch(self, client: TcpClient, may_read: bool) -> None:

@@ -159,3 +159,18 @@ def test_nothing_runs_after_a_line_of_http(
     world.send("SET a 1")
     assert world.queue.is_finished
     assert ["HTTP" in str(answer) for answer in world.answers()] == [True]
+
+
+def test_input_that_is_read_ahead_is_counted_and_parsed_a_piece_a_turn(world: RedisWorld) -> None:
+    world.is_slow = True
+    for data in (b"GET a\r\nPING\r\nEC", b"HO ", b"x" * 5000, b"\r\nPING\r\n"):
+        world.queue.data_received(data)
+    assert world.queue.held_bytes > 5000
+    world.finish()
+    turns = 0
+    while world.queue.is_paused:
+        world.resume()
+        turns += 1
+    assert turns == 3
+    assert world.answers() == [None, "PONG", "x" * 5000, "PONG"]
+    assert world.queue.held_bytes == 0

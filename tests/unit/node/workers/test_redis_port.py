@@ -1,8 +1,10 @@
-"""Strangers at a Redis port with a password, in the test's own thread and on its clock."""
+"""Connections to a Redis port with a password, in the test's own thread and on its clock."""
 
 from __future__ import annotations
 
 import socket
+import ssl
+import struct
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing, suppress
@@ -16,10 +18,13 @@ from tiercluster.node import backpressure
 from tiercluster.node.backpressure import LEAST_STEP_S, MAX_STRANGER_READS, PORT_TURN_S
 from tiercluster.node.security import RedisSecrets
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers.certificate import new_certificate
 from tiercluster.node.workers.poller import Poller
 from tiercluster.node.workers.redis_port import RedisSockets
 
 PLACES = 60
+ECHOED = b"$50000\r\n%b\r\n" % (b"x" * 50_000)
+ECHO = b"*2\r\n$4\r\nECHO\r\n" + ECHOED
 
 
 class Port:
@@ -29,7 +34,7 @@ class Port:
         context = stack.enter_context(new_context())
         sockets = RedisSockets(settings, context, self._poller, print, None, Counter(), PLACES)
         stack.enter_context(closing(sockets)).use_secrets(RedisSecrets(b"secret"))
-        self.tcp, self._now = sockets.tcp, 100.0
+        self.tcp, self.server, self._now = sockets.tcp, sockets.port.server, 100.0
         self._number = self.tcp.listen("127.0.0.1:1", 0)
 
     def turn(self, after_s: float = 0.01) -> None:
@@ -38,6 +43,41 @@ class Port:
 
     def connect(self) -> socket.socket:
         return self._stack.enter_context(socket.create_connection(("127.0.0.1", self._number)))
+
+    def connect_with_tls(self) -> socket.socket:
+        self.tcp.tls, context = new_certificate()[0], ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+        client = context.wrap_socket(self.connect(), do_handshake_on_connect=False)
+        self._stack.enter_context(client).setblocking(False)
+
+        def has_shaken_hands() -> bool:
+            self.turn()
+            with suppress(ssl.SSLWantReadError):
+                client.do_handshake()
+            return client.version() is not None
+
+        soon(has_shaken_hands)
+        client.setblocking(True)
+        return client
+
+    def send_until_stuck(self, client: socket.socket, data: bytes) -> int:
+        """How much of it the port takes from a client that reads nothing."""
+        sent = refusals = 0
+        while sent < len(data) and refusals < 500:
+            self.turn(after_s=0.001)
+            try:
+                sent += client.send(memoryview(data)[sent:], socket.MSG_DONTWAIT)
+                refusals = 0
+            except BlockingIOError:
+                refusals += 1
+        return sent
+
+    def turn_until_all_have_gone(self) -> None:
+        def have_gone() -> bool:
+            self.turn(after_s=0.001)
+            return self.server.commands > 0 and not len(self.tcp)
+
+        soon(have_gone)
 
     def ask(self, client: socket.socket, line: bytes, after_s: float = 0.01) -> bytes:
         answers: list[bytes] = []
@@ -88,3 +128,52 @@ def test_a_client_may_be_slow_to_give_the_password_and_may_give_it_again(
         assert port.ask(client, b"AUTH secret") == b"+OK"
         port.connect()
         assert port.ask(client, b"RESET") == b"+RESET"
+
+
+def test_a_pipeline_may_be_sent_whole_before_an_answer_is_read(port: Port) -> None:
+    port.ask(client := port.connect(), b"AUTH secret")
+    assert port.send_until_stuck(client, ECHO * 1000) == len(ECHO) * 1000
+    client.shutdown(socket.SHUT_WR)
+    answers, data = bytearray(), b"."
+    while data:
+        port.turn(after_s=0.0)
+        with suppress(BlockingIOError):
+            answers += (data := client.recv(2**20, socket.MSG_DONTWAIT))
+    assert answers == ECHOED * 1000
+
+
+def test_a_pipeline_that_is_too_long_waits_and_is_dropped_in_the_end(
+    port: Port, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backpressure, "MAX_AHEAD_BYTES", 2**21)
+    monkeypatch.setattr(backpressure, "AHEAD_BYTES", 2**20)
+    port.ask(client := port.connect(), b"AUTH secret")
+    assert port.send_until_stuck(client, ECHO * 2000) < len(ECHO) * 2000
+    assert len(port.tcp) == 1
+    port.turn(after_s=backpressure.SLOW_S + 1)
+    assert len(port.tcp) == 0
+
+
+@pytest.mark.parametrize("has_tls", [False, True])
+@pytest.mark.parametrize("resets", [False, True])
+def test_commands_that_have_arrived_are_carried_out_after_a_hang_up(
+    port: Port, has_tls: bool, resets: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backpressure, "AHEAD_BYTES", 0)
+    with port.connect_with_tls() if has_tls else port.connect() as client:
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", resets, 0))
+        client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        client.sendall(b"AUTH secret\r\n" + b"PING\r\n" * 1000 + b"PING")
+    port.turn_until_all_have_gone()
+    assert port.server.commands == 1001
+
+
+def test_commands_behind_unread_answers_are_carried_out_after_a_hang_up(port: Port) -> None:
+    with port.connect() as client:
+        port.ask(client, b"AUTH secret")
+        port.send_until_stuck(client, ECHO * 400)
+        for _ in range(200):  # until the sockets' buffers are empty
+            port.turn(after_s=0.0)
+        assert port.server.commands < 400
+    port.turn_until_all_have_gone()
+    assert port.server.commands == 401
