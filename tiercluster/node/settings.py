@@ -113,6 +113,7 @@ class NodeSettings:
     http: str = ""  # host:port; empty: no HTTP
     redis: str = ""  # host:port for Redis clients; empty: off
     redis_secrets: Path | None = None  # directory with the password and the certificate
+    redis_cluster_enabled: bool = True  # what INFO says; some cluster clients insist on it
     data: Path = Path("tiercluster-data")
     shards: str = ""  # member processes on this machine: a number or "auto"; empty: this one only
     cold_dirs: tuple[Path, ...] = ()  # the disks; empty: below `data`

@@ -112,6 +112,24 @@ SELECT 0 -> OK
 GET -> (ERR wrong number of arguments for 'get' command)
 FOO a b -> (ERR unknown command 'FOO', with args beginning with: 'a' 'b' )
 CLIENT FOO -> (ERR unknown subcommand 'FOO'. Try CLIENT HELP.)
+CLIENT NO-EVICT On -> OK
+CLIENT NO-EVICT oFF -> OK
+CLIENT NO-EVICT x -> (ERR syntax error)
+CLIENT ID 1 -> (ERR wrong number of arguments for 'client|id' command)
+CLIENT SetName -> (ERR wrong number of arguments for 'client|setname' command)
+CLIENT TRACKING -> (ERR wrong number of arguments for 'client|tracking' command)
+CLIENT LIST TYPE PubSub -> ''
+CLIENT LIST TYPE x -> (ERR Unknown client type 'x')
+CLIENT LIST ID 99999999 -> ''
+CLIENT LIST ID x -> (ERR Invalid client ID)
+CLIENT LIST x -> (ERR syntax error)
+CLIENT TRACKINGINFO -> ['flags', ['off'], 'redirect', -1, 'prefixes', []]
+MEMORY USAGE none -> None
+MEMORY USAGE none SAMPLES 0 -> None
+MEMORY USAGE none SAMPLES -> (ERR syntax error)
+MEMORY USAGE -> (ERR wrong number of arguments for 'memory|usage' command)
+MEMORY FOO -> (ERR unknown subcommand 'FOO'. Try MEMORY HELP.)
+INFO nothing -> ''
 CLIENT CACHING YES -> (ERR CLIENT CACHING can be called only when the client is in tracking mode \
 with OPTIN or OPTOUT mode enabled)
 AUTH x -> (ERR AUTH <password> called without any password configured for the default user. \
@@ -137,6 +155,10 @@ SCAN 0 -> ['0', []]
 SET {k}1 1 -> OK
 KEYS {k}[0-9] -> ['{k}1']
 KEYS {k}[^1] -> []
+KEYS {k}[01 -> ['{k}1']
+KEYS {k}[^ -> ['{k}1']
+KEYS {k}1[ -> []
+KEYS {k}[0-]x -> ['{k}1']
 KEYS *k?1 -> ['{k}1']
 DBSIZE -> 1
 SELECT 16 -> (ERR DB index is out of range)

@@ -107,15 +107,16 @@ def test_only_a_cluster_client_is_answered_with_moved(
         keys = [f"k{i}" for i in range(20)]
         assert [client.get(key) for key in keys] == [None] * 20
 
-        def moved() -> int:
+        def moved(first: str) -> int:
             pipe = client.pipeline(transaction=False)
-            pipe.execute_command("READONLY")
+            pipe.execute_command(first)
             for key in keys:
                 pipe.get(key)
             answers = pipe.execute(raise_on_error=False)
             return sum(isinstance(answer, redis.exceptions.MovedError) for answer in answers)
 
-        wait_until(lambda: 0 < moved() < 20, "both nodes own keys")
+        assert moved("READONLY") == 0
+        wait_until(lambda: 0 < moved("CLUSTER SLOTS") < 20, "both nodes own keys")
 
 
 def test_a_cluster_client_finds_both_owners(cluster: RedisClusterUnderTest, secrets: Path) -> None:

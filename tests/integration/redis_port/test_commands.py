@@ -12,6 +12,7 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from urllib.request import urlopen
 
 import pytest
 import redis
@@ -161,6 +162,47 @@ def test_a_tracking_client_gets_an_invalidation_when_a_value_changes(
         keeper.set(names[0], "5", px=200)
         assert keeper.get(names[0]) == b"5"
         wait_until(lambda: keeper.get(names[0]) is None, 5)
+
+
+def test_no_read_invalidates_a_tracked_key_until_it_changes(wire: Wire, ours: Client) -> None:
+    ours.set("k", b"v", ttl=600)
+    wire.ask("HELLO 3")
+    wire.ask("CLIENT TRACKING ON")
+    for key in ("k", "absent"):
+        for read in ("GET", "PTTL", "EXPIRETIME", "EXISTS", "TYPE", "STRLEN", "MEMORY USAGE"):
+            wire.ask(f"{read} {key}")
+            assert wire.ask("PING") == b"PONG", read
+            ours.set(key, b"new")
+            assert wire.receive() == [b"invalidate", [key.encode()]]
+            ours.delete("absent")
+    for command in ("SCAN 0", "INFO", "MULTI", "PTTL k", "GET k", "EXEC"):
+        wire.ask(command)
+    assert wire.ask("PING") == b"PONG"
+    wire.ask("FLUSHDB")
+    assert wire.receive() == [b"invalidate", [b"k"]]
+
+
+def test_memory_usage_is_the_size_of_key_and_value(client: redis.Redis, ours: Client) -> None:
+    ours.set_many({"small": b"12345", "large": bytes(9 * 2**20)})
+    assert client.memory_usage("small") == 10
+    assert client.memory_usage("large") == 5 + 9 * 2**20
+
+
+def test_doctor_and_the_metrics_name_the_unknown_commands_that_were_tried(
+    cluster: RedisClusterUnderTest, wire: Wire
+) -> None:
+    for command in ("hset h f v", "hunter2", "SLOWLOG LEN", "MULTI", "HSET h f v", "DISCARD"):
+        wire.ask(command)
+    said = cluster.cli("doctor", "--json").out
+    assert "tried hashes, which this cache lacks (calls: HSET 2)" in said
+    assert "SLOWLOG 1" in said
+    assert "hunter2" not in said.lower()
+
+    def metrics() -> bytes:
+        with urlopen(f"http://127.0.0.1:{cluster.ports['n1'].http}/metrics", timeout=20) as answer:
+            return bytes(answer.read())
+
+    wait_until(lambda: b'redis_unknown_commands_total{command="HSET"} 2' in metrics(), "counted")
 
 
 @pytest.mark.parametrize(

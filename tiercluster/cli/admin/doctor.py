@@ -26,6 +26,7 @@ from tiercluster.node.health.machines import machines
 from tiercluster.node.health.view import View
 from tiercluster.node.resources import raise_limit
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.unknown_commands import TOOLS
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, Gateway
 from tiercluster.tiermap import Event
 from tiercluster.tiermap.etcd import EtcdError
@@ -204,6 +205,9 @@ def diagnose_cluster(view: View, events: Iterable[Event], now: float) -> Iterato
         level = FAIL if one.level >= Level.FAILURE else WARN
         yield Diagnosis(level, check, one.text, one.advice, one.see or "")
     yield from (Diagnosis(OK, check, text) for check, text in well.items())
+    if calls := view.unknown_commands.get(TOOLS):
+        text = f"commands of monitoring tools, or typos, were refused (calls: {calls})"
+        yield Diagnosis(OK, "Redis tools", text)
     yield _clock(events, now)
 
 

@@ -541,10 +541,14 @@ class DeletePrefix(Fields):
 @message
 class WatchGet(Fields):
     """A Get for a near cache, which keeps the values until they are invalidated. ``watcher``: the
-    client id of the connection to notify then. That connection has asked for a NearLease."""
+    client id of the connection to notify then. That connection has asked for a NearLease.
+
+    ``is_peek``: leave out the values, and watch absent keys, too. A size is then 0, or MISS, or
+    LEFT_OUT for a key that is not found but may turn up without a write."""
 
     keys: Keys
     watcher: bytes
+    is_peek: bool = False
 
 
 @message
@@ -588,9 +592,11 @@ class StatusQuery(Fields):
 @message
 class UsageQuery(Fields):
     """Answered at once, with the last `usage.NodeUsage` in a Report. ``recount``: also begin a new
-    count; ask again without it until that is over."""
+    count; ask again without it until that is over. ``if_quick``: count first, if that takes only a
+    few milliseconds."""
 
     recount: bool = False
+    if_quick: bool = False
 
 
 @message

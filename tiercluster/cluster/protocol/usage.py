@@ -17,7 +17,8 @@ MOST_KEYS = 50  # hot ones, and as many large ones
 @dataclass(frozen=True, slots=True)
 class Usage:
     """One namespace; None stands for all that are not named. Sizes are those of keys and values,
-    before compression. ``hottest_per_s``: the recent reads of its most read key."""
+    before compression. ``hottest_per_s``: the recent reads of its most read key. ``expiring``: the
+    entries that have a time to live."""
 
     namespace: Annotated[bytes, Size(MAX_NAMESPACE_BYTES)] | None
     entries: Unsigned = 0
@@ -26,6 +27,7 @@ class Usage:
     hits: Unsigned = 0
     misses: Unsigned = 0
     hottest_per_s: float = 0.0
+    expiring: Unsigned = 0
 
     def __add__(self, other: Usage) -> Usage:
         return Usage(
@@ -36,6 +38,7 @@ class Usage:
             self.hits + other.hits,
             self.misses + other.misses,
             max(self.hottest_per_s, other.hottest_per_s),
+            self.expiring + other.expiring,
         )
 
 

@@ -97,6 +97,7 @@ class EntryStore:
         self.clears = Clears()
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))
+        self.retimed = 0  # changes of an expiry, which give no new version
         self.unpacked_bytes = 0
         self.is_sealed = False
         self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place; see `watch_tiers`
@@ -326,6 +327,7 @@ class EntryStore:
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""
+        self.retimed += 1
         if row := self.directory.rows[slot].get(key):
             self.hot.expires[row] = expires
         # 1. We have x = 1 from before a gap, in which x = 2 was written.

@@ -219,6 +219,24 @@ class Verbs:
         keys = list(zip(args.keys, slots, strict=True))
         return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), True), now)
 
+    def peek_watched(
+        self, keys: Sequence[bytes], slots: Sequence[int], origin: Origin, now: float
+    ) -> Answer | None:
+        """Answer a `WatchGet` that wants no values."""
+        store, wanted = self._store, list(zip(keys, slots, strict=True))
+        gathering = Gathering(True, [LEFT_OUT] * len(keys), [0] * len(keys), [b""] * len(keys))
+
+        def answer(outcomes: list[Outcome], now: float) -> Answer:
+            for at, (one, (key, slot)) in enumerate(zip(outcomes, wanted, strict=True)):
+                if isinstance(one, Found):
+                    gathering.fill(at, one._replace(value=b""))
+                elif one is None and store.place_of(key, slot, now) == GONE:
+                    is_sure = slot not in store.completeness.incomplete
+                    gathering.sizes[at] = MISS if is_sure else LEFT_OUT
+            return gathering.answer(now, MAX_READ_BYTES)
+
+        return self._lookup.run(Query(wanted, answer, origin, until_of(origin, now), True), now)
+
     def inspect(
         self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:

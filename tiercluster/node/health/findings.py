@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.node.unknown_commands import TOOLS
 from tiercluster.tiermap import (
     ON_ETCD,
     AdminState,
@@ -77,6 +78,7 @@ class FindingKind(StrEnum):
     COPIES_TOGETHER = auto()
     VOTERS_TOGETHER = auto()
     UNEVEN_DOMAINS = auto()
+    UNKNOWN_COMMANDS = auto()
 
 
 class Runbook(StrEnum):
@@ -144,6 +146,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
+    FindingKind.UNKNOWN_COMMANDS: Rule(Level.NOTE, "Redis programs", None, is_awaited=False),
 }
 # They follow from where the nodes were started, and hold for every cluster on one machine.
 OF_LAYOUT = (FindingKind.COPIES_TOGETHER, FindingKind.VOTERS_TOGETHER, FindingKind.UNEVEN_DOMAINS)
@@ -198,6 +201,7 @@ def findings(view: View) -> list[Finding]:
     """All that keeps the cluster from being entirely well, the worst first."""
     found = [*_of_cluster(view), *_of_votes(view), *_of_raft_members(view), *_of_digests(view)]
     found += _of_domains(view.map)
+    found += _of_unknown_commands(view)
     for member in view.map.present:
         found += _of_member(view, member)
     members = {member.id: member for member in view.map.members}
@@ -352,6 +356,17 @@ def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
         if shared.instead is not None:
             advice = f"`tiercluster voter replace {shared.voters[-1].id} {shared.instead.id}`"
         yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)
+
+
+def _of_unknown_commands(view: View) -> Iterator[Finding]:
+    advice = (
+        "find the program: it may hide the errors, and cache nothing or keep stale values. "
+        "docs/redis.md says what works"
+    )
+    for feature, calls in view.unknown_commands.items():
+        if feature != TOOLS:
+            text = f"Redis clients have tried {feature}, which this cache lacks (calls: {calls})"
+            yield Finding(FindingKind.UNKNOWN_COMMANDS, "", text, advice)
 
 
 def _of_raft_members(view: View) -> Iterator[Finding]:

@@ -10,6 +10,7 @@ from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.node.latency import Pace
 from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStats
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.unknown_commands import by_feature, tried
 from tiercluster.tiermap import TIERS, Tier, TierMap
 
 _SILENCE = NodeStatus()
@@ -56,6 +57,11 @@ class View:
     def absent(self) -> list[str]:
         """The first voters that have never joined."""
         return [node for node, _ in self.map.raft_voters if self.map.member(node) is None]
+
+    @property
+    def unknown_commands(self) -> dict[str, str]:
+        """By feature, in words: what Redis clients have tried since the nodes started."""
+        return by_feature(tried(status.counters for status in self.statuses.values()))
 
     def tier(self, node: str, tier: Tier) -> TierReport:
         """What the node says about this tier; all zeros if it did not answer."""

@@ -12,6 +12,7 @@ from prometheus_client.registry import Collector
 
 from tiercluster import __version__
 from tiercluster.cluster.protocol.usage import NodeUsage
+from tiercluster.node import unknown_commands
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.control.slow_tiers import WORK
 from tiercluster.node.health.findings import IDLE, FindingKind
@@ -228,6 +229,14 @@ def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:
         "tiercluster_node_events", "What happened on this node, by kind", labels=("kind",)
     )
     for name, value in (*view.stats.counters, *view.counters, *own.items()):
-        if name not in _LEVELS:
+        if name not in _LEVELS and not name.startswith(unknown_commands.COUNTER):
             events.add_metric((name,), value)
     yield events
+    unknown = CounterMetricFamily(
+        "tiercluster_redis_unknown_commands",
+        "Calls of Redis commands that do not exist here",
+        labels=("command",),
+    )
+    for name, value in unknown_commands.tried([dict(view.stats.counters)]).items():
+        unknown.add_metric((name,), value)
+    yield unknown

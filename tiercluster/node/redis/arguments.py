@@ -93,8 +93,10 @@ def _lifetime(text: bytes | None, time: Time, command: str) -> float:
 # --- glob patterns --------------------------------------------------------------------------------
 
 MAX_PATTERN_BYTES = 1024
+# As in Redis, a set need not be closed, and a range may end with the bracket that would close it.
 _TOKEN = re.compile(
-    rb"(?P<star>\*+)|(?P<any>\?)|\[(?P<set>(?:\\.|[^\]\\]++)*+)\]|\\(?P<quoted>.)|(?P<plain>.)",
+    rb"(?P<star>\*+)|(?P<any>\?)|\[(?P<set>\^?+(?:\\.|[^\]]-.|[^\]])*+)\]?"
+    rb"|\\(?P<quoted>.)|(?P<plain>.)",
     re.DOTALL,
 )
 _RANGE = re.compile(rb"\\(.)|(.)-(.)|(.)", re.DOTALL)

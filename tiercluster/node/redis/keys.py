@@ -1,16 +1,19 @@
 """The commands on keys: on single ones and their expiry, and on all (SCAN, KEYS, DBSIZE, FLUSHDB).
 
-A scan visits the owners one by one. Its cursor is
+A scan visits the owners one by one, in the order of their first slots. Its cursor is
 
-    ring version | the node's place among those that serve | that node's own cursor
+    ring version | slot | position in the slot
+
+The ring and the slot say whose turn it is, so any node can go on with it.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from itertools import product
+from itertools import dropwhile, islice, product
 from math import inf
 
+from tiercluster.cluster.client.calls.scans import POSITION_BITS
 from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     DeletePrefixOp,
@@ -20,14 +23,17 @@ from tiercluster.cluster.client.session.operations import (
     TouchOp,
 )
 from tiercluster.cluster.errors import Unavailable
+from tiercluster.cluster.protocol.chunks import read_manifest
 from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
-from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.routing import SLOTS, Router
+from tiercluster.cluster.protocol.serialization import is_manifest, unseal
 
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, Time, integer, matcher, prefix_of, seconds
 from .changes import Current, retime, too_busy
 from .long_work import LongAnswer, slices
 from .resp import OK, CommandError, Simple
+from .server import unknown_subcommand, wrong_arity
 from .state import ClientState, CommandSteps, ServerState, Steps
 from .values import check_keys, checked_key, prefixed, text_or_none
 
@@ -65,6 +71,23 @@ def type_(client: ClientState, args: list[bytes]) -> CommandSteps:
         return Simple(b"none")
     is_text = text_or_none(data, operation.flags[0]) is not None
     return Simple(b"string" if is_text else b"object")
+
+
+def memory(client: ClientState, args: list[bytes]) -> CommandSteps:
+    """MEMORY USAGE: the bytes of a key and its value, before compression and in whatever tier."""
+    if args[0].upper() != b"USAGE":
+        raise unknown_subcommand("MEMORY", args[0])
+    if len(args) < 2:
+        raise wrong_arity("memory", args[0])
+    if args[2:] and (len(args) != 4 or args[2].upper() != b"SAMPLES" or integer(args[3]) < 0):
+        raise CommandError(SYNTAX)
+    operation = GetOp((checked_key(client.prefix, args[1]),))
+    yield operation
+    data = operation.datas[0]
+    if data is None:
+        return None
+    is_large = is_manifest(data, operation.flags[0])
+    return len(args[1]) + (read_manifest(unseal(data).data).size_bytes if is_large else len(data))
 
 
 # --- how long a key lives -----------------------------------------------------------------------
@@ -143,15 +166,16 @@ def persist(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 # --- all keys -------------------------------------------------------------------------------------
 
-# 62 together: clients keep a cursor in a signed 64-bit integer.
-RING_BITS, PLACE_BITS, CURSOR_BITS = 17, 11, 34
+# 53 together: JavaScript clients keep a cursor in a float.
+RING_BITS, CURSOR_BITS = 19, 34
 MAX_CHANGES = 100  # ring changes during one command
 USUAL_COUNT = 10
+NO_OWNER = "no member is known to serve keys"
 
 
 def scan(client: ClientState, args: list[bytes]) -> CommandSteps:
     at = int(args[0]) if args[0].isdigit() and len(args[0]) < 20 else -1
-    if not 0 <= at < 1 << (RING_BITS + PLACE_BITS + CURSOR_BITS):
+    if not 0 <= at < 1 << (RING_BITS + CURSOR_BITS):
         raise CommandError("ERR invalid cursor")
     count, pattern, has_type = _scan_options(args[1:])
     if not has_type:
@@ -257,29 +281,40 @@ def _page(
     """The matching keys from a cursor on, and the next cursor; 0: the end."""
     if len(pattern) > MAX_PATTERN_BYTES:
         raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
-    server, prefix = client.server, client.prefix
-    nodes, ring = _serving(server.router), server.router.tier_map.ring_version
-    first = ring % (1 << RING_BITS) << PLACE_BITS | 1  # above 0, which ends a scan
-    node_at, cursor = divmod(at, 1 << CURSOR_BITS)
+    router, prefix = client.server.router, client.prefix
+    ring = router.tier_map.ring_version
+    mark = 1 + ring % ((1 << RING_BITS) - 1) << CURSOR_BITS  # above 0, which ends a scan
     # A cursor of another ring version begins the scan again, or a key could be missed:
     # 1. The scan has finished n1, and n2 is still to come.
     # 2. The ring changes, and a key moves from n2 to n1.
     # 3. The scan goes on at n2, which no longer has the key.
-    if not 0 <= node_at - first < len(nodes):
-        node_at, cursor = first, 0
+    cursor = at - mark if 0 <= at - mark < 1 << CURSOR_BITS else 0
+    node = router.owner(cursor >> POSITION_BITS)
+    if node is None:
+        raise Unavailable(NO_OWNER)
     while True:
-        operation = ScanOp(nodes[node_at - first], prefix + prefix_of(pattern), cursor, count)
+        operation = ScanOp(node, prefix + prefix_of(pattern), cursor, count)
         yield operation
         page = operation.page
-        if (operation.router or server.router).tier_map.ring_version != ring:
-            return [], node_at << CURSOR_BITS | cursor  # this node's map is about to change, too
+        if (operation.router or client.server.router).tier_map.ring_version != ring:
+            return [], mark | cursor  # this node's map is about to change, too
         if page.keys or page.cursor != cursor:  # else the owner is still sorting a crowded slot
             break
-    if page.cursor >= 0:
-        after = node_at << CURSOR_BITS | page.cursor
-    else:
-        after = node_at + 1 << CURSOR_BITS if node_at + 1 - first < len(nodes) else 0
-    return (yield from _matching(pattern, [key[len(prefix) :] for key in page.keys])), after
+    found = yield from _matching(pattern, [key[len(prefix) :] for key in page.keys])
+    after = _next_cursor(router, node, page.cursor)
+    return found, 0 if after is None else mark | after
+
+
+def _next_cursor(router: Router, node: str, reached: int) -> int | None:
+    """Where a scan goes on once this owner has listed its keys below ``reached`` (negative: all):
+    in one of its own slots, or in the first of the next owner. None: it was the last."""
+    for slot in range(reached >> POSITION_BITS if reached >= 0 else SLOTS, SLOTS):
+        if router.owner(slot) == node:
+            return max(reached, slot << POSITION_BITS)
+    owners = list(map(router.owner, range(SLOTS)))
+    later = dropwhile(lambda owner: owner != node, dict.fromkeys(owners))
+    following = next(islice(later, 1, None), None)
+    return None if following is None else owners.index(following) << POSITION_BITS
 
 
 def _matching(pattern: bytes, keys: Sequence[bytes]) -> Steps[list[bytes]]:
@@ -296,7 +331,7 @@ def _matching(pattern: bytes, keys: Sequence[bytes]) -> Steps[list[bytes]]:
 def _serving(router: Router) -> list[str]:
     """Unavailable if there is none, as in a node that has no map yet: others may have keys."""
     if not router.tier_map.serving:
-        raise Unavailable("no member is known to serve keys")
+        raise Unavailable(NO_OWNER)
     return [member.id for member in router.tier_map.serving]
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -26,9 +26,9 @@ from tiercluster.cluster.errors import (
     Unavailable,
 )
 from tiercluster.cluster.protocol.messages import (
+    MAX_REQUEST_KEYS,
     OK,
     Fields,
-    Get,
     Invalidated,
     Kind,
     NearGrant,
@@ -37,7 +37,6 @@ from tiercluster.cluster.protocol.messages import (
     Reply,
     Request,
     Status,
-    Watched,
     WatchGet,
 )
 from tiercluster.cluster.protocol.routing import Router
@@ -47,7 +46,7 @@ from tiercluster.tiermap import TierMap
 from .command_queue import CommandQueue, Run
 from .resp import Push
 from .state import ClientState, ServerState
-from .tracking import Tracker
+from .tracking import Tracker, keys_read
 
 CALL_S = 3.0  # per operation; longer than a node's failover
 # A write is remembered until its deadline. A single node gets none twice, so it can be short.
@@ -80,6 +79,7 @@ class RedisPort:
         counters: Counter[str],
     ) -> None:
         self.server = server
+        server.clock, server.counters = clock, counters
         self.time_slice = TimeSlice(clock)
         self._tracker = Tracker(self._push)
         self.executor = ClusterExecutor(
@@ -87,9 +87,7 @@ class RedisPort:
         )
         self.reply_received = self.executor.reply_received
         self._connections: dict[int, _Connection] = {}  # by client id
-        self._last_id = 0
         self._pushed_to: set[int] = set()  # clients with push messages to flush
-        self._counters = counters
         self._counted_commands = 0
         self._count_at = 0.0
 
@@ -99,9 +97,9 @@ class RedisPort:
     def connect(self, address: str, flush: Callable[[], None]) -> CommandQueue:
         """A new connection. ``flush`` is called when `turn` may have added to its output."""
         server = self.server
-        self._last_id += 1
+        server.connections += 1
         client = ClientState(
-            self._last_id, server, address, not server.password, connected_at=server.wall
+            server.connections, server, address, not server.password, connected_at=server.wall
         )
         queue = CommandQueue(client, self.executor, self._disconnected)
         server.clients[client.id], self._connections[client.id] = client, _Connection(queue, flush)
@@ -140,7 +138,8 @@ class RedisPort:
             self._flush(run.queue.client.id)
 
     def _push(self, client_id: int, push: Push) -> None:
-        if connection := self._connections.get(client_id):
+        connection = self._connections.get(client_id)
+        if connection and connection.queue.client.is_tracking:
             connection.queue.push(push)
             self._pushed_to.add(client_id)
 
@@ -151,9 +150,9 @@ class RedisPort:
     def _count(self, now: float) -> None:
         """The node's counter only rises, although CONFIG RESETSTAT resets the server's."""
         self._count_at, commands = now + COUNT_S, self.server.commands
-        self._counters["redis_commands"] += max(0, commands - self._counted_commands)
+        self.server.counters["redis_commands"] += max(0, commands - self._counted_commands)
         self._counted_commands = commands
-        self._counters["redis_caches_emptied"] = self._tracker.overflows
+        self.server.counters["redis_caches_emptied"] = self._tracker.overflows
 
 
 @dataclass(slots=True)
@@ -224,9 +223,8 @@ class ClusterExecutor:
                 return self._forward(operation, run)
             part = tuple(range(len(keys)))
         kind, (fields, body) = operation.kind, operation.build_request(part)
-        if run.queue.client.is_tracking and not operation.is_write:
-            fields = self._tracked(run.queue.client.id, operation, fields)
-            kind = Kind.WATCH_GET if type(fields) is WatchGet else kind
+        if run.queue.client.is_tracking:
+            self._watch(run.queue.client.id, keys_read(operation))
         # The clock is read for each operation. The time at which the turn began would not do:
         # 1. The turn begins under a valid serving lease, and then the process is paused.
         # 2. The lease ends. Another node takes over the key, and acknowledges a write.
@@ -276,10 +274,6 @@ class ClusterExecutor:
 
     def _succeeded(self, call: _LocalCall, reply: Reply) -> bool:
         run, operation = call.run, call.operation
-        if type(reply.fields) is Watched:
-            get, _ = operation.build_request(call.part)
-            assert isinstance(get, Get)
-            reply = self._tracker.read_finished(run.queue.client.id, get, reply, self._clock())
         operation.answered_by, operation.router = self._server.node, self._server.router
         try:
             left_out = operation.read_reply(call.part, reply)
@@ -294,10 +288,10 @@ class ClusterExecutor:
         """Like `execute`, through the session. ``prior``: the call that this node may have applied
         before the key moved."""
         client, now = run.queue.client, self._clock()
-        if client.is_tracking and not operation.is_write:
-            self._tracker.invalidate(client.id, operation.keys)
+        if client.is_tracking:
+            self._tracker.invalidate(client.id, keys_read(operation))
         deadline = (now if prior is None else prior.began) + CALL_S  # within the dedup window
-        attempt = self._session.begin(operation, now, deadline, pumps=False)
+        attempt = self._session.begin(operation, now, min(deadline, operation.until), pumps=False)
         # The new owner must learn the id under which the write was tried here:
         # 1. This node applies an INCR, and replicates it.
         # 2. Before the replica has confirmed it, the map makes that replica the owner: MOVED.
@@ -344,16 +338,19 @@ class ClusterExecutor:
 
     # --- CLIENT TRACKING --------------------------------------------------------------------------
 
-    def _tracked(self, client_id: int, operation: Operation, fields: Fields) -> Fields:
+    def _watch(self, client_id: int, keys: Sequence[bytes]) -> None:
         """Watch the keys of a read, or invalidate them at once if they cannot be watched."""
         tracker = self._tracker
-        if self._clock() >= tracker.renew_at:
+        if keys and self._clock() >= tracker.renew_at:
             self.renew_tracking_lease()
-        if isinstance(fields, Get) and tracker.subscription:
-            tracker.read_started(client_id, fields.keys)
-            return WatchGet(fields.keys, self._session.client)
-        tracker.invalidate(client_id, operation.keys)
-        return fields
+        if not (tracker.subscription and 0 < len(keys) <= MAX_REQUEST_KEYS):
+            tracker.invalidate(client_id, keys)
+            return
+        now = self._clock()
+        self._last_rid = rid = self._last_rid + 1
+        tracker.watch_started(rid, client_id, keys, now)
+        watch = WatchGet(tuple(keys), self._session.client, is_peek=True)
+        self._request(Kind.WATCH_GET, rid, watch, b"", now, LOCAL_S)
 
     def renew_tracking_lease(self) -> None:
         lease = NearLease(self._tracker.subscription)
@@ -364,6 +361,8 @@ class ClusterExecutor:
         if reply.kind is Kind.NEAR_LEASE:
             grant = fields if isinstance(fields, NearGrant) else _NO_LEASE
             self._tracker.lease_renewed(grant, self._clock())
+        elif reply.kind is Kind.WATCH_GET:
+            self._tracker.watch_answered(reply, self._clock())
         elif isinstance(fields, Invalidated):
             self._tracker.keys_changed(fields)
         else:

@@ -6,7 +6,7 @@ import hashlib
 import hmac
 from binascii import crc_hqx
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from itertools import groupby
 
 from tiercluster.addresses import join, split
@@ -17,9 +17,9 @@ from tiercluster.tiermap import Member, NodeState
 
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, integer, matcher
 from .long_work import SLICE_KEYS
-from .resp import OK, Answer, CommandError, Simple
+from .resp import OK, Answer, CommandError, Encoded, Simple, encode_each
 from .state import ClientState, Command, CommandSteps, ServerState
-from .values import checked_key
+from .values import checked_key, integer_in
 
 # --- the connection -------------------------------------------------------------------------------
 
@@ -132,7 +132,21 @@ def _hello_options(client: ClientState, given: Sequence[bytes]) -> bytes | None:
 # --- CLIENT -------------------------------------------------------------------------------------
 
 
+CLIENT_TYPES = (b"normal", b"master", b"replica", b"slave", b"pubsub")
+# The words of each subcommand, with its name; if negative, a minimum.
+CLIENT_ARITIES = {
+    **dict.fromkeys((b"ID", b"GETNAME", b"INFO", b"TRACKINGINFO", b"GETREDIR"), 1),
+    **dict.fromkeys((b"SETNAME", b"CACHING", b"NO-EVICT", b"NO-TOUCH"), 2),
+    b"SETINFO": 3,
+    b"LIST": -1,
+    b"TRACKING": -2,
+}
+
+
 def client_(client: ClientState, args: list[bytes]) -> Answer:
+    arity = CLIENT_ARITIES.get(args[0].upper(), -1)
+    if len(args) != arity if arity > 0 else len(args) < -arity:
+        raise wrong_arity("client", args[0])
     match [args[0].upper(), *args[1:]]:
         case [b"ID"]:
             return client.id
@@ -144,22 +158,47 @@ def client_(client: ClientState, args: list[bytes]) -> Answer:
             _set_info(client, attribute.upper(), _name(value))
         case [b"INFO"]:
             return _client_line(client)
-        case [b"LIST"]:
-            return b"".join([_client_line(other) for other in client.server.clients.values()])
+        case [b"LIST", *given]:
+            return b"".join(map(_client_line, _listed_clients(client.server, given)))
         case [b"TRACKING", switch, *given]:
             _client_tracking(client, switch.upper(), [word.upper() for word in given])
         case [b"TRACKINGINFO"]:
-            flags = [b"on", *client.tracking_mode] if client.is_tracking else [b"off"]
-            return {b"flags": flags, b"redirect": client.is_tracking - 1, b"prefixes": []}
+            return _tracking_info(client)
         case [b"CACHING", word]:
             _client_caching(client, word.upper())
         case [b"GETREDIR"]:
             return client.is_tracking - 1
-        case [b"NO-EVICT" | b"NO-TOUCH", (b"ON" | b"OFF" | b"on" | b"off")]:
-            pass  # accepted, but without effect here
+        case [b"NO-EVICT" | b"NO-TOUCH", switch]:  # accepted, but without effect here
+            if switch.upper() not in (b"ON", b"OFF"):
+                raise CommandError(SYNTAX)
         case _:
             raise unknown_subcommand("CLIENT", args[0])
     return OK
+
+
+def _listed_clients(server: ServerState, given: list[bytes]) -> list[ClientState]:
+    """Those that the options of CLIENT LIST choose. All are of the type normal."""
+    match [given[0].upper(), *given[1:]] if given else []:
+        case []:
+            return list(server.clients.values())
+        case [b"TYPE", kind] if kind.lower() in CLIENT_TYPES:
+            return list(server.clients.values()) if kind.lower() == b"normal" else []
+        case [b"TYPE", kind]:
+            raise CommandError(f"ERR Unknown client type '{kind.decode(errors='replace')}'")
+        case [b"ID", *words] if words:
+            ids = list(map(integer_in, words))
+            if None in ids:
+                raise CommandError("ERR Invalid client ID")
+            return [server.clients[one] for one in ids if one in server.clients]
+        case _:
+            raise CommandError(SYNTAX)
+
+
+def _tracking_info(client: ClientState) -> Answer:
+    flags = [b"on", *client.tracking_mode] if client.is_tracking else [b"off"]
+    head = b"%b%d\r\n" % (b"~" if client.protocol == 3 else b"*", len(flags))  # RESP3: a set
+    encoded = Encoded((head, encode_each(flags, client.protocol)))
+    return {b"flags": encoded, b"redirect": client.is_tracking - 1, b"prefixes": []}
 
 
 def _client_tracking(client: ClientState, switch: bytes, given: list[bytes]) -> None:
@@ -221,6 +260,12 @@ def _client_line(client: ClientState) -> bytes:
     ).encode()
 
 
+def wrong_arity(command: str, part: bytes) -> CommandError:
+    """Redis's error for a known subcommand with too few or too many arguments."""
+    name = f"{command}|{part.lower().decode()}"
+    return CommandError(f"ERR wrong number of arguments for '{name}' command")
+
+
 def unknown_subcommand(command: str, part: bytes) -> CommandError:
     """Redis's error for an unknown subcommand."""
     text = part[:128].decode(errors="replace")
@@ -229,16 +274,22 @@ def unknown_subcommand(command: str, part: bytes) -> CommandError:
 
 # --- this server ----------------------------------------------------------------------------------
 
-# Fixed answers to the settings that clients query at startup; not the node's real configuration.
-SETTINGS = {
-    b"appendonly": b"no",
-    b"databases": b"%d" % len(DATABASES),
-    b"maxmemory": b"0",
-    b"maxmemory-policy": b"allkeys-lru",
-    b"proto-max-bulk-len": b"%d" % MAX_VALUE_BYTES,
-    b"save": b"",
-    b"timeout": b"0",
-}
+EVICTION_POLICY = b"allkeys-lru"  # the nearest of Redis's: any key may go, the least used first
+
+
+def _settings(server: ServerState) -> dict[bytes, bytes]:
+    """The settings of Redis that clients ask for, as they would describe this node."""
+    return {
+        b"appendonly": b"no",
+        b"cluster-enabled": b"yes" if server.settings.redis_cluster_enabled else b"no",
+        b"databases": b"%d" % len(DATABASES),
+        b"maxclients": b"%d" % server.most_clients,
+        b"maxmemory": b"%d" % server.memory_bytes,
+        b"maxmemory-policy": EVICTION_POLICY,
+        b"proto-max-bulk-len": b"%d" % MAX_VALUE_BYTES,
+        b"save": b"",
+        b"timeout": b"0",
+    }
 
 
 def config(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
@@ -246,7 +297,7 @@ def config(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
         case b"GET" if len(args) > 1:
             if max(map(len, args)) > MAX_PATTERN_BYTES:
                 raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
-            return _settings_like(args[1:])
+            return _settings_like(_settings(client.server), args[1:])
         case b"RESETSTAT" if len(args) == 1:
             client.server.commands = client.server.hits = client.server.misses = 0
             return OK
@@ -256,69 +307,17 @@ def config(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
             raise unknown_subcommand("CONFIG", args[0])
 
 
-def _settings_like(patterns: list[bytes]) -> CommandSteps:
+def _settings_like(settings: dict[bytes, bytes], patterns: list[bytes]) -> CommandSteps:
     names: set[bytes] = set()
     for pattern in patterns:
         yield None
-        names.update(filter(matcher(pattern.lower()).fullmatch, SETTINGS))
-    return {name: value for name, value in SETTINGS.items() if name in names}
+        names.update(filter(matcher(pattern.lower()).fullmatch, settings))
+    return {name: value for name, value in settings.items() if name in names}
 
 
 def time(client: ClientState, args: list[bytes]) -> Answer:
     seconds, rest = divmod(client.server.wall, 1)
     return [b"%d" % seconds, b"%d" % (rest * 1e6)]
-
-
-def info(client: ClientState, args: list[bytes]) -> Answer:
-    names = {word.lower() for word in args}
-    is_all = not names or not names.isdisjoint((b"all", b"default", b"everything"))
-    wanted = [name for name in SECTIONS if is_all or name.lower().encode() in names]
-    return "\r\n".join(_section(name, SECTIONS[name](client.server)) for name in wanted).encode()
-
-
-def _section(name: str, figures: Mapping[str, object]) -> str:
-    return f"# {name}\r\n" + "".join(f"{key}:{value}\r\n" for key, value in figures.items())
-
-
-def _server(server: ServerState) -> Mapping[str, object]:
-    return {
-        "redis_version": REDIS_VERSION.decode(),
-        "redis_mode": "standalone",
-        "server_name": "tiercluster",
-        "tiercluster_node": server.node,
-        "tiercluster_map_version": server.router.version,
-        "arch_bits": 64,
-        "uptime_in_seconds": int(server.wall - server.started_at),
-    }
-
-
-def _clients(server: ServerState) -> Mapping[str, object]:
-    return {"connected_clients": len(server.clients)}
-
-
-def _stats(server: ServerState) -> Mapping[str, object]:
-    return {
-        "total_commands_processed": server.commands,
-        "keyspace_hits": server.hits,
-        "keyspace_misses": server.misses,
-    }
-
-
-def _replication(server: ServerState) -> Mapping[str, object]:
-    return {"role": "master", "connected_slaves": 0}
-
-
-def _cluster(server: ServerState) -> Mapping[str, object]:
-    return {"cluster_enabled": 0}
-
-
-SECTIONS: dict[str, Callable[[ServerState], Mapping[str, object]]] = {
-    "Server": _server,
-    "Clients": _clients,
-    "Stats": _stats,
-    "Replication": _replication,
-    "Cluster": _cluster,
-}
 
 
 # --- CLUSTER --------------------------------------------------------------------------------------
@@ -334,7 +333,7 @@ def cluster(client: ClientState, args: list[bytes]) -> Answer:
         case [b"KEYSLOT", key]:
             return hash_slot(key)
         case [b"MYID"]:
-            return _id(server.node)
+            return hex_id(server.node)
         case [b"INFO"]:
             return _cluster_info(server)
         case [b"SLOTS"]:
@@ -352,9 +351,8 @@ def cluster(client: ClientState, args: list[bytes]) -> Answer:
 
 
 def readonly(client: ClientState, args: list[bytes]) -> Answer:
-    """READONLY and READWRITE, which only cluster clients send. Any node answers reads as the owner
-    would."""
-    client.is_cluster_client = True
+    """READONLY and READWRITE. Any node answers reads as the owner would. Plain clients send them
+    too, so they say nothing about whether MOVED would be understood."""
     return OK
 
 
@@ -392,16 +390,16 @@ def _ranges(server: ServerState) -> Iterator[tuple[int, int, Member]]:
 
 def _range(first: int, last: int, owner: Member) -> Answer:
     host, port = _address(owner)
-    return [first, last, [host.encode(), port, _id(owner.id), []]]
+    return [first, last, [host.encode(), port, hex_id(owner.id), []]]
 
 
 def _address(member: Member) -> tuple[str, int]:
     return split(member.address)[0], member.redis_port
 
 
-def _id(node: str) -> bytes:
+def hex_id(name: str) -> bytes:
     """Clients expect 40 hexadecimal digits."""
-    return hashlib.sha1(node.encode(), usedforsecurity=False).hexdigest().encode()
+    return hashlib.sha1(name.encode(), usedforsecurity=False).hexdigest().encode()
 
 
 def _owned(server: ServerState) -> defaultdict[str, list[tuple[int, int]]]:
@@ -418,7 +416,7 @@ def _shard(member: Member, owned: list[tuple[int, int]]) -> Answer:
         b"slots": [slot for bounds in owned for slot in bounds],
         b"nodes": [
             {
-                b"id": _id(member.id),
+                b"id": hex_id(member.id),
                 b"port": port,
                 b"ip": host.encode(),
                 b"endpoint": host.encode(),
@@ -437,7 +435,7 @@ def _node_line(server: ServerState, member: Member, owned: list[tuple[int, int]]
     slots = " ".join(f"{first}-{last}" for first, last in owned)
     state = "connected" if is_up else "disconnected"
     return (
-        f"{_id(member.id).decode()} {join(host, port)}@{port} {flags} - 0 0 "
+        f"{hex_id(member.id).decode()} {join(host, port)}@{port} {flags} - 0 0 "
         f"{server.router.version} {state} {slots}\n"
     )
 
@@ -447,6 +445,7 @@ def _cluster_info(server: ServerState) -> Answer:
     figures = {
         "cluster_state": "ok" if serving else "fail",
         "cluster_slots_assigned": HASH_SLOTS if serving else 0,
+        "cluster_slots_ok": HASH_SLOTS if serving else 0,
         "cluster_known_nodes": len(server.router.tier_map.members),
         "cluster_size": len(serving),
         "cluster_current_epoch": server.router.version,

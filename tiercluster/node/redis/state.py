@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.protocol.usage import NodeUsage
+from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TierMap
 
 from .resp import Answer
@@ -43,6 +46,14 @@ class Command:
         return request[self.first : len(request) if self.last < 0 else self.last + 1 : self.step]
 
 
+class Process(NamedTuple):
+    """What this process uses: its memory (0: not known), and its processor time so far."""
+
+    resident_bytes: int = 0
+    user_s: float = 0.0
+    system_s: float = 0.0
+
+
 @dataclass(slots=True)
 class ServerState:
     """This node, as the commands see it."""
@@ -51,7 +62,13 @@ class ServerState:
     wall_clock: Callable[[], float]
     password: bytes = b""
     router: Router = field(default_factory=lambda: Router(TierMap()))
-    started_at: float = 0.0
+    settings: NodeSettings = field(default_factory=NodeSettings)
+    clock: Callable[[], float] = float  # monotonic seconds
+    process: Callable[[], Process] = Process
+    counters: Counter[str] = field(default_factory=Counter)  # the node's
+    usages: dict[str, NodeUsage] = field(default_factory=dict)  # by member, the oldest first
+    most_clients: int = 0
+    connections: int = 0  # accepted so far
     clients: dict[int, ClientState] = field(default_factory=dict)
     commands: int = 0
     hits: int = 0
@@ -61,6 +78,11 @@ class ServerState:
     def wall(self) -> float:
         """The time of day in seconds."""
         return self.wall_clock()
+
+    @property
+    def memory_bytes(self) -> int:
+        """The size of hot and warm together."""
+        return self.settings.hot.capacity_bytes + self.settings.warm.capacity_bytes
 
 
 @dataclass(slots=True)

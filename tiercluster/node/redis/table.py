@@ -9,8 +9,9 @@ from collections.abc import Callable, Generator
 from typing import TypeAlias
 
 from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
+from tiercluster.node.unknown_commands import counter_for
 
-from . import keys, server, strings
+from . import info, keys, server, strings
 from .long_work import LongAnswer
 from .resp import MAX_REQUEST_BYTES, OK, Answer, CommandError, Simple, size_of
 from .state import ClientState, Command, CommandSteps
@@ -129,6 +130,7 @@ _writes("unlink", -2, keys.delete, -1)
 _reads("exists", -2, keys.exists, -1)
 _reads("touch", -2, keys.exists, -1)
 _reads("type", 2, keys.type_)
+_COMMANDS.append(Command("memory", -2, keys.memory, ("readonly",), 2, 2, 1))
 for _name, _is_ms, _is_at in (
     ("expire", False, False),
     ("pexpire", True, False),
@@ -161,7 +163,7 @@ _keyless("echo", 2, server.echo)
 _keyless("select", 2, server.select)
 _keyless("client", -2, server.client_)
 
-_keyless("info", -1, server.info)
+_keyless("info", -1, info.info)
 _keyless("config", -2, server.config)
 _keyless("time", 1, server.time)
 
@@ -224,7 +226,7 @@ def start(
     if not client.is_authenticated and (command is None or "no_auth" not in command.flags):
         raise CommandError(server.NOT_AUTHENTICATED)
     if command is None:
-        raise _unknown(request)
+        raise _unknown(client, request)
     count = len(request)
     if count != command.arity if command.arity > 0 else count < -command.arity:
         raise CommandError(f"ERR wrong number of arguments for '{command.name}' command")
@@ -243,8 +245,10 @@ def _check_options(command: Command, options: list[bytes]) -> None:
         raise CommandError(f"ERR too many or too long arguments for '{command.name}' command")
 
 
-def _unknown(request: list[bytes]) -> CommandError:
-    """Redis's exact wording, which some clients use to detect features."""
+def _unknown(client: ClientState, request: list[bytes]) -> CommandError:
+    """Count the command, and refuse it in Redis's exact wording, by which some clients detect
+    features."""
+    client.server.counters[counter_for(request[0])] += 1
     name, shown, room = request[0][:MAX_SHOWN_BYTES], "", MAX_SHOWN_BYTES
     for arg in request[1:]:
         if room <= 0:

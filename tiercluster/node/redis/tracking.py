@@ -1,25 +1,25 @@
 """CLIENT TRACKING: tracks the values that each connection caches, and sends invalidations.
 
-    GET --the shard watches the key--> cached --written, expired, moved--> notified once, forgotten
+    read --the shard watches the key--> cached --written, expired, moved--> notified once, forgotten
 
-It builds on the near-cache messages of our own clients. Only keys that this node owns are watched.
-A value fetched from another node is invalidated at once.
+It builds on the near-cache messages of our own clients. A watch is a request of its own, just
+before the read, so it serves every kind of read. Only keys that this node owns are watched. What
+was read from another node is invalidated at once.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
 from heapq import heappop, heappush
 from math import inf
+from typing import NamedTuple
 
+from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.protocol.messages import (
-    MISS,
-    Get,
+    LEFT_OUT,
     Invalidated,
     NearGrant,
     Reply,
-    Values,
     Watched,
 )
 from tiercluster.cluster.protocol.serialization import ENVELOPE
@@ -30,6 +30,18 @@ from .values import bare_key
 MAX_TRACKED = 100_000  # tracked values, over all connections
 EXPIRED_PER_TURN = 500
 RENEW_S = 0.25  # between lease renewals; without a lease, nothing may be cached
+WATCH_S = 1.0  # for the shard's answer to a watch
+
+
+def keys_read(operation: Operation) -> Sequence[bytes]:
+    """The wire keys of which a client may cache what this operation tells it."""
+    return () if operation.is_write or operation.node else operation.keys
+
+
+class _Watch(NamedTuple):
+    client_id: int
+    keys: Sequence[bytes]
+    until: float
 
 
 class Tracker:
@@ -42,6 +54,8 @@ class Tracker:
         self._clients_by_key: dict[bytes, set[int]] = {}
         self._count = 0
         self._expiries: list[tuple[float, bytes]] = []  # a heap
+        self._expiry_by_key: dict[bytes, float] = {}  # others in the heap are of earlier values
+        self._unanswered: dict[int, _Watch] = {}  # by request id, oldest first
         self.overflows = 0  # times that all values were invalidated for lack of room
         self.renew_at = 0.0
         self.subscription = 0
@@ -49,14 +63,14 @@ class Tracker:
     @property
     def due(self) -> float:
         """When `expire` or a new lease is due."""
-        if not self._clients_by_key:
+        if not (self._clients_by_key or self._unanswered):
             return inf
         return min(self.renew_at, self._expiries[0][0]) if self._expiries else self.renew_at
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def read_started(self, client_id: int, keys: Sequence[bytes]) -> None:
-        """Track these keys for a connection, before they are read."""
+    def watch_started(self, rid: int, client_id: int, keys: Sequence[bytes], now: float) -> None:
+        """Track these keys for a connection, before the shard is asked to watch them."""
         # Tracking them only when the answer is handled would be too late:
         # 1. The core reads the key; the answer waits for the port's next turn.
         # 2. Another client writes the key. The core sends its one invalidation, which finds nobody.
@@ -68,25 +82,29 @@ class Tracker:
             clients = self._clients_by_key.setdefault(key, set())
             self._count += client_id not in clients
             clients.add(client_id)
+        self._unanswered[rid] = _Watch(client_id, keys, now + WATCH_S)
 
-    def read_finished(self, client_id: int, get: Get, reply: Reply, now: float) -> Reply:
-        """Finish a tracked read; return the reply without its tracking fields."""
-        fields = reply.fields
-        assert isinstance(fields, Watched)
-        is_watched = fields.subscription == self.subscription != 0
+    def watch_answered(self, reply: Reply, now: float) -> None:
+        """Invalidate the keys whose next change the shard would not report."""
+        watch, fields = self._unanswered.pop(reply.rid, None), reply.fields
+        if watch is None:
+            return
+        if not (isinstance(fields, Watched) and fields.subscription == self.subscription != 0):
+            self.invalidate(watch.client_id, watch.keys)
+            return
         for key, size, flags, ttl in zip(
-            get.keys, fields.sizes, fields.flags, fields.ttls, strict=True
+            watch.keys, fields.sizes, fields.flags, fields.ttls, strict=True
         ):
-            # No invalidation is sent when an absent key is stored, or when a tag is invalidated.
-            if not is_watched or size == MISS or flags == ENVELOPE:
-                self.invalidate(client_id, (key,))
-            elif ttl is not None:
-                heappush(self._expiries, (now + ttl, key))
-        values = Values(fields.sizes, fields.flags)
-        if get.meta:
-            places = bytes(len(get.keys))
-            values = Values(fields.sizes, fields.flags, fields.versions, fields.ttls, places)
-        return replace(reply, fields=values)
+            # No invalidation is sent when a tier comes back, or when a tag is invalidated.
+            if size == LEFT_OUT or flags == ENVELOPE:
+                self.invalidate(watch.client_id, (key,))
+            elif ttl is not None and key in self._clients_by_key:
+                self._expire_at(key, now + ttl)
+
+    def _expire_at(self, key: bytes, at: float) -> None:
+        if at < self._expiry_by_key.get(key, inf):
+            self._expiry_by_key[key] = at
+            heappush(self._expiries, (at, key))
 
     def invalidate(self, client_id: int, keys: Iterable[bytes]) -> None:
         """Send a connection an invalidation for each of these keys. One message for all would be
@@ -111,16 +129,23 @@ class Tracker:
             self._invalidate_for_all(invalidated.keys)
 
     def expire(self, now: float) -> None:
-        """Invalidate values that have expired; `due` says if there are more."""
-        expiries, keys = self._expiries, list[bytes]()
-        while expiries and expiries[0][0] <= now and len(keys) < EXPIRED_PER_TURN:
-            keys.append(heappop(expiries)[1])
-        self._invalidate_for_all(keys)
+        """Invalidate what has expired or may not be watched; `due` says if there is more."""
+        expiries, unanswered = self._expiries, self._unanswered
+        for _ in range(EXPIRED_PER_TURN):
+            if not expiries or expiries[0][0] > now:
+                break
+            at, key = heappop(expiries)
+            if self._expiry_by_key.get(key) == at:
+                self._invalidate_for_all((key,))
+        while unanswered and unanswered[rid := next(iter(unanswered))].until <= now:
+            watch = unanswered.pop(rid)
+            self.invalidate(watch.client_id, watch.keys)
 
     def _invalidate_for_all(self, keys: Iterable[bytes]) -> None:
         for key in keys:
             clients = self._clients_by_key.pop(key, ())
             self._count -= len(clients)
+            self._expiry_by_key.pop(key, None)
             for client_id in clients:
                 self.invalidate(client_id, (key,))
 
@@ -129,6 +154,7 @@ class Tracker:
         clients = set[int]().union(*self._clients_by_key.values())
         self._clients_by_key.clear()
         self._expiries.clear()
+        self._expiry_by_key.clear()
         self._count = 0
         for client_id in clients:
             self._push(client_id, Push((b"invalidate", None)))

@@ -225,7 +225,10 @@ class Requests:
         # The watch comes first. A read from disk takes time, and a write in that time must find it.
         watching = self._invalidations.watch(args.watcher, args.keys, slots)
         origin.keys, origin.watching = args.keys, watching
-        if answer := self._verbs.get(Get(args.keys, True), slots, origin, now):
+        if args.is_peek:
+            if answer := self._verbs.peek_watched(args.keys, slots, origin, now):
+                self._answer(origin, answer, now)
+        elif answer := self._verbs.get(Get(args.keys, True), slots, origin, now):
             self._invalidations.unwatch_missing(args, watching, answer[1])
             self._answer(origin, answer, now)
 

@@ -13,7 +13,7 @@ copy of each entry. The reasons are in docs/decisions/0047-who-fills-the-cache.m
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Generator, Iterator, Sequence
 from dataclasses import dataclass, replace
 from enum import IntEnum
@@ -44,6 +44,8 @@ NAMED_SHARE = 1000  # among still more, only those with 1 / NAMED_SHARE of the b
 # Work is measured in microseconds, as estimated from the number of things looked at.
 STEP_US = 2000  # in one turn
 KEY_US, ROW_US, SUMMED_US = 1, 5, 0.06
+QUICK_ENTRIES = 2000  # so few are counted within the request, if it asks for that
+QUICK_US = 20_000
 PIECE = 1000  # keys that are looked at together
 HURRIED_PAUSE_S, PAUSE_S = 0.008, 0.1  # between two steps, with and without somebody who waits
 PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
@@ -90,7 +92,7 @@ class Census:
         """Changes whenever a count would, if a little later for what expires."""
         store = self._store
         changes = store.directory.version, store.held, store.clears.count, self._locks.count
-        return changes, len(store.completeness.incomplete), *store.tier_health.live
+        return changes, store.retimed, len(store.completeness.incomplete), *store.tier_health.live
 
     def recount(self, wish: Wish) -> None:
         """Count at once. One that is under way has missed what its asker has just written: it is
@@ -106,22 +108,36 @@ class Census:
         age_s = 0.0 if self._counted_state == self._state else now - self._counted_at
         return replace(self._result, age_s=age_s, is_counting=self.is_hurried)
 
-    def tick(self, now: float) -> None:
+    def count_if_quick(self, now: float) -> None:
+        """Bring the count of a small store up to date, at once unless it needs the disk."""
+        self._follow_slots(now)
+        is_small = self._store.held + self._locks.count <= QUICK_ENTRIES
+        if is_small and self._is_outdated and not self.is_hurried:
+            parts = self._store, self._reads, self._locks
+            self._count = _Count(*parts, self._names, Wish.FIGURES, self._state, now)
+            if self._count.step(now, QUICK_US):
+                self._finish(self._count)
+
+    def _follow_slots(self, now: float) -> None:
         if self._owned != self._store.directory.owned:
             self._owned, self._due = self._store.directory.owned, now + SETTLE_S
             self._wish = max(self._wish, self._count.wish if self._count else Wish.NOTHING)
             self._count, self._result, self.big = None, None, ()
-        if self._count is None and (self._wish or self._is_due(now)):
+
+    def tick(self, now: float) -> None:
+        self._follow_slots(now)
+        if self._count is None and (self._wish or (now >= self._due and self._is_outdated)):
             parts = self._store, self._reads, self._locks
             self._count = _Count(*parts, self._names, self._wish, self._state, now)
             self._wish, self._step_at = Wish.NOTHING, min(self._step_at, now + HURRIED_PAUSE_S)
         if self._count and now >= self._step_at:
             self._step_at = now + (HURRIED_PAUSE_S if self._count.wish else PAUSE_S)
-            if self._count.step(now):
+            if self._count.step(now, STEP_US):
                 self._finish(self._count)
 
-    def _is_due(self, now: float) -> bool:
-        return now >= self._due and (self._result is None or self._counted_state != self._state)
+    @property
+    def _is_outdated(self) -> bool:
+        return self._result is None or self._counted_state != self._state
 
     def _finish(self, done: _Count) -> None:
         self._count, self._result, self._names = None, done.result(), done.names
@@ -136,18 +152,21 @@ class _Sum:
     """``example``: the namespace's smallest packed entry, after its position in SIZES."""
 
     entries: int = 0
+    expiring: int = 0
     size_bytes: float = 0.0
     largest_bytes: float = 0.0
     name: bytes | None = None
     example: tuple[int, NeedsFetch] | None = None
 
-    def add(self, entries: int, size_bytes: float, largest_bytes: float) -> None:
+    def add(self, entries: int, size_bytes: float, largest_bytes: float, expiring: int = 0) -> None:
         self.entries += entries
+        self.expiring += expiring
         self.size_bytes += size_bytes
         self.largest_bytes = max(self.largest_bytes, largest_bytes)
 
     def usage(self) -> Usage:
-        return Usage(self.name, self.entries, round(self.size_bytes), round(self.largest_bytes))
+        sizes = round(self.size_bytes), round(self.largest_bytes)
+        return Usage(self.name, self.entries, *sizes, expiring=self.expiring)
 
 
 class _Candidate(NamedTuple):
@@ -192,9 +211,9 @@ class _Count:
         self._big_bytes = -1.0 if wish is Wish.KEYS else inf  # what a candidate has to exceed
         self._steps = self._all_steps()
 
-    def step(self, now: float) -> bool:
-        """Do the work of one turn; True if the count is over."""
-        self._now, until_us = now, self.work_us + STEP_US
+    def step(self, now: float, most_us: float) -> bool:
+        """Do about so much work; True if the count is over."""
+        self._now, until_us = now, self.work_us + most_us
         for work_us in self._steps:
             self.work_us += work_us if work_us < inf else 0
             if work_us == inf or self.work_us >= until_us:
@@ -234,7 +253,7 @@ class _Count:
         ranked = sorted(self._sums.items(), key=lambda pair: -pair[1].size_bytes)
         self._sums = {hashed: one for hashed, one in ranked[:most] if one.size_bytes >= least_bytes}
         for _, one in ranked[len(self._sums) :]:
-            self._other.add(one.entries, one.size_bytes, one.largest_bytes)
+            self._other.add(one.entries, one.size_bytes, one.largest_bytes, one.expiring)
 
     def _note_big(self, candidate: _Candidate) -> None:
         if candidate.size_bytes > self._big_bytes:
@@ -261,8 +280,10 @@ class _Count:
             found = [(len(values[row]), key) for key, row in zip(keys, rows, strict=True) if row]
             for size_bytes, key in found:
                 sizes[key[: 1 + key[0]]].append(size_bytes + len(key))
+            expires, pairs = store.hot.expires, zip(keys, rows, strict=True)
+            timed = Counter([key[: 1 + key[0]] for key, row in pairs if row and expires[row] < inf])
             for prefix, its in sizes.items():
-                self._sum_of(prefix).add(len(its), sum(its), max(its))
+                self._sum_of(prefix).add(len(its), sum(its), max(its), timed[prefix])
             for size_bytes, key in found:
                 if size_bytes > self._big_bytes and not is_internal(key):
                     self._note_big(_Candidate(size_bytes, key))
@@ -271,7 +292,7 @@ class _Count:
     def _count_locks(self, slot: int) -> Steps:
         for keys in _pieces(self._locks.keys(slot, self._now), PIECE // ROW_US):
             for key in keys:
-                self._sum_of(key).add(1, len(key), 0)
+                self._sum_of(key).add(1, len(key), 0, 1)
             yield ROW_US * len(keys)
 
     def _count_chunks(self, value: LargeValue) -> Steps:
@@ -330,7 +351,8 @@ class _Count:
         is_mixed = words[start] >> TAG_BITS != words[end - 1] >> TAG_BITS
         sizes = part.sizes[at : at + 1] if is_mixed else part.sizes[start:end]
         found = self._sum(words[at] >> TAG_BITS)
-        found.add(rows, sum(map(SIZES.__getitem__, sizes)) * rows / len(sizes), SIZES[max(sizes)])
+        size_bytes = sum(map(SIZES.__getitem__, sizes)) * rows / len(sizes)
+        found.add(rows, size_bytes, SIZES[max(sizes)], rows * (part.expiries[at] < inf))
         if found.name is None and (found.example is None or part.sizes[at] < found.example[0]):
             found.example = part.sizes[at], NeedsFetch(slot, address)
 

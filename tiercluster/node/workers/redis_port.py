@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections import Counter
 from functools import partial
@@ -15,8 +16,9 @@ from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import Context, Socket
 from tiercluster.node.backpressure import ConnectionProtocol, Strangers
+from tiercluster.node.heap import resident_bytes
 from tiercluster.node.redis.port import RedisPort, Serve
-from tiercluster.node.redis.state import ServerState
+from tiercluster.node.redis.state import Process, ServerState
 from tiercluster.node.security import NodeKeys, RedisSecrets
 from tiercluster.node.settings import NodeSettings
 
@@ -48,7 +50,9 @@ class RedisSockets:
             opened=self._link_opened,
             closing=self._link_closing,
         )
-        self._server = ServerState(settings.id, time.time, started_at=time.time())
+        self._server = ServerState(
+            settings.id, time.time, settings=settings, process=_process, most_clients=limit
+        )
         self.port = RedisPort(self._server, serve, self._session, time.monotonic, counters)
         strangers = Strangers[TcpClient](is_only_way=True) if settings.redis_secrets else None
         self.tcp = TcpPort(
@@ -93,3 +97,8 @@ class RedisSockets:
         for socket in link.pollables():
             self._session_sockets.discard(socket)
             self._poller.unregister(socket)
+
+
+def _process() -> Process:
+    times = os.times()
+    return Process(resident_bytes(), times.user, times.system)

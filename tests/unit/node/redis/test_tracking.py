@@ -6,8 +6,7 @@ import pytest
 
 from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import (
-    MISS,
-    Get,
+    LEFT_OUT,
     Invalidated,
     Kind,
     NearGrant,
@@ -44,11 +43,9 @@ class World:
         ttl: float | None = None,
         subscription: int = 1,
     ) -> None:
-        self.tracker.read_started(number, (key,))
+        self.tracker.watch_started(7, number, (key,), 0.0)
         fields = Watched((size,), bytes((flags,)), (5,), (ttl,), subscription, 0)
-        self.tracker.read_finished(
-            number, Get((key,)), Reply(Kind.GET, 1, 1, 0, Status.OK, fields), 0.0
-        )
+        self.tracker.watch_answered(Reply(Kind.WATCH_GET, 7, 1, 0, Status.OK, fields), 0.0)
 
     def write(self, *keys: bytes) -> None:
         self.tracker.keys_changed(Invalidated(1, 1, keys, False))
@@ -75,13 +72,13 @@ def test_a_key_is_invalidated_only_by_writes_in_its_database() -> None:
 
 def test_a_write_during_the_read_invalidates_it() -> None:
     world = World()
-    world.tracker.read_started(1, (A,))
+    world.tracker.watch_started(7, 1, (A,), 0.0)
     world.write(A)
     assert world.pushed == [(1, [b"a"])]
 
 
 @pytest.mark.parametrize(
-    "read", [{"size": MISS}, {"flags": ENVELOPE}, {"subscription": 0}, {"subscription": 2}]
+    "read", [{"size": LEFT_OUT}, {"flags": ENVELOPE}, {"subscription": 0}, {"subscription": 2}]
 )
 def test_a_read_that_cannot_be_watched_is_invalidated_at_once(read: dict[str, int]) -> None:
     world = World()
@@ -96,6 +93,24 @@ def test_a_value_is_invalidated_when_it_expires() -> None:
     world.tracker.expire(0.09)
     assert world.pushed == []
     world.tracker.expire(0.1)
+    assert world.pushed == [(1, [b"a"])]
+
+
+def test_the_expiry_of_an_earlier_value_does_not_invalidate_a_later_one() -> None:
+    world = World()
+    world.read(1, A, ttl=0.1)
+    world.write(A)
+    world.read(1, A)
+    world.tracker.expire(0.2)
+    assert world.pushed == [(1, [b"a"])]
+
+
+def test_a_watch_that_is_not_answered_in_time_invalidates_its_keys() -> None:
+    world = World()
+    world.tracker.watch_started(7, 1, (A,), 0.0)
+    world.tracker.expire(tracking.WATCH_S - 0.01)
+    assert world.pushed == []
+    world.tracker.expire(tracking.WATCH_S)
     assert world.pushed == [(1, [b"a"])]
 
 

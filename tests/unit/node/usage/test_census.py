@@ -94,6 +94,21 @@ def test_entries_in_all_tiers_are_counted_exactly_and_their_bytes_within_4_perce
     assert not world.counted().is_sampled
 
 
+def test_the_entries_that_expire_are_counted_in_all_tiers() -> None:
+    world = Filled()
+    world.put(some(b"a", 30, 50_000) + some(b"a", 5, 10), ttl=100.0)
+    world.put(some(b"a", 7, 20))
+    assert (world.held()[b"a"].entries, world.held()[b"a"].expiring) == (42, 35)
+
+
+def test_only_a_small_store_is_counted_within_the_request() -> None:
+    world = Filled()
+    for entries in (census.QUICK_ENTRIES, census.QUICK_ENTRIES + 1):
+        world.put(some(b"", entries, 1))
+        usage = decode_usage(world.ask(UsageQuery(if_quick=True)))
+        assert usage.held[0].entries == census.QUICK_ENTRIES
+
+
 def test_the_next_process_finds_the_names_on_the_disk() -> None:
     world = in_all_tiers()
     stop(world)
