@@ -38,13 +38,14 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.serialization import Encoding
 from tiercluster.node.backpressure import MAX_UNREAD_REQUEST_BYTES
+from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.redis.resp import (
     MAX_ARGUMENT_BYTES,
     MAX_ARGUMENTS,
     MAX_LINE_BYTES,
     MAX_REQUEST_BYTES,
 )
-from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, MAX_QUEUED, TABLE
+from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, TABLE
 
 from .redis_port.examples import Wire
 
@@ -59,6 +60,7 @@ LONG = [b"%0*d" % (MAX_KEY_BYTES, number) for number in range(20_000)]
 # As many as a request may have, and as long as they may be together.
 MANY = [key[10 - MAX_REQUEST_BYTES // MAX_ARGUMENTS :] for key in LONG] * (MAX_ARGUMENTS // 20_000)
 KEY, VALUE = LONG[0], bytes(MAX_VALUE_BYTES)
+TAGGED = [b"{t}" + key[3:] for key in LONG[:MAX_REQUEST_KEYS]]
 BIG = [b"big%d" % number for number in range(8)]
 SPREAD_BIG = [*BIG[:7], *[b"none"] * 249] * 3  # the answer grows to its limit
 JUNK = b"x" * MAX_ARGUMENT_BYTES
@@ -108,7 +110,16 @@ COMMANDS: dict[bytes, Commands] = {
     **each(b"EXISTS TOUCH DEL UNLINK", lambda name: [[name, *LONG], [name, *MANY]]),
     b"SCAN": [[b"SCAN", b"0", b"MATCH", pattern, b"COUNT", b"9999"] for pattern in PATTERNS],
     b"KEYS": [[b"KEYS", b"*"], [b"KEYS", b"0" * 9 + PATTERNS[0]]],
-    b"EXEC": batch(*[[b"INCR", b"n"]] * MAX_QUEUED) + batch(*[[b"GET", BIG[0]]] * 100),
+    b"EXEC": [
+        *batch(*[[b"INCR", b"n"]] * wire.MAX_TRANSACTION_COMMANDS),
+        *batch(*[[b"SET", key, b"v", b"EX", b"999"] for key in TAGGED]),
+        *batch(*[[b"INCR", b"n"]] * 100_000),
+        *batch(*[[b"INCR", b"n%d" % number] for number in range(100_000)]),
+        *batch(*[[b"GET", BIG[0]]] * 100),
+        *batch(*[[b"APPEND", BIG[0], b""]] * 100),
+    ],
+    b"WATCH": [[b"WATCH", *TAGGED], [b"WATCH", *LONG]],
+    b"UNWATCH": [[b"WATCH", *TAGGED], [b"UNWATCH"]],
     b"MULTI": batch(*[[b"COMMAND"]] * 1000),
     b"DISCARD": [[b"MULTI"], *[[b"SET", KEY, VALUE]] * 15, [b"DISCARD"]],
     b"CONFIG": [[b"CONFIG", b"GET", *(b"%d" % n + PATTERNS[n % 4][2:] for n in range(60))]],
@@ -141,6 +152,13 @@ def store(keys: tuple[bytes, ...], size: int) -> tuple[Fields, bytes]:
     return wire.Store(0, keys, (size,) * count, b"\1" * count, (None,)), bytes(size * count)
 
 
+def transact(name: bytes, *words: bytes) -> Forms:
+    keys, count = tuple(b"\0" + key for key in TAGGED), wire.MAX_TRANSACTION_COMMANDS
+    commands = [[b"\0", name, TAGGED[at % len(keys)], *words] for at in range(count)]
+    body = pack_words([word for command in commands for word in command])
+    return [(wire.Transact(keys, tuple(map(len, commands)), 2), body)]
+
+
 def replicate() -> Forms:
     count, ones = len(PEERS_KEYS), (1,) * len(PEERS_KEYS)
     changes = bytes(count), PEERS_KEYS, ones, (6000,) * count, bytes(count), (None,) * count
@@ -171,6 +189,8 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.INSPECT: lambda: plain(wire.Inspect(KEYS, True), wire.Inspect(BIG_KEYS * 125)),
     Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 125, 9999.0)),
     Kind.INCR: lambda: plain(wire.Incr(BIG_KEYS[0], 1, 0, None)),
+    Kind.TRANSACT: lambda: transact(b"SET", bytes(3000), b"EX", b"999"),
+    Kind.TRANSACT_READ: lambda: transact(b"PTTL"),
     Kind.SCAN: lambda: plain(wire.Scan(b"\0", 0, 2**62), wire.Scan(b"\0", 1, 2**62)),
     Kind.STORE: lambda: [
         store(KEYS, MAX_VALUE_BYTES // len(KEYS)),

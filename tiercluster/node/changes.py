@@ -4,6 +4,7 @@ recognizes its retry, and as an invalidation for the near caches that have the o
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
 from itertools import groupby
 from struct import Struct, iter_unpack
 from typing import NamedTuple, Protocol
@@ -30,10 +31,10 @@ _COUNTED, _BY_KEY = COUNTED << 56, BY_KEY << 56
 
 def name_of(origin: Origin, now: float) -> bytes:
     """All attempts of a SET are named after the first, however its keys are split among owners.
-    Other writes have a name only if they have one key."""
+    Other writes have a name only if they are never split."""
     if origin.prior or (len(origin.keys) > 1 and origin.kind is Kind.STORE):
         rid = (origin.prior or origin.rid) | _BY_KEY
-    elif len(origin.keys) == 1:
+    elif len(origin.keys) == 1 or origin.kind is Kind.TRANSACT:
         rid = origin.rid | (_COUNTED if origin.kind is _INCR else 0)
     else:
         return NO_NAME
@@ -102,6 +103,10 @@ class Replication(Protocol):
     ) -> None: ...
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None: ...
+
+    def answered(self, slot: int, key: bytes, name: bytes, body: bytes) -> None: ...
+
+    def together(self, slot: int) -> AbstractContextManager[None]: ...  # all or none arrive
 
     def clear(self, prefix: bytes, slots: Sequence[int], version: int) -> None: ...
     def can_keep(self, slot: int, needs_disk: bool) -> bool: ...  # a replica can, if we cannot

@@ -148,6 +148,71 @@ SET m 5 -> QUEUED
 DISCARD -> OK
 DISCARD -> (ERR DISCARD without MULTI)
 GET m -> '2'
+MULTI -> OK
+MULTI -> (ERR MULTI calls can not be nested)
+WATCH m -> (ERR WATCH inside MULTI is not allowed)
+APPEND m x -> QUEUED
+INCR m -> QUEUED
+GETDEL m -> QUEUED
+EXEC -> [2, (ERR value is not an integer or out of range), '2x']
+MULTI -> OK
+EXEC x -> (EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command)
+EXEC -> (ERR EXEC without MULTI)
+MULTI -> OK
+MSET m 1 n 2 m 3 -> QUEUED
+MSET m 1 n -> QUEUED
+EXPIRE n 100 -> QUEUED
+SELECT 3 -> QUEUED
+SETNX m 4 -> QUEUED
+DBSIZE -> QUEUED
+GETDEL m -> QUEUED
+SELECT 0 -> QUEUED
+MGET m none n -> QUEUED
+TTL n -> QUEUED
+EXISTS m n n none -> QUEUED
+DEL n n none -> QUEUED
+EXEC -> ['OK', (ERR wrong number of arguments for 'mset' command), 1, 'OK', 1, 1, '4', 'OK', \
+['3', None, '2'], 100, 3, 1]
+WATCH m {m}absent -> OK
+DEL {m}absent -> 0
+MULTI -> OK
+INCR m -> QUEUED
+EXEC -> [4]
+WATCH {m}absent -> OK
+SET {m}absent 1 -> OK
+DEL {m}absent -> 1
+MULTI -> OK
+SELECT 3 -> QUEUED
+EXEC -> None
+WATCH m -> OK
+INCR m -> 5
+UNWATCH -> OK
+MULTI -> OK
+EXEC -> []
+SET m 1 EX 1 EX 100 -> OK
+SET m 1 KEEPTTL KEEPTTL -> OK
+TTL m -> 100
+SET m 1 EX 1 PX 100 -> (ERR syntax error)
+SET m 1 EX x QQ -> (ERR syntax error)
+SET m 1 EX 9223372036854775807 -> (ERR invalid expire time in 'set' command)
+GETEX m PERSIST PERSIST -> '1'
+GETEX m EX 0 -> (ERR invalid expire time in 'getex' command)
+GETEX none EX 0 -> None
+GETEX none QQ -> (ERR syntax error)
+PEXPIREAT m 9223372036854775807 -> 1
+PEXPIRE m 9223372036854775807 -> (ERR invalid expire time in 'pexpire' command)
+EXPIRE m x qq -> (ERR Unsupported option qq)
+PEXPIREAT m 4102444800123 -> 1
+PEXPIREAT m 4102444800123 GT -> 0
+PEXPIREAT m 4102444800123 LT -> 0
+INCRBYFLOAT m 0x10 -> '17'
+INCRBYFLOAT m 1e-300 -> '17'
+INCRBYFLOAT m inf -> (ERR increment would produce NaN or Infinity)
+INCRBYFLOAT m 1e5000 -> (ERR value is not a valid float)
+SET m 1e300 -> OK
+INCRBYFLOAT m -1e300 -> '0'
+GETEX m PXAT 1 -> '0'
+SETRANGE m 999999999 "" -> 0
 SCAN x -> (ERR invalid cursor)
 FLUSHDB -> OK
 DBSIZE -> 0

@@ -98,9 +98,10 @@ class CoreWorld:
         version: int | None = None,
         deadline: float = 200.0,
         connection: bytes = b"new",
+        kind: Kind | None = None,
     ) -> Reply:
         kind, version = (
-            KINDS[type(fields).__name__],
+            kind or KINDS[type(fields).__name__],
             self.map.version if version is None else version,
         )
         request = Request(kind, rid, version, int(deadline * 1000), client, retry, fields, body)

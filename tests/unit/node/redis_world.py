@@ -50,7 +50,7 @@ class RedisWorld:
     def _carry_out(self, operation: Operation) -> None:
         part = tuple(range(len(operation.keys)))
         fields, body = operation.build_request(part)
-        reply = self.core.ask(next(_RIDS), fields, body)
+        reply = self.core.ask(next(_RIDS), fields, body, kind=operation.kind)
         operation.router = self.server.router
         operation.read_reply(part, reply)
 
@@ -87,5 +87,13 @@ class RedisWorld:
 
     def play(self, command: str) -> object:
         self.send(command)
+        while self.deferred and self.steps_left == math.inf:
+            self.queue.continue_run(self.deferred.pop(0))
         (answer,) = self.answers()
         return answer
+
+    def batch(self, *commands: str) -> object:
+        """The answer to EXEC."""
+        for command in ("MULTI", *commands):
+            self.play(command)
+        return self.play("EXEC")

@@ -26,6 +26,8 @@ EVERYBODY = {
 }
 ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT, Kind.TOP_KEYS}
 NODES = {
+    Kind.TRANSACT,
+    Kind.TRANSACT_READ,
     Kind.PEER_PING,
     Kind.PEER_PACE,
     Kind.REPLICA_GET,

@@ -32,6 +32,9 @@ MAX_VALUE_BYTES = 8 * 2**20  # of one entry; clients store a larger value in chu
 MAX_INSPECTED_BYTES = 1024  # enough for a manifest with all its tags
 MAX_TTL_S = 10**15  # 30 million years
 MAX_SCAN_PAGE = 1000
+MAX_TRANSACTION_COMMANDS = 2500
+MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it writes; of its answers
+MAX_KEPT_ANSWER_BYTES = 1024  # of a transaction; the retry of one with a longer answer is "unknown"
 CLIENT_ID_BYTES = 8
 PRIOR_S = 8.0  # a call that began longer ago names no `prior` request
 NAME_BYTES = 20  # names a write in a Replicate: client, request id, ms for which its answer is kept
@@ -62,6 +65,7 @@ class OpKind(IntEnum):
     PUT = 0
     DROP = 1
     TOUCH = 2
+    ANSWER = 3  # changes nothing: the value is the answer to the transaction that it ends
 
 
 _LAST_OP_KIND = max(OpKind)
@@ -291,6 +295,19 @@ class Peeked(Result):
 
 
 @message
+class Transacted(Result):
+    """The body has the answer of each command, unless none has run: ``is_aborted``, as a watched
+    key has another stamp, or given up with this ``error`` of Redis. ``stamps``: the present ones,
+    for an aborted request without commands. ``hits``, ``misses``: of GET and MGET."""
+
+    is_aborted: bool = False
+    stamps: Int64s = ()
+    error: str = ""
+    hits: Unsigned = 0
+    misses: Unsigned = 0
+
+
+@message
 class Page(Result):
     """Keys of a scan; ``cursor`` -1: the end."""
 
@@ -439,9 +456,8 @@ class Get(Fields):
 @message
 class Store(Fields):
     """The values are in the body. ``ttls`` has one element for all keys, or one per key; None:
-    never expires. ``versions`` is only for CAS. ``keeps_ttl``: a conditional write keeps the
-    expiry of the entry that it replaces, which a touch may have changed without a new version.
-    ``is_at``: ``ttls`` are Unix times, by the wall clock of the keys' owner."""
+    never expires. ``versions`` is only for CAS. ``is_at``: ``ttls`` are Unix times, by the wall
+    clock of the keys' owner."""
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
     keys: Keys
@@ -449,7 +465,6 @@ class Store(Fields):
     flags: bytes
     ttls: Ttls
     versions: Int64s = ()
-    keeps_ttl: bool = False
     is_at: bool = False
 
     def check(self, body_bytes: int) -> None:
@@ -498,6 +513,22 @@ class Touch(Fields):
     def check(self, body_bytes: int) -> None:
         if len(self.ttls) not in (0, len(self.keys)):
             raise WireError("a touch whose lists differ in length")
+
+
+@message
+class Transact(Fields):
+    """Run Redis commands on these keys of one slot, in one step, if the first keys still have these
+    ``stamps`` (`node.entries.watches`). The body has their words (`node.redis.changes`), ``counts``
+    of them for each command. ``protocol``: the version of RESP for their answers."""
+
+    keys: Keys
+    counts: Annotated[tuple[Int32, ...], packed("i", MAX_TRANSACTION_COMMANDS)]
+    protocol: Annotated[int, Range(2, 3)]
+    stamps: Int64s = ()
+
+    def check(self, body_bytes: int) -> None:
+        if body_bytes > MAX_TRANSACTION_BYTES:
+            raise WireError(f"a transaction has at most {MAX_TRANSACTION_BYTES} bytes")
 
 
 @message
@@ -860,6 +891,8 @@ class Kind(IntEnum):
     DELETE_PREFIX = 8, DeletePrefix, Count, Role.CLIENT, Route.WRITE_ALL
     WATCH_GET = 9, WatchGet, Watched, Role.CLIENT, Route.NEAR_CACHE
     INSPECT = 10, Inspect, Values, Role.CLIENT, Route.READ
+    TRANSACT = 11, Transact, Transacted, Role.NODE, Route.WRITE
+    TRANSACT_READ = 12, Transact, Transacted, Role.NODE, Route.READ
     HELLO = 20, Hello, Welcome, Role.CLIENT, Route.REPORTS
     SUBSCRIBE = 21, Subscribe, MapUpdate, Role.CLIENT, Route.SUBSCRIBERS
     MAP_PUSH = 22, None, MapUpdate

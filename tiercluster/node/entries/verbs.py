@@ -8,7 +8,7 @@ retries, and holds the answer back until the replicas have the change.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Mapping, Sequence
 from itertools import accumulate, compress
 
 from tiercluster.cluster.protocol.chunks import is_chunk_key
@@ -16,6 +16,7 @@ from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     MAX_INSPECTED_BYTES,
+    MAX_KEPT_ANSWER_BYTES,
     MAX_READ_BYTES,
     MISS,
     OK,
@@ -35,6 +36,7 @@ from tiercluster.cluster.protocol.messages import (
     Pressure,
     Refusal,
     Request,
+    Result,
     Scan,
     Status,
     Store,
@@ -59,6 +61,7 @@ from .store import LATER, EntryStore, Found, Keys, Unknown
 from .sweep import Purge
 from .tiering import Tiering
 from .walk import END, PAGE, Listing, Walk
+from .watches import Watches
 
 NOT_STORED = 0  # in place of a version
 LAST = -1  # in place of the next cursor
@@ -76,7 +79,7 @@ _OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b
 _NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
 # Not RETRY: the client would wait for a tier that does not come back within its deadline.
 _NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
-_DISK_BEHIND = Status.RETRY, Refusal("a disk is too far behind its writers"), b""
+DISK_BEHIND = Status.RETRY, Refusal("a disk is too far behind its writers"), b""
 _NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
 _MANY_MARKS = Status.RETRY, Refusal("too many prefix deletes are under way"), b""
 
@@ -108,6 +111,7 @@ class Verbs:
         self._outbox = outbox
         self._wall = wall
         self._counting: dict[int, Mark] = {}  # the newest marks, by version
+        self.watches = Watches(store.directory.next_version)
         self.hits = [0, 0, 0, 0]
         self.reads = ReadCounts()
         self.misses = self._cold_bytes = self._stored = self._not_stored = self._deleted = 0
@@ -165,6 +169,13 @@ class Verbs:
                 self.misses += misses
                 self.reads.note(args.keys, sizes)
                 return OK, Values(tuple(sizes), bytes(flags)), b"".join(values)
+            # Keys of one slot are read at one moment, so all are looked up again after a wait:
+            # 1. We find {t}x = 1 in hot, and wait for the disk because of {t}y.
+            # 2. A transaction sets both to 2.
+            # 3. We find {t}y = 2, and would answer with half of that transaction.
+            if 0 < misses < count == slots.count(slots[0]):
+                self.hits[HOT] -= count - misses
+                sizes, flags, values = [MISS] * count, [0] * count, [b""] * count
         return self._gather(Gathering(args.meta, sizes, flags, values), args, slots, origin, now)
 
     def _gather(
@@ -174,7 +185,6 @@ class Verbs:
         within half of its time, or for ``at_once`` without a wait, are left out."""
         holes = [index for index, size in enumerate(gathering.sizes) if size == MISS]
         wanted = [(args.keys[index], slots[index]) for index in holes]
-        retention = self._tiering.retention
 
         def answer(found: list[Outcome], now: float) -> Answer:
             if not args.at_once and found.count(LATER) == len(slots) > 0:
@@ -183,20 +193,9 @@ class Verbs:
                 if one is LATER:
                     gathering.sizes[index] = LEFT_OUT
                     continue
-                if not isinstance(one, Found):
-                    self.misses += 1
-                    retention.note_miss(key)
-                    continue
-                self.hits[one.place] += 1
-                if one.place == COLD:
-                    self._cold_bytes += len(one.value)
-                gathering.fill(index, one)
-                if one.place == HOT:
-                    self._store.directory.hit(key, slot)
-                elif retention.note_hit(key, one):
-                    self._tiering.promote(key, slot, one, now)
-                if one.flags == CHUNK:
-                    self._store.chunks.note_read(key, now)
+                if isinstance(one, Found):
+                    gathering.fill(index, one)
+                self._note_read(key, slot, one, now)
             answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
             self.reads.note(args.keys, gathering.sizes)
             return answered
@@ -204,6 +203,24 @@ class Verbs:
         until, rounds = (now + until_of(origin, now)) / 2, 0 if args.at_once else MOST_ROUNDS
         query = Query(wanted, answer, origin, until, rounds=rounds, most_bytes=MAX_READ_BYTES)
         return self._lookup.run(query, now)
+
+    def _note_read(
+        self, key: bytes, slot: int, one: Outcome, now: float, may_promote: bool = True
+    ) -> None:
+        retention = self._tiering.retention
+        if not isinstance(one, Found):
+            self.misses += 1
+            retention.note_miss(key)
+            return
+        self.hits[one.place] += 1
+        if one.place == COLD:
+            self._cold_bytes += len(one.value)
+        if one.place == HOT:
+            self._store.directory.hit(key, slot)
+        elif retention.note_hit(key, one) and may_promote:
+            self._tiering.promote(key, slot, one, now)
+        if one.flags == CHUNK:
+            self._store.chunks.note_read(key, now)
 
     def peek(self, args: Peek, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         def answer(outcomes: list[Outcome], now: float) -> Answer:
@@ -270,12 +287,8 @@ class Verbs:
     def store(
         self, args: Store, slots: Sequence[int], body: bytes, origin: Origin, now: float
     ) -> Answer | None:
-        tiering, replication = self._tiering, self._replication
-        is_behind = tiering.was_full or replication.is_pressed
-        if is_behind:
-            full = Pressure.FULL | Pressure.CHUNKS_FULL * (CHUNK in args.flags)
-            if (tiering.pressure | replication.pressure(slots)) & full:
-                return _DISK_BEHIND
+        if self.is_disk_behind(slots, args.flags):
+            return DISK_BEHIND
         if args.mode == _SET:
             return self._write(self._batch_of(args, slots, body, now), _stored, origin, now)
 
@@ -283,6 +296,14 @@ class Verbs:
             return self._store_if(args, self._batch_of(args, slots, body, now), found, origin, now)
 
         return self._change(list(zip(args.keys, slots, strict=True)), change, origin, now)
+
+    def is_disk_behind(self, slots: Sequence[int], flags: bytes = b"") -> bool:
+        """Whether values with these flags must be refused for now, by this node or a replica."""
+        tiering, replication = self._tiering, self._replication
+        if not (tiering.was_full or replication.is_pressed):
+            return False
+        full = Pressure.FULL | Pressure.CHUNKS_FULL * (CHUNK in flags)
+        return bool((tiering.pressure | replication.pressure(slots)) & full)
 
     def _batch_of(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Batch:
         """The request's entries, with new versions."""
@@ -298,12 +319,10 @@ class Verbs:
         self, args: Store, batch: Batch, found: list[Found | None], origin: Origin, now: float
     ) -> Answer | None:
         """ADD, REPLACE and CAS: write the entries whose condition holds for what was ``found``."""
-        allowed, expiries = [], list(batch.expiries)
+        allowed = []
         for at, old in enumerate(found):
             if _is_allowed(args, at, old):
                 allowed.append(at)
-                if args.keeps_ttl and old:
-                    expiries[at] = old.expires
             elif old is None:
                 self._remove(batch.keys[at], batch.slots[at])
         self._not_stored += len(found) - len(allowed)
@@ -316,7 +335,7 @@ class Verbs:
 
         if not allowed:
             return answer(())
-        return self._write(batch._replace(expiries=expiries).select(allowed), answer, origin, now)
+        return self._write(batch.select(allowed), answer, origin, now)
 
     # --- what all writes share --------------------------------------------------------------------
 
@@ -335,6 +354,8 @@ class Verbs:
     def _put(self, batch: Batch, name: bytes | None, now: float) -> list[int]:
         """Return the place of each entry. ``name``: that of the write, None without replicas."""
         count = len(batch.keys)
+        if self.watches.stamps:
+            self.watches.changed(batch.keys)
         if self._tiering.put_in_hot(batch):
             place = HOT
         elif count > 1:
@@ -451,14 +472,75 @@ class Verbs:
                 expires = expires_at(ttl, now)
                 if one is None or expires <= now:
                     self._remove(key, slot)
-                    continue
-                self._store.invalidation.invalidate(key, slot)
-                self._store.retime(key, slot, expires)
-                if self._replication.is_on:
-                    self._replication.touch(slot, key, one.version, expires)
+                else:
+                    self._retime(key, slot, one.version, expires)
             return OK, Flags(tuple([one is not None for one in found])), b""
 
         return self._change(keys, change, origin, now)
+
+    def _retime(self, key: bytes, slot: int, version: int, expires: float) -> None:
+        self.watches.changed((key,))
+        self._store.invalidation.invalidate(key, slot)
+        self._store.retime(key, slot, expires)
+        if self._replication.is_on:
+            self._replication.touch(slot, key, version, expires)
+
+    # --- TRANSACT: for `redis/owner.py` -----------------------------------------------------------
+
+    def note_reads(
+        self, read: Mapping[bytes, Found | None], changed: Container[bytes], slot: int, now: float
+    ) -> None:
+        """Count these entries as a GET would. One that is about to be ``changed`` stays where it
+        is."""
+        for key, found in read.items():
+            self._note_read(key, slot, found, now, may_promote=key not in changed)
+        self.reads.note([*read], [len(one.value) if one else MISS for one in read.values()])
+
+    def commit(
+        self,
+        changes: Mapping[bytes, Found | None],
+        absent: Sequence[bytes],
+        slot: int,
+        answer: Answer,
+        not_stored: Result,
+        origin: Origin,
+        now: float,
+    ) -> Answer | None:
+        """Apply the ``changes`` of a `View` together, and give ``answer``. ``absent``: the other
+        keys that it found absent. If no tier takes one of the values, all keys that were to change
+        are removed, and the answer is ``not_stored``."""
+        if not (changes or absent):
+            return answer
+        new = [(key, one) for key, one in changes.items() if one and one.place == GONE]
+        batch = Batch(
+            [slot] * len(new),
+            [key for key, _ in new],
+            self._store.directory.next_versions(len(new)),
+            [one.flags for _, one in new],
+            [one.expires for _, one in new],
+            [one.value for _, one in new],
+        )
+        replication, body = self._replication, answer[2]
+        self.watches.changed(changes)
+        with replication.together(slot):
+            places = self._put(batch, NO_NAME if replication.is_on else None, now) if new else []
+            # The old values cannot be put back: they are overwritten, and no tier may take them.
+            if GONE in places:
+                changes, places, body = dict.fromkeys(changes), [GONE] * len(places), b""
+            for key, one in [*changes.items(), *dict.fromkeys(absent).items()]:
+                if one is None:
+                    self._remove(key, slot)
+                elif one.place != GONE:
+                    self._retime(key, slot, one.version, one.expires)
+            kept = body if len(body) <= MAX_KEPT_ANSWER_BYTES else b""
+            replication.answered(slot, origin.keys[0], name_of(origin, now), kept)
+        self._deleted += list(changes.values()).count(None)
+        self._tiering.make_room(now)
+
+        def whole(versions: Sequence[int]) -> Answer:
+            return answer if all(versions) else (OK, not_stored, b"")
+
+        return self._answer_after_disks(batch, places, whole, origin, now)
 
     # --- INCR -------------------------------------------------------------------------------------
 

@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 from tiercluster.cluster.client.session.operations import UnixTime
 from tiercluster.cluster.protocol.messages import MAX_TTL_S
+from tiercluster.cluster.protocol.serialization import MAX_INT, MIN_INT
 
 from .resp import CommandError
 from .values import integer_in
 
 SYNTAX = "ERR syntax error"
 NO_INTEGER = "ERR value is not an integer or out of range"
-KEEP = -1.0  # in place of seconds: leave the time to live as it is
 
 
 class Time(NamedTuple):
@@ -40,54 +40,55 @@ def integer(text: bytes) -> int:
     return number
 
 
-def seconds(text: bytes, time: Time, command: str) -> float:
-    """A time argument as the ``ttl`` of an operation: seconds from now, or a UnixTime."""
-    number = integer(text)
-    if abs(number) > MAX_TTL_S * (1000 if time.is_ms else 1):
+def seconds(text: bytes, time: Time, command: str, wall: float) -> float:
+    """A time argument as the ``ttl`` of an operation: seconds from now, or a UnixTime. Redis takes
+    any whose Unix time in milliseconds has 64 bits; beyond MAX_TTL_S it is cut."""
+    ms = integer(text) * (1 if time.is_ms else 1000)
+    if not MIN_INT <= ms <= MAX_INT - (0 if time.is_at else int(1000 * wall)):
         raise CommandError(f"ERR invalid expire time in '{command}' command")
-    given = number / 1000 if time.is_ms else float(number)
+    given = float(min(ms / 1000, MAX_TTL_S))
     return UnixTime(given) if time.is_at else given
 
 
-class SetOptions(NamedTuple):
-    """``ttl``: as from `seconds`; None: never expires; KEEP: unchanged. ``is_timed``: a ttl was
-    given."""
+def lifetime(text: bytes, time: Time, command: str, wall: float) -> float:
+    """`seconds`, for a time that must be above 0."""
+    ttl = seconds(text, time, command, wall)
+    if ttl <= 0:
+        raise CommandError(f"ERR invalid expire time in '{command}' command")
+    return ttl
 
-    ttl: float | None
-    is_timed: bool
+
+class SetOptions(NamedTuple):
+    """``expiry``: the word that says how long the key lives, b"" if there is none; ``time``: the
+    argument after it."""
+
+    expiry: bytes
+    time: bytes
     words: frozenset[bytes]
 
+    def ttl(self, command: str, wall: float) -> float | None:
+        """As from `lifetime`; None if no time was given."""
+        time = TIMES.get(self.expiry)
+        return None if time is None else lifetime(self.time, time, command, wall)
 
-def options(
-    given: Sequence[bytes],
-    known: Sequence[bytes],
-    lasting: tuple[bytes, float | None],
-    command: str,
-) -> SetOptions:
-    """Parse the options of SET and GETEX. ``lasting``: KEEPTTL or PERSIST, and its ttl."""
-    ttls: list[float | None] = []
+
+def options(given: Sequence[bytes], known: Sequence[bytes], lasting: bytes) -> SetOptions:
+    """Parse the options of SET and GETEX. ``lasting``: KEEPTTL or PERSIST. One may be repeated."""
+    expiries: dict[bytes, bytes] = {}
     words: set[bytes] = set()
     rest = iter(given)
     for word in map(bytes.upper, rest):
-        if word in TIMES:
-            ttls.append(_lifetime(next(rest, None), TIMES[word], command))
-        elif word == lasting[0]:
-            ttls.append(lasting[1])
-        elif word in known:
+        if word in known:
             words.add(word)
+        elif word == lasting:
+            expiries[word] = b""
+        elif word in TIMES and (time := next(rest, None)) is not None:
+            expiries[word] = time
         else:
             raise CommandError(SYNTAX)
-    if len(ttls) > 1:
+    if len(expiries) > 1:
         raise CommandError(SYNTAX)
-    return SetOptions(ttls[0] if ttls else None, bool(ttls), frozenset(words))
-
-
-def _lifetime(text: bytes | None, time: Time, command: str) -> float:
-    if text is None:
-        raise CommandError(SYNTAX)
-    if integer(text) <= 0:
-        raise CommandError(f"ERR invalid expire time in '{command}' command")
-    return seconds(text, time, command)
+    return SetOptions(*next(iter(expiries.items()), (b"", b"")), frozenset(words))
 
 
 # --- glob patterns --------------------------------------------------------------------------------

@@ -1,165 +1,194 @@
-"""Atomic read-modify-write of one key, built from ordinary client requests.
+"""Sends commands to the owner of their keys, which runs them in one step (`owner`).
 
-A change reads the value with its version and stores only if the version is still the same;
-otherwise it retries. A deletion is conditional on the version in the same way.
+A command that reads a key and then writes it is written once. At the port it ends in `change`,
+which sends it on. At the owner it runs again, and the same call applies it to the `View`.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from itertools import islice
+from struct import pack, unpack_from
 from typing import NamedTuple
 
-from tiercluster.cluster.client.session.operations import (
-    DeleteOp,
-    GetOp,
-    OnceStoreOp,
-    Part,
-)
+from tiercluster.cluster.client.session.operations import Operation, Part, check
 from tiercluster.cluster.errors import ProtocolError
+from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
-    MAX_BODY_BYTES,
-    UNSTORED,
-    Mode,
+    MAX_REQUEST_KEYS,
+    MAX_TRANSACTION_BYTES,
+    MAX_TRANSACTION_COMMANDS,
+    Fields,
+    Kind,
     Reply,
+    Transact,
+    Transacted,
+    WireError,
+)
+from tiercluster.cluster.protocol.routing import slots_of
+
+from .resp import Answer, CommandError, Encoded, Request
+from .state import ClientState, CommandSteps, Steps
+from .values import check_keys, checked_key, prefixed
+from .view import View
+
+MAX_WORDS = 50_000  # in the commands of one transaction
+SIZE_BYTES = 4  # for each word, besides its own
+CROSS_SLOT = (
+    "CROSSSLOT Keys in request don't hash to the same slot: "
+    "give keys that must change together one hash tag, as in {user1}:a and {user1}:b"
+)
+LIMITS = (
+    f"{MAX_TRANSACTION_COMMANDS} commands, {MAX_REQUEST_KEYS} keys, {MAX_WORDS} arguments "
+    f"and {MAX_TRANSACTION_BYTES >> 20} MiB"
 )
 
-from .arguments import KEEP
-from .resp import CommandError
-from .state import Steps
-from .values import flags_for, text_of
 
-NO_VERSION = 0  # no entry has this version
-TRIES = 100  # a try fails only if another write succeeded, so some caller always progresses
-
-
-class BoundedRead(GetOp):
-    """A read that ends with an error once its values exceed what an answer may hold."""
-
-    size_bytes = 0
-
-    def read_reply(self, part: Part, reply: Reply) -> Part:
-        left = super().read_reply(part, reply)
-        self.size_bytes = sum(map(len, filter(None, self.datas)))
-        if len(self.keys) > 1 and self.size_bytes + bool(left) > MAX_BODY_BYTES:
-            raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")
-        return left
+def change(
+    client: ClientState, request: Request, apply: Callable[[View, bytes], Answer]
+) -> CommandSteps:
+    """The answer of ``apply``, which gets the view and the wire key at the key's owner.
+    ``request``: the command that calls this; its first argument is the key."""
+    key = checked_key(client.prefix, request[1])
+    if client.view is not None:
+        return apply(client.view, key)
+    return (yield from at_owner(client, request, request[1:2]))
 
 
-class DeleteOnceOp(DeleteOp):
-    """Deletes a value that is returned to the client. A retry would find nothing to return."""
+def at_owner(
+    client: ClientState, request: Request, keys: list[bytes], is_write: bool = True
+) -> CommandSteps:
+    """The answer of a command that runs at the owner of these keys; CommandError if they are in
+    several slots."""
+    check_keys(keys)
+    transaction = Transaction()
+    transaction.add(client.prefix, request, prefixed(client.prefix, keys), is_write)
+    if transaction.is_too_large:
+        raise CommandError(f"ERR an atomic step has at most {LIMITS}")
+    if len(set(slots_of([*transaction.keys]))) > 1:
+        raise CommandError(CROSS_SLOT)
+    return Encoded((yield from transaction.run(client)).answers)
 
-    is_repeatable = False
+
+class Outcome(NamedTuple):
+    """``answers``: one for each command, encoded; none if a watched key has changed. ``stamps``:
+    see `Transacted`."""
+
+    answers: Sequence[bytes]
+    is_aborted: bool
+    stamps: Sequence[int]
 
 
-class Current(NamedTuple):
-    """A key's current entry. ``ttl``: seconds left, None: it never expires."""
+class Transaction:
+    """Commands on ``keys``, which are of one slot. They run only if the ``watched`` keys still have
+    these stamps."""
 
-    data: bytes
-    flags: int
-    version: int
-    ttl: float | None
+    def __init__(self, watched: Mapping[bytes, int] | None = None) -> None:
+        self.keys: dict[bytes, None] = dict.fromkeys(watched or ())
+        self._stamps = tuple(watched.values()) if watched else ()
+        self._words: list[bytes] = []
+        self._counts: list[int] = []
+        self._size_bytes = 0
+        self._read_keys: dict[bytes, None] = {}
+        self._is_write = False
+
+    def add(self, prefix: bytes, request: Request, keys: Iterable[bytes], is_write: bool) -> None:
+        """Add a command in the database with this prefix; ``keys``: its wire keys."""
+        its = dict.fromkeys(keys)
+        self.keys |= its
+        self._words.append(prefix)
+        self._words += request
+        self._counts.append(1 + len(request))
+        self._size_bytes += sum(map(len, request), len(prefix)) + SIZE_BYTES * self._counts[-1]
+        if is_write:
+            self._is_write = True
+        else:
+            self._read_keys |= its
 
     @property
-    def text(self) -> bytes:
-        """The value as Redis clients read it; CommandError if they cannot."""
-        return text_of(self.data, self.flags)
+    def is_too_large(self) -> bool:
+        """Whether it exceeds one of the LIMITS."""
+        return (
+            len(self._counts) > MAX_TRANSACTION_COMMANDS
+            or len(self.keys) > MAX_REQUEST_KEYS
+            or len(self._words) > MAX_WORDS
+            or self._size_bytes + SIZE_BYTES > MAX_TRANSACTION_BYTES
+        )
 
-
-class New(NamedTuple):
-    """The replacement value. If ``flags`` is None, they are derived from the data."""
-
-    data: bytes
-    ttl: float | None = KEEP
-    flags: int | None = None
-
-
-def text_in(before: Current | None) -> bytes:
-    return before.text if before is not None else b""
-
-
-def require_text(before: Current | None) -> bool:
-    """True, or WRONGTYPE. A command that returns the old value checks before it changes it."""
-    text_in(before)
-    return True
-
-
-def current(key: bytes) -> Steps[Current | None]:
-    """The value of a wire key, with its version and time to live."""
-    operation = BoundedRead((key,), meta=True)
-    yield operation
-    found = operation.found(0)
-    if found is None:
-        return None
-    return Current(found.data, found.flags, found.version, found.ttl)
-
-
-def change(key: bytes, decide: Callable[[Current | None], New | None]) -> Steps[Current | None]:
-    """Store the value that ``decide`` returns, unless it is None. Return the previous value."""
-    for _ in range(TRIES):
-        before = yield from current(key)
-        new = decide(before)
-        if new is None or (yield from _store_after(key, before, new)):
-            return before
-    raise too_busy()
-
-
-def _store_after(key: bytes, before: Current | None, new: New) -> Steps[bool]:
-    """Store the value unless the key was written since ``before``."""
-    if before is None:
-        return (yield from store_if(Mode.ADD, key, new))
-    return (yield from store_if(Mode.CAS, key, new, before.version))
-
-
-def store_if(mode: Mode, key: bytes, new: New, version: int = 0) -> Steps[bool]:
-    """Store under the condition of ``mode``; return whether it held."""
-    flags = flags_for(new.data) if new.flags is None else new.flags
-    ttl = None if new.ttl == KEEP else new.ttl
-    operation = OnceStoreOp(mode, (key,), (new.data,), bytes((flags,)), ttl, version)
-    operation.keeps_ttl = new.ttl == KEEP
-    yield operation
-    if operation.versions[0] == UNSTORED:
-        raise not_stored()
-    return bool(operation.versions[0])
-
-
-def remove(key: bytes) -> Steps[Current | None]:
-    """Delete the key and return its value, which must be a string."""
-    # A read that misses does not prove that the key is absent:
-    # 1. The value is on a disk that does not answer, so the read is a miss.
-    # 2. GETDEL answers nil, and its client takes the key for deleted.
-    # 3. The disk answers again, and the next GET finds the value.
-    # So a miss is confirmed by deleting NO_VERSION, which is refused while such a value may exist.
-    # A value that shows up meanwhile is found by the read after it.
-    is_miss_confirmed = False
-    for _ in range(TRIES):
-        before = yield from current(key)
-        if before is None and is_miss_confirmed:
-            return None
-        require_text(before)
-        operation = DeleteOnceOp((key,), before.version if before is not None else NO_VERSION)
+    def run(self, client: ClientState) -> Steps[Outcome]:
+        """CommandError if the owner has given it up as a whole."""
+        fields = Transact(tuple(self.keys), tuple(self._counts), client.protocol, self._stamps)
+        kind = TransactOp if self._is_write else ReadingTransactOp
+        operation = kind(fields, pack_words(self._words), tuple(self._read_keys))
         yield operation
-        if operation.found[0]:
-            return before
-        is_miss_confirmed = before is None
-    raise too_busy()
+        result = operation.result
+        if result.error:
+            raise CommandError(result.error)
+        client.server.hits += result.hits
+        client.server.misses += result.misses
+        return Outcome(operation.answers, result.is_aborted, result.stamps)
 
 
-def too_busy() -> CommandError:
-    return CommandError("TRYAGAIN too many concurrent writes to this key")
+class TransactOp(Operation):
+    """Its first key stands for all: they have one owner, and a retry never splits them.
+    ``read_keys``: those that a client may cache afterwards."""
+
+    kind = Kind.TRANSACT
+    result = Transacted()
+    answers: Sequence[bytes] = ()
+
+    def __init__(self, fields: Transact, body: bytes, read_keys: Sequence[bytes]) -> None:
+        self.keys, self.read_keys = fields.keys[:1], read_keys
+        self._fields, self._body = fields, body
+
+    def total_size(self) -> int:
+        return len(self._body)
+
+    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+        return self._fields, self._body
+
+    def read_reply(self, part: Part, reply: Reply) -> Part:
+        assert isinstance(reply.fields, Transacted)
+        self.result = reply.fields
+        if not (self.result.error or self.result.is_aborted):
+            try:
+                self.answers = unpack_words(reply.body)
+            except WireError as error:
+                raise ProtocolError(str(error)) from None
+            check(len(self.answers) == len(self._fields.counts), "answers")
+        return ()
 
 
-def not_stored() -> CommandError:
-    return CommandError("OOM no tier could take the value: they are full, failing or too small")
+class ReadingTransactOp(TransactOp):
+    """Changes nothing, so it may be repeated, and is served wherever a GET is."""
+
+    kind = Kind.TRANSACT_READ
 
 
-def retime(
-    key: bytes, ttl: float | None, condition: Callable[[Current], bool] = lambda _: True
-) -> Steps[Current | None]:
-    """Change a key's time to live if ``condition`` allows it. Return the previous entry."""
+# --- the bodies of request and reply --------------------------------------------------------------
 
-    def decide(before: Current | None) -> New | None:
-        if before is None or not condition(before):
-            return None
-        return New(before.data, ttl, before.flags)
 
-    return (yield from change(key, decide))
+def pack_words(words: Sequence[bytes]) -> bytes:
+    """Their number, their sizes, and their bytes."""
+    return b"".join([pack(f"<{1 + len(words)}I", len(words), *map(len, words)), *words])
+
+
+def unpack_words(body: bytes) -> list[bytes]:
+    """The opposite of `pack_words`; WireError if these bytes are not from there."""
+    count = int.from_bytes(body[:SIZE_BYTES], "little")
+    start = SIZE_BYTES * (1 + count)
+    if count > MAX_WORDS or start > len(body):
+        raise WireError("a transaction's body is cut short, or has too many words")
+    sizes = unpack_from(f"<{count}I", body, SIZE_BYTES)
+    if start + sum(sizes) != len(body):
+        raise WireError("a transaction's sizes do not match its body")
+    return values_of(body, (start, *sizes))[1:]
+
+
+def commands_in(fields: Transact, body: bytes) -> list[Request]:
+    """Each begins with the prefix of its database. WireError if the body does not fit."""
+    words = unpack_words(body)
+    if len(words) != sum(fields.counts) or min(fields.counts, default=2) < 2:
+        raise WireError("a transaction's commands do not match its words")
+    rest = iter(words)
+    return [[*islice(rest, count)] for count in fields.counts]

@@ -20,6 +20,7 @@ from typing import Protocol, cast
 
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES
 from tiercluster.node.backpressure import Output
 
 from .long_work import SLICE_KEYS
@@ -31,10 +32,11 @@ from .resp import (
     Request,
     RequestReader,
     pieces_of,
+    redis_error,
     size_of,
 )
-from .state import ClientState, Command, CommandSteps
-from .table import find, redis_error, start
+from .state import ClientState, Command, CommandSteps, Together
+from .table import find, start
 
 # Further commands wait while the running ones have this many keys, or hold this much.
 MAX_RUNNING = 64
@@ -44,7 +46,11 @@ MAX_STARTED = 128  # further commands wait until the output is taken
 
 class Run:
     """A started command. ``answer`` is None until it is known. ``operation``: the last one that its
-    script has yielded; ``error``: how that failed. ``deferred``: one that is not executed yet."""
+    script has yielded; ``error``: how that failed. ``deferred``: one that is not executed yet.
+    ``parent``: the run that has yielded this one in a `Together`, and counts its ``children``."""
+
+    parent: Run | None = None
+    children = 0
 
     def __init__(self, queue: CommandQueue, script: CommandSteps | None) -> None:
         self.queue = queue
@@ -100,6 +106,7 @@ class CommandQueue:
         client = self.client
         held = self._input_bytes + self._reader.held_bytes + self._running_bytes + client.held_bytes
         held += client.queued_bytes if client.queued else 0
+        held += MAX_KEY_BYTES * len(client.watched)
         if self._blocked and not self._blocked_bytes:
             self._blocked_bytes = size_of(self._blocked)
         return held + self._blocked_bytes + self._unread_bytes
@@ -219,7 +226,11 @@ class CommandQueue:
         assert script is not None
         operation, run.deferred = run.deferred, None
         try:
-            while operation is None or executor.execute(operation, run):
+            while operation is None or (
+                self._fork(run, operation)
+                if type(operation) is Together
+                else executor.execute(operation, run)
+            ):
                 error, run.error = run.error, None
                 operation = script.throw(error) if error is not None else next(script)
                 run.operation = operation or run.operation
@@ -235,6 +246,19 @@ class CommandQueue:
         except TierclusterError as error:
             answer = redis_error(error, run.operation is None or run.operation.is_repeatable)
         run.answer, run.operation = pieces_of(answer, self.client.protocol), None
+        if run.parent is not None:
+            run.answer, run.parent.children = (), run.parent.children - 1
+            if not run.parent.children:
+                executor.defer(run.parent)
+
+    def _fork(self, run: Run, together: Together) -> bool:
+        """Like `Executor.execute`."""
+        run.children = len(together.scripts)
+        for script in together.scripts:
+            child = Run(self, script)
+            child.parent = run
+            self._executor.defer(child)
+        return not run.children
 
     def _count_memory(self, run: Run) -> None:
         """Count what a command holds while it waits, or while its answer does. The values of a

@@ -10,6 +10,7 @@ The ring and the slot say whose turn it is, so any node can go on with it.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import dropwhile, islice, product
 from math import inf
 
@@ -30,16 +31,16 @@ from tiercluster.cluster.protocol.routing import SLOTS, Router
 from tiercluster.cluster.protocol.serialization import is_manifest, unseal
 
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, Time, integer, matcher, prefix_of, seconds
-from .changes import Current, retime, too_busy
+from .changes import change
 from .long_work import LongAnswer, slices
 from .resp import OK, CommandError, Simple
 from .server import unknown_subcommand, wrong_arity
 from .state import ClientState, CommandSteps, ServerState, Steps
 from .values import check_keys, checked_key, prefixed, text_or_none
+from .view import View
 
 ABSENT, FOREVER = -2, -1  # in place of a time
-
-Condition = Callable[[Current], bool]
+SAME_S = 0.0005  # two expiries that differ by less are in the same millisecond
 
 
 def delete(client: ClientState, args: list[bytes]) -> CommandSteps:
@@ -116,52 +117,49 @@ def expire(
     """The EXPIRE family."""
 
     def run(client: ClientState, args: list[bytes]) -> CommandSteps:
-        key, time = checked_key(client.prefix, args[0]), Time(is_ms, is_at)
-        ttl = seconds(args[1], time, command)
-        words = frozenset(map(bytes.upper, args[2:]))
+        words = _conditions(args[2:])
+        ttl = seconds(args[1], Time(is_ms, is_at), command, client.server.wall)
         if words:
-            left = ttl - client.server.wall if is_at else ttl
-            return (yield from _expire_if(key, ttl, _condition(words, left)))
-        operation = TouchOp((key,), max(ttl, 0.0))
+            request = [command.encode(), *args]
+            return (yield from change(client, request, partial(_expire_if, words, ttl)))
+        operation = TouchOp((checked_key(client.prefix, args[0]),), max(ttl, 0.0))
         yield operation
         return int(operation.found[0])
 
     return run
 
 
-def _expire_if(key: bytes, ttl: float, condition: Condition) -> CommandSteps:
-    before = yield from retime(key, max(ttl, 0.0), condition)
-    return int(before is not None and condition(before))
-
-
-def _condition(words: frozenset[bytes], ttl: float) -> Condition:
-    """The condition that NX, XX, GT and LT place on a key's current time to live."""
-    unknown = words - {b"NX", b"XX", b"GT", b"LT"}
-    if unknown:
-        raise CommandError(f"ERR Unsupported option {min(unknown).decode(errors='replace')}")
+def _conditions(given: list[bytes]) -> frozenset[bytes]:
+    for word in given:
+        if word.upper() not in (b"NX", b"XX", b"GT", b"LT"):
+            raise CommandError(f"ERR Unsupported option {word.decode(errors='replace')}")
+    words = frozenset(map(bytes.upper, given))
     if b"NX" in words and len(words) > 1:
         raise CommandError("ERR NX and XX, GT or LT options at the same time are not compatible")
     if {b"GT", b"LT"} <= words:
         raise CommandError("ERR GT and LT options at the same time are not compatible")
+    return words
 
-    def holds(before: Current) -> bool:
-        left = inf if before.ttl is None else before.ttl
-        checks = {
-            b"NX": before.ttl is None,
-            b"XX": before.ttl is not None,
-            b"GT": ttl > left,
-            b"LT": ttl < left,
-        }
-        return all(checks[word] for word in words)
 
-    return holds
+def _expire_if(words: frozenset[bytes], ttl: float, view: View, key: bytes) -> int:
+    found, expires = view.entry(key), view.expiry(ttl)
+    if found is None:
+        return 0
+    checks = {
+        b"NX": found.expires == inf,
+        b"XX": found.expires < inf,
+        b"GT": expires > found.expires + SAME_S,
+        b"LT": expires < found.expires - SAME_S,
+    }
+    return int(all(checks[word] for word in words) and view.retime(key, expires))
 
 
 def persist(client: ClientState, args: list[bytes]) -> CommandSteps:
-    before = yield from retime(
-        checked_key(client.prefix, args[0]), None, lambda old: old.ttl is not None
-    )
-    return int(before is not None and before.ttl is not None)
+    def apply(view: View, key: bytes) -> int:
+        found = view.entry(key)
+        return int(found is not None and found.expires < inf and view.retime(key, inf))
+
+    return change(client, [b"PERSIST", *args], apply)
 
 
 # --- all keys -------------------------------------------------------------------------------------
@@ -326,6 +324,10 @@ def _matching(pattern: bytes, keys: Sequence[bytes]) -> Steps[list[bytes]]:
         yield None
         found += filter(is_match, keys[at : at + count])
     return found
+
+
+def too_busy() -> CommandError:
+    return CommandError("TRYAGAIN the keys keep changing their owners")
 
 
 def _serving(router: Router) -> list[str]:

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
+from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 
 # --- answers --------------------------------------------------------------------------------------
@@ -47,6 +48,16 @@ Answer: TypeAlias = (
 )
 
 OK = Simple(b"OK")
+
+
+def redis_error(error: TierclusterError, is_repeatable: bool) -> CommandError:
+    """An error of the cluster, as a Redis client gets it. Cluster clients send a command again by
+    themselves after CLUSTERDOWN, so that is said only if it ``is_repeatable``."""
+    if isinstance(error, NoQuorum):
+        return CommandError(f"READONLY {error}")
+    if is_repeatable and isinstance(error, Unavailable | DeadlineExceeded):
+        return CommandError(f"CLUSTERDOWN {error}")
+    return CommandError(f"ERR {error}")
 
 
 def encode(answer: Answer, protocol: int = 2) -> bytes:

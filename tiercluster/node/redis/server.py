@@ -61,7 +61,8 @@ def quit_(client: ClientState, args: list[bytes]) -> Answer:
 
 
 def reset(client: ClientState, args: list[bytes]) -> Answer:
-    client.queued, client.protocol, client.name = None, 2, b""
+    client.end_batch()
+    client.protocol, client.name = 2, b""
     client.prefix = DATABASES[0]
     client.is_cluster_client = client.is_tracking = False
     client.is_authenticated = not client.server.password

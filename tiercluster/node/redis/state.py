@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.protocol.keys import DATABASES
@@ -17,6 +17,9 @@ from tiercluster.tiermap import TierMap
 
 from .resp import Answer
 
+if TYPE_CHECKING:
+    from .view import View
+
 # Yields the operations that a command needs, and returns its answer. `CommandQueue` resumes it when
 # an operation is done, or throws the operation's error into it. Long work between operations yields
 # None now and then, so that it can be continued in another turn.
@@ -25,11 +28,22 @@ Steps = Generator[Operation | None, None, T]
 CommandSteps = Steps[Answer]
 
 
+class Together(Operation):
+    """Runs these scripts side by side, and is done when all have ended. Their answers are
+    ignored."""
+
+    is_repeatable = is_set = False
+
+    def __init__(self, scripts: Sequence[CommandSteps]) -> None:
+        self.scripts = scripts
+
+
 @dataclass(frozen=True, slots=True)
 class Command:
     """One command, as COMMAND describes it. ``arity`` includes the name; if negative, it is a
     minimum. ``first``, ``last``, ``step``: the key positions; ``last`` -1: to the end. ``run`` gets
-    the arguments without the name."""
+    the arguments without the name. ``for_owner``: what a batch sends to the owner in place of a
+    request."""
 
     name: str
     arity: int
@@ -38,6 +52,7 @@ class Command:
     first: int = 0
     last: int = 0
     step: int = 0
+    for_owner: Callable[[ClientState, list[bytes]], Steps[list[bytes]]] | None = None
 
     def keys(self, request: list[bytes]) -> list[bytes]:
         """The keys in a request; none if the command has none."""
@@ -87,7 +102,9 @@ class ServerState:
 
 @dataclass(slots=True)
 class ClientState:
-    """One connection. ``queued``: the commands since MULTI, None outside a batch."""
+    """One connection. ``queued``: the commands since MULTI, None outside a batch. ``watched``:
+    the stamp of each wire key since WATCH. ``view`` is set only at the owner, for the stand-in with
+    which a transaction runs."""
 
     id: int
     server: ServerState
@@ -102,6 +119,9 @@ class ClientState:
     last_command: str = ""
     queued: list[tuple[Command, list[bytes]]] | None = None
     queued_bytes: int = 0
+    queued_count: int = 0
+    watched: dict[bytes, int] = field(default_factory=dict)
+    view: View | None = None
     is_batch_aborted: bool = False  # a command since MULTI was refused, so EXEC will fail
     is_cluster_client: bool = False  # it has the map, so a wrong node answers MOVED
     is_tracking: bool = False  # it caches values, and wants invalidations
@@ -113,6 +133,9 @@ class ClientState:
     @property
     def database(self) -> int:
         return DATABASES.index(self.prefix)
+
+    def end_batch(self) -> None:
+        self.queued, self.watched = None, {}
 
     @contextmanager
     def holding(self, size_bytes: int) -> Iterator[None]:

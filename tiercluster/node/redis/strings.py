@@ -2,57 +2,73 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from decimal import Decimal, InvalidOperation
+from functools import partial
 
-from tiercluster.cluster.client.session.operations import GetOp, IncrOp, StoreOp
-from tiercluster.cluster.errors import SerializationError
-from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES, Incr, Mode
+from tiercluster.cluster.client.session.operations import (
+    GetOp,
+    IncrOp,
+    OnceStoreOp,
+    Part,
+    StoreOp,
+)
+from tiercluster.cluster.errors import ProtocolError, SerializationError
+from tiercluster.cluster.protocol.messages import (
+    MAX_BODY_BYTES,
+    MAX_READ_BYTES,
+    MAX_VALUE_BYTES,
+    UNSTORED,
+    Incr,
+    Mode,
+    Reply,
+)
+from tiercluster.cluster.protocol.routing import slots_of
 from tiercluster.cluster.protocol.serialization import RAW
 
-from .arguments import (
-    KEEP,
-    NO_INTEGER,
-    SYNTAX,
-    TIMES,
-    SetOptions,
-    integer,
-    options,
-    seconds,
-)
-from .changes import (
-    BoundedRead,
-    Current,
-    New,
-    change,
-    current,
-    not_stored,
-    remove,
-    require_text,
-    retime,
-    store_if,
-    text_in,
-)
+from .arguments import SYNTAX, TIMES, SetOptions, integer, lifetime, options
+from .changes import change
 from .long_work import SLICE_BYTES, LongAnswer, slices
-from .resp import OK, CommandError
+from .resp import OK, Answer, CommandError
 from .state import ClientState, CommandSteps, Steps
 from .values import (
     check_keys,
     checked_key,
     flags_for,
     flags_for_all,
-    integer_in,
     prefixed,
     text_of,
     text_or_none,
 )
+from .view import View
 
 INT64 = range(-(2**63), 2**63)
 OVERFLOW = "ERR increment or decrement would overflow"
+NOT_STORED = "OOM no tier could take the value: they are full, failing or too small"
 NO_FLOAT = "ERR value is not a valid float"
-LONGEST_FLOAT = 256
+# Redis calculates with the long double of x86.
+LONGEST_FLOAT = 5119
+SMALLEST_FLOAT, LARGEST_FLOAT = Decimal("3.65e-4951"), Decimal("1.18973e4932")
+FLOAT_US = 6  # the work of an addition, beyond that of any command
 
 
 # --- reads --------------------------------------------------------------------------------------
+
+
+class BoundedRead(GetOp):
+    """A read that ends with an error once its values exceed what an answer may hold."""
+
+    size_bytes = 0
+
+    def read_reply(self, part: Part, reply: Reply) -> Part:
+        left = super().read_reply(part, reply)
+        self.size_bytes = sum(map(len, filter(None, self.datas)))
+        if len(self.keys) > 1 and self.size_bytes + bool(left) > MAX_BODY_BYTES:
+            raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")
+        # What a slow disk has held back is asked for again with the rest of its slot, or the answer
+        # might have half of a transaction. Only the size of the values may part them.
+        is_small = self.size_bytes <= MAX_READ_BYTES - MAX_VALUE_BYTES
+        return part if left and is_small and len(set(slots_of(self.keys))) == 1 else left
 
 
 def get(client: ClientState, args: list[bytes]) -> CommandSteps:
@@ -68,6 +84,8 @@ def get(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 def mget(client: ClientState, args: list[bytes]) -> CommandSteps:
     check_keys(args)
+    if client.view is not None:  # a script needs the answer before it is encoded
+        return (yield from _texts_in_view(client, args))
     with LongAnswer(client) as answer:
         for some in slices(map(len, args)):
             operation = BoundedRead(prefixed(client.prefix, args[some]))
@@ -90,13 +108,30 @@ def _add_texts(client: ClientState, answer: LongAnswer, read: BoundedRead) -> St
             answer.append(None if data is None else text_or_none(data, flags))
 
 
+def _texts_in_view(client: ClientState, keys: list[bytes]) -> CommandSteps:
+    operation = GetOp(prefixed(client.prefix, keys))
+    yield operation
+    hits, misses = operation.hits_and_misses()
+    client.server.hits += hits
+    client.server.misses += misses
+    found = zip(operation.datas, operation.flags, strict=True)
+    return [None if data is None else text_or_none(data, flags) for data, flags in found]
+
+
+def _text(client: ClientState, key: bytes) -> Steps[bytes]:
+    operation = GetOp((checked_key(client.prefix, key),))
+    yield operation
+    data = operation.datas[0]
+    return b"" if data is None else text_of(data, operation.flags[0])
+
+
 def strlen(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return len(text_in((yield from current(checked_key(client.prefix, args[0])))))
+    return len((yield from _text(client, args[0])))
 
 
 def getrange(client: ClientState, args: list[bytes]) -> CommandSteps:
     start, end = integer(args[1]), integer(args[2])
-    text = text_in((yield from current(checked_key(client.prefix, args[0]))))
+    text = yield from _text(client, args[0])
     if start < 0 and end < 0 and start > end:
         return b""
     first, last = (max(at + len(text), 0) if at < 0 else at for at in (start, end))
@@ -114,40 +149,46 @@ def set_(client: ClientState, args: list[bytes]) -> CommandSteps:
 def _set_with_options(
     client: ClientState, key: bytes, value: bytes, args: list[bytes]
 ) -> CommandSteps:
-    given = options(args[2:], (b"NX", b"XX", b"GET"), (b"KEEPTTL", KEEP), "set")
+    given = options(args[2:], (b"NX", b"XX", b"GET"), b"KEEPTTL")
     if {b"NX", b"XX"} <= given.words:
         raise CommandError(SYNTAX)
-    if b"GET" in given.words or given.ttl == KEEP:
-        return (yield from _set_after_reading(key, value, given))
+    ttl = given.ttl("set", client.server.wall)
+    if b"GET" in given.words or given.expiry == b"KEEPTTL":
+        apply = partial(_set_after_reading, value, given, ttl)
+        return (yield from change(client, [b"SET", *args], apply))
     if not given.words:
-        return (yield from _set(key, value, given.ttl))
+        return (yield from _set(key, value, ttl))
     mode = Mode.ADD if b"NX" in given.words else Mode.REPLACE
-    return OK if (yield from store_if(mode, key, New(value, given.ttl))) else None
+    return OK if (yield from _set_if(mode, key, value, ttl)) else None
 
 
-def _set_after_reading(key: bytes, value: bytes, given: SetOptions) -> CommandSteps:
+def _set_after_reading(
+    value: bytes, given: SetOptions, ttl: float | None, view: View, key: bytes
+) -> Answer:
     """SET with GET or KEEPTTL, which depend on the current entry."""
+    before = view.text(key) if b"GET" in given.words else None
+    is_allowed = (b"XX" if view.entry(key) is None else b"NX") not in given.words
+    if is_allowed and given.expiry == b"KEEPTTL":
+        view.rewrite(key, value)
+    elif is_allowed:
+        view.write(key, value, view.expiry(ttl))
+    return OK if is_allowed and b"GET" not in given.words else before
 
-    def is_meant(before: Current | None) -> bool:
-        return before is None if b"NX" in given.words else before is not None
 
-    def decide(before: Current | None) -> New | None:
-        if b"GET" in given.words:
-            require_text(before)
-        is_conditional = bool(given.words & {b"NX", b"XX"})
-        return New(value, given.ttl) if not is_conditional or is_meant(before) else None
-
-    before = yield from change(key, decide)
-    if b"GET" in given.words:
-        return before.text if before else None
-    return OK if decide(before) else None
+def _set_if(mode: Mode, key: bytes, value: bytes, ttl: float | None) -> Steps[bool]:
+    """Store under the condition of ``mode``; return whether it held."""
+    operation = OnceStoreOp(mode, (key,), (value,), bytes((flags_for(value),)), ttl)
+    yield operation
+    if operation.versions[0] == UNSTORED:
+        raise CommandError(NOT_STORED)
+    return bool(operation.versions[0])
 
 
 def _set(key: bytes, value: bytes, ttl: float | None) -> CommandSteps:
     operation = StoreOp(Mode.SET, (key,), (value,), bytes((flags_for(value),)), ttl)
     yield operation
     if not operation.versions[0]:
-        raise not_stored()
+        raise CommandError(NOT_STORED)
     return OK
 
 
@@ -165,14 +206,12 @@ def mset(client: ClientState, args: list[bytes]) -> CommandSteps:
         yield operation
         is_stored &= all(operation.versions)
     if not is_stored:
-        raise not_stored()
+        raise CommandError(NOT_STORED)
     return OK
 
 
 def setnx(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return int(
-        (yield from store_if(Mode.ADD, checked_key(client.prefix, args[0]), New(args[1], None)))
-    )
+    return int((yield from _set_if(Mode.ADD, checked_key(client.prefix, args[0]), args[1], None)))
 
 
 def setex(client: ClientState, args: list[bytes]) -> CommandSteps:
@@ -184,9 +223,7 @@ def psetex(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def _set_for(client: ClientState, args: list[bytes], unit: bytes, command: str) -> CommandSteps:
-    if integer(args[1]) <= 0:
-        raise CommandError(f"ERR invalid expire time in '{command}' command")
-    ttl = seconds(args[1], TIMES[unit], command)
+    ttl = lifetime(args[1], TIMES[unit], command, client.server.wall)
     return (yield from _set(checked_key(client.prefix, args[0]), args[2], ttl))
 
 
@@ -195,114 +232,124 @@ def getset(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def getex(client: ClientState, args: list[bytes]) -> CommandSteps:
-    key = checked_key(client.prefix, args[0])
-    given = options(args[1:], (), (b"PERSIST", None), "getex")
-    if given.is_timed:
-        found = yield from retime(key, given.ttl, require_text)
-    else:
-        found = yield from current(key)
-    return found.text if found else None
+    given = options(args[1:], (), b"PERSIST")
+
+    def apply(view: View, key: bytes) -> Answer:
+        text, found = view.text(key), view.entry(key)
+        if found and found.expires != (expires := view.expiry(given.ttl("getex", view.wall))):
+            view.retime(key, expires)
+        return text
+
+    return change(client, [b"GETEX", *args], apply) if given.expiry else get(client, args)
 
 
 def getdel(client: ClientState, args: list[bytes]) -> CommandSteps:
-    found = yield from remove(checked_key(client.prefix, args[0]))
-    return found.text if found else None
+    def apply(view: View, key: bytes) -> Answer:
+        text = view.text(key)
+        view.remove(key)
+        return text
+
+    return change(client, [b"GETDEL", *args], apply)
 
 
 def append(client: ClientState, args: list[bytes]) -> CommandSteps:
-    def longer(before: Current | None) -> New:
-        return New(text_in(before) + args[1])
+    def apply(view: View, key: bytes) -> Answer:
+        longer = (view.text(key) or b"") + args[1]
+        view.rewrite(key, longer)
+        return len(longer)
 
-    before = yield from change(checked_key(client.prefix, args[0]), longer)
-    return len(longer(before).data)
+    return change(client, [b"APPEND", *args], apply)
 
 
 def setrange(client: ClientState, args: list[bytes]) -> CommandSteps:
-    key, offset, patch = checked_key(client.prefix, args[0]), integer(args[1]), args[2]
+    offset, patch = integer(args[1]), args[2]
     if offset < 0:
         raise CommandError("ERR offset is out of range")
-    if offset + len(patch) > MAX_VALUE_BYTES:
-        raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
 
-    def patched(before: Current | None) -> New | None:
-        text = text_in(before)
-        padded = text[:offset].ljust(offset, b"\0")
-        return New(padded + patch + text[offset + len(patch) :]) if patch else None
+    def apply(view: View, key: bytes) -> Answer:
+        text = view.text(key) or b""
+        if not patch:
+            return len(text)
+        if offset + len(patch) > MAX_VALUE_BYTES:
+            raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
+        patched = b"".join((text[:offset].ljust(offset, b"\0"), patch, text[offset + len(patch) :]))
+        view.rewrite(key, patched)
+        return len(patched)
 
-    before = yield from change(key, patched)
-    new = patched(before)
-    return len(new.data if new else text_in(before))
+    return change(client, [b"SETRANGE", *args], apply)
 
 
 # --- counters -----------------------------------------------------------------------------------
 
 
 def incr(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return (yield from _add(checked_key(client.prefix, args[0]), 1))
+    return _add(client, args[0], 1)
 
 
 def decr(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return (yield from _add(checked_key(client.prefix, args[0]), -1))
+    return _add(client, args[0], -1)
 
 
 def incrby(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return (yield from _add(checked_key(client.prefix, args[0]), integer(args[1])))
+    return _add(client, args[0], integer(args[1]))
 
 
 def decrby(client: ClientState, args: list[bytes]) -> CommandSteps:
     delta = -integer(args[1])
     if delta not in INT64:
         raise CommandError("ERR decrement would overflow")
-    return (yield from _add(checked_key(client.prefix, args[0]), delta))
+    return _add(client, args[0], delta)
 
 
-def _add(key: bytes, delta: int) -> CommandSteps:
-    operation = IncrOp(Incr(key, delta, 0, None))
-    try:
-        yield operation
-    except SerializationError:
-        raise CommandError(OVERFLOW) from None
-    counter = operation.counter
-    assert counter is not None
-    if counter.integer:
-        return counter.value
-    return (yield from _add_to_text(key, delta))
+def _add(client: ClientState, key: bytes, delta: int) -> CommandSteps:
+    """The verb of our own client is faster, but does not take a number that is stored as text."""
+    if client.view is None:
+        operation = IncrOp(Incr(checked_key(client.prefix, key), delta, 0, None))
+        try:
+            yield operation
+        except SerializationError:
+            raise CommandError(OVERFLOW) from None
+        assert operation.counter is not None
+        if operation.counter.integer:
+            return operation.counter.value
+    return (yield from change(client, [b"INCRBY", key, b"%d" % delta], partial(_added, delta)))
 
 
-def _add_to_text(key: bytes, delta: int) -> CommandSteps:
-    """Increment a number that was stored as text; the result is stored as an integer."""
-
-    def total(before: Current | None) -> int:
-        number = integer_in(before.text) if before else 0
-        if number is None:
-            raise CommandError(NO_INTEGER)
-        if number + delta not in INT64:
-            raise CommandError(OVERFLOW)
-        return number + delta
-
-    before = yield from change(key, lambda old: New(b"%d" % total(old)))
-    return total(before)
+def _added(delta: int, view: View, key: bytes) -> Answer:
+    text = view.text(key)
+    total = delta if text is None else integer(text) + delta
+    if total not in INT64:
+        raise CommandError(OVERFLOW)
+    view.rewrite(key, b"%d" % total)
+    return total
 
 
 def incrbyfloat(client: ClientState, args: list[bytes]) -> CommandSteps:
-    delta = _decimal(args[1])
+    def apply(view: View, key: bytes) -> Answer:
+        text = view.text(key)
+        terms = _decimal(b"0" if text is None else text), _decimal(args[1])
+        if not all(map(Decimal.is_finite, terms)) or abs(terms[0] + terms[1]) > LARGEST_FLOAT:
+            raise CommandError("ERR increment would produce NaN or Infinity")
+        total = _written(terms[0] + terms[1])
+        view.spend(FLOAT_US + (len(total) + len(args[1])) // 100)
+        view.rewrite(key, total)
+        return total
 
-    def total(before: Current | None) -> bytes:
-        return _written(_decimal(before.text if before else b"0") + delta)
-
-    before = yield from change(checked_key(client.prefix, args[0]), lambda old: New(total(old)))
-    return total(before)
+    return change(client, [b"INCRBYFLOAT", *args], apply)
 
 
 def _decimal(text: bytes) -> Decimal:
-    try:
-        number = Decimal(text.decode("ascii")) if len(text) <= LONGEST_FLOAT else Decimal("nan")
-    except (InvalidOperation, UnicodeDecodeError):
-        number = Decimal("nan")
-    if not number.is_finite() or text != text.strip() or b"_" in text:
+    """As C's strtold reads it; infinity is a number."""
+    number = Decimal("nan")
+    if len(text) <= LONGEST_FLOAT and text == text.strip() and b"_" not in text:
+        with suppress(InvalidOperation, ValueError, OverflowError):
+            digits = text.decode("ascii")
+            is_hex = digits.lstrip("+-")[:2].lower() == "0x"
+            number = Decimal(float.fromhex(digits) if is_hex else digits)
+    if number.is_nan():
         raise CommandError(NO_FLOAT)
-    if abs(number.adjusted()) > LONGEST_FLOAT:
-        raise CommandError("ERR increment would produce NaN or Infinity")
+    if number.is_finite() and number and not SMALLEST_FLOAT <= number.copy_abs() <= LARGEST_FLOAT:
+        raise CommandError(NO_FLOAT)
     return number
 
 

@@ -1,82 +1,18 @@
 """The command table, and the checks that every command passes before it runs.
 
-MULTI, EXEC and COMMAND are here too, as they work on other commands.
+COMMAND is here too, as it describes the table.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import TypeAlias
 
-from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
 from tiercluster.node.unknown_commands import counter_for
 
-from . import info, keys, server, strings
-from .long_work import LongAnswer
-from .resp import MAX_REQUEST_BYTES, OK, Answer, CommandError, Simple, size_of
+from . import batches, info, keys, server, strings
+from .resp import Answer, CommandError, Simple
 from .state import ClientState, Command, CommandSteps
-
-# --- MULTI, EXEC and DISCARD ----------------------------------------------------------------------
-# Each command of a batch is atomic, but the batch is not: other clients' commands may interleave.
-
-MAX_QUEUED = 10_000
-QUEUED = Simple(b"QUEUED")
-ABORTED = "EXECABORT Transaction discarded because of previous errors."
-
-
-def multi(client: ClientState, args: list[bytes]) -> Answer:
-    if client.queued is not None:
-        raise CommandError("ERR MULTI calls can not be nested")
-    client.queued, client.queued_bytes, client.is_batch_aborted = [], 0, False
-    return OK
-
-
-def discard(client: ClientState, args: list[bytes]) -> Answer:
-    if client.queued is None:
-        raise CommandError("ERR DISCARD without MULTI")
-    client.queued = None
-    return OK
-
-
-def queue(client: ClientState, command: Command, args: list[bytes]) -> Answer:
-    """Keep a command for EXEC."""
-    assert client.queued is not None
-    size_bytes = client.queued_bytes + size_of(args)
-    if len(client.queued) >= MAX_QUEUED or size_bytes > MAX_REQUEST_BYTES:
-        raise CommandError(
-            f"ERR a batch has at most {MAX_QUEUED} commands and {MAX_REQUEST_BYTES} bytes"
-        )
-    client.queued.append((command, args))
-    client.queued_bytes = size_bytes
-    return QUEUED
-
-
-def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
-    queued, client.queued = client.queued, None
-    if queued is None:
-        raise CommandError("ERR EXEC without MULTI")
-    if client.is_batch_aborted:
-        raise CommandError(ABORTED)
-    with client.holding(client.queued_bytes), LongAnswer(client) as answers:
-        for command, arguments in queued:
-            yield None
-            answer = yield from _answer(client, command, arguments)
-            try:
-                answers.append(answer)
-            except CommandError as error:
-                answers.append_error(error)
-        return answers.whole()
-
-
-def _answer(client: ClientState, command: Command, args: list[bytes]) -> CommandSteps:
-    try:
-        outcome = command.run(client, args)
-        return (yield from outcome) if isinstance(outcome, Generator) else outcome
-    except CommandError as error:
-        return error
-    except TierclusterError as error:
-        return redis_error(error, is_repeatable="write" not in command.flags)
-
 
 # --- the table ------------------------------------------------------------------------------------
 
@@ -150,9 +86,11 @@ _keyless("dbsize", 1, keys.dbsize, "readonly")
 _keyless("flushdb", -1, keys.flushdb, "write")
 _keyless("flushall", -1, keys.flushall, "write")
 
-_keyless("multi", 1, multi, "at_once")
-_keyless("exec", 1, exec_, "at_once")
-_keyless("discard", 1, discard, "at_once")
+_keyless("multi", 1, batches.multi, "at_once")
+_keyless("exec", 1, batches.exec_, "at_once")
+_keyless("discard", 1, batches.discard, "at_once")
+_COMMANDS.append(Command("watch", -2, batches.watch, ("noscript", "fast", "at_once"), 1, -1, 1))
+_keyless("unwatch", 1, batches.unwatch)
 
 _keyless("auth", -2, server.auth, "no_auth")
 _keyless("hello", -1, server.hello, "no_auth")
@@ -225,6 +163,21 @@ def start(
         raise CommandError("ERR this port does not speak HTTP")
     if not client.is_authenticated and (command is None or "no_auth" not in command.flags):
         raise CommandError(server.NOT_AUTHENTICATED)
+    if command is None or len(request) != command.arity:
+        if command is TABLE[b"EXEC"]:
+            client.end_batch()
+            raise CommandError(f"{batches.DISCARDED}wrong number of arguments for 'exec' command")
+        command = checked(client, command, request)
+    client.last_command = command.name
+    if client.is_cluster_client and command.first:
+        server.check_owner(client, command, request)
+    if client.queued is not None and "at_once" not in command.flags:
+        return batches.queue(client, command, request)
+    return command.run(client, request[1:])
+
+
+def checked(client: ClientState, command: Command | None, request: list[bytes]) -> Command:
+    """CommandError unless the command exists, and takes so many arguments."""
     if command is None:
         raise _unknown(client, request)
     count = len(request)
@@ -232,12 +185,7 @@ def start(
         raise CommandError(f"ERR wrong number of arguments for '{command.name}' command")
     if command.arity < 0 <= command.last and count > -command.arity:
         _check_options(command, request[-command.arity :])
-    client.last_command = command.name
-    if client.is_cluster_client and command.first:
-        server.check_owner(client, command, request)
-    if client.queued is not None and "at_once" not in command.flags:
-        return queue(client, command, request[1:])
-    return command.run(client, request[1:])
+    return command
 
 
 def _check_options(command: Command, options: list[bytes]) -> None:
@@ -257,13 +205,3 @@ def _unknown(client: ClientState, request: list[bytes]) -> CommandError:
         room = MAX_SHOWN_BYTES - len(shown)
     text = name.decode(errors="replace")
     return CommandError(f"ERR unknown command '{text}', with args beginning with: {shown}")
-
-
-def redis_error(error: TierclusterError, is_repeatable: bool) -> CommandError:
-    """An error of the cluster, as a Redis client gets it. Cluster clients send a command again by
-    themselves after CLUSTERDOWN, so that is said only if it ``is_repeatable``."""
-    if isinstance(error, NoQuorum):
-        return CommandError(f"READONLY {error}")
-    if is_repeatable and isinstance(error, Unavailable | DeadlineExceeded):
-        return CommandError(f"CLUSTERDOWN {error}")
-    return CommandError(f"ERR {error}")

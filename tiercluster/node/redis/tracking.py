@@ -24,6 +24,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.serialization import ENVELOPE
 
+from .changes import TransactOp
 from .resp import Push
 from .values import bare_key
 
@@ -35,6 +36,8 @@ WATCH_S = 1.0  # for the shard's answer to a watch
 
 def keys_read(operation: Operation) -> Sequence[bytes]:
     """The wire keys of which a client may cache what this operation tells it."""
+    if isinstance(operation, TransactOp):
+        return operation.read_keys
     return () if operation.is_write or operation.node else operation.keys
 
 

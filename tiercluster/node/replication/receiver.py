@@ -38,10 +38,11 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Status,
     Stored,
+    Transacted,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, slots_of
 from tiercluster.node.changes import BY_KEY, NO_NAME, Batch, read_name, sets_in
-from tiercluster.node.effects import Answer, Outbox, Remembered, ToPeer
+from tiercluster.node.effects import NOT_KEPT, Answer, Outbox, Remembered, ToPeer
 from tiercluster.node.entries.store import NOBODYS, EntryStore
 from tiercluster.node.entries.sweep import Purge
 from tiercluster.node.entries.tiering import Tiering
@@ -64,7 +65,7 @@ RESTART_S = 90.0  # for so long a member is expected after a clean stop
 FILLED_S = 900.0  # and for so long if it is back, and fills
 UNCHECKED_S = 900.0  # without a step of any refill; then unchecked entries are given up
 
-_PUT, _DROP = int(OpKind.PUT), int(OpKind.DROP)
+_PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
 _BEHIND = "this node has not applied that map yet"
 _OLD_MAP = "the slot assignment has changed since this was sent"
 _OTHER_INCARNATION = "the message is from or for another incarnation"
@@ -270,7 +271,7 @@ class ReplicationReceiver:
                     tiering.place_copy(Record(key, version, flags, value), slot, expires, now)
                 elif kind == _DROP:
                     self._store.forget(key, slot)
-                else:
+                elif kind == _TOUCH:
                     self._store.retime(key, slot, expires)
         marks = message.names[CLIENT_ID_BYTES::NAME_BYTES]
         if BY_KEY in marks:
@@ -294,6 +295,10 @@ class ReplicationReceiver:
         self, name: bytes, slot: int, kind: int, version: int, flags: int, value: bytes
     ) -> None:
         client, rid, left_s, is_incr = read_name(name)
+        if kind == _ANSWER:
+            answer = (OK, Transacted(), value) if value else NOT_KEPT
+            self._outbox.append(Remembered(client, rid, left_s, answer, slot))
+            return
         fields: Result
         if kind == _DROP:
             fields = Flags((bool(flags),))

@@ -16,9 +16,11 @@ A pure core. Times are monotonic seconds.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
-from itertools import repeat
+from itertools import groupby, repeat
+from operator import attrgetter
 
 from tiercluster.cluster.protocol.messages import Confirmed, Kind, OpKind, Pressure
 from tiercluster.cluster.protocol.routing import Choices, slots_of
@@ -35,7 +37,8 @@ from .tail import Change, Tail
 POLL_S = 0.005  # between two empty messages to a peer under pressure
 MOST_UNSETTLED_BYTES = 64 * 2**20  # that a replica may have and another lack; then writes are shed
 
-_PUT, _DROP, _TOUCH = map(int, (OpKind.PUT, OpKind.DROP, OpKind.TOUCH))
+_PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
+_slot_of = attrgetter("slot")
 # About slots that are not ours.
 _OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
 _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
@@ -136,8 +139,10 @@ class ReplicationSender:
         clears, ops = self.tail.pop(self.owned.replicas)
         for clear in clears:
             self.clear(*clear)
-        for op in ops:
-            self._queue(op)
+        for slot, its in groupby(sorted(ops, key=_slot_of), _slot_of):
+            with self.together(slot):  # they may be of one transaction
+                for op in its:
+                    self._queue(op)
 
     def unsettled(self) -> tuple[list[Change], frozenset[str]]:
         """For the next process: the changes that another holder may lack, and the replicas that
@@ -235,7 +240,7 @@ class ReplicationSender:
     def unconfirmed_keys(self, slots: Container[int], now: float) -> dict[bytes, bool]:
         """The keys in these slots with a change that some replica may not have yet, and whether
         they exist after the last one."""
-        ops = (op for message in self._unconfirmed() for op in message.ops)
+        ops = (op for one in self._unconfirmed() for op in one.ops if op.kind != _ANSWER)
         return {op.key: op.kind != _DROP and op.expires > now for op in ops if op.slot in slots}
 
     def unconfirmed_clears(self) -> tuple[bytes, ...]:
@@ -324,6 +329,23 @@ class ReplicationSender:
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
         """Replicate a new expiry for this version of the key's value."""
         self._queue(_op((_TOUCH, slot, key, version, 0, expires, b"", NO_NAME)))
+
+    def answered(self, slot: int, key: bytes, name: bytes, body: bytes) -> None:
+        """Tell the replicas the answer to a transaction on this key; b"": it is not to be kept."""
+        self._queue(_op((_ANSWER, slot, key, 0, 0, NEVER, body, name)))
+
+    @contextmanager
+    def together(self, slot: int) -> Iterator[None]:
+        """The changes that are queued meanwhile reach each replica of the slot in one message. It
+        applies them in one step, so it never takes over with a part of them."""
+        replicas = self.owned.replicas.get(slot, ())
+        streams = [self._streams[node] for node in replicas if node in self._streams]
+        for stream in streams:
+            stream.message(self.now)
+            stream.is_pinned = True
+        yield
+        for stream in streams:
+            stream.is_pinned = False
 
     def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
         """Queue a change for these nodes; by default for all replicas of its slot."""

@@ -23,6 +23,9 @@ from tiercluster.node.tiers.entry import NEVER
 
 MESSAGE_OPS = 1000
 MESSAGE_BYTES = 2**20  # of values; a larger value goes alone
+# Changes that belong together stay in one message, up to these limits. They leave room for the
+# largest transaction in a message that is nearly full, and fit the limits of the wire.
+PINNED_OPS, PINNED_BYTES = 3000, 32 * 2**20
 MAX_BYTES = 32 * 2**20  # unconfirmed, per stream; above it writes are shed
 MAX_OPS = 200_000
 RESEND_S = 0.1  # of silence
@@ -115,11 +118,13 @@ class Message:
 
 class Stream:
     """A stream to one incarnation of one peer. ``resync``: the peer lacks writes that were
-    acknowledged. ``position``: the sender's, as of its last flush."""
+    acknowledged. ``position``: the sender's, as of its last flush. ``is_pinned``: the open message
+    takes more than usual."""
 
     __slots__ = (
         "resync",
         "epoch",
+        "is_pinned",
         "waiting_since",
         "node",
         "open",
@@ -138,6 +143,7 @@ class Stream:
         self.resync = resync
         self.seq = self.position = 0
         self.open: Message | None = None
+        self.is_pinned = False
         self.unconfirmed: deque[Message] = deque()
         self.size = self.ops = 0
         self.paused_until = 0.0
@@ -164,11 +170,14 @@ class Stream:
         """The open message, to which changes are added."""
         if not self.unconfirmed:
             self.waiting_since = now
-        if self.open is None or self.open.is_closed:
+        if self.open is None or (self.open.is_closed and not self._stays_open(self.open)):
             self.seq += 1
             self.open = Message(self.seq, self.position)
             self.unconfirmed.append(self.open)
         return self.open
+
+    def _stays_open(self, message: Message) -> bool:
+        return self.is_pinned and len(message.ops) < PINNED_OPS and message.size < PINNED_BYTES
 
     def put(self, op: Op, now: float) -> None:
         """Queue one change."""

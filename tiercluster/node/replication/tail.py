@@ -25,7 +25,7 @@ from tiercluster.cluster.protocol.messages import OpKind
 
 from .stream import Clear, Op
 
-_DROP, _TOUCH = int(OpKind.DROP), int(OpKind.TOUCH)
+_DROP, _TOUCH, _ANSWER = int(OpKind.DROP), int(OpKind.TOUCH), int(OpKind.ANSWER)
 
 
 @dataclass(slots=True, eq=False)
@@ -56,8 +56,9 @@ class Tail:
         part = _Part(source, position, clear=clear)
         self._parts[source].append(part)
         for op in ops:
-            self._ops[op.key] = self._after(op), part
-            part.keys.append(op.key)
+            if op.kind != _ANSWER:
+                self._ops[op.key] = self._after(op), part
+                part.keys.append(op.key)
         if clear:
             prefix, slots, version = clear[0], set(clear[1]), clear[2]
             for key, (op, its) in self._ops.items():

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 
-from tiercluster.cluster.protocol.messages import Kind, Request
+from tiercluster.cluster.protocol.messages import Kind, Request, Transact
 
 from .requests import DATA, WHOLE_NODE, keys_of
 
@@ -21,6 +21,7 @@ MOST_BYTES = 256 * 2**20  # of bulk requests; above it, a new one is served at o
 MOST_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
 KEY_BYTES, REQUEST_BYTES = 100, 500  # memory overhead of a decoded key, and of a request
 _READS = frozenset({Kind.GET, Kind.WATCH_GET, Kind.REPLICA_GET, Kind.PEEK, Kind.INSPECT, Kind.SCAN})
+_READS |= {Kind.TRANSACT_READ}
 _OF_CLIENTS = DATA | {Kind.WATCH_GET}
 
 
@@ -97,6 +98,7 @@ class Backlog:
 def _is_bulk(request: Request) -> bool:
     return request.kind in _OF_CLIENTS and (
         request.kind in WHOLE_NODE
+        or type(request.fields) is Transact  # a short script may run for long
         or len(keys_of(request)) > BULK_KEYS
         or len(request.body) > BULK_BYTES
     )

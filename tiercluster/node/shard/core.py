@@ -412,6 +412,7 @@ class ShardCore:
         self.engine.use_ownership(self._ownership.incarnation, changed, now)
         if changed:
             self.engine.invalidations.drop_all()
+            self.engine.verbs.watches.forget_all()
             if self.engine.locks.table.use_map(self._ownership, now):
                 self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
         for node, report in self.engine.locks.table.to_pass_on():

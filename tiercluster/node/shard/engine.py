@@ -54,6 +54,7 @@ from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ShardStats, TierStats
 from tiercluster.node.near_cache import InvalidationTable, first_subscription
 from tiercluster.node.peer_requests import PeerRequests
+from tiercluster.node.redis.owner import Transactions
 from tiercluster.node.replication.auditor import Auditor
 from tiercluster.node.replication.check import Checks
 from tiercluster.node.replication.receiver import ReplicationReceiver
@@ -102,6 +103,7 @@ class ShardEngine:
         walk = Walk(store, self._reads, replicas)
         self._purge = Purge(store, walk)
         self.verbs = Verbs(store, tiering, lookup, walk, self._purge, sender, outbox, self.wall)
+        self.transactions = Transactions(settings, store, lookup, self.verbs, self.wall)
         self._versions = Versions(store, queue)
         self._checks = Checks(store, self._versions, sender, peers, outbox)
         self._refill = Refill(store, tiering, lookup, walk, replicas, sender, self._checks)

@@ -20,6 +20,7 @@ from dataclasses import dataclass, replace
 
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
+    MAX_KEPT_ANSWER_BYTES,
     REPEATABLE_WRITES,
     WRITES,
     Get,
@@ -35,12 +36,14 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Store,
     Stored,
+    Transact,
     WatchGet,
     kinds_for,
 )
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
 from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.effects import (
+    NOT_KEPT,
     Answer,
     FromItself,
     InnerEffect,
@@ -159,9 +162,13 @@ class Requests:
                 return
             self.retries.answers.begin(request.client, request.rid, deadline, now)
             origin.deadline, origin.client = deadline, request.client
-        is_lock = request.kind is not _GET and is_about_locks(request.fields)
-        verbs = self._engine.locks if is_lock else self._verbs
-        if answer := verbs.handle(request, slots, origin, now):
+        if type(request.fields) is Transact:
+            answer = self._engine.transactions.handle(request, slots, origin, now)
+        elif request.kind is not _GET and is_about_locks(request.fields):
+            answer = self._engine.locks.handle(request, slots, origin, now)
+        else:
+            answer = self._verbs.handle(request, slots, origin, now)
+        if answer:
             self._answer(origin, answer, now)
 
     def _retry_set(
@@ -330,9 +337,14 @@ class Requests:
         self, origin: Origin, status: Status, fields: Result, body: bytes, now: float
     ) -> None:
         if origin.client:
-            slot = slot_of(origin.keys[0]) if len(origin.keys) == 1 else -1
-            answered = SavedAnswer(status, fields, body, slot, self._engine.replica_state.era)
-            self.retries.answers.finish(origin.client, origin.rid, answered)
+            is_one_slot = len(origin.keys) == 1 or (origin.kind is Kind.TRANSACT and origin.keys)
+            slot = slot_of(origin.keys[0]) if is_one_slot else -1
+            kept = answered = SavedAnswer(
+                status, fields, body, slot, self._engine.replica_state.era
+            )
+            if len(body) > MAX_KEPT_ANSWER_BYTES:  # a few would displace those of all other writes
+                kept = SavedAnswer(*NOT_KEPT, slot, answered.era)
+            self.retries.answers.finish(origin.client, origin.rid, kept)
             again = self._again.pop((origin.client, origin.rid), None) if self._again else None
             if again is not None and again.identity != origin.identity:
                 self._say(again, answered, now)

@@ -237,15 +237,6 @@ def test_values_that_do_not_fit_into_one_answer_are_left_out(
     assert body == b"b" * 30 + b"d" * 20
 
 
-def test_a_cas_that_keeps_the_ttl_does_not_undo_a_touch() -> None:
-    world = World()
-    version = world.store("k", b"1")
-    world.ask(Touch((key("k"),), 9.0))
-    world.ask(Store(int(Mode.CAS), (key("k"),), (1,), b"\0", (None,), (version,), True), b"2")
-    assert world.ask(Peek((key("k"),))).ttls == (9.0,)  # type: ignore[union-attr]
-    assert world.get("k") == b"2"
-
-
 def test_a_counter_is_not_raised_above_the_maximum_of_the_request() -> None:
     world = World()
     world.incr("n", 2, initial=0)

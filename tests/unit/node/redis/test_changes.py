@@ -1,55 +1,30 @@
-"""GETDEL, whatever the cluster answers to its operations."""
+"""Commands that change a key at its owner, batches of them, and WATCH, on one node."""
 
 from __future__ import annotations
 
 import pytest
 
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.protocol.messages import Kind, Mode, Reply, Status, Store, Values
+from tiercluster.cluster.protocol.messages import (
+    MAX_REQUEST_KEYS,
+    MAX_TRANSACTION_COMMANDS,
+    Kind,
+    Mode,
+    Status,
+    Store,
+    Transact,
+)
 from tiercluster.cluster.protocol.serialization import ValueCodec
-from tiercluster.node.redis.changes import NO_VERSION, BoundedRead, Current, DeleteOnceOp, remove
+from tiercluster.node.entries import watches
+from tiercluster.node.redis import batches, changes
+from tiercluster.node.redis.changes import pack_words
 
 KEY = b"\0k"
 
 
-def removed(*versions: int) -> tuple[Current | None, list[int]]:
-    """The result and the versions sent for deletion, if the reads find these versions (0: none) and
-    a deletion succeeds only for the last one."""
-    found, asked = list(versions), list[int]()
-    steps = remove(KEY)
-    operation: Operation = next(steps)
-    try:
-        while True:
-            if isinstance(operation, BoundedRead):
-                version = found.pop(0)
-                if version:
-                    values = Values((1,), b"\1", (version,), (None,), b"\0")
-                    operation.read_reply((0,), Reply(Kind.GET, 1, 1, 1, Status.OK, values, b"v"))
-            else:
-                assert isinstance(operation, DeleteOnceOp)
-                asked.append(operation.version or NO_VERSION)
-                operation.found[0] = not found and operation.version != NO_VERSION
-            operation = next(steps)
-    except StopIteration as end:
-        return end.value, asked
-
-
-@pytest.mark.parametrize(
-    ("versions", "expected"),
-    [((5,), [5]), ((0, 5), [NO_VERSION, 5]), ((5, 6), [5, 6])],
-    ids=["there at once", "shows up after a miss", "written meanwhile"],
-)
-def test_getdel_returns_the_version_that_it_deleted(
-    versions: tuple[int, ...], expected: list[int]
-) -> None:
-    before, asked = removed(*versions)
-    assert before is not None
-    assert (before.version, asked) == (versions[-1], expected)
-
-
-def test_getdel_confirms_a_miss_with_a_conditional_delete() -> None:
-    assert removed(0, 0) == (None, [NO_VERSION])
+@pytest.fixture
+def world() -> RedisWorld:
+    return RedisWorld()
 
 
 @pytest.mark.parametrize("command", ["GETDEL k", "GETSET k v", "SET k v GET", "GETEX k EX 9"])
@@ -58,3 +33,194 @@ def test_a_command_that_fails_for_the_type_of_a_value_changes_nothing(command: s
     world.core.ask(99, Store(Mode.SET, (b"\0k",), (1,), bytes((flags,)), (None,)), empty_list)
     assert "WRONGTYPE" in str(world.play(command))
     assert (world.play("TYPE k"), world.play("TTL k")) == ("object", -1)
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        *("APPEND k 1", "SETRANGE k 1 x", "INCRBYFLOAT k 0.5", "GETSET k v", "SET k v KEEPTTL"),
+        *("GETDEL k", "GETEX k EX 9", "EXPIRE k 9 LT", "PERSIST k"),
+    ],
+)
+def test_a_change_is_one_request(world: RedisWorld, command: str) -> None:
+    world.play("SET k 5 EX 100")
+    before = len(world.core.replies)
+    assert not isinstance(world.play(command), Exception)
+    assert len(world.core.replies) == before + 1
+
+
+def test_a_change_of_the_value_leaves_the_expiry_exactly_as_it_is(world: RedisWorld) -> None:
+    world.play("SET k 5 PX 5000")
+    for command in ("APPEND k 0", "INCRBYFLOAT k 1", "SET k 7 KEEPTTL", "SETRANGE k 0 8"):
+        world.core.pass_by(0.25)
+        world.play(command)
+    assert world.play("PTTL k") == 4000
+
+
+def test_the_reads_of_a_batch_are_counted(world: RedisWorld) -> None:
+    world.play("SET {t}a 1")
+    world.batch("GET {t}a", "GET {t}b", "SET {t}c 1")
+    verbs = world.core.core.engine.verbs
+    assert (world.server.hits, world.server.misses) == (sum(verbs.hits), verbs.misses) == (1, 1)
+
+
+# --- batches --------------------------------------------------------------------------------------
+
+
+def test_the_commands_of_each_key_are_one_request(world: RedisWorld) -> None:
+    answers = world.batch("MSET a 1 b 2", "EXPIRE a 9", "PING", "EXPIRE b 9", "MGET b none a")
+    assert answers == ["OK", 1, "PONG", 1, ["2", None, "1"]]
+    kinds = sorted(reply.kind for reply in world.core.replies.values())
+    assert kinds == [Kind.TRANSACT, Kind.TRANSACT, Kind.TRANSACT_READ]
+
+
+def test_the_slots_of_a_batch_wait_side_by_side(world: RedisWorld) -> None:
+    for command in ("MULTI", *[f"INCR k{number}" for number in range(200)]):
+        world.play(command)
+    world.is_slow = True
+    world.send("EXEC")
+    while world.deferred:
+        world.queue.continue_run(world.deferred.pop())
+    assert len(world.waiting) == batches.MAX_UNDER_WAY
+    while world.waiting:
+        world.finish()
+    world.queue.continue_run(world.deferred.pop())
+    assert (world.answers(), world.queue.held_bytes) == ([[1] * 200], 0)
+
+
+def test_the_longest_batch_on_one_key_runs(world: RedisWorld) -> None:
+    answers = world.batch(*["INCR k"] * MAX_TRANSACTION_COMMANDS)
+    assert answers == [*range(1, MAX_TRANSACTION_COMMANDS + 1)]
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["INCR {t}0"] * (MAX_TRANSACTION_COMMANDS + 1),
+        ["SET other 1", *["INCR {t}0"] * (MAX_TRANSACTION_COMMANDS + 1)],
+        ["MSET" + "".join(f" {{t}}{number} v" for number in range(MAX_REQUEST_KEYS + 1))],
+    ],
+    ids=["commands", "among other slots", "keys"],
+)
+def test_a_batch_that_is_too_large_to_be_atomic_changes_nothing(
+    world: RedisWorld, commands: list[str]
+) -> None:
+    assert "transaction=False" in str(world.batch(*commands))
+    assert world.play("DBSIZE") == 0
+
+
+def test_among_other_slots_a_crowded_one_is_run_key_by_key(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "MAX_REQUEST_KEYS", 2)
+    answers = world.batch("MSET {t}a 1 {t}b 2 {t}c 3 other 4", "INCR {t}c", "DEL {t}a other none")
+    assert answers == ["OK", 4, 2]
+
+
+@pytest.mark.parametrize(
+    ("commands", "error"),
+    [
+        (["SETRANGE {t}a 8000000 x"] * 30, "too much work"),
+        ([f"SETRANGE {{t}}{name} 8000000 x" for name in "abc"], "at most 16 MiB"),
+        (["SETRANGE {t}a 8000000 x", *["GET {t}a"] * 3], "at most 16 MiB"),
+    ],
+    ids=["work", "values", "answers"],
+)
+def test_a_batch_that_reaches_a_limit_at_the_owner_changes_nothing(
+    world: RedisWorld, commands: list[str], error: str
+) -> None:
+    assert error in str(world.batch("SET {t}first 1", *commands))
+    assert world.play("DBSIZE") == 0
+
+
+def test_the_number_of_queued_commands_is_limited(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "MAX_QUEUED", 3)
+    assert "previous errors" in str(world.batch("SET a 1", "MGET a b c"))
+
+
+@pytest.mark.parametrize(
+    ("keys", "counts", "body"),
+    [
+        ((), (), pack_words([])),
+        ((KEY, b"\0other"), (), pack_words([])),
+        ((b"\6\0lock:k",), (), pack_words([])),
+        ((KEY,), (3,), pack_words([b"\0", b"GET"])),
+        ((KEY,), (4, -1), pack_words([b"\0", b"GET", b"k"])),
+        ((KEY,), (3,), pack_words([b"", b"GET", KEY])),
+        ((KEY,), (3,), pack_words([b"\0", b"GET", b"k"])[:-1]),
+        ((KEY,), (), b"\xff" * 9),
+    ],
+)
+def test_a_request_that_no_port_would_send_is_refused(
+    world: RedisWorld, keys: tuple[bytes, ...], counts: tuple[int, ...], body: bytes
+) -> None:
+    reply = world.core.ask(1, Transact(keys, counts, 2), body, kind=Kind.TRANSACT)
+    assert reply.status is Status.BAD_REQUEST
+
+
+# --- WATCH ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("before", "meanwhile", "runs"),
+    [
+        ("SET k 1", ["GET k", "SET {k}near 1", "SETNX k 2", "PERSIST k", "WATCH k"], True),
+        ("DEL k", ["DEL k", "GETDEL k", "EXPIRE k 9", "SET k 1 XX"], True),
+        ("SET k 1", ["SET k 1"], False),
+        ("SET k 1", ["SET k 1", "WATCH k"], False),
+        ("SET k 1", ["INCR k"], False),
+        ("SET k 1", ["DEL k"], False),
+        ("SET k 1", ["FLUSHDB"], False),
+        ("SET k 1", ["EXPIRE k 9", "PERSIST k"], False),
+        ("DEL k", ["SET k 1", "DEL k"], False),
+        ("DEL k", ["APPEND k 1", "GETDEL k"], False),
+    ],
+)
+def test_a_batch_runs_only_if_no_watched_key_has_changed(
+    world: RedisWorld, before: str, meanwhile: list[str], runs: bool
+) -> None:
+    for command in (before, "WATCH k", *meanwhile):
+        world.play(command)
+    assert world.batch("SET {k}done 1") == (["OK"] if runs else None)
+    assert world.play("EXISTS {k}done") == runs
+
+
+def test_a_key_that_another_batch_stores_and_deletes_has_changed(world: RedisWorld) -> None:
+    world.play("WATCH k")
+    RedisWorld(world.core).batch("SET k 1", "DEL k")
+    assert world.batch() is None
+
+
+def test_a_watched_key_that_expires_has_changed(world: RedisWorld) -> None:
+    world.play("SET k 1 PX 100")
+    world.play("WATCH k")
+    world.core.pass_by(0.2)
+    assert world.batch("SET k 2") is None
+
+
+def test_a_watch_that_the_owner_had_no_room_for_aborts_the_batch(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watches, "MAX_WATCHED", 2)
+    world.play("WATCH k")
+    RedisWorld(world.core).play("WATCH {t}a {t}b")
+    assert world.batch("SET k 2") is None
+
+
+@pytest.mark.parametrize("end", ["UNWATCH", "RESET", "MULTI, DISCARD", "MULTI, EXEC"])
+def test_a_watch_ends(world: RedisWorld, end: str) -> None:
+    for command in ("WATCH k", *end.split(", "), "SET k 1"):
+        world.play(command)
+    assert world.batch("INCR k") == [2]
+
+
+def test_a_watch_that_cannot_be_honoured_gets_an_error(world: RedisWorld) -> None:
+    assert "hash tag" in str(world.play("WATCH a b"))
+    assert "at most" in str(world.play("WATCH" + " k" * (MAX_REQUEST_KEYS + 1)))
+    for commands in (["SET b 1"], ["FLUSHDB", "SET a 1"]):
+        assert world.play("WATCH a") == "OK"
+        assert "hash tag" in str(world.play("WATCH b"))
+        assert "WATCH guards only" in str(world.batch(*commands))
+    assert world.play("DBSIZE") == 0

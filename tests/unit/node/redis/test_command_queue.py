@@ -114,19 +114,6 @@ def test_only_a_repeatable_command_fails_with_clusterdown(
     assert str(world.answers()[0]) == f"{kind} why"
 
 
-def test_append_is_retried_if_the_key_was_written_meanwhile(world: RedisWorld) -> None:
-    world.play("SET a x")
-    world.is_slow = True
-    world.send("APPEND a y")
-    world.finish()  # it has read the value
-    RedisWorld(world.core).play("SET a z")
-    while world.waiting:
-        world.finish()
-    assert world.answers() == [2]
-    world.is_slow = False
-    assert world.play("GET a") == "zy"
-
-
 def test_malformed_input_is_answered_in_order_and_ends_the_connection(world: RedisWorld) -> None:
     world.is_slow = True
     world.send("GET a")
@@ -142,7 +129,6 @@ def test_getdel_does_not_fail_with_clusterdown_once_it_may_have_deleted(world: R
     world.play("SET a 1")
     world.is_slow = True
     world.send("GETDEL a")
-    world.finish()  # it has read the value, and deletes it
     (run,) = world.waiting
     run.error = Unavailable("why")
     world.queue.continue_run(run)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.node.redis import long_work, table
+from tiercluster.node.redis import batches, long_work
 
 KEYS = [f"k{number}" for number in range(3000)]
 STEPS = 4  # of a turn
@@ -64,7 +64,7 @@ def test_a_batch_is_counted_while_it_is_queued_and_while_it_runs(world: RedisWor
 def test_short_arguments_count_against_the_size_of_a_batch(
     world: RedisWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(table, "MAX_REQUEST_BYTES", 10_000)
+    monkeypatch.setattr(batches, "MAX_QUEUED_BYTES", 10_000)
     world.play("MULTI")
     assert "at most" in str(world.play("DEL" + " k" * 1000))
 

@@ -24,9 +24,9 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Values,
 )
-from tiercluster.node.redis.changes import BoundedRead
 from tiercluster.node.redis.command_queue import Run
 from tiercluster.node.redis.port import CALL_S, RedisPort
+from tiercluster.node.redis.strings import BoundedRead
 
 KEY = b"\0k"
 

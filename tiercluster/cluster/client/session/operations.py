@@ -276,7 +276,6 @@ class StoreOp(Operation):
 
     kind = Kind.STORE
     is_repeatable = True
-    keeps_ttl = False
     ttls: Sequence[float | None] = ()
 
     def __init__(
@@ -308,7 +307,7 @@ class StoreOp(Operation):
         expected = (self.expected,) if self.mode is _CAS else ()
         ttls = picked(self.ttls, part) if self.ttls else (self.ttl,)
         sizes, is_at = tuple(map(len, datas)), type(self.ttl) is UnixTime
-        fields = Store(self.mode, keys, sizes, flags, ttls, expected, self.keeps_ttl, is_at)
+        fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at)
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
     def read_reply(self, part: Part, reply: Reply) -> Part:

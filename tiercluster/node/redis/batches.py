@@ -1,0 +1,365 @@
+"""MULTI, EXEC and WATCH: a batch becomes one transaction for each slot.
+
+    queued commands --> parts: a command, or its share for one key --> by slot --> the owners
+
+So a batch on one key or one hash tag is atomic and isolated. In any other, the commands of each key
+stay together and in order, and the transactions run side by side as a pipeline does. Commands
+without keys run at this node after them. One that concerns all keys (KEYS, FLUSHDB) ends a *stage*:
+the commands after it wait for it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from types import GeneratorType
+from typing import TypeVar, cast
+
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_REQUEST_KEYS, MAX_VALUE_BYTES
+from tiercluster.cluster.protocol.routing import slot_of, slots_of
+
+from .changes import CROSS_SLOT, LIMITS, Transaction
+from .long_work import MAX_ANSWER_BYTES, SLICE_BYTES, SLICE_KEYS, TOO_LARGE
+from .resp import (
+    OK,
+    Answer,
+    CommandError,
+    Encoded,
+    Request,
+    Simple,
+    encode,
+    redis_error,
+    size_of,
+)
+from .state import ClientState, Command, CommandSteps, Steps, Together
+from .values import check_keys, prefixed
+
+MAX_QUEUED = 250_000  # commands of a batch; one with many keys counts for each
+MAX_QUEUED_BYTES = 160 * 2**20
+PART_BYTES = 300  # the memory that EXEC needs for each of those commands
+MAX_UNDER_WAY = 64  # transactions of one batch
+STEP = 64  # parts that are handled before others may have their turn
+
+QUEUED = Simple(b"QUEUED")
+ABORTED = "EXECABORT Transaction discarded because of previous errors."
+DISCARDED = "EXECABORT Transaction discarded because of: "
+_TOO_LARGE = (
+    f"{DISCARDED}the commands on one key or hash tag are one atomic step, of at most {LIMITS}. "
+    "Send them in several batches, or without MULTI (redis-py: pipeline(transaction=False))"
+)
+_NOT_WATCHABLE = (
+    f"{DISCARDED}WATCH guards only commands on the slot of the watched keys. "
+    "Give all keys one hash tag, as in {user1}:a and {user1}:b"
+)
+
+T = TypeVar("T")
+
+
+# --- before EXEC ----------------------------------------------------------------------------------
+# An error that is returned, and not raised, leaves the batch as it is.
+
+
+def multi(client: ClientState, args: list[bytes]) -> Answer:
+    if client.queued is not None:
+        return CommandError("ERR MULTI calls can not be nested")
+    client.queued, client.queued_bytes, client.is_batch_aborted = [], 0, False
+    client.queued_count = 0
+    return OK
+
+
+def discard(client: ClientState, args: list[bytes]) -> Answer:
+    if client.queued is None:
+        raise CommandError("ERR DISCARD without MULTI")
+    client.end_batch()
+    return OK
+
+
+def queue(client: ClientState, command: Command, request: Request) -> Answer:
+    """Keep a command for EXEC."""
+    assert client.queued is not None
+    size_bytes = client.queued_bytes + size_of(request)
+    count = client.queued_count + ((len(request) - 1) // command.step if command.last < 0 else 1)
+    if count > MAX_QUEUED or size_bytes > MAX_QUEUED_BYTES:
+        raise CommandError(
+            f"ERR a batch has at most {MAX_QUEUED} commands or keys, and {MAX_QUEUED_BYTES} bytes"
+        )
+    client.queued.append((command, request))
+    client.queued_bytes, client.queued_count = size_bytes, count
+    return QUEUED
+
+
+def watch(client: ClientState, args: list[bytes]) -> CommandSteps:
+    if client.queued is not None:
+        return CommandError("ERR WATCH inside MULTI is not allowed")
+    _check_watchable(client, args)
+    keys = dict.fromkeys(prefixed(client.prefix, args), 0)  # no key has this stamp
+    outcome = yield from Transaction(keys).run(client)
+    _check_watchable(client, args)  # another WATCH of the pipeline may have ended meanwhile
+    client.watched = dict(zip(keys, outcome.stamps, strict=True)) | client.watched
+    return OK
+
+
+def _check_watchable(client: ClientState, keys: list[bytes]) -> None:
+    together = {*client.watched, *prefixed(client.prefix, keys[: MAX_REQUEST_KEYS + 1])}
+    if max(len(together), len(keys)) > MAX_REQUEST_KEYS:
+        raise CommandError(f"ERR a connection watches at most {MAX_REQUEST_KEYS} keys")
+    check_keys(keys)
+    if len(set(slots_of([*together]))) > 1:
+        raise CommandError(CROSS_SLOT)
+
+
+def unwatch(client: ClientState, args: list[bytes]) -> Answer:
+    client.watched = {}
+    return OK
+
+
+# --- EXEC -----------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _Part:
+    """A command, or its share for one key. Without ``keys`` it runs at this node. ``shares``: how
+    many parts, from this one on, make up the command; 0 if it is not split."""
+
+    command: Command
+    request: Request
+    prefix: bytes = b""
+    keys: Sequence[bytes] = ()
+    shares: int = 0
+    answer: bytes = b""
+
+
+@dataclass(slots=True)
+class _Stage:
+    by_slot: defaultdict[int, list[_Part]] = field(default_factory=lambda: defaultdict(list))
+    keyless: list[_Part] = field(default_factory=list)
+
+
+_Group = tuple[Transaction, list[_Part]]
+
+
+def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
+    queued, watched = client.queued, client.watched
+    if queued is None:
+        raise CommandError("ERR EXEC without MULTI")
+    client.end_batch()
+    if client.is_batch_aborted:
+        raise CommandError(ABORTED)
+    batch = _Batch(client, watched)
+    try:
+        with client.holding(client.queued_bytes + PART_BYTES * client.queued_count):
+            return (yield from batch.run(queued))
+    finally:
+        client.held_bytes -= batch.answer_bytes
+
+
+class _Batch:
+    """One EXEC. ``answer_bytes`` count as held by the connection."""
+
+    def __init__(self, client: ClientState, watched: dict[bytes, int]) -> None:
+        self._client = client
+        self._watched = watched
+        self._parts: list[_Part] = []
+        self._stages = [_Stage()]
+        self.answer_bytes = 0
+
+    def run(self, queued: list[tuple[Command, Request]]) -> CommandSteps:
+        """Whatever refuses the batch as a whole does so before anything is applied."""
+        yield from self._plan(queued)
+        slots = {slot for stage in self._stages for slot in stage.by_slot}
+        slots.update(slots_of([*self._watched]))
+        if self._watched and (len(slots) > 1 or any(one.by_slot for one in self._stages[1:])):
+            raise CommandError(_NOT_WATCHABLE)
+        if self._watched:
+            self._stages[0].by_slot.setdefault(min(slots), [])
+        planned = []
+        for stage in self._stages:
+            planned.append((yield from self._groups(stage, may_split=len(slots) > 1)))
+        for stage, groups in zip(self._stages, planned, strict=True):
+            if len(groups) == 1 and (self._watched or len(self._stages) == 1):
+                if not (yield from self._transact(*groups[0])):
+                    return Encoded((b"*-1\r\n",)) if self._client.protocol == 2 else None
+            elif groups:
+                rest = iter(groups)
+                yield Together([self._transact_each(rest) for _ in groups[:MAX_UNDER_WAY]])
+            for part in stage.keyless:
+                yield from self._run_here(part)
+        return (yield from self._answer(len(queued)))
+
+    # --- planning ---------------------------------------------------------------------------------
+
+    def _plan(self, queued: list[tuple[Command, Request]]) -> Steps[None]:
+        selecting = replace(self._client)  # the connection itself must not change before it is run
+        for command, request in queued:
+            if command.name == "select":
+                with suppress(CommandError):
+                    command.run(selecting, request[1:])
+            shipped = request
+            if command.for_owner is not None:
+                tried = yield from _tried(command.for_owner(selecting, request))
+                if isinstance(tried, bytes):
+                    self._parts.append(_Part(command, request, answer=tried))
+                    continue
+                shipped = tried
+            for part in _parts_of(command, shipped, selecting.prefix):
+                self._add(part)
+                if not len(self._parts) % STEP:
+                    yield None
+
+    def _add(self, part: _Part) -> None:
+        self._parts.append(part)
+        stage, flags = self._stages[-1], part.command.flags
+        if part.keys:
+            stage.by_slot[slot_of(part.keys[0])].append(part)
+            return
+        stage.keyless.append(part)
+        if not part.command.first and ("readonly" in flags or "write" in flags):
+            self._stages.append(_Stage())
+
+    def _groups(self, stage: _Stage, may_split: bool) -> Steps[list[_Group]]:
+        """With ``may_split``, a slot with too much for one transaction gets one for each key."""
+        groups = []
+        for parts in stage.by_slot.values():
+            transaction = yield from self._transaction_of(parts)
+            if transaction is not None:
+                groups.append((transaction, parts))
+                continue
+            by_key = defaultdict[bytes, list[_Part]](list)
+            for part in parts:
+                if not may_split or len(part.keys) > 1:
+                    raise CommandError(_TOO_LARGE)
+                by_key[part.keys[0]].append(part)
+                yield None
+            for its in by_key.values():
+                if (transaction := (yield from self._transaction_of(its))) is None:
+                    raise CommandError(_TOO_LARGE)
+                groups.append((transaction, its))
+        return groups
+
+    def _transaction_of(self, parts: list[_Part]) -> Steps[Transaction | None]:
+        transaction = Transaction(self._watched)
+        for at in range(0, len(parts), STEP):
+            for part in parts[at : at + STEP]:
+                transaction.add(part.prefix, part.request, part.keys, "write" in part.command.flags)
+            if transaction.is_too_large:
+                return None
+            yield None
+        return transaction
+
+    # --- running ----------------------------------------------------------------------------------
+
+    def _transact(self, transaction: Transaction, parts: list[_Part]) -> Steps[bool]:
+        """False if a watched key has changed."""
+        outcome = yield from transaction.run(self._client)
+        for part, answer in zip(parts, outcome.answers, strict=False):
+            self._keep(part, answer)
+        return not outcome.is_aborted
+
+    def _transact_each(self, groups: Iterator[_Group]) -> CommandSteps:
+        """If a transaction fails, that is the answer of each of its commands."""
+        for transaction, parts in groups:
+            if isinstance(
+                failure := (yield from _tried(self._transact(transaction, parts))), bytes
+            ):
+                for part in parts:
+                    self._keep(part, failure)
+        return None
+
+    def _run_here(self, part: _Part) -> Steps[None]:
+        def steps() -> Steps[bytes]:
+            outcome = part.command.run(self._client, part.request[1:])
+            answer = (yield from outcome) if isinstance(outcome, GeneratorType) else outcome
+            return encode(cast(Answer, answer), self._client.protocol)
+
+        yield None
+        self._keep(part, (yield from _tried(steps())))
+
+    def _keep(self, part: _Part, answer: bytes) -> None:
+        if self.answer_bytes + len(answer) > MAX_ANSWER_BYTES:
+            part.answer = _NO_ROOM
+            return
+        part.answer = answer
+        self.answer_bytes += len(answer)
+        self._client.held_bytes += len(answer)
+
+    def _answer(self, count: int) -> CommandSteps:
+        pieces, at = [b"*%d\r\n" % count], 0
+        while at < len(self._parts):
+            some: list[bytes] = []
+            while at < len(self._parts) and len(some) < SLICE_KEYS:
+                part = self._parts[at]
+                if part.shares:
+                    some += yield from _merged(self._parts[at : at + part.shares])
+                else:
+                    some.append(part.answer)
+                at += part.shares or 1
+            for start in range(0, len(some), SLICE_KEYS):
+                few = some[start : start + SLICE_KEYS]
+                pieces += [b"".join(few)] if sum(map(len, few)) <= SLICE_BYTES else few
+                yield None
+        return Encoded(pieces)
+
+
+_NO_ROOM = encode(CommandError(TOO_LARGE))
+
+
+def _tried(steps: Steps[T]) -> Steps[T | bytes]:
+    """The result, or the encoded error. Other commands have been applied, so it must not be one
+    after which a client sends the batch again."""
+    try:
+        return (yield from steps)
+    except CommandError as error:
+        return encode(error)
+    except TierclusterError as error:
+        return encode(redis_error(error, is_repeatable=False))
+
+
+# --- commands with many keys ----------------------------------------------------------------------
+
+
+def _parts_of(command: Command, request: Request, prefix: bytes) -> Iterator[_Part]:
+    """A command whose keys no owner would take has none: run at this node, it says why."""
+    keys, step = command.keys(request), command.step
+    if not keys or not 0 < min(map(len, keys)) <= max(map(len, keys)) <= MAX_KEY_BYTES:
+        yield _Part(command, request)
+    elif len(keys) == 1:
+        yield _Part(command, request, prefix, (prefix + keys[0],))
+    elif command.name not in _MERGES:
+        wires = prefixed(prefix, keys[: MAX_REQUEST_KEYS + 1])
+        is_one_slot = len(set(slots_of(wires))) == 1
+        yield _Part(command, request, prefix, wires if is_one_slot else ())
+    elif (len(request) - 1) % step or max(map(len, request)) > MAX_VALUE_BYTES:
+        yield _Part(command, request)
+    else:
+        for at in range(1, len(request), step):
+            share = [request[0], *request[at : at + step]]
+            yield _Part(command, share, prefix, (prefix + request[at],), len(keys))
+
+
+def _merged(parts: list[_Part]) -> Steps[list[bytes]]:
+    """The answer of a command from those of its shares; the first error, if there is one."""
+    answers: list[bytes] = []
+    for at in range(0, len(parts), SLICE_KEYS):
+        answers += [part.answer for part in parts[at : at + SLICE_KEYS]]
+        if errors := [answer for answer in answers[at:] if answer.startswith(b"-")]:
+            return errors[:1]
+        yield None
+    return _MERGES[parts[0].command.name](answers)
+
+
+def _counted(answers: list[bytes]) -> list[bytes]:
+    return [encode(answers.count(encode(1)))]
+
+
+def _listed(answers: list[bytes]) -> list[bytes]:
+    return [b"*%d\r\n" % len(answers), *[answer.removeprefix(b"*1\r\n") for answer in answers]]
+
+
+_MERGES: dict[str, Callable[[list[bytes]], list[bytes]]] = {
+    "mget": _listed,
+    "mset": lambda answers: answers[:1],
+    **dict.fromkeys(("del", "unlink", "exists", "touch"), _counted),
+}

@@ -1,0 +1,217 @@
+"""Runs a transaction at the owner of its keys: the commands on a `View`, then one commit.
+
+    run --an entry is not in memory--> fetch all entries (`lookup`), and run again
+     |--a watched key has changed, or a limit is reached--> nothing is changed
+     '--> commit: every change, to the tiers and in one message to each replica
+
+A run and its commit are one step of the shard, so no other request sees or changes a part.
+Entries are looked at only when a command needs them: a plain SET does not wait for a disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator, Sequence
+from functools import partial
+
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.protocol.keys import DATABASES, is_internal
+from tiercluster.cluster.protocol.messages import (
+    MAX_TRANSACTION_BYTES,
+    OK,
+    Kind,
+    Refusal,
+    Request,
+    Status,
+    Transact,
+    Transacted,
+    WireError,
+)
+from tiercluster.node import effects
+from tiercluster.node.effects import Origin
+from tiercluster.node.entries.lookup import NOT_NOW, Lookup, Outcome, Query, until_of
+from tiercluster.node.entries.store import EntryStore, Fetched, Found, LookupResult
+from tiercluster.node.entries.verbs import DISK_BEHIND, Verbs
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.tiers.entry import GONE
+from tiercluster.node.wall_clock import WallClock
+
+from .changes import commands_in, pack_words
+from .resp import Answer, CommandError, encode, redis_error
+from .state import ClientState, ServerState
+from .table import checked, find
+from .view import BYTES_PER_US, MAX_WORK_US, Abandoned, Find, View
+
+COMMAND_US, WORD_US = 4, 2  # the work of a command, besides that for its keys and bytes
+UNPACKED_BYTES = 2**20  # of warm's blocks, in one run; `lookup` takes turns for more
+KEYLESS = frozenset({"ping", "echo", "time"})  # the only commands without keys that run here
+
+_TOO_LARGE = (
+    f"ERR an atomic step writes at most {MAX_TRANSACTION_BYTES >> 20} MiB, and answers with as "
+    "much at most, so nothing was changed"
+)
+_NOT_STORED = Transacted(
+    error="OOM no tier could take a value, so the keys that were to change are gone: "
+    "the tiers are full, failing or too small"
+)
+
+
+class Transactions:
+    """Handles the requests TRANSACT and TRANSACT_READ, like a verb."""
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        store: EntryStore,
+        lookup: Lookup,
+        verbs: Verbs,
+        wall: WallClock,
+    ) -> None:
+        self._store = store
+        self._lookup = lookup
+        self._verbs = verbs
+        self._server = ServerState(
+            settings.id, lambda: self._ran_at + wall.offset_s, settings=settings
+        )
+        self._ran_at, self._work_us = 0.0, 0  # the step of the last run, and the work in it
+
+    def handle(
+        self, request: Request, slots: Sequence[int], origin: Origin, now: float
+    ) -> effects.Answer | None:
+        args = request.fields
+        assert isinstance(args, Transact)
+        try:
+            commands = _checked_commands(args, slots, request.body)
+        except WireError as error:
+            return Status.BAD_REQUEST, Refusal(str(error)), b""
+        if origin.kind is Kind.TRANSACT and self._verbs.is_disk_behind(slots[:1]):
+            return DISK_BEHIND
+        run = partial(self._run, args, commands, slots[0], origin)
+
+        def run_fetched(outcomes: list[Outcome], now: float) -> effects.Answer | None:
+            # One read from disk may end the wait of a hundred transactions, all in one step.
+            if now == self._ran_at and self._work_us > MAX_WORK_US // 2:
+                return NOT_NOW
+            entries = dict(zip(args.keys, outcomes, strict=True))
+            try:
+                return run(lambda key: _at_hand(entries[key]), now)
+            except Abandoned:
+                return NOT_NOW
+
+        try:
+            return run(self._in_memory(slots[0], now), now)
+        except Abandoned:
+            self._work_us = 0  # or a long transaction would never get its second run
+            keys = list(zip(args.keys, slots, strict=True))
+            return self._lookup.run(Query(keys, run_fetched, origin, until_of(origin, now)), now)
+
+    def _in_memory(self, slot: int, now: float) -> Find:
+        store = self._store
+        fetched: Fetched = {}
+        most = store.unpacked_bytes + UNPACKED_BYTES
+        return lambda key: _at_hand(
+            store.find(key, slot, now, fetched, store.unpacked_bytes < most)
+        )
+
+    def _run(
+        self,
+        args: Transact,
+        commands: list[list[bytes]],
+        slot: int,
+        origin: Origin,
+        find: Find,
+        now: float,
+    ) -> effects.Answer | None:
+        """Abandoned if an entry is not at hand."""
+        server = self._server
+        self._ran_at, self._work_us = now, self._work_us if now == self._ran_at else 0
+        server.hits = server.misses = 0
+        client = ClientState(0, server, protocol=args.protocol)
+        keys = frozenset(args.keys)
+        view = client.view = View(keys, find, partial(_call, client), now, server.wall)
+        try:
+            watched = args.keys[: len(args.stamps)]
+            stamps = tuple([self._verbs.watches.stamp(key, view.entry(key)) for key in watched])
+            if stamps != args.stamps:
+                return OK, Transacted(True, () if commands else stamps), b""
+            body = _answers(client, view, commands)
+        except Abandoned as why:
+            if not why.args:
+                raise
+            return OK, Transacted(error=str(why)), b""
+        finally:
+            self._work_us += MAX_WORK_US - view.work_left_us
+            client.view = None  # they refer to each other
+        result = Transacted(hits=server.hits, misses=server.misses)
+        return self._commit(view, slot, (OK, result, body), origin, now)
+
+    def _commit(
+        self, view: View, slot: int, answer: effects.Answer, origin: Origin, now: float
+    ) -> effects.Answer | None:
+        read = {key: found for key, found in view.stored.items() if key in view.read_keys}
+        if origin.kind is Kind.TRANSACT_READ:
+            self._verbs.note_reads(read, (), slot, now)
+            return answer
+        self._verbs.note_reads(read, view.changes, slot, now)
+        absent = [key for key, one in view.stored.items() if not one and key not in view.changes]
+        return self._verbs.commit(view.changes, absent, slot, answer, _NOT_STORED, origin, now)
+
+
+def _checked_commands(args: Transact, slots: Sequence[int], body: bytes) -> list[list[bytes]]:
+    commands = commands_in(args, body)
+    if len(set(slots)) != 1 or any(map(is_internal, args.keys)):
+        raise WireError("a transaction has keys of one slot, and none of the cache's own")
+    if not {command[0] for command in commands}.issubset(DATABASES):
+        raise WireError("a transaction names a database that does not exist")
+    return commands
+
+
+def _at_hand(result: LookupResult) -> Found | None:
+    if result is None or type(result) is Found:
+        return result
+    raise Abandoned
+
+
+def _answers(client: ClientState, view: View, commands: list[list[bytes]]) -> bytes:
+    """Run the commands, and return the body of the reply. One that fails stops no other."""
+    answers, size_bytes = [], 0
+    for client.prefix, *request in commands:
+        try:
+            answer = _answer(client, view, request, is_in_script=False)
+        except CommandError as error:
+            answer = error
+        answers.append(encoded := encode(answer, client.protocol))
+        size_bytes += len(encoded)
+        if size_bytes > MAX_TRANSACTION_BYTES:
+            raise Abandoned(_TOO_LARGE)
+    view.spend(size_bytes // BYTES_PER_US)
+    written = [len(one.value) for one in view.changes.values() if one and one.place == GONE]
+    if sum(written) > MAX_TRANSACTION_BYTES:
+        raise Abandoned(_TOO_LARGE)
+    return pack_words(answers)
+
+
+def _call(client: ClientState, request: list[bytes]) -> Answer:
+    assert client.view is not None
+    return _answer(client, client.view, request, is_in_script=True)
+
+
+def _answer(client: ClientState, view: View, request: list[bytes], is_in_script: bool) -> Answer:
+    view.spend(COMMAND_US + WORD_US * len(request))
+    command = checked(client, find(request), request)
+    has_keys = command.first and "at_once" not in command.flags
+    if not (has_keys or command.name in KEYLESS) or (is_in_script and "noscript" in command.flags):
+        raise CommandError(
+            f"ERR '{command.name}' is not allowed in a script, which may use only its keys"
+        )
+    outcome = command.run(client, request[1:])
+    if not isinstance(outcome, Generator):
+        return outcome
+    try:
+        while True:
+            if (operation := next(outcome)) is not None:
+                view.carry_out(operation)
+    except StopIteration as end:
+        answer: Answer = end.value
+        return answer
+    except TierclusterError as error:
+        raise redis_error(error, is_repeatable=False) from None

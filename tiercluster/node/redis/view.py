@@ -1,0 +1,199 @@
+"""A private copy of some keys at their owner, on which the commands of one transaction run.
+
+The commands are the scripts that run at the port. Here the view carries out their operations, and
+keeps what they change to itself until `owner.Transactions` commits all of it. Time stands still.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Container
+from math import inf
+from typing import NoReturn, Protocol
+
+from tiercluster.cluster.client.session.operations import (
+    DeleteOp,
+    GetOp,
+    Operation,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+    UnixTime,
+)
+from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.protocol.serialization import RAW
+from tiercluster.node.entries.store import Found
+from tiercluster.node.entries.verbs import expires_at, seconds_left
+from tiercluster.node.tiers.entry import GONE, NEVER
+
+from .resp import Answer, CommandError
+from .values import bare_key, flags_for, text_of
+
+# A transaction holds up its shard, so its work is limited. It is estimated and not measured: the
+# outcome does not depend on how busy the host is.
+MAX_WORK_US = 40_000
+BYTES_PER_US = 4000  # of values that are read, written or answered
+DECODED_BYTES_PER_US = 400  # of values that `Client` has serialized
+TOO_MUCH = (
+    "ERR too much work for one atomic step, so nothing was changed: "
+    "use fewer commands, a shorter script or smaller values"
+)
+
+_NEW = 1  # in place of a version, until the entry is committed
+_SET, _ADD = Mode.SET, Mode.ADD
+
+Call = Callable[[list[bytes]], Answer]
+
+
+class Abandoned(Exception):
+    """The transaction cannot go on, and changes nothing. Its text is the error for the client; none
+    if an entry has to be fetched first."""
+
+
+class Find(Protocol):
+    def __call__(self, key: bytes, /) -> Found | None:
+        """The stored entry of a key; Abandoned if it is not at hand."""
+
+
+class View:
+    """``keys``: the wire keys that may be used. ``now`` is in monotonic seconds, ``wall`` the same
+    moment in Unix time. ``call`` runs a command for a script.
+
+    ``stored``: the entries that were looked at, as they are in the store. ``changes``: what is to
+    take their place; None: nothing; with the place GONE: a new value; else only a new expiry.
+    ``read_keys``: those whose values were asked for."""
+
+    def __init__(
+        self, keys: Container[bytes], find: Find, call: Call, now: float, wall: float
+    ) -> None:
+        self._keys = keys
+        self._find = find
+        self._call = call
+        self._now, self.wall = now, wall
+        self.stored: dict[bytes, Found | None] = {}
+        self.changes: dict[bytes, Found | None] = {}
+        self.read_keys: set[bytes] = set()
+        self.work_left_us = MAX_WORK_US
+        self._abandoned: Abandoned | None = None
+
+    # --- limits -----------------------------------------------------------------------------------
+
+    def spend(self, work_us: int) -> None:
+        """Count work. Abandoned if that was too much, or if the view was abandoned before."""
+        self.work_left_us -= work_us
+        if self.work_left_us < 0:
+            self.abandon(Abandoned(TOO_MUCH))
+
+    def abandon(self, why: Abandoned) -> NoReturn:
+        """Every later `spend` raises, too, so a script cannot get around this by catching it."""
+        self._abandoned, self.work_left_us = self._abandoned or why, -1
+        raise self._abandoned
+
+    def run_script(self, script: Callable[[Call], Answer]) -> Answer:
+        """The answer of a script. If it raises CommandError, its changes are undone."""
+        before = self.changes.copy()
+        self.spend(len(before) // 50)
+        try:
+            return script(self._call)
+        except CommandError:
+            self.changes = before
+            raise
+
+    # --- entries ----------------------------------------------------------------------------------
+
+    def entry(self, key: bytes) -> Found | None:
+        """The key's entry after the changes so far; CommandError if the key was not declared."""
+        if key in self.changes:
+            return self.changes[key]
+        if key not in self.stored:
+            self._check_declared(key)
+            try:
+                self.stored[key] = self._find(key)
+            except Abandoned as why:
+                self.abandon(why)
+        return self.stored[key]
+
+    def read(self, key: bytes) -> Found | None:
+        """`entry`, for one who needs the value."""
+        found = self.entry(key)
+        self.read_keys.add(key)
+        if found is not None:
+            per_us = BYTES_PER_US if found.flags <= RAW else DECODED_BYTES_PER_US
+            self.spend(len(found.value) // per_us)
+        return found
+
+    def text(self, key: bytes) -> bytes | None:
+        """The value as Redis clients read it; CommandError if they cannot."""
+        found = self.read(key)
+        return None if found is None else text_of(found.value, found.flags)
+
+    def write(self, key: bytes, value: bytes, expires: float) -> None:
+        """Store a value without a look at the old one; CommandError if it is too large."""
+        self._check_declared(key)
+        new = Found(_NEW, flags_for(value), expires, value, GONE)
+        self.spend(len(value) // BYTES_PER_US)
+        self.changes[key] = new if expires > self._now else None
+
+    def rewrite(self, key: bytes, value: bytes) -> None:
+        """`write`, but the key keeps its expiry."""
+        found = self.entry(key)
+        self.write(key, value, NEVER if found is None else found.expires)
+
+    def retime(self, key: bytes, expires: float) -> bool:
+        """Change the key's expiry; return whether there is such a key."""
+        found = self.entry(key)
+        if found is not None:
+            self.changes[key] = found._replace(expires=expires) if expires > self._now else None
+        return found is not None
+
+    def remove(self, key: bytes) -> bool:
+        return self.retime(key, -inf)
+
+    def expiry(self, ttl: float | None) -> float:
+        """The ``ttl`` of an operation as an expiry, in monotonic seconds."""
+        return expires_at(ttl - self.wall if type(ttl) is UnixTime else ttl, self._now)
+
+    def _check_declared(self, key: bytes) -> None:
+        if key not in self._keys:
+            name = bare_key(key)[:100].decode(errors="replace")
+            raise CommandError(
+                f"ERR a script may use only its declared keys: pass '{name}' in KEYS"
+            )
+
+    # --- operations -------------------------------------------------------------------------------
+
+    def carry_out(self, operation: Operation) -> None:
+        """Give an operation the results that the owner's verbs would."""
+        self.spend(len(operation.keys))
+        match operation:
+            case GetOp():
+                self._get(operation)
+            case StoreOp():
+                self._store(operation)
+            case TouchOp():
+                expires = self.expiry(operation.ttl)
+                operation.found = [self.retime(key, expires) for key in operation.keys]
+            case DeleteOp():
+                operation.found = [*map(self.remove, operation.keys)]
+            case _:
+                assert isinstance(operation, PeekOp)
+                self._peek(operation)
+
+    def _get(self, operation: GetOp) -> None:
+        for at, found in enumerate(map(self.read, operation.keys)):
+            if found is not None:
+                operation.put(at, found.value, found.flags)
+
+    def _store(self, operation: StoreOp) -> None:
+        expires, mode = self.expiry(operation.ttl), operation.mode
+        for at, key in enumerate(operation.keys):
+            if mode is _SET or (self.entry(key) is None) == (mode is _ADD):
+                self.write(key, operation.datas[at], expires)
+                operation.versions[at] = _NEW
+
+    def _peek(self, operation: PeekOp) -> None:
+        since = self.wall if operation.is_at else 0.0
+        for at, found in enumerate(map(self.entry, operation.keys)):
+            if found is not None:
+                left = seconds_left(found.expires, self._now)
+                operation.versions[at] = found.version
+                operation.ttls[at] = None if left is None else since + left
