@@ -62,7 +62,6 @@ MANY = [key[10 - MAX_REQUEST_BYTES // MAX_ARGUMENTS :] for key in LONG] * (MAX_A
 KEY, VALUE = LONG[0], bytes(MAX_VALUE_BYTES)
 TAGGED = [b"{t}" + key[3:] for key in LONG[:MAX_REQUEST_KEYS]]
 BIG = [b"big%d" % number for number in range(8)]
-SPREAD_BIG = [*BIG[:7], *[b"none"] * 249] * 3  # the answer grows to its limit
 JUNK = b"x" * MAX_ARGUMENT_BYTES
 # The first are slow to match, the others to compile.
 PATTERNS = [b"*" + b"?" * 510 + b"x*", b"*" + b"[0-9]" * 200 + b"x*", b"?*" * 512, b"[" * 1024]
@@ -100,14 +99,10 @@ COMMANDS: dict[bytes, Commands] = {
     b"GETEX": one_key(b"GETEX", b"EX", b"999"),
     b"MSET": [
         [b"MSET", *(word for key in LONG[:MAX_KEYS] for word in (key, bytes(5000)))],
-        [b"MSET", *(word for key in (BIG * 2)[:15] for word in (key, VALUE))],
-        [b"MSET", *MANY],
+        [b"MSET", *(word for key in BIG[:7] for word in (key, VALUE))],
     ],
-    b"MGET": [
-        [b"MGET", *keys]
-        for keys in (LONG, MANY, BIG, BIG * 2500, [b"json"] * 8, [b"k1"] * len(MANY), SPREAD_BIG)
-    ],
-    **each(b"EXISTS TOUCH DEL UNLINK", lambda name: [[name, *LONG], [name, *MANY]]),
+    b"MGET": [[b"MGET", *LONG], [b"MGET", *BIG], [b"MGET", *BIG * 2500], [b"MGET", *[b"json"] * 8]],
+    **each(b"EXISTS TOUCH DEL UNLINK", lambda name: [[name, *LONG]]),
     b"SCAN": [[b"SCAN", b"0", b"MATCH", pattern, b"COUNT", b"9999"] for pattern in PATTERNS],
     b"KEYS": [[b"KEYS", b"*"], [b"KEYS", b"0" * 9 + PATTERNS[0]]],
     b"EXEC": [
@@ -132,6 +127,14 @@ COMMANDS: dict[bytes, Commands] = {
     **each(b"TIME RESET READONLY READWRITE", lambda name: [[name]] * 20_000),
     **each(b"DBSIZE FLUSHDB FLUSHALL", lambda name: [[name]]),
 }
+# Those that fill a request or an answer are measured one by one.
+FULL: dict[bytes, Commands] = {
+    **each(b"MSET MGET EXISTS DEL", lambda name: [[name, *MANY]]),
+    b"MSET_values": [[b"MSET", *(word for key in (BIG * 2)[:15] for word in (key, VALUE))]],
+    b"MGET_values": [[b"MGET", *[*BIG[:7], *[b"none"] * 249] * 3]],
+    b"MGET_answers": [[b"MGET", *[b"k1"] * len(MANY)]],
+}
+COMMAND_FORMS = COMMANDS | {name + b"_full": commands for name, commands in FULL.items()}
 
 # --- requests of our own protocol: each is a list of fields with their bodies ---------------------
 
@@ -387,13 +390,13 @@ def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", TABLE, ids=bytes.decode)
+@pytest.mark.parametrize("name", COMMAND_FORMS, ids=bytes.decode)
 def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes) -> None:
-    commands, client = COMMANDS[name], Wire(node.cluster.redis_port())
+    commands, client = COMMAND_FORMS[name], Wire(node.cluster.redis_port())
     client.socket.settimeout(PATIENCE_S)
     with (
         closing(client.socket),
-        node.within_budget(name.decode(), "redis", TURN_S + COPY_S * (name == b"MGET")),
+        node.within_budget(name.decode(), "redis", TURN_S + COPY_S * name.startswith(b"MGET")),
         ThreadPoolExecutor() as pool,
     ):
         sent = pool.submit(client.socket.sendall, b"".join([resp(*words) for words in commands]))

@@ -323,7 +323,8 @@ def _tried(steps: Steps[T]) -> Steps[T | bytes]:
 def _parts_of(command: Command, request: Request, prefix: bytes) -> Iterator[_Part]:
     """A command whose keys no owner would take has none: run at this node, it says why."""
     keys, step = command.keys(request), command.step
-    if not keys or not 0 < min(map(len, keys)) <= max(map(len, keys)) <= MAX_KEY_BYTES:
+    sizes = set(map(len, keys))
+    if not keys or not 0 < min(sizes) <= max(sizes) <= MAX_KEY_BYTES:
         yield _Part(command, request)
     elif len(keys) == 1:
         yield _Part(command, request, prefix, (prefix + keys[0],))
@@ -331,7 +332,7 @@ def _parts_of(command: Command, request: Request, prefix: bytes) -> Iterator[_Pa
         wires = prefixed(prefix, keys[: MAX_REQUEST_KEYS + 1])
         is_one_slot = len(set(slots_of(wires))) == 1
         yield _Part(command, request, prefix, wires if is_one_slot else ())
-    elif (len(request) - 1) % step or max(map(len, request)) > MAX_VALUE_BYTES:
+    elif (len(request) - 1) % step or (step > 1 and max(map(len, request[2::2])) > MAX_VALUE_BYTES):
         yield _Part(command, request)
     else:
         for at in range(1, len(request), step):

@@ -94,7 +94,6 @@ class CommandQueue:
         self._unread: deque[bytes] = deque()  # the input after that
         self._unread_bytes = 0
         self._blocked: Request | None = None
-        self._blocked_bytes = 0  # once it has been counted
         self._running: deque[Run] = deque()
         self._running_bytes = 0  # their requests, and answers that wait for earlier ones
         self._started = 0  # since the output was taken
@@ -107,9 +106,7 @@ class CommandQueue:
         held = self._input_bytes + self._reader.held_bytes + self._running_bytes + client.held_bytes
         held += client.queued_bytes if client.queued else 0
         held += MAX_KEY_BYTES * len(client.watched)
-        if self._blocked and not self._blocked_bytes:
-            self._blocked_bytes = size_of(self._blocked)
-        return held + self._blocked_bytes + self._unread_bytes
+        return held + self._unread_bytes + (self._reader.last_bytes if self._blocked else 0)
 
     @property
     def wants_input(self) -> bool:
@@ -162,7 +159,7 @@ class CommandQueue:
             if self._started >= MAX_STARTED or self.output.is_full or not self._executor.has_time():
                 self.is_paused = True
                 return
-            self._blocked, self._blocked_bytes = None, 0
+            self._blocked = None
             self._start(command, request)
         self.is_paused = bool(self._unread) and not self.client.is_closing
 
@@ -210,7 +207,8 @@ class CommandQueue:
         self._output_finished()
         if self._running:  # it waits, or its answer does
             assert command is not None
-            run.keys, run.request_bytes = command.keys(request), size_of(request)
+            run.keys = command.keys(request) if len(request) <= SLICE_KEYS else ()  # else: alone
+            run.request_bytes = self._reader.last_bytes
             self._count_memory(run)
 
     def continue_run(self, run: Run) -> None:

@@ -32,7 +32,7 @@ from tiercluster.cluster.protocol.serialization import is_manifest, unseal
 
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, Time, integer, matcher, prefix_of, seconds
 from .changes import change
-from .long_work import LongAnswer, slices
+from .long_work import LongAnswer, check_all, slices
 from .resp import OK, CommandError, Simple
 from .server import unknown_subcommand, wrong_arity
 from .state import ClientState, CommandSteps, ServerState, Steps
@@ -44,7 +44,7 @@ SAME_S = 0.0005  # two expiries that differ by less are in the same millisecond
 
 
 def delete(client: ClientState, args: list[bytes]) -> CommandSteps:
-    check_keys(args)
+    yield from check_all(check_keys, args)
     count = 0
     for some in slices(map(len, args)):
         operation = DeleteOp(tuple(dict.fromkeys(prefixed(client.prefix, args[some]))))
@@ -54,7 +54,7 @@ def delete(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def exists(client: ClientState, args: list[bytes]) -> CommandSteps:
-    check_keys(args)
+    yield from check_all(check_keys, args)
     count = len(args)
     for some in slices(map(len, args)):
         operation = PeekOp(prefixed(client.prefix, args[some]))

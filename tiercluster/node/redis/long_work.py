@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import accumulate, islice
 
 from .resp import MAX_REQUEST_BYTES, Answer, CommandError, Encoded, encode_each, pieces_of
-from .state import ClientState
+from .state import ClientState, Steps
 
 SLICE_KEYS, SLICE_BYTES = 256, 2**20  # what a command works on before others may have their turn
+CHECKED_AT_ONCE = 16 * SLICE_KEYS  # arguments; even, so that pairs stay together
 MAX_ANSWER_BYTES = MAX_REQUEST_BYTES
 TOO_LARGE = f"ERR the answer would exceed {MAX_ANSWER_BYTES} bytes: ask for less at a time"
 PIECE_BYTES = 4096  # smaller pieces of an answer are joined: each costs memory, and time to send
@@ -23,6 +24,14 @@ def slices(sizes: Iterable[int]) -> Iterator[slice]:
         count = max(bisect_right(list(accumulate(some)), SLICE_BYTES), 1)
         yield slice(start, start + count)
         some, start = [*some[count:], *islice(later, count)], start + count
+
+
+def check_all(check: Callable[[list[bytes]], object], words: list[bytes]) -> Steps[None]:
+    """Check them part by part: a single pass over the most that a request may have fills a turn."""
+    for at in range(0, len(words), CHECKED_AT_ONCE):
+        if at:
+            yield None
+        check(words[at : at + CHECKED_AT_ONCE])
 
 
 class LongAnswer:

@@ -149,9 +149,18 @@ def size_of(request: Request) -> int:
 
 
 class RequestReader:
-    """The requests of one connection. The limits are low until it ``is_authenticated``."""
+    """The requests of one connection. The limits are low until it ``is_authenticated``.
+    ``last_bytes``: the memory that the newest one takes, known without a pass over its words."""
 
-    __slots__ = ("_kept", "_missing", "_needed", "_size", "_words", "is_authenticated")
+    __slots__ = (
+        "_kept",
+        "_missing",
+        "_needed",
+        "_size",
+        "_words",
+        "is_authenticated",
+        "last_bytes",
+    )
 
     def __init__(self, is_authenticated: bool = True) -> None:
         self._words: Request = []  # of the request that has begun
@@ -160,6 +169,7 @@ class RequestReader:
         self._kept = bytearray()  # the beginning of a header, a word or a line
         self._needed = 0  # how long that must be before it is worth parsing again
         self.is_authenticated = is_authenticated
+        self.last_bytes = 0
 
     @property
     def held_bytes(self) -> int:
@@ -181,6 +191,7 @@ class RequestReader:
             if self._missing:
                 at = self._read_words(data, at)
             if self._words and not self._missing:
+                self.last_bytes = self._size + ARGUMENT_BYTES * len(self._words)
                 request, self._words, self._size = self._words, [], 0
                 yield request
 
@@ -208,6 +219,7 @@ class RequestReader:
         if stop < 0:
             return self._keep(data, at, 0)
         self._words = _words_in(data[at:stop])
+        self._size = stop - at
         return stop + 1
 
     def _read_words(self, data: bytes, at: int) -> int:

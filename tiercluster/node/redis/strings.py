@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from decimal import Decimal, InvalidOperation
 from functools import partial
+from itertools import islice
 
 from tiercluster.cluster.client.session.operations import (
     GetOp,
@@ -28,7 +29,7 @@ from tiercluster.cluster.protocol.serialization import RAW
 
 from .arguments import SYNTAX, TIMES, SetOptions, integer, lifetime, options
 from .changes import change
-from .long_work import SLICE_BYTES, LongAnswer, slices
+from .long_work import SLICE_BYTES, LongAnswer, check_all, slices
 from .resp import OK, Answer, CommandError
 from .state import ClientState, CommandSteps, Steps
 from .values import (
@@ -83,7 +84,7 @@ def get(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def mget(client: ClientState, args: list[bytes]) -> CommandSteps:
-    check_keys(args)
+    yield from check_all(check_keys, args)
     if client.view is not None:  # a script needs the answer before it is encoded
         return (yield from _texts_in_view(client, args))
     with LongAnswer(client) as answer:
@@ -195,12 +196,11 @@ def _set(key: bytes, value: bytes, ttl: float | None) -> CommandSteps:
 def mset(client: ClientState, args: list[bytes]) -> CommandSteps:
     if len(args) % 2:
         raise CommandError("ERR wrong number of arguments for 'mset' command")
-    keys, values = args[::2], args[1::2]
-    check_keys(keys)
-    flags_for(max(values, key=len))  # nothing is stored if one is too large
+    yield from check_all(_check_pairs, args)  # nothing is stored if one is invalid
     is_stored = True
-    for some in slices(map(len, values)):
-        pairs = dict(zip(prefixed(client.prefix, keys[some]), values[some], strict=True))
+    for some in slices(map(len, islice(args, 1, None, 2))):
+        words = args[2 * some.start : 2 * some.stop]
+        pairs = dict(zip(prefixed(client.prefix, words[::2]), words[1::2], strict=True))
         datas = tuple(pairs.values())
         operation = StoreOp(Mode.SET, tuple(pairs), datas, flags_for_all(datas), None)
         yield operation
@@ -208,6 +208,11 @@ def mset(client: ClientState, args: list[bytes]) -> CommandSteps:
     if not is_stored:
         raise CommandError(NOT_STORED)
     return OK
+
+
+def _check_pairs(words: list[bytes]) -> None:
+    check_keys(words[::2])
+    flags_for(max(words[1::2], key=len))
 
 
 def setnx(client: ClientState, args: list[bytes]) -> CommandSteps:

@@ -88,7 +88,7 @@ def test_an_answer_that_waits_for_an_earlier_one_is_counted(world: RedisWorld) -
 
 def test_nothing_is_changed_if_a_late_key_is_invalid(world: RedisWorld) -> None:
     for command in ("DEL", "MSET"):
-        assert "a key is" in str(world.play(f"{command} {' '.join(KEYS)} {'k' * 1025} v"))
+        assert "a key is" in str(world.play(f"{command} {' '.join(KEYS * 4)} {'k' * 1025} v"))
     assert world.play("GET k0") == "v"
 
 
