@@ -133,10 +133,12 @@ class Purge:
     def clear(self, prefix: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
         """Delete the entries with this prefix in these slots, up to this version, at once."""
         mark = Mark(prefix, bytearray(SLOTS), version)
+        index, words = self._store.packed.index, words_of(prefix)
+        is_whole = prefix == mark.namespace
         for slot in slots:
             mark.slots[slot] = 1
-            if prefix == mark.namespace:
-                mark.cut += self._store.packed.index.cut(slot, words_of(prefix))
+            if is_whole and slot in index.parts:
+                mark.cut += index.cut(slot, words)
         self._store.clears.add(mark)
         self._begin(now)
         return mark
