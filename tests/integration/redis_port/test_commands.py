@@ -180,6 +180,9 @@ def test_no_read_invalidates_a_tracked_key_until_it_changes(wire: Wire, ours: Cl
     assert wire.ask("PING") == b"PONG"
     wire.ask("FLUSHDB")
     assert wire.receive() == [b"invalidate", [b"k"]]
+    wire.ask("GET k")
+    wire.ask("CLIENT TRACKING OFF")
+    assert [wire.ask("SET k v"), wire.ask("PING")] == [b"OK", b"PONG"]
 
 
 def test_memory_usage_is_the_size_of_key_and_value(client: redis.Redis, ours: Client) -> None:

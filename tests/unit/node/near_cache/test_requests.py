@@ -10,6 +10,7 @@ import pytest
 from tests.unit.node.core_world import ALONE, WITH_N2, CoreWorld
 from tests.unit.node.shard_world import CLIENT, key
 from tiercluster.cluster.protocol.messages import (
+    LEFT_OUT,
     MISS,
     Delete,
     DeletePrefix,
@@ -59,8 +60,8 @@ class NearWorld(CoreWorld):
         assert isinstance(grant, NearGrant)
         return grant
 
-    def watch(self, *names: str, version: int | None = None) -> Reply:
-        fields = WatchGet(tuple(map(key, names)), NEAR)
+    def watch(self, *names: str, version: int | None = None, is_peek: bool = False) -> Reply:
+        fields = WatchGet(tuple(map(key, names)), NEAR, is_peek)
         version = self.map.version if version is None else version
         request = Request(Kind.WATCH_GET, 5, version, 0, CLIENT, False, fields)
         self.step(Requested(b"reader", request))
@@ -151,6 +152,24 @@ def test_a_key_that_was_not_found_is_not_recalled() -> None:
     world.watch("k")
     world.store("k", b"1")
     assert world.news() == []
+
+
+def test_a_peek_has_no_values_and_watches_absent_keys_too() -> None:
+    world = NearWorld(ALONE, peers=())
+    world.store("k", b"12", ttl=30.0)
+    reply = world.watch("k", "absent", is_peek=True)
+    assert isinstance(reply.fields, Watched)
+    assert (reply.fields.sizes, reply.fields.ttls, reply.body) == ((0, MISS), (30.0, None), b"")
+    world.store("absent", b"1")
+    assert [told.keys for told in world.news()] == [(key("absent"),)]
+
+
+def test_a_peek_does_not_call_a_key_absent_in_an_incomplete_slot() -> None:
+    world = NearWorld(ALONE, peers=())
+    world.core.engine.store.completeness.incomplete.add(slot_of(key("k")))
+    watched = world.watch("k", is_peek=True).fields
+    assert isinstance(watched, Watched)
+    assert watched.sizes == (LEFT_OUT,)
 
 
 def test_a_refused_read_is_not_watched() -> None:
