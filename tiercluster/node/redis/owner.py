@@ -10,6 +10,7 @@ Entries are looked at only when a command needs them: a plain SET does not wait 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Generator, Sequence
 from functools import partial
 
@@ -73,6 +74,10 @@ class Transactions:
             settings.id, lambda: self._ran_at + wall.offset_s, settings=settings
         )
         self._ran_at, self._work_us = 0.0, 0  # the step of the last run, and the work in it
+
+    def count_in(self, counters: Counter[str]) -> None:
+        """Count the unknown commands of scripts with those of the node's Redis port."""
+        self._server.counters = counters
 
     def handle(
         self, request: Request, slots: Sequence[int], origin: Origin, now: float

@@ -91,6 +91,7 @@ class ShardCore:
         self._sender = engine.sender
         self._gate = gate = Gate(view, ownership, lease, settings.on_quorum_loss)
         self.reports = StatusReports(settings, token, view, now)
+        engine.transactions.count_in(self.reports.counters)
         self._replies = replies = Replies(view, outbox)
         self._subscribers = Subscribers(view, replies)
         self._heartbeats = Heartbeats(
