@@ -35,6 +35,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "policies": (str(TRACES),),
     "raft_commit": ("--commits", "20", "--failovers", "1"),
     "returning_node": ("--node", "10MB"),
+    "scripts": (),
     "shards": ("--rounds", "1", "--requests", "200"),
     "sick_stores": ("--only", "our log", "eio"),
     "size_shifts": ("small-large", "--hot", "8", "--warm", "4", "--settle", "1"),

@@ -65,6 +65,7 @@ BIG = [b"big%d" % number for number in range(8)]
 JUNK = b"x" * MAX_ARGUMENT_BYTES
 # The first are slow to match, the others to compile.
 PATTERNS = [b"*" + b"?" * 510 + b"x*", b"*" + b"[0-9]" * 200 + b"x*", b"?*" * 512, b"[" * 1024]
+SLOW_TO_COMPILE = [b"return {%d," % number + b"function()end," * 1150 + b"}" for number in range(5)]
 
 # --- Redis commands: each is a list of commands, sent at once ------------------------------------
 
@@ -81,6 +82,16 @@ def options(name: bytes, *words: bytes) -> Commands:
 
 def batch(*commands: list[bytes]) -> Commands:
     return [[b"MULTI"], *commands, [b"EXEC"]]
+
+
+def scripts(name: bytes) -> Commands:
+    return [
+        *[[name, b"while true do end", b"1", KEY]] * 20,
+        *[[name, source, b"1", KEY] for source in SLOW_TO_COMPILE],
+        [name, b"return ARGV[1]", b"%d" % len(TAGGED), *TAGGED, VALUE],
+        [name, b"return 1", b"%d" % len(MANY[2:]), *MANY[2:]],
+        [name, JUNK, b"0"],
+    ]
 
 
 def each(names: bytes, form: Callable[[bytes], Commands]) -> dict[bytes, Commands]:
@@ -112,6 +123,14 @@ COMMANDS: dict[bytes, Commands] = {
         *batch(*[[b"INCR", b"n%d" % number] for number in range(100_000)]),
         *batch(*[[b"GET", BIG[0]]] * 100),
         *batch(*[[b"APPEND", BIG[0], b""]] * 100),
+    ],
+    **each(b"EVAL EVAL_RO", scripts),
+    **each(
+        b"EVALSHA EVALSHA_RO", lambda name: [[name, JUNK, b"0"], [name, b"0" * 40, b"0", *MANY]]
+    ),
+    b"SCRIPT": [
+        *[[b"SCRIPT", b"LOAD", source] for source in (*SLOW_TO_COMPILE, JUNK)],
+        [b"SCRIPT", b"EXISTS", *[b"0" * 40] * MAX_OPTIONS],
     ],
     b"WATCH": [[b"WATCH", *TAGGED], [b"WATCH", *LONG]],
     b"UNWATCH": [[b"WATCH", *TAGGED], [b"UNWATCH"]],

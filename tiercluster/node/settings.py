@@ -126,6 +126,7 @@ class NodeSettings:
     zone: str = ""  # the rack or availability zone of that machine; empty: not known
     weight: float = 1.0
     allow_faults: bool = False
+    scripts: bool = True  # run the Lua scripts of Redis clients
     insecure: bool = False  # allow non-loopback addresses without keys
     keys: Path | None = None  # directory made by `tiercluster keygen`
     on_quorum_loss: str = "serve"

@@ -213,6 +213,94 @@ SET m 1e300 -> OK
 INCRBYFLOAT m -1e300 -> '0'
 GETEX m PXAT 1 -> '0'
 SETRANGE m 999999999 "" -> 0
+EVAL "return {KEYS[1], KEYS[2], ARGV[1], #ARGV}" 2 {s}a {s}b x -> ['{s}a', '{s}b', 'x', 1]
+EVAL "return {1, 2.9, -2.9, 'a', true, false, {{}}, nil, 3}" 0 -> [1, 2, -2, 'a', 1, None, [[]]]
+EVAL "return" 0 -> None
+EVAL "return 2^53" 0 -> 9007199254740992
+EVAL "return redis.call('set', KEYS[1], 5, 'px', 100000)" 1 s -> OK
+EVAL "return redis.call('set', KEYS[1], 6, 'nx') == false" 1 s -> 1
+EVAL "return redis.call('set', KEYS[1], 6, 'xx', 'keepttl').ok" 1 s -> 'OK'
+EVAL "return {redis.call('incrby', KEYS[1], 1e15), redis.call('ttl', KEYS[1])}" 1 s -> \
+[1000000000000006, 100]
+EVAL "return redis.call('mget', unpack(KEYS))" 2 {s}a s -> [None, '1000000000000006']
+EVAL "redis.call('set', KEYS[1], 0.1) return redis.call('get', KEYS[1])" 1 s -> \
+'0.10000000000000001'
+EVAL "return redis.pcall('incr', KEYS[1])" 1 s -> (ERR value is not an integer or out of range)
+EVAL "return redis.pcall('incr', KEYS[1]).err" 1 s -> 'ERR value is not an integer or out of range'
+EVAL "return {pcall(redis.call, 'incr', KEYS[1])}" 1 s -> [None, 'ERR value is not an integer or \
+out of range']
+EVAL "return redis.call('incr', KEYS[1])" 1 s -> (ERR value is not an integer or out of range \
+script: 2bab3b661081db58bd2341920e0ba7cf5dc77b25, on @user_script:1.)
+EVAL "redis.call('del', KEYS[1]) return redis.error_reply('NO thanks')" 1 s -> (NO thanks)
+EXISTS s -> 0
+EVAL "redis.setresp(3) return redis.call('get', KEYS[1]) == nil" 1 s -> 1
+EVAL "return {redis.call('ping'), redis.call('echo', 7), #redis.call('time')}" 0 -> ['PONG', '7', 2]
+EVAL "return redis.call()" 0 -> (ERR Please specify at least one argument for this redis lib call \
+script: 0a907e1429221a4d85516cab7fd219a82a9439d8, on @user_script:1.)
+EVAL "return redis.pcall('get', {})" 0 -> (ERR Lua redis lib command arguments must be strings or \
+integers)
+EVAL "return redis.error_reply('plain')" 0 -> (ERR plain)
+EVAL "return redis.error_reply()" 0 -> (ERR wrong number or type of arguments)
+EVAL "return redis.status_reply('FINE')" 0 -> FINE
+EVAL "return redis.sha1hex('')" 0 -> 'da39a3ee5e6b4b0d3255bfef95601890afd80709'
+EVAL "redis.log(redis.LOG_DEBUG, 'x') return redis.replicate_commands()" 0 -> 1
+EVAL "redis.setresp(4)" 0 -> (ERR RESP version must be 2 or 3. script: \
+68e72e4d8a428b9f599dce492315f2455a425a82, on @user_script:1.)
+EVAL "error('boom')" 0 -> (ERR user_script:1: boom script: \
+82903a0434f1503e152f89c03c9acd881a0e8150, on @user_script:1.)
+EVAL "error({err = 'MY own'})" 0 -> (MY own script: d9985da68482da8fa8612170a35e52c2402bcd19, on \
+@user_script:1.)
+EVAL "local t = {} return t.a.b" 0 -> (ERR user_script:1: attempt to index field 'a' (a nil \
+value) script: 42326c67aad50f3282f524d2107872e4a105501a, on @user_script:1.)
+EVAL "return 1 < '2'" 0 -> (ERR user_script:1: attempt to compare number with string script: \
+be147ad3dd95fcccaaf9bc5db5472274d14aa511, on @user_script:1.)
+EVAL "return nothing" 0 -> (ERR user_script:1: Script attempted to access nonexistent global \
+variable 'nothing' script: e155794c2cea354dcea668762f18501f7cbc7689, on @user_script:1.)
+EVAL "x = 1" 0 -> (ERR user_script:1: Attempt to modify a readonly table script: \
+34bce5f775de97f557a34088509c8bfe1ea17e52, on @user_script:1.)
+EVAL "redis.call = nil" 0 -> (ERR user_script:1: Attempt to modify a readonly table script: \
+2786c35ed73d3860851cf52e0b5dfbbc0bdb4803, on @user_script:1.)
+EVAL "return (" 0 -> (ERR Error compiling script (new function): user_script:1: unexpected symbol \
+near '<eof>')
+EVAL "return string.rep()" 0 -> (ERR user_script:1: bad argument #1 to 'rep' (string expected, \
+got no value) script: 312a592c4be4cbcb6748209b815c8eb090f3ca71, on @user_script:1.)
+EVAL "return {xpcall(error, function() return 'handled' end)}" 0 -> [None, 'handled']
+EVAL "return {('%5.1f %s'):format(2, 'a'), ('abc'):upper():sub(-2), ('a.b'):find('.', 1, true)}" \
+0 -> ['  2.0 a', 'BC', 2, 2]
+EVAL "local t = {3, 1} table.insert(t, 1, 2) table.sort(t) return table.concat(t, '-')" 0 -> '1-2-3'
+EVAL "return {math.floor(2.5), math.max(1, '7'), tonumber('ff', 16), select('#', 1, nil)}" 0 -> \
+[2, 7, 255, 2]
+EVAL "local n = 0 for i = 1, 1000 do n = n + i % 3 end return tostring(n / 8)" 0 -> '125'
+EVAL "return 1" 2 s -> (ERR Number of keys can't be greater than number of args)
+EVAL "return 1" -1 -> (ERR Number of keys can't be negative)
+EVAL "return 1" x -> (ERR value is not an integer or out of range)
+EVAL "return 1" -> (ERR wrong number of arguments for 'eval' command)
+EVAL_RO "return redis.call('get', KEYS[1])" 1 s -> None
+EVAL_RO "return redis.pcall('del', KEYS[1])" 1 s -> (ERR Write commands are not allowed from \
+read-only scripts.)
+SCRIPT FLUSH -> OK
+EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0 -> (NOSCRIPT No matching script. Please use \
+EVAL.)
+SCRIPT LOAD "return 1" -> 'e0e1f9fabfc9d4800c877a703b823ac0578ff8db'
+SCRIPT EXISTS e0e1f9fabfc9d4800c877a703b823ac0578ff8db none -> [1, 0]
+EVALSHA E0E1F9FABFC9D4800C877A703B823AC0578FF8DB 0 -> 1
+EVALSHA_RO e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 s -> 1
+SCRIPT FLUSH ASYNC -> OK
+SCRIPT EXISTS e0e1f9fabfc9d4800c877a703b823ac0578ff8db -> [0]
+MULTI -> OK
+SCRIPT LOAD "return 1" -> QUEUED
+EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 1 s -> QUEUED
+EVALSHA 0000000000000000000000000000000000000000 1 s -> QUEUED
+SET s 1 -> QUEUED
+EVAL "return redis.call('incr', KEYS[1])" 1 s -> QUEUED
+EVAL "return 2" 0 -> QUEUED
+EXEC -> ['e0e1f9fabfc9d4800c877a703b823ac0578ff8db', 1, (NOSCRIPT No matching script. Please use \
+EVAL.), 'OK', 2, 2]
+SCRIPT FLUSH NOW -> (ERR SCRIPT FLUSH only support SYNC|ASYNC option)
+SCRIPT LOAD -> (ERR wrong number of arguments for 'script|load' command)
+SCRIPT KILL -> (NOTBUSY No scripts in execution right now.)
+SCRIPT FOO -> (ERR unknown subcommand 'FOO'. Try SCRIPT HELP.)
+COMMAND GETKEYS EVAL x 2 a b c -> ['a', 'b']
 SCAN x -> (ERR invalid cursor)
 FLUSHDB -> OK
 DBSIZE -> 0
@@ -286,6 +374,28 @@ LINES: list[tuple[bytes, bytes | str]] = [
     (rb"ECHO 'a\\'", UNBALANCED),
 ]
 
+# A script, and its result in RESP2 and in RESP3, with | for the end of a line.
+RESULTS = [
+    ("return {true, false}", "*2|:1|$-1|", "*2|:1|_|"),
+    ("redis.setresp(3) return {true, false}", "*2|:1|:0|", "*2|#t|#f|"),
+    ("return {double = 1.5}", "$3|1.5|", ",1.5|"),
+    ("return {map = {a = 1}}", "*2|$1|a|:1|", "%1|$1|a|:1|"),
+    ("return {set = {a = true}}", "*1|$1|a|", "~1|$1|a|"),
+    ("return {big_number = '123'}", "$3|123|", "(123|"),
+    ("return {verbatim_string = {format = 'txt', string = 'hi'}}", "$2|hi|", "=6|txt:hi|"),
+    ("return {ok = 'a\\r\\n+b'}", *["+a  +b|"] * 2),
+    ("return type", "$-1|", "_|"),
+    ("#!lua flags=allow-oom\nreturn 1", ":1|", ":1|"),
+    (
+        "#!lua flags=no-writes\nreturn redis.pcall('del', 'k')",
+        *["-ERR Write commands are not allowed from read-only scripts.|"] * 2,
+    ),
+    ("#!lua", *["-ERR Invalid script shebang|"] * 2),
+    ("#!js\n", *["-ERR Unexpected engine in script shebang: #!js|"] * 2),
+    ("#!lua x\n", *["-ERR Unknown lua shebang option: x|"] * 2),
+    ("#!lua flags=x\n", *["-ERR Unexpected flag in script shebang: x|"] * 2),
+]
+
 
 def examples() -> list[tuple[str, str]]:
     lines = EXAMPLES.strip().splitlines()
@@ -352,4 +462,18 @@ def _play_lines(port: int) -> list[tuple[str, str, str]]:
             answer = wire.receive()
         if (answer if isinstance(answer, bytes) else str(answer)) != wanted:
             wrong.append((repr(line), repr(wanted), repr(answer)))
+    return wrong
+
+
+def play_results(port: int) -> list[tuple[str, str, str]]:
+    """The RESULTS that differ."""
+    wire, wrong = Wire(port), []
+    with wire.socket:
+        for protocol in (2, 3):
+            wire.ask(f"HELLO {protocol}")
+            for script, *wanted in RESULTS:
+                wire.send(b"EVAL", script.encode(), b"1", b"k")
+                said = wire.socket.recv(65536).decode().replace("\r\n", "|")
+                if said != wanted[protocol - 2]:
+                    wrong.append((script, wanted[protocol - 2], said))
     return wrong

@@ -23,7 +23,7 @@ from tests.harness.ports import free_ports
 from tests.harness.redis_cluster import RedisClusterUnderTest
 from tiercluster import Client
 
-from .examples import Wire, play
+from .examples import Wire, play, play_results
 
 
 @pytest.fixture(scope="module")
@@ -54,6 +54,7 @@ def ours(cluster: RedisClusterUnderTest) -> Iterator[Client]:
 
 def test_commands_are_answered_as_by_redis(cluster: RedisClusterUnderTest, wire: Wire) -> None:
     assert play(cluster.redis_port()) == []
+    assert play_results(cluster.redis_port()) == []
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="Redis is not installed")
@@ -64,9 +65,16 @@ def test_redis_gives_the_same_answers(tmp_path: Path) -> None:
     try:
         wait_until(lambda: _accepts(port), "Redis serves")
         assert play(port) == []
+        assert play_results(port) == []
     finally:
         server.kill()
         server.wait()
+
+
+def test_the_largest_value_passes_through_a_script(client: redis.Redis) -> None:
+    add = "return redis.call('exists',KEYS[1])<1 and redis.call('setex',KEYS[1],ARGV[2],ARGV[1])"
+    assert client.eval(add, 1, "k", bytes(2**23), 60) == b"OK"
+    assert client.eval("return redis.call('get', KEYS[1])", 1, "k") == bytes(2**23)
 
 
 def _accepts(port: int) -> bool:

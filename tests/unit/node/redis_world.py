@@ -62,8 +62,9 @@ class RedisWorld:
         self.queue.continue_run(run)
         self._read()
 
-    def send(self, command: str) -> None:
-        self._unread.append(encode(command.encode().split()))
+    def send(self, command: str | list[str]) -> None:
+        words = command.split() if isinstance(command, str) else command
+        self._unread.append(encode([word.encode() for word in words]))
         self._read()
 
     def resume(self) -> None:
@@ -85,14 +86,14 @@ class RedisWorld:
         assert not reader.has_data()
         return found
 
-    def play(self, command: str) -> object:
+    def play(self, command: str | list[str]) -> object:
         self.send(command)
         while self.deferred and self.steps_left == math.inf:
             self.queue.continue_run(self.deferred.pop(0))
         (answer,) = self.answers()
         return answer
 
-    def batch(self, *commands: str) -> object:
+    def batch(self, *commands: str | list[str]) -> object:
         """The answer to EXEC."""
         for command in ("MULTI", *commands):
             self.play(command)

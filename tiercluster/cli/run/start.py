@@ -119,6 +119,9 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--allow-faults", is_flag=True, default=None, help="Allow `fault inject` and `gameday`."
 )
+@click.option(
+    "--scripts/--no-scripts", default=None, help="Run Lua scripts of Redis clients. [default: on]"
+)
 @click.option("--until-eof", is_flag=True, help="Stop when standard input ends.")
 @click.pass_context
 def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: Any) -> None:

@@ -20,6 +20,7 @@ MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 # The wire prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.
 DATABASE_MARK = b"redis-db"
 DATABASES = tuple(wire_key(DATABASE_MARK + b"%d" % n if n else b"", b"") for n in range(16))
+SCRIPTS = wire_key(b"redis-scripts", b"")  # of the sources from SCRIPT LOAD, by their digests
 
 
 def encode_key(key: Key) -> bytes:

@@ -236,14 +236,15 @@ def _all_pages(
 
 
 def flushdb(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return _flush(client.server, args, (client.prefix,))
+    return flush(client.server, args, (client.prefix,))
 
 
 def flushall(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return _flush(client.server, args, DATABASES)
+    return flush(client.server, args, DATABASES)
 
 
-def _flush(server: ServerState, args: list[bytes], prefixes: Sequence[bytes]) -> CommandSteps:
+def flush(server: ServerState, args: list[bytes], prefixes: Sequence[bytes]) -> CommandSteps:
+    """Delete the keys with these wire prefixes, in the whole cluster."""
     if [word.upper() for word in args] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
     router = server.router

@@ -208,6 +208,8 @@ def _answer(client: ClientState, view: View, request: list[bytes], is_in_script:
         raise CommandError(
             f"ERR '{command.name}' is not allowed in a script, which may use only its keys"
         )
+    if not view.may_write and "write" in command.flags:
+        raise CommandError("ERR Write commands are not allowed from read-only scripts.")
     outcome = command.run(client, request[1:])
     if not isinstance(outcome, Generator):
         return outcome

@@ -15,7 +15,9 @@ from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TierMap
 
+from .lua_compiler import ScriptCache
 from .resp import Answer
+from .values import integer_in
 
 if TYPE_CHECKING:
     from .view import View
@@ -58,6 +60,9 @@ class Command:
         """The keys in a request; none if the command has none."""
         if not self.first:
             return []
+        if "movablekeys" in self.flags:  # their number precedes them
+            count = integer_in(request[self.first - 1]) if len(request) > self.first else None
+            return request[self.first : self.first + max(count or 0, 0)]
         return request[self.first : len(request) if self.last < 0 else self.last + 1 : self.step]
 
 
@@ -82,6 +87,7 @@ class ServerState:
     process: Callable[[], Process] = Process
     counters: Counter[str] = field(default_factory=Counter)  # the node's
     usages: dict[str, NodeUsage] = field(default_factory=dict)  # by member, the oldest first
+    scripts: ScriptCache = field(default_factory=ScriptCache)
     most_clients: int = 0
     connections: int = 0  # accepted so far
     clients: dict[int, ClientState] = field(default_factory=dict)

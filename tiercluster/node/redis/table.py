@@ -10,7 +10,7 @@ from typing import TypeAlias
 
 from tiercluster.node.unknown_commands import counter_for
 
-from . import batches, info, keys, server, strings
+from . import batches, info, keys, scripts, server, strings
 from .resp import Answer, CommandError, Simple
 from .state import ClientState, Command, CommandSteps
 
@@ -92,6 +92,14 @@ _keyless("discard", 1, batches.discard, "at_once")
 _COMMANDS.append(Command("watch", -2, batches.watch, ("noscript", "fast", "at_once"), 1, -1, 1))
 _keyless("unwatch", 1, batches.unwatch)
 
+for _name in ("eval", "evalsha", "eval_ro", "evalsha_ro"):
+    _eval = scripts.Eval(is_by_sha="sha" in _name, is_read_only="_ro" in _name)
+    _flags = ("readonly" if _eval.is_read_only else "write", "noscript", "movablekeys")
+    _COMMANDS.append(Command(_name, -3, _eval.run, _flags, 3, -1, 1, _eval.for_owner))
+_COMMANDS.append(
+    Command("script", -2, scripts.script_, ("noscript",), for_owner=scripts.load_early)
+)
+
 _keyless("auth", -2, server.auth, "no_auth")
 _keyless("hello", -1, server.hello, "no_auth")
 _keyless("quit", -1, server.quit_, "no_auth", "at_once")
@@ -135,8 +143,21 @@ def _command(client: ClientState, args: list[bytes]) -> Answer:
 
 def _described(command: Command) -> Answer:
     flags = [Simple(flag.encode()) for flag in command.flags if flag != "at_once"]
+    if "movablekeys" in command.flags:
+        return [command.name.encode(), command.arity, flags, 0, 0, 0, [], [], [_spec(command)], []]
     places = (command.first, command.last, command.step)
     return [command.name.encode(), command.arity, flags, *places, [], [], [], []]
+
+
+def _spec(command: Command) -> Answer:
+    """The key specification of Redis 7 for keys that follow their number."""
+    access = (b"RW", b"access", b"update") if "write" in command.flags else (b"RO", b"access")
+    counted = {b"keynumidx": 0, b"firstkey": 1, b"keystep": 1}
+    return {
+        b"flags": [*map(Simple, access)],
+        b"begin_search": {b"type": b"index", b"spec": {b"index": command.first - 1}},
+        b"find_keys": {b"type": b"keynum", b"spec": counted},
+    }
 
 
 _keyless("command", -1, _command)

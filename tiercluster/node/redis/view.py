@@ -6,7 +6,8 @@ keeps what they change to itself until `owner.Transactions` commits all of it. T
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import contextmanager
 from math import inf
 from typing import NoReturn, Protocol
 
@@ -32,6 +33,7 @@ from .values import bare_key, flags_for, text_of
 # outcome does not depend on how busy the host is.
 MAX_WORK_US = 40_000
 BYTES_PER_US = 4000  # of values that are read, written or answered
+BUILT_BYTES_PER_US = 1000  # of values that a command puts together, in memory that is new
 DECODED_BYTES_PER_US = 400  # of values that `Client` has serialized
 TOO_MUCH = (
     "ERR too much work for one atomic step, so nothing was changed: "
@@ -72,6 +74,7 @@ class View:
         self.stored: dict[bytes, Found | None] = {}
         self.changes: dict[bytes, Found | None] = {}
         self.read_keys: set[bytes] = set()
+        self.may_write = True
         self.work_left_us = MAX_WORK_US
         self._abandoned: Abandoned | None = None
 
@@ -88,24 +91,29 @@ class View:
         self._abandoned, self.work_left_us = self._abandoned or why, -1
         raise self._abandoned
 
-    def run_script(self, script: Callable[[Call], Answer]) -> Answer:
-        """The answer of a script. If it raises CommandError, its changes are undone."""
-        before = self.changes.copy()
-        self.spend(len(before) // 50)
+    @contextmanager
+    def confined(self, keys: Iterable[bytes], may_write: bool) -> Iterator[Call]:
+        """For a script, which may use only these wire keys. If it raises CommandError, its changes
+        are undone."""
+        all_keys, before = self._keys, self.changes.copy()
+        self._keys, self.may_write = {key for key in keys if key in all_keys}, may_write
         try:
-            return script(self._call)
+            self.spend(len(before) // 50 + len(self._keys))
+            yield self._call
         except CommandError:
             self.changes = before
             raise
+        finally:
+            self._keys, self.may_write = all_keys, True
 
     # --- entries ----------------------------------------------------------------------------------
 
     def entry(self, key: bytes) -> Found | None:
         """The key's entry after the changes so far; CommandError if the key was not declared."""
+        self._check_declared(key)
         if key in self.changes:
             return self.changes[key]
         if key not in self.stored:
-            self._check_declared(key)
             try:
                 self.stored[key] = self._find(key)
             except Abandoned as why:
@@ -136,6 +144,7 @@ class View:
     def rewrite(self, key: bytes, value: bytes) -> None:
         """`write`, but the key keeps its expiry."""
         found = self.entry(key)
+        self.spend(len(value) // BUILT_BYTES_PER_US)
         self.write(key, value, NEVER if found is None else found.expires)
 
     def retime(self, key: bytes, expires: float) -> bool:

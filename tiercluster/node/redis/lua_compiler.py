@@ -1,0 +1,280 @@
+"""Compiles a script, and makes it pay before each instruction that can take long.
+
+Counting instructions does not limit time. One `a < b` of two long strings takes 50 ms, and so does
+a loop of a few thousand lookups in a table whose keys collide. So such instructions get a *toll*
+in front of them: an assignment of the operand to a global that no script can name.
+
+    LT 0 a b     ->     SETGLOBAL a "2";  SETGLOBAL b "2";  LT 0 a b
+
+The globals' `__newindex` in lua_sandbox.lua charges it. The format of bytecode is that of Lua 5.1
+(ldump.c, lopcodes.h), and Lua verifies the result when it loads it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import struct
+from collections import OrderedDict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import accumulate
+
+from lupa.lua51 import LuaRuntime
+
+from .resp import CommandError
+
+# Lua's compiler takes quadratic time for some programs. At this size none can have the SETLIST
+# that is followed by a number in place of an instruction, either.
+MAX_SCRIPT_BYTES = 16 * 1024
+# Lua 5.1 writes beyond its stack if a function with `...` lacks many arguments (CVE-2014-5461).
+MAX_PARAMETERS_BEFORE_DOTS = 2
+MAX_CACHED_BYTES = 16 * 2**20  # of sources and bytecode
+SHA_BYTES = 40
+_ENTRY_BYTES = 500
+_START_US, _BYTE_US = 200, 1.5
+
+_FLAGS = {b"no-writes", b"allow-oom", b"allow-stale", b"no-cluster", b"allow-cross-slot-keys"}
+# The collector may free what the parser still uses (CVE-2025-49844).
+_COMPILE = b"""
+collectgarbage("stop")
+local chunk, why = loadstring(...)
+return chunk and string.dump(chunk), why
+"""
+
+
+@dataclass(frozen=True, slots=True)
+class Script:
+    """``sha``: 40 hexadecimal digits. ``may_write``: what its shebang says; None without one."""
+
+    source: bytes
+    sha: bytes
+    code: bytes
+    may_write: bool | None
+
+    @property
+    def size_bytes(self) -> int:
+        return _ENTRY_BYTES + len(self.source) + len(self.code)
+
+
+class ScriptCache:
+    """The scripts that were used last, up to MAX_CACHED_BYTES."""
+
+    def __init__(self) -> None:
+        self._by_sha: OrderedDict[bytes, Script] = OrderedDict()
+        self.size_bytes = 0
+
+    def with_sha(self, sha: bytes) -> Script | None:
+        if sha in self._by_sha:
+            self._by_sha.move_to_end(sha)
+        return self._by_sha.get(sha)
+
+    def with_source(self, source: bytes) -> Script | None:
+        script = self.with_sha(sha1_of(source)) if len(source) <= MAX_SCRIPT_BYTES else None
+        return script if script and script.source == source else None  # SHA-1 has collisions
+
+    def compile(self, source: bytes) -> Script:
+        """`compile_script`, and keep the result."""
+        script = compile_script(source)
+        if self._by_sha.setdefault(script.sha, script) is script:
+            self.size_bytes += script.size_bytes
+        while self.size_bytes > MAX_CACHED_BYTES:
+            self.size_bytes -= self._by_sha.popitem(last=False)[1].size_bytes
+        return script
+
+    def clear(self) -> None:
+        self._by_sha.clear()
+        self.size_bytes = 0
+
+
+def sha1_of(data: bytes) -> bytes:
+    return hashlib.sha1(data, usedforsecurity=False).hexdigest().encode()
+
+
+def compile_us(source: bytes) -> int:
+    """The most that `compile_script` takes, in estimated microseconds."""
+    return _START_US + int(_BYTE_US * min(len(source), MAX_SCRIPT_BYTES))
+
+
+def compile_script(source: bytes) -> Script:
+    """CommandError if it is too long, or no Lua."""
+    if len(source) > MAX_SCRIPT_BYTES:
+        raise CommandError(
+            f"ERR a script is at most {MAX_SCRIPT_BYTES} bytes long, this one is {len(source)}: "
+            "pass data in ARGV"
+        )
+    may_write = _shebang(source)
+    # Lua takes what begins with an escape character for bytecode.
+    text = (b" " if may_write is None else b"--") + source
+    dump = _Dump(bytecode(text, b"@user_script"))
+    code = b"".join([dump.take(_HEADER_BYTES), *_function(dump)])
+    return Script(source, sha1_of(source), code, may_write)
+
+
+def bytecode(text: bytes, name: bytes) -> bytes:
+    """What Lua makes of a text, without tolls; CommandError if it is no Lua."""
+    code: bytes | None
+    code, why = LuaRuntime(encoding=None).execute(_COMPILE, text, name)
+    if code is None:
+        raise _not_compiled(why.decode(errors="replace"))
+    return code
+
+
+def _not_compiled(why: str) -> CommandError:
+    return CommandError(f"ERR Error compiling script (new function): {why}")
+
+
+def _shebang(source: bytes) -> bool | None:
+    """Whether the line `#!lua flags=...` allows writes; None if there is none."""
+    if not source.startswith(b"#!"):
+        return None
+    line, end, _ = source.partition(b"\n")
+    if not end:
+        raise CommandError("ERR Invalid script shebang")
+    engine, *options = line.split()
+    if engine != b"#!lua":
+        raise _bad_shebang("Unexpected engine in script shebang", engine)
+    flags: list[bytes] = []
+    for option in options:
+        if not option.startswith(b"flags="):
+            raise _bad_shebang("Unknown lua shebang option", option)
+        flags += filter(None, option.removeprefix(b"flags=").split(b","))
+    for flag in flags:
+        if flag not in _FLAGS:
+            raise _bad_shebang("Unexpected flag in script shebang", flag)
+    return b"no-writes" not in flags
+
+
+def _bad_shebang(text: str, word: bytes) -> CommandError:
+    return CommandError(f"ERR {text}: {word.decode(errors='replace')}")
+
+
+# --- the dump of a function -----------------------------------------------------------------------
+
+_HEADER_BYTES = 12
+_INT, _SIZE = struct.Struct("i"), struct.Struct("N")
+_STRING = 4
+_CONSTANT_BYTES = {0: 0, 1: 1, 3: 8}  # of nil, a boolean and a number
+
+
+class _Dump:
+    """Reads from the beginning to the end."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data, self._at = data, 0
+
+    def take(self, size: int) -> bytes:
+        self._at += size
+        return self._data[self._at - size : self._at]
+
+    def number(self) -> int:
+        return int(_INT.unpack(self.take(_INT.size))[0])
+
+    def words(self) -> tuple[int, ...]:
+        count = self.number()
+        return struct.unpack(f"{count}I", self.take(4 * count))
+
+    def string(self) -> bytes:
+        """With its length before it."""
+        size = self.take(_SIZE.size)
+        return size + self.take(_SIZE.unpack(size)[0])
+
+    def constant(self) -> bytes:
+        """With its type before it."""
+        kind = self.take(1)
+        return kind + (self.string() if kind[0] == _STRING else self.take(_CONSTANT_BYTES[kind[0]]))
+
+
+def _words(words: Sequence[int]) -> bytes:
+    return struct.pack(f"i{len(words)}I", len(words), *words)
+
+
+def _function(dump: _Dump) -> Iterator[bytes]:
+    """The next function of the dump and those within it, with tolls."""
+    yield dump.string() + dump.take(2 * _INT.size)  # its source, and its first and last line
+    upvalues, parameters, has_dots, registers = dump.take(4)
+    if has_dots and parameters > MAX_PARAMETERS_BEFORE_DOTS:
+        raise _not_compiled(f"at most {MAX_PARAMETERS_BEFORE_DOTS} parameters may precede '...'")
+    yield bytes((upvalues, parameters, has_dots, registers + 1))
+    code = dump.words()
+    constants = [dump.constant() for _ in range(dump.number())]
+    tolls = _tolls(code, constants, spare=registers)
+    starts = list(accumulate([len(toll) + 1 for toll in tolls], initial=0))
+    yield _words(
+        [new for at, old in enumerate(code) for new in (*tolls[at], _moved(old, at, starts))]
+    )
+    yield _INT.pack(len(constants) + len(_TOLL_NAMES)) + b"".join([*constants, *_TOLL_NAMES])
+    yield _INT.pack(count := dump.number())
+    for _ in range(count):
+        yield b"".join(_function(dump))
+    lines = zip(dump.words(), tolls, strict=True)
+    yield _words([line for line, toll in lines for _ in range(len(toll) + 1)])
+    yield _INT.pack(count := dump.number())
+    for _ in range(count):  # the locals, and where each begins and ends
+        yield dump.string() + _INT.pack(starts[dump.number()]) + _INT.pack(starts[dump.number()])
+    yield _INT.pack(count := dump.number())
+    yield from [dump.string() for _ in range(count)]  # the names of the upvalues
+
+
+# --- instructions ---------------------------------------------------------------------------------
+# From the lowest bit: the operation (6 bits), A (8), C (9), B (9); or Bx (18) in place of C and B.
+
+_LOADK, _GETTABLE, _SETGLOBAL, _SETTABLE, _NEWTABLE, _SELF, _ADD = 1, 6, 7, 9, 10, 11, 12
+_UNM, _LEN, _CONCAT, _JMP, _LT, _LE, _CALL, _TAILCALL, _RETURN = 18, 20, 21, 22, 24, 25, 28, 29, 30
+_FORLOOP, _FORPREP, _TFORLOOP, _SETLIST, _CLOSURE, _VARARG = 31, 32, 33, 34, 36, 37
+_IS_CONSTANT = 256  # a bit of B and C
+
+# What a toll pays for: a pass over all memory; comparing a string, or reading a number from it;
+# copying a string, or writing a number; storing a value in a table.
+_PASS, _READ, _COPY, _STORE = range(4)
+_TOLL_NAMES = [bytes([_STRING]) + _SIZE.pack(2) + b"%d\0" % (toll + 1) for toll in range(4)]
+
+_JUMPS = frozenset({_JMP, _FORLOOP, _FORPREP})
+_CALLS = frozenset({_CALL, _TAILCALL})
+_READS_B_AND_C = frozenset({*range(_ADD, _UNM), _LT, _LE})
+_MAKES_A_PASS = _CALLS | {_GETTABLE, _NEWTABLE, _SELF, _LEN, _TFORLOOP, _CLOSURE, _VARARG}
+_MAY_BE_OPEN = _CALLS | {_RETURN, _SETLIST}  # if B is 0, it takes all that its predecessor gave
+
+
+def _tolls(code: Sequence[int], constants: Sequence[bytes], spare: int) -> list[list[int]]:
+    """The instructions to put before each one. ``spare``: a register that is not in use."""
+    tolls: list[list[int]] = [[] for _ in code]
+    first = len(constants)
+    for at, instruction in enumerate(code):
+        if instruction & 63 not in _MAY_BE_OPEN or instruction >> 23:
+            before = tolls[at]  # else that of its predecessor: nothing may come between them
+        for toll, operand in _owed(instruction):
+            if operand < _IS_CONSTANT:
+                before.append(_SETGLOBAL | operand << 6 | first + toll << 14)
+            elif toll == _STORE or constants[operand - _IS_CONSTANT][0] == _STRING:
+                before.append(_LOADK | spare << 6 | operand - _IS_CONSTANT << 14)
+                before.append(_SETGLOBAL | spare << 6 | first + toll << 14)
+    return tolls
+
+
+def _owed(instruction: int) -> list[tuple[int, int]]:
+    """The tolls of an instruction, each with its operand."""
+    operation, a = instruction & 63, instruction >> 6 & 255
+    c, b = instruction >> 14 & 511, instruction >> 23
+    if operation in _READS_B_AND_C:
+        return [(_READ, b), (_READ, c)]
+    if operation == _UNM:
+        return [(_READ, b)]
+    if operation == _FORPREP:
+        return [(_READ, a), (_READ, a + 1), (_READ, a + 2)]
+    if operation == _SETTABLE:
+        return [(_STORE, c)]
+    if operation == _CONCAT:
+        return [(_PASS, a), *[(_COPY, operand) for operand in range(b, c + 1)]]
+    return [(_PASS, a)] if operation in _MAKES_A_PASS else []
+
+
+def _moved(instruction: int, at: int, starts: Sequence[int]) -> int:
+    """An instruction in its new place. ``starts``: where each one's tolls begin."""
+    operation = instruction & 63
+    if operation == _TAILCALL:  # it would take the script's line out of an error of redis.call
+        return instruction - _TAILCALL + _CALL
+    if operation not in _JUMPS:
+        return instruction
+    zero = 2**17 - 1  # Bx of a jump to the next instruction
+    target = at + 1 + (instruction >> 14) - zero
+    return instruction & 2**14 - 1 | starts[target] - starts[at + 1] + zero << 14

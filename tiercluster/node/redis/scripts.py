@@ -1,0 +1,163 @@
+"""EVAL, EVALSHA and SCRIPT: a script runs at the owner of its keys, as one transaction.
+
+    EVALSHA --this node's cache, or else the cluster's entry--> EVAL with the source --> the owner
+
+The owner gets the source every time, so it need not know any script. SCRIPT LOAD also stores it as
+an entry in the namespace `redis-scripts`. There it is found by the other nodes and shards, to
+which a client's next connection may lead, and by a node that has restarted.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass
+
+from tiercluster.cluster.client.session.operations import GetOp, StoreOp
+from tiercluster.cluster.errors import TierclusterError
+from tiercluster.cluster.protocol.keys import SCRIPTS
+from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.protocol.serialization import RAW_FLAGS
+
+from .arguments import integer
+from .changes import at_owner
+from .keys import flush
+from .lua_compiler import SHA_BYTES, Script, compile_us, sha1_of
+from .lua_sandbox import run_script
+from .resp import Answer, CommandError, Request
+from .server import unknown_subcommand
+from .state import ClientState, CommandSteps, Steps
+from .values import prefixed
+from .view import View
+
+NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
+
+
+@dataclass(frozen=True, slots=True)
+class Eval:
+    """EVAL, EVALSHA, and their forms with _RO."""
+
+    is_by_sha: bool
+    is_read_only: bool
+
+    def run(self, client: ClientState, args: list[bytes]) -> CommandSteps:
+        count = _key_count(args)
+        script = yield from self._script(client, args[0])
+        keys = args[2 : 2 + count]
+        if client.view is not None:
+            return self._run_here(client, client.view, script, keys, args[2 + count :])
+        # A script without keys goes to the owner of its digest, and may not write there.
+        may_write = bool(keys) and self._may_write(script)
+        request = self._with_source(script, args[1:])
+        return (yield from at_owner(client, request, keys or [script.sha], may_write))
+
+    def for_owner(self, client: ClientState, request: Request) -> Steps[Request]:
+        _key_count(request[1:])
+        return self._with_source((yield from self._script(client, request[1])), request[2:])
+
+    def _script(self, client: ClientState, word: bytes) -> Steps[Script]:
+        _check_allowed(client)
+        script = yield from (_find if self.is_by_sha else _compile)(client, word)
+        if script is None:
+            raise CommandError(NO_SCRIPT)
+        if self.is_read_only and script.may_write:
+            raise CommandError("ERR Can not execute a script with write flag using *_ro command.")
+        return script
+
+    def _may_write(self, script: Script) -> bool:
+        return not self.is_read_only and script.may_write is not False
+
+    def _with_source(self, script: Script, rest: list[bytes]) -> Request:
+        return [b"EVAL_RO" if self.is_read_only else b"EVAL", script.source, *rest]
+
+    def _run_here(
+        self, client: ClientState, view: View, script: Script, keys: list[bytes], argv: list[bytes]
+    ) -> Answer:
+        with view.confined(prefixed(client.prefix, keys), self._may_write(script)) as call:
+            return run_script(script, keys, argv, call, view, client.protocol)
+
+
+def _key_count(args: list[bytes]) -> int:
+    count = integer(args[1])
+    if count > len(args) - 2:
+        raise CommandError("ERR Number of keys can't be greater than number of args")
+    if count < 0:
+        raise CommandError("ERR Number of keys can't be negative")
+    return count
+
+
+def _check_allowed(client: ClientState) -> None:
+    settings = client.server.settings
+    if not settings.scripts:
+        raise CommandError(f"ERR scripts are turned off on node {settings.id} (--no-scripts)")
+
+
+def _compile(client: ClientState, source: bytes) -> Steps[Script]:
+    """The script is known before the first yield: the next command of a pipeline may name it."""
+    cache = client.server.scripts
+    if (script := cache.with_source(source)) is None:
+        if client.view is not None:
+            client.view.spend(compile_us(source))
+        script = cache.compile(source)
+        yield None
+    return script
+
+
+def _find(client: ClientState, sha: bytes) -> Steps[Script | None]:
+    if len(sha) != SHA_BYTES:
+        return None
+    sha = sha.lower()
+    if script := client.server.scripts.with_sha(sha):
+        return script
+    operation = GetOp((SCRIPTS + sha,))
+    yield operation
+    source = operation.datas[0]
+    if source is None or sha1_of(source) != sha:  # whoever may write keys may write this one
+        return None
+    return (yield from _compile(client, source))
+
+
+# --- SCRIPT ---------------------------------------------------------------------------------------
+
+
+def script_(client: ClientState, args: list[bytes]) -> CommandSteps:
+    _check_allowed(client)
+    match [args[0][:10].upper(), *args[1:]]:
+        case [b"LOAD", source]:
+            return (yield from _load(client, source))
+        case [b"EXISTS", *shas] if shas:
+            found = []
+            for sha in shas:
+                found.append(int((yield from _find(client, sha)) is not None))
+            return found
+        case [b"FLUSH", *options]:
+            return (yield from _flush(client, options))
+        case [b"KILL"]:
+            raise CommandError("NOTBUSY No scripts in execution right now.")
+        case [b"LOAD" | b"EXISTS" | b"KILL" as name, *_]:
+            command = f"script|{name.decode().lower()}"
+            raise CommandError(f"ERR wrong number of arguments for '{command}' command")
+        case _:
+            raise unknown_subcommand("SCRIPT", args[0])
+
+
+def load_early(client: ClientState, request: Request) -> Steps[Request]:
+    """In a batch SCRIPT runs after the commands with keys, but these may need what it loads."""
+    _check_allowed(client)
+    if len(request) == 3 and request[1][:10].upper() == b"LOAD":
+        yield from _compile(client, request[2])
+    return request
+
+
+def _load(client: ClientState, source: bytes) -> CommandSteps:
+    script = yield from _compile(client, source)
+    with suppress(TierclusterError):  # this node has it, and the others say NOSCRIPT
+        yield StoreOp(Mode.SET, (SCRIPTS + script.sha,), (source,), RAW_FLAGS, None)
+    return script.sha
+
+
+def _flush(client: ClientState, options: list[bytes]) -> CommandSteps:
+    if [word.upper() for word in options] not in ([], [b"SYNC"], [b"ASYNC"]):
+        raise CommandError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
+    answer = yield from flush(client.server, [], (SCRIPTS,))
+    client.server.scripts.clear()
+    return answer
