@@ -46,6 +46,7 @@ STEP_US = 2000  # in one turn
 KEY_US, ROW_US, SUMMED_US = 1, 5, 0.06
 QUICK_ENTRIES = 2000  # so few are counted within the request, if it asks for that
 QUICK_US = 20_000
+QUICK_BURST, QUICK_PAUSE_S = 8, 0.5  # after so many in a row, there is one in each pause
 PIECE = 1000  # keys that are looked at together
 HURRIED_PAUSE_S, PAUSE_S = 0.008, 0.1  # between two steps, with and without somebody who waits
 PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
@@ -78,6 +79,7 @@ class Census:
         self._count: _Count | None = None  # under way
         self._wish = Wish.NOTHING  # for the next count
         self._step_at = self._due = 0.0
+        self._quick_at = -inf
         self._names: dict[int, bytes] = {}
         self._result: NodeUsage | None = None
         self._counted_at, self._counted_state = 0.0, self._state
@@ -112,7 +114,9 @@ class Census:
         """Bring the count of a small store up to date, at once unless it needs the disk."""
         self._follow_slots(now)
         is_small = self._store.held + self._locks.count <= QUICK_ENTRIES
-        if is_small and self._is_outdated and not self.is_hurried:
+        if is_small and now >= self._quick_at and self._is_outdated and not self.is_hurried:
+            earliest = now - (QUICK_BURST - 1) * QUICK_PAUSE_S
+            self._quick_at = max(self._quick_at, earliest) + QUICK_PAUSE_S
             parts = self._store, self._reads, self._locks
             self._count = _Count(*parts, self._names, Wish.FIGURES, self._state, now)
             if self._count.step(now, QUICK_US):

@@ -129,6 +129,12 @@ def test_only_commands_of_redis_are_counted_by_name() -> None:
     assert TABLE.keys().isdisjoint(name.encode() for name in FEATURES)
 
 
+def test_a_command_whose_error_a_script_hides_is_counted_at_the_owner() -> None:
+    world = RedisWorld()
+    assert world.play("EVAL redis.pcall('sadd',KEYS[1],1) 1 k") is None
+    assert tried([world.core.core.reports.counters]) == {"SADD": 1}
+
+
 def test_commands_before_the_password_are_not_counted() -> None:
     world = RedisWorld()
     world.client.is_authenticated = False
