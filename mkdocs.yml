@@ -104,5 +104,6 @@ nav:
       - decisions/0046-a-node-that-returns.md
       - decisions/0047-who-fills-the-cache.md
       - decisions/0048-memory-after-a-shift.md
+      - decisions/0049-transactions-at-the-owner.md
       - decisions/0050-lua-scripts.md
       - decisions/0052-what-redis-clients-see.md

@@ -17,6 +17,8 @@ SEEDS = tuple(
         (b"SET k 1 EX 10 NX GET", b"GET k", b"INCR k", b"APPEND k x", b"SETRANGE k 2 y"),
         (b"MSET a 1 b 2", b"MGET a b c", b"DEL a b", b"GETEX c PERSIST", b"INCRBYFLOAT c 1e3"),
         (b"HELLO 3 AUTH default x SETNAME n", b"CLIENT LIST", b"CONFIG GET *", b"INFO", b"COMMAND"),
+        (b"WATCH k {k}a", b"MULTI", b"MSET k 1 {k}a 2", b"INCRBYFLOAT k 0x1p3", b"EXEC"),
+        (b"MULTI", b"MSET a 1 b 2", b"SELECT 1", b"MGET a b", b"DBSIZE", b"DEL a b", b"EXEC"),
         (b"MULTI", b"EXPIRE k 10 GT", b"PEXPIREAT k 99999999999999", b"EXEC", b"TTL k"),
         (b"SCAN 0 MATCH [a-z]*?\\x COUNT 5 TYPE string", b"KEYS *", b"FLUSHDB", b"DBSIZE"),
         (b"CLUSTER SLOTS", b"CLUSTER SHARDS", b"CLUSTER NODES", b"GET k", b"AUTH x", b"QUIT"),
@@ -31,8 +33,10 @@ def redis_port(data: bytes) -> None:
     for at in range(0, len(rest), size):
         if queue.wants_input:
             queue.data_received(rest[at : at + size])
-        while output := queue.take_output():
+        while (output := queue.take_output()) or world.deferred:
             answers += output
+            if world.deferred:
+                queue.continue_run(world.deferred.pop(0))
             queue.resume()
     asked = _requests_in(rest, size)
     check = hiredis.Reader()

@@ -21,6 +21,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Store,
     Stored,
+    Transact,
     Values,
     wire_key,
 )
@@ -67,6 +68,7 @@ KINDS = {
     "Incr": Kind.INCR,
     "Touch": Kind.TOUCH,
     "Peek": Kind.PEEK,
+    "Transact": Kind.TRANSACT,
     "Scan": Kind.SCAN,
     "DeletePrefix": Kind.DELETE_PREFIX,
     "Fault": Kind.FAULT,
@@ -96,6 +98,8 @@ def handle(shard: ShardEngine, request: Request, origin: Origin, now: float) -> 
     """Give a request to the part that answers it, without the gate."""
     if request.kind not in DATA:
         return shard.handle(request, origin, now)
+    if isinstance(request.fields, Transact):
+        return shard.transactions.handle(request, slots_of(keys_of(request)), origin, now)
     verbs = shard.locks if is_about_locks(request.fields) else shard.verbs
     return verbs.handle(request, slots_of(keys_of(request)), origin, now)
 
@@ -236,12 +240,16 @@ class World:
 
     # --- requests -------------------------------------------------------------------------------
 
-    def send(self, fields: Fields, body: bytes = b"", deadline: float = 0.0) -> int:
+    def send(
+        self, fields: Fields, body: bytes = b"", deadline: float = 0.0, kind: Kind | None = None
+    ) -> int:
         """The request's id; its answer comes to `answers`, perhaps later."""
         self.rid += 1
-        kind = KINDS[type(fields).__name__]
+        kind = kind or KINDS[type(fields).__name__]
         request = Request(kind, self.rid, self.map.version, 0, CLIENT, False, fields, body)
-        answered = handle(self.shard, request, Origin(b"me", self.rid, kind, deadline), self.now)
+        keys = fields.keys if isinstance(fields, Transact) else ()
+        origin = Origin(b"me", self.rid, kind, deadline, keys=keys)
+        answered = handle(self.shard, request, origin, self.now)
         if answered is not None:
             self.answers[self.rid] = answered
         self.run()

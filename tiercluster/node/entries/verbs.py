@@ -8,7 +8,7 @@ retries, and holds the answer back until the replicas have the change.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, compress
 
 from tiercluster.cluster.protocol.chunks import is_chunk_key
@@ -204,9 +204,7 @@ class Verbs:
         query = Query(wanted, answer, origin, until, rounds=rounds, most_bytes=MAX_READ_BYTES)
         return self._lookup.run(query, now)
 
-    def _note_read(
-        self, key: bytes, slot: int, one: Outcome, now: float, may_promote: bool = True
-    ) -> None:
+    def _note_read(self, key: bytes, slot: int, one: Outcome, now: float) -> None:
         retention = self._tiering.retention
         if not isinstance(one, Found):
             self.misses += 1
@@ -217,7 +215,7 @@ class Verbs:
             self._cold_bytes += len(one.value)
         if one.place == HOT:
             self._store.directory.hit(key, slot)
-        elif retention.note_hit(key, one) and may_promote:
+        elif retention.note_hit(key, one):
             self._tiering.promote(key, slot, one, now)
         if one.flags == CHUNK:
             self._store.chunks.note_read(key, now)
@@ -487,13 +485,10 @@ class Verbs:
 
     # --- TRANSACT: for `redis/owner.py` -----------------------------------------------------------
 
-    def note_reads(
-        self, read: Mapping[bytes, Found | None], changed: Container[bytes], slot: int, now: float
-    ) -> None:
-        """Count these entries as a GET would. One that is about to be ``changed`` stays where it
-        is."""
+    def note_reads(self, read: Mapping[bytes, Found | None], slot: int, now: float) -> None:
+        """Count these entries as a GET would. That may promote them, so it precedes `commit`."""
         for key, found in read.items():
-            self._note_read(key, slot, found, now, may_promote=key not in changed)
+            self._note_read(key, slot, found, now)
         self.reads.note([*read], [len(one.value) if one else MISS for one in read.values()])
 
     def commit(

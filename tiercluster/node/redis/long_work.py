@@ -55,11 +55,6 @@ class LongAnswer:
     def append(self, item: Answer) -> None:
         self._add(1, pieces_of(item, self._client.protocol))
 
-    def append_error(self, error: CommandError) -> None:
-        """Never raises: there is always room to say that there is none."""
-        self._pieces += pieces_of(error, self._client.protocol)
-        self._count += 1
-
     def _add(self, count: int, pieces: Sequence[bytes]) -> None:
         size = sum(map(len, pieces))
         if self._size_bytes + size > MAX_ANSWER_BYTES or self._client.is_closed:

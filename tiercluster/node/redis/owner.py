@@ -30,7 +30,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node import effects
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries.lookup import NOT_NOW, Lookup, Outcome, Query, until_of
-from tiercluster.node.entries.store import EntryStore, Fetched, Found, LookupResult
+from tiercluster.node.entries.store import FAILED, EntryStore, Fetched, Found, LookupResult
 from tiercluster.node.entries.verbs import DISK_BEHIND, Verbs
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import GONE
@@ -96,6 +96,8 @@ class Transactions:
             # One read from disk may end the wait of a hundred transactions, all in one step.
             if now == self._ran_at and self._work_us > MAX_WORK_US // 2:
                 return NOT_NOW
+            if origin.kind is Kind.TRANSACT_READ and not args.stamps:  # as for a GET
+                outcomes = [None if one is FAILED else one for one in outcomes]
             entries = dict(zip(args.keys, outcomes, strict=True))
             try:
                 return run(lambda key: _at_hand(entries[key]), now)
@@ -153,10 +155,9 @@ class Transactions:
         self, view: View, slot: int, answer: effects.Answer, origin: Origin, now: float
     ) -> effects.Answer | None:
         read = {key: found for key, found in view.stored.items() if key in view.read_keys}
+        self._verbs.note_reads(read, slot, now)
         if origin.kind is Kind.TRANSACT_READ:
-            self._verbs.note_reads(read, (), slot, now)
             return answer
-        self._verbs.note_reads(read, view.changes, slot, now)
         absent = [key for key, one in view.stored.items() if not one and key not in view.changes]
         return self._verbs.commit(view.changes, absent, slot, answer, _NOT_STORED, origin, now)
 

@@ -17,7 +17,6 @@ from tiercluster.cluster.client.session.operations import (
 from tiercluster.cluster.errors import ProtocolError, SerializationError
 from tiercluster.cluster.protocol.messages import (
     MAX_BODY_BYTES,
-    MAX_READ_BYTES,
     MAX_VALUE_BYTES,
     UNSTORED,
     Incr,
@@ -50,6 +49,7 @@ NO_FLOAT = "ERR value is not a valid float"
 # Redis calculates with the long double of x86.
 LONGEST_FLOAT = 5119
 SMALLEST_FLOAT, LARGEST_FLOAT = Decimal("3.65e-4951"), Decimal("1.18973e4932")
+MOST_REREADS = 3
 FLOAT_US = 6  # the work of an addition, beyond that of any command
 
 
@@ -59,7 +59,7 @@ FLOAT_US = 6  # the work of an addition, beyond that of any command
 class BoundedRead(GetOp):
     """A read that ends with an error once its values exceed what an answer may hold."""
 
-    size_bytes = 0
+    size_bytes = _rereads = 0
 
     def read_reply(self, part: Part, reply: Reply) -> Part:
         left = super().read_reply(part, reply)
@@ -67,9 +67,11 @@ class BoundedRead(GetOp):
         if len(self.keys) > 1 and self.size_bytes + bool(left) > MAX_BODY_BYTES:
             raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")
         # What a slow disk has held back is asked for again with the rest of its slot, or the answer
-        # might have half of a transaction. Only the size of the values may part them.
-        is_small = self.size_bytes <= MAX_READ_BYTES - MAX_VALUE_BYTES
-        return part if left and is_small and len(set(slots_of(self.keys))) == 1 else left
+        # might have half of a transaction. Not for ever: the values may be too large for one reply.
+        if left and self._rereads < MOST_REREADS and len(set(slots_of(self.keys))) == 1:
+            self._rereads += 1
+            return part
+        return left
 
 
 def get(client: ClientState, args: list[bytes]) -> CommandSteps:
