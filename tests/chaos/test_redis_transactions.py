@@ -12,7 +12,7 @@ import redis
 from redis.backoff import NoBackoff
 from redis.retry import Retry
 
-from tests.harness import wait_until
+from tests.harness.cluster import wait_until
 from tests.harness.crew import Crew
 from tests.harness.redis_cluster import RedisClusterUnderTest
 
