@@ -187,7 +187,13 @@ class _Batch:
                 yield Together([self._transact_each(rest) for _ in groups[:MAX_UNDER_WAY]])
             for part in stage.keyless:
                 yield from self._run_here(part)
-        return (yield from self._answer(len(queued)))
+        answer = yield from self._answer(len(queued))
+        for stage, groups in zip(self._stages, planned, strict=True):
+            stage.by_slot.clear()
+            yield from _emptied(groups, 1)
+        yield from _emptied(self._parts, STEP)
+        yield from _emptied(queued, STEP)
+        return answer
 
     # --- planning ---------------------------------------------------------------------------------
 
@@ -304,6 +310,13 @@ class _Batch:
 
 
 _NO_ROOM = encode(CommandError(TOO_LARGE))
+
+
+def _emptied(items: list[T], step: int) -> Steps[None]:
+    """Freed all at once, 100,000 commands would hold up the shard."""
+    while items:
+        del items[-step:]
+        yield None
 
 
 def _tried(steps: Steps[T]) -> Steps[T | bytes]:
