@@ -426,9 +426,12 @@ class Nemesis:
             self._loop.after(pause_s, self._go_on, restart)
 
     def _start_when_over(self, node: SimNode, boot: int) -> None:
+        """Only that process is replaced: a later one may have ended in a stop of all."""
+        if node.boot != boot:
+            return
         if not node.is_up:
             node.start()
-        elif self._is_on and node.boot == boot:
+        elif self._is_on:
             self._loop.after(0.1, self._start_when_over, node, boot)
 
     # --- the rest -------------------------------------------------------------------------------
