@@ -1055,7 +1055,8 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         member = _member_to_hand_over(tier_map, node, incarnation, command.stops)
         if isinstance(member, Verdict):
             return member
-        after = with_member(after, replace(member, handed_over=True))
+        stopping = member.stopping or command.stops  # its NodeStopping may have been lost
+        after = with_member(after, replace(member, handed_over=True, stopping=stopping))
         serving |= {member.id} if member.serves else set()
     who = command.node + (f" and {len(command.along)} more" if command.along else "")
     if not serving:  # it has nothing that others lack

@@ -425,7 +425,12 @@ class ShardCore:
     def _seal_if_over(self, me: Member, new: TierMap) -> None:
         """Seal the store before a map takes its slots, if this node stops or seems to have."""
         is_awaited = me.disk_of == self.engine.replica_state.incarnation != ""
-        has_left = self._heartbeats.hands_over and (me.handed_over or me.state is not NodeState.UP)
+        # A hand-over is final only if the map knows of the stop:
+        # 1. This node is drained, and gets a signal. Its NodeStopping is delayed.
+        # 2. It is restored, and begins to fill. A sealed store holds no slots, so it seems whole.
+        # 3. It owns keys that it never serves, and confirms no map, so it cannot hand over.
+        is_out = self._heartbeats.hands_over and me.state is not NodeState.UP
+        has_left = is_out or (me.stopping and me.handed_over)
         if has_left or (new.is_stopped and (me.stopping or is_awaited)):
             self.engine.seal()
 

@@ -30,17 +30,25 @@ from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Requested, Started, TurnBegan
 from tiercluster.tiermap import (
+    TIERS,
     AwaitDisks,
     Command,
     CopiesApart,
+    Drain,
     HandedOver,
     MapState,
     NodeFilled,
     NodeJoined,
     NodeStopped,
+    NodeStopping,
     Rebalanced,
+    Restore,
     ResumeCluster,
+    Tier,
+    TierFailed,
     TierMap,
+    TierRecovered,
+    TierRef,
     apply,
 )
 
@@ -220,6 +228,33 @@ def test_a_node_that_has_handed_over_saves_the_slots_that_it_owned_and_replicate
     assert holding.slots >= {slot_of(own), slot_of(copy)}
     assert holding.incomplete & {slot_of(own), slot_of(copy)} == {slot_of(copy)}
     assert world.core.engine.store.packed.disk.count == 2
+
+
+def test_a_drained_node_that_is_restored_after_its_signal_takes_copies_and_maps_again() -> None:
+    """Its NodeStopping is late, so it gets keys again, which it then has to hand over."""
+    committed = Committed()
+    world, name = Shutdown(committed), a_key(committed.map, "n3", "n1")
+    me = {"node": "n1", "incarnation": "boot#1"}
+    world.use(committed.commit(Drain, node="n1", tiers=TIERS))
+    world.step(HandOver())
+    world.use(committed.commit(HandedOver, known=committed.map.version, **me))
+    world.use(committed.commit(Restore, node="n1", tiers=TIERS))
+    world.use(committed.commit(TierRecovered, ref=TierRef("n1", Tier.HOT), generation=2))
+    world.use(committed.commit(NodeStopping, **me))
+    assert world.told(1, name, 5, b"theirs").applied == 1
+    world.use(committed.commit(NodeFilled, known=committed.map.version, **me))
+    assert world.core.view.map == committed.map
+
+
+def test_a_hand_over_for_a_stop_is_final_even_if_the_stop_was_not_announced() -> None:
+    committed, refs = Committed(), [TierRef("n1", tier) for tier in TIERS]
+    known = committed.map.version
+    committed.commit(HandedOver, node="n1", incarnation="boot#1", known=known, stops=True)
+    for ref in refs:
+        committed.commit(TierFailed, ref=ref, generation=1, reason="errors")
+    me = committed.commit(TierRecovered, ref=refs[0], generation=1).member("n1")
+    assert me is not None
+    assert me.handed_over
 
 
 def test_while_the_store_is_closed_nothing_is_confirmed() -> None:
