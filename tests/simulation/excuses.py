@@ -13,7 +13,8 @@ holders have been out since all of them last said that they are complete.
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
-Holders that share a zone, or a host, count as one if the copies could have been in another.
+Holders that share a zone, or a host, count as one if the copies could have been in another: on a
+member that served, and was not apart from their owner.
 
 A stop of the whole cluster takes no node out, unless that loses its disk or is late for the start.
 
@@ -231,11 +232,12 @@ class Excuses:
         out = self.faulty | {node.name for node in nodes if self._is_worked_on(node)}
         filled = self._ask(nodes) - out if clears else set()
         is_disturbed = now <= self._disturbed_until or self._plan.is_starved
-        is_single, is_spread = self.map.copies == 1, self._can_be_spread()
+        is_single = self.map.copies == 1
+        is_spread = {node.name: self._can_be_spread(node.name) for node in self.nodes}
         for number, slot in self._slots.items():
             names = self.holders[number]
             if self.map.old_ring or (self._plan.places and filled.issuperset(names)):
-                slot.is_spread = is_spread
+                slot.is_spread = is_spread[names[0]] if names else (False, False)
             if slot.out and len(names) > 1 and filled.issuperset(names):
                 slot.out, slot.has_fault, slot.is_single = set(), False, False
                 slot.copies = max(2, min(self.map.copies, len(names)))
@@ -251,10 +253,12 @@ class Excuses:
             if is_disturbed and len(slot.out) > (NOBODY in slot.out):
                 slot.unreachable_at = now
 
-    def _can_be_spread(self) -> tuple[bool, bool]:
-        """Whether members serve in several domains, and on several machines."""
-        serving = self.map.serving if self._plan.places and not self.map.old_ring else ()
-        return len({m.domain for m in serving}) > 1, len({m.machine for m in serving}) > 1
+    def _can_be_spread(self, owner: str) -> tuple[bool, bool]:
+        """Whether the owner's copies can be in several domains, and on several machines."""
+        if not self._plan.places or self.map.old_ring:
+            return False, False
+        reached = [m for m in self.map.serving if owner not in m.apart]
+        return len({m.domain for m in reached}) > 1, len({m.machine for m in reached}) > 1
 
     def _is_one(self, slot: _Slot) -> bool:
         """Whether all that were out are one domain, beside which the slot must have had a copy."""
@@ -270,7 +274,9 @@ class Excuses:
             slot.lost_at = self._loop.now
 
     def _ask(self, nodes: list[SimNode]) -> set[str]:
-        """Read the nodes' counters, and return those that say that they are complete."""
+        """Read the nodes' counters, and return those that say that they are complete. A process
+        that has not joined, or whose cluster is stopped, lacks nothing only because it keeps no
+        slots."""
         self.said = {}
         for node in nodes:
             if node.core is not None:
@@ -278,7 +284,8 @@ class Excuses:
                 self._note_spills(node, sum(said[name] for name in internals.SPILLS))
                 if node.is_running and node.core.view.map.version == self.map.version:
                     self.said[node.name] = said
-        return {name for name in self.said if self._is_filled(name)}
+        keeping = (name for name, said in self.said.items() if said["slots_kept"])
+        return set(filter(self._is_filled, keeping))
 
     def _note_spills(self, node: SimNode, spills: int) -> None:
         has_spilled, self._spills[node.name] = spills > self._spills.get(node.name, 0), spills

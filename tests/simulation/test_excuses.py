@@ -17,9 +17,10 @@ from .world import World, small_ring
 class Story:
     """n1, n2 and n3 are well, and nobody calls. n1 owns ``key``, and n2 replicates it."""
 
-    def __init__(self) -> None:
+    def __init__(self, places: tuple[str, ...]) -> None:
         plan = replace(plan_of(0), nodes=3, replicas=2, stop_grace_s=8.0, on_quorum_loss="serve")
-        self.world = world = World(0, plan=replace(plan, is_roomy=False, late=0, clients=0))
+        plan = replace(plan, is_roomy=False, late=0, clients=0, places=places)
+        self.world = world = World(0, plan=plan)
         self.n1, self.n2, self.n3 = world.nodes
         self.excuses = world.checkers.excuses
 
@@ -60,8 +61,8 @@ class Story:
 
 
 @pytest.fixture
-def story() -> Iterator[Story]:
-    story = Story()
+def story(request: pytest.FixtureRequest) -> Iterator[Story]:
+    story = Story(getattr(request, "param", ()))
     with small_ring(0):
         story.begin()
         yield story
@@ -99,3 +100,37 @@ def test_a_replica_that_is_put_apart_while_it_stops_is_out(story: Story) -> None
     story.n1.crash()
     story.until(lambda: story.slots_lost)
     assert story.is_excused
+
+
+@pytest.mark.parametrize("has_left_before", [False, True])
+def test_a_disk_that_is_lost_in_a_stop_of_all_excuses_a_miss_only_if_the_replica_had_left(
+    story: Story, has_left_before: bool
+) -> None:
+    nodes = story.world.nodes
+    story.n2.stop()
+    story.until(lambda: not (has_left_before and story.n2.is_up))
+    story.n1.stop()
+    story.n3.stop()
+    story.until(lambda: not any(node.is_up for node in nodes))
+    story.n1.disk.marker = None
+    story.excuses.crashed(story.n1)
+    for node in nodes:
+        node.start()
+    story.until(story.excuses.is_complete)
+    assert story.is_excused == bool(story.slots_lost) == has_left_before
+
+
+@pytest.mark.parametrize("story", [("/h1", "/h2", "/h1")], indirect=True)
+@pytest.mark.parametrize("is_apart", [False, True])
+def test_a_lost_host_excuses_a_miss_only_if_the_other_host_was_apart(
+    story: Story, is_apart: bool
+) -> None:
+    if is_apart:
+        story.world.network.cut("n1", "n2")
+        story.world.network.cut("n2", "n1")
+        story.until(lambda: story.excuses.holders_of(story.key) == ("n1", "n3"))
+        story.world.loop.run(story.world.loop.now + 0.5)
+    since = story.world.loop.now
+    story.n1.crash()
+    story.n3.crash()
+    assert story.excuses.may_be_lost(story.key, since) == is_apart
