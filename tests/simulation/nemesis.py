@@ -409,7 +409,8 @@ class Nemesis:
         """All are stopped, in any way, and started when the last has ended. Operators begin nothing
         else meanwhile, and every node that has keys has its disk in service."""
         tier_map = self._consensus.state.map
-        are_up = all(node.is_up and not node.is_stopping for node in self._nodes if node.boot)
+        started = [node for node in self._nodes if node.boot]
+        are_up = bool(started) and all(node.is_up and not node.is_stopping for node in started)
         has_disks = all(
             member.handed_over or member.tier(Tier.COLD).is_readable for member in tier_map.members
         )
