@@ -597,9 +597,8 @@ def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
         return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is {member.state} already")
-    if tier_map.up == (member,) and not tier_map.is_stopped:
-        return node_stopped(_stopped(tier_map), command)
-    return done(with_member(tier_map, _gone(member, NodeState.DOWN, STOPPED)))
+    after = with_member(tier_map, _gone(member, NodeState.DOWN, STOPPED))
+    return node_stopped(_stopped(tier_map), command) if _must_stop_first(after) else done(after)
 
 
 def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
@@ -641,7 +640,10 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
     #   2. A starts again, joins, and serves.
     #   3. The reports are committed. Unchecked, they would vote out a healthy member.
     named = (current_member(tier_map, *one) for one in command.about)
-    return _each(tier_map, [_reported(member, refusal, command) for member in named])
+    verdict = _each(tier_map, [_reported(member, refusal, command) for member in named])
+    if verdict.after and _must_stop_first(settle_reports(verdict.after)):
+        return report_unreachable(_stopped(tier_map), command)
+    return verdict
 
 
 def _refusal_of_reporter(
@@ -1244,6 +1246,14 @@ def _stopped(tier_map: TierMap) -> TierMap:
         return tier_map
     members = (replace(m, disk_of=m.incarnation if m.has_tier else "") for m in tier_map.members)
     return replace(tier_map, members=tuple(members), stop=ClusterStop(tier_map.version + 1))
+
+
+def _must_stop_first(after: TierMap) -> bool:
+    """Whether the members that go DOWN in this running map leave none that stays."""
+    # Nobody takes over from them, so they are awaited. If they went first and the cluster next:
+    #   1. A and B are stopping. C is held up for a moment, and they vote it out.
+    #   2. The cluster stops without C, which gives up its entries. They may be the only copies.
+    return not after.is_stopped and all(m.stopping for m in after.up)
 
 
 def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:

@@ -97,6 +97,17 @@ def test_the_cluster_stops_when_all_that_are_up_were_asked_to() -> None:
     assert state.map.awaited == ("n2", "n3")
 
 
+@pytest.mark.parametrize("is_voted_out", [False, True])
+def test_a_member_is_awaited_if_its_going_stops_the_cluster(is_voted_out: bool) -> None:
+    reports = [command(ReportUnreachable, "n1", by=by) for by in NODES[1:]]
+    state = after(running(), *[command(NodeStopping, node) for node in NODES[1:]])
+    state = after(state, *(reports if is_voted_out else [command(NodeStopped, "n1")]))
+    assert (member(state, "n1").state, state.map.awaited) == (NodeState.DOWN, NODES)
+    state = after(state, *[command(NodeSaved, node, entries=5, lost=0) for node in NODES[1:]])
+    state = resumed(after(state, *map(back, NODES)))
+    assert (len(state.map.serving), state.events[-1].reason) == (3, "with all disks")
+
+
 def test_members_go_down_together_and_their_events_say_what_they_saved() -> None:
     state = after(running(), command(StopCluster), command(NodeSaved, "n1", entries=5, lost=2))
     assert len(state.map.up) == 3
