@@ -58,6 +58,8 @@ class Probes:
 
     A cold tier that is out and finds its disk full keeps its blocks for TRIM_AFTER_S: they may be
     the only copies, and the space may come back. Then each failed probe costs it a tenth of them.
+
+    ``found_empty``: see `Startup`.
     """
 
     def __init__(
@@ -67,8 +69,10 @@ class Probes:
         recovery: Recovery,
         settings: NodeSettings,
         outbox: Outbox,
+        found_empty: Callable[[], bool],
     ) -> None:
         self._queue = queue
+        self._found_empty = found_empty
         self._full_since: float | None = None  # of the probes in a row that found no space
         self._recovery = recovery
         self._store = store
@@ -108,7 +112,8 @@ class Probes:
         )
         match outcome:
             case ColdDone(_, took_s, is_empty):
-                is_emptied = is_empty and self._store.packed.disk.size_bytes > 0
+                had_blocks = self._store.packed.disk.size_bytes > 0
+                is_emptied = is_empty and (self._found_empty() or had_blocks)
                 if is_emptied:  # another disk, or another process: the slots need a refill
                     self._store.abandon(COLD)
                 failure = _LATE if took_s > self._deadline_s else None

@@ -314,6 +314,18 @@ class Startup:
         incarnation, generation = answer.marker or ("", 0)
         self._outbox.control(ColdReady(answer.marker is not None, incarnation, generation, None))
 
+    def found_empty(self) -> bool:
+        """A probe has found no blocks. True if the undecided index has entries in some."""
+        # That index must be neither adopted nor saved again:
+        # 1. The cluster is stopped. A drain empties our disk, and an operator restores it.
+        # 2. It resumes. We offer the versions in the index, so the owners do not send them.
+        # 3. The refill ends, and we own keys whose values are nowhere.
+        if not self.entries:
+            return False
+        self.undecided = ColdOpened(OPEN_TOKEN, None, b"", 0, 0)
+        self._unpacked, self.entries = None, 0
+        return True
+
     def adopt_or_wipe(self, ownership: SlotOwnership, now: float) -> None:
         """Decide, once the store is open and this incarnation is in a map that is not stopped. Call
         this before the slots of that map are taken."""

@@ -132,14 +132,14 @@ class ShardEngine:
         self.auditor = Auditor(view, store, self.replica_state, peers)
         self.locks = LockRequests(settings.id, view, store.directory, peers)
         self._census = Census(store, self._reads, self.locks.table)
-        self.probes = Probes(store, queue, recovery, settings, outbox)
+        replication = self.replica_state, sender, self.receiver
+        self.startup = Startup(view, store, queue, self.locks, self.wall, outbox, replication)
+        self.probes = Probes(store, queue, recovery, settings, outbox, self.startup.found_empty)
         self._routine = RoutineProbes(store, queue, recovery, settings)
         self._readonly = ReadOnlyProber(store, queue, recovery, settings)
         self.sweep = ExpirySweep(store)
         self._collector = Collector(store.chunks, peers, self.replica_state.owner_of)
         self._drains = Drains(view, store, tiering, writer, queue, sender, outbox)
-        replication = self.replica_state, sender, self.receiver
-        self.startup = Startup(view, store, queue, self.locks, self.wall, outbox, replication)
         self.shutdown = Shutdown(
             store,
             tiering,

@@ -18,10 +18,10 @@ from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.entries.packed_index import Part
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.maintenance import restart
-from tiercluster.node.messages import ColdAwaited, StoreClosed, TierTripped
+from tiercluster.node.messages import ColdAwaited, Probed, StoreClosed, TierTripped
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.entry import COLD
-from tiercluster.tiermap import MapState, Tier
+from tiercluster.tiermap import AdminState, Health, MapState, Tier
 
 WALL = 1_000_000.0  # the wall clock is so far ahead of the first process's clock
 
@@ -87,6 +87,41 @@ def test_a_disk_that_reads_a_large_marker_is_neither_probed_nor_closed(is_stoppe
     assert world.cold.log[-1] == ColdOpen(restart.OPEN_TOKEN, wipe=False)
     world.tick(1.0, 40)
     assert not isinstance(world.cold.log[-1], ColdOpen), "its time is up"
+
+
+def starting() -> World:
+    """A process that has opened a disk with one entry, and waits for the cluster to resume."""
+    world = only(Tier.COLD)
+    world.store("k", noise(0))
+    stop(world)
+    world.shard = world.start("boot-2")
+    world.shard.startup.store_opened(world.cold.opened(), world.now)
+    world.use_map()
+    return world
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_a_disk_that_is_drained_during_a_start_loses_its_index_too(is_drained: bool) -> None:
+    world = starting()
+    if is_drained:
+        world.set_tier(Tier.COLD, admin=AdminState.OUT)
+        world.tick()
+        world.set_tier(Tier.COLD, admin=AdminState.IN, health=Health.RECOVERING, generation=2)
+        world.shard.probes.probe(Tier.COLD, world.now)
+        world.recover(Tier.COLD)
+    stop(world)
+    assert restarted(world).shard.store.count(COLD) == len(world.cold.blocks) == (not is_drained)
+
+
+@pytest.mark.parametrize("is_replaced", [False, True])
+def test_a_disk_that_is_replaced_during_a_start_loses_its_index_too(is_replaced: bool) -> None:
+    world = starting()
+    if is_replaced:
+        world.cold.blocks.clear()
+    world.shard.probes.probe(Tier.COLD, world.now)
+    stop(world)
+    assert [probed.is_emptied for probed in world.reported(Probed)] == [is_replaced]
+    assert restarted(world).shard.store.count(COLD) == (not is_replaced)
 
 
 def test_a_stop_copies_the_index_only_once() -> None:
