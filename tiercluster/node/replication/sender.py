@@ -49,6 +49,7 @@ class OwnedSlots:
     ``replicas``: by owned slot. ``peers``: the nodes that replicate any."""
 
     def __init__(self, node: str, table: Choices = ()) -> None:
+        self.table = table
         self.replicas = {slot: who[1:] for slot, who in enumerate(table) if who[:1] == (node,)}
         self.peers = dict.fromkeys(peer for peers in self.replicas.values() for peer in peers)
 
@@ -104,7 +105,9 @@ class ReplicationSender:
             self._gapped.clear()
             self.contact.clear(now)
             self._incarnation = incarnation
-        before, self.owned = self.owned, OwnedSlots(self._node, table)
+        before = self.owned
+        if table is not before.table:
+            self.owned = OwnedSlots(self._node, table)
         if before.replicas != self.owned.replicas:
             self._strike(b"")
             self._keep_unconfirmed(before.replicas.keys() - self.owned.replicas.keys())
