@@ -41,6 +41,7 @@ from tiercluster.tiermap import FORCED, TIERS, AdminState
 DRAIN_BYTES_PER_S = 32 * 2**20
 DRAIN_STEP_BYTES = 2**20  # at most, per tick
 REPORT_AGAIN_S = 2.0
+AFTER_HAND_OVER_S = 1.0  # each drained tier makes a map, which would hold up the new owners
 FORGET_A_TICK = 2000  # entries left behind
 
 _NOT_CARRIED_OUT = FailureKind.TIMEOUT, FailureKind.SHED
@@ -51,6 +52,7 @@ class _Drain:
     place: int
     generation: int
     work: Evacuation | None
+    began: float
     last: float
     readable_at: float  # the last time, or when the drain began
     done: DrainDone | None = None  # from when the tier is being closed
@@ -108,7 +110,7 @@ class Drains:
                 if known and known.done and self._lost_reported is not None:
                     self._lost_reported -= known.done.left_behind  # the map did not take it
                 work = self._evacuation(place)
-                self._drains[place] = _Drain(place, record.generation, work, now, now)
+                self._drains[place] = _Drain(place, record.generation, work, now, now, now)
 
     @property
     def _lost(self) -> int:
@@ -207,8 +209,10 @@ class Drains:
         is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
         if not (is_safe or is_forced or now > drain.readable_at + OUTAGE_S):
             return
-        moved, left = drain.work.moved if drain.work else 0, self._store.count(drain.place)
         is_handed_over = self._view.me is not None and self._view.me.handed_over and not is_forced
+        if is_handed_over and now < drain.began + AFTER_HAND_OVER_S:
+            return
+        moved, left = drain.work.moved if drain.work else 0, self._store.count(drain.place)
         if is_handed_over or (drain.place == COLD and self._replicas.is_on and is_safe):
             moved, left = moved + left, 0
         cold = self._drains.get(COLD, drain)  # reports the losses, if it is still to close
