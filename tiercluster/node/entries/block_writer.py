@@ -10,6 +10,7 @@ from functools import partial
 from itertools import chain
 
 from tiercluster.node.cold_messages import ColdWritten
+from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.cold import DUE_SHARE, HEADER_BYTES
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.node.tiers.warm import Blocks
@@ -91,9 +92,18 @@ class BlockWriter:
         store, disk, self.blocks_under_way = self._store, self._packed.disk, 0
         if not isinstance(answer, ColdWritten):
             self._pause_until = now + PAUSE_S
-            return
         if first < disk.oldest:
             return  # the store has been emptied since
+        # A write that is too late takes its room all the same:
+        # 1. The host is busy. A write misses its deadline, is carried out, and is sent again.
+        # 2. The store has these blocks twice, so it is full sooner than the hand expects.
+        # 3. It evicts blocks that the hand has not reached, with all that is alive in them.
+        is_late = isinstance(answer, Failure) and answer.kind is FailureKind.TIMEOUT
+        if is_late or isinstance(answer, ColdWritten):
+            for serial, (_, data, _) in enumerate(chosen, first):
+                disk.occupy(serial, len(data))
+        if not isinstance(answer, ColdWritten):
+            return
         for serial, (number, data, blocks) in enumerate(chosen, first):
             self.bytes_written += len(data)
             if number in blocks.by_number:

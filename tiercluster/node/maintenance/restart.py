@@ -462,7 +462,8 @@ class Startup:
 
 _ROWS = "live", "read", "stored", "raw_kib", "counts", "large", "large_shares", "versions"
 _COLUMNS = *_ROWS, "run_numbers", "run_serials", "run_sizes"
-_FIGURES = "size_bytes", "live_bytes", "ahead_bytes", "count", "first", "oldest", "hand", "longest"
+_SIZES = "size_bytes", "live_bytes", "ahead_bytes", "longest", "segments"
+_FIGURES = *_SIZES, "count", "first", "oldest", "hand"
 
 
 def saved(
@@ -575,6 +576,7 @@ def restore(
         setattr(disk, name, figure)
     for name, column in zip(_COLUMNS, found["columns"], strict=True):
         setattr(disk, name, column)
+    disk.restored()
     for prefix, covered, version in found["marks"]:
         store.clears.add(Mark(prefix, bytearray(covered), version))
     index.shift_s = found["wall"] - wall_offset_s  # each process has its own monotonic clock

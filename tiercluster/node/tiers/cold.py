@@ -26,15 +26,17 @@ GROUP_BLOCKS = 1024  # whose versions are remembered in one array
 class ColdTier:
     """A row for each block, from the serial ``first`` on: ``live`` and ``read`` have a bit for each
     entry. Runs of consecutive blocks lead from numbers to serials. ``ahead_bytes`` lie after the
-    hand; ``longest`` is the largest write."""
+    hand; ``longest`` is the largest write. ``segments``: (serial, size), the sizes falling. No
+    segment of the store is larger than the first size, until that serial has been evicted."""
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity = capacity_bytes  # in force now
         self._own = capacity_bytes
-        self._lent = self._fitted = 0
+        self._lent = self._most_lent = self._fitted = 0
         self.largest = capacity_bytes // LARGEST_SHARE
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
         self.first = self.oldest = self.hand = 1
+        self.segments: list[tuple[int, int]] = []
         self.live, self.read, self.stored = array("Q"), array("Q"), array("I")
         self.raw_kib, self.counts = array("H"), array("B")
         self.large, self.large_shares = array("Q"), array("B")  # see `Block`
@@ -80,15 +82,21 @@ class ColdTier:
         """The first of ``count`` new serials. They stay unused if their write fails."""
         for column in self._rows:
             column.extend([0] * count)
+        size_bytes = min(self._segment_bytes, self._margin)
+        larger = [one for one in self.segments if one[1] > size_bytes]
+        self.segments = [*larger, (self.end - 1, size_bytes)]
         return self.end - count
+
+    def occupy(self, serial: int, size_bytes: int) -> None:
+        """The store has a block of this size, or may have. It is dead unless `add` follows."""
+        self.stored[serial - self.first] = HEADER_BYTES + size_bytes
+        self.ahead_bytes += HEADER_BYTES + size_bytes
 
     def add(self, number: int, serial: int, block: Block) -> None:
         """The block has been written."""
         row = serial - self.first
         self.live[row], self.read[row], self.counts[row] = block.live, block.read, block.count
-        self.stored[row] = HEADER_BYTES + len(block.data)
         self.raw_kib[row], self.versions[row] = block.raw_bytes // 1024 + 1, block.version
-        self.ahead_bytes += self.stored[row]
         self.large[row], self.large_shares[row] = block.large, block.large_share
         self._count(row, block.live, 1)
         run = bisect_right(self.run_numbers, number)
@@ -164,6 +172,7 @@ class ColdTier:
         over = next((at for at, run in enumerate(runs) if sum(run) > self.oldest), count)
         for column in self._runs:
             del column[:over]
+        self.segments = [one for one in self.segments if one[0] >= self.oldest]
         if with_rows:  # this moves the whole table
             for column in self._rows:
                 del column[: self.oldest - self.first]
@@ -178,8 +187,12 @@ class ColdTier:
 
     def lend(self, most_bytes: int) -> None:
         """Let the capacity follow the content up to ``most_bytes``; 0: back to its own size."""
-        self._lent = most_bytes
+        self._lent, self._most_lent = most_bytes, max(most_bytes, self._most_lent)
         self.fit(is_calm=False)
+
+    def restored(self) -> None:
+        """The figures are those of the last process. A loan covers them even if it has ended."""
+        self.capacity = max(self.capacity, min(self._most_lent, self.size_bytes))
 
     def fit(self, is_calm: bool) -> None:
         """Take a step after `lend`. ``is_calm``: dead entries are known as such, and those that the
@@ -192,8 +205,6 @@ class ColdTier:
             # The limit sinks only as far as the store has shrunk, so each step is that of a full
             # disk: the hand moves the live entries of one segment, and a write evicts it. At once,
             # it would evict the oldest blocks with all that is alive in them.
-            if self.size_bytes > self._own:
-                self.longest = max(self.longest, self._segment_bytes)
             self.capacity = max(self._own, min(self.capacity, self.size_bytes))
         self._fitted = min(self.capacity, self._lent)
 
@@ -203,13 +214,18 @@ class ColdTier:
 
     @property
     def _margin(self) -> int:
-        """The most that a write adds, and the most that the store evicts beyond its need."""
+        """The most that a write adds, and the most that a segment written now holds."""
         return min(max(self._segment_bytes, self.longest), self.capacity // 8)
 
     @property
     def due_bytes(self) -> int:
         """How far the hand has to advance, so that no write evicts what it has not passed."""
-        return self.ahead_bytes + 2 * self._margin - self.capacity
+        # A segment keeps the size that it was given:
+        # 1. A disk of 4 GiB is written in segments of 64 MiB, and then divided among 16 shards.
+        # 2. The hand keeps ahead by two segments of the new size, 8 MiB.
+        # 3. A write needs one byte, and the store evicts 64 MiB, with all that is alive in them.
+        margin, oldest = self._margin, self.segments[0][1] if self.segments else 0
+        return self.ahead_bytes + margin + max(margin, oldest) - self.capacity
 
     @property
     def is_full(self) -> bool:
@@ -224,5 +240,4 @@ class ColdTier:
     @property
     def waits_for_hand(self) -> bool:
         """Whether the next write could evict a live entry that has room on the disk."""
-        is_due = 2 * self.ahead_bytes > self.capacity and self.due_bytes > 0  # cheapest test first
-        return is_due and self.hand < self.end and not self.is_crowded
+        return self.due_bytes > 0 and self.hand < self.end and not self.is_crowded
