@@ -816,10 +816,11 @@ class Fill(Fields):
 @message
 class ReplicaGet(Fields):
     """From an owner that lacks entries: the replica's entries of these keys, with all metadata.
-    ``heads``: without their values."""
+    ``heads``: without their values. ``is_refill``: one in a tier that is out is not absent."""
 
     keys: Keys
     heads: bool = False
+    is_refill: bool = False
 
 
 @message

@@ -22,6 +22,7 @@ from .cold_queue import PATIENCE_S
 from .store import (
     FAILED,
     LATER,
+    OUT,
     EntryStore,
     Fetched,
     Found,
@@ -40,7 +41,7 @@ NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
 _NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
 _MAY_BE_APPLIED = Status.UNKNOWN_OUTCOME, Refusal("a replica had a write of the last owner"), b""
 
-# FAILED: no copy can be read, because of a fault. LATER: ask again.
+# FAILED: no copy can be read, because of a fault. LATER: ask again. OUT: only for a refill.
 Outcome = Found | Unknown | None
 
 Listed = Callable[[tuple[list[bytes], int] | None, float], None]
@@ -49,7 +50,8 @@ Listed = Callable[[tuple[list[bytes], int] | None, float], None]
 @dataclass(slots=True)
 class Query:
     """``act`` gets the outcome for each key, and the time; its result answers ``origin``. The wait
-    for disk and replicas ends at ``until``, and happens at most ``rounds`` times."""
+    for disk and replicas ends at ``until``, and happens at most ``rounds`` times.
+    ``is_refill``: an entry in a tier that is out does not count as absent."""
 
     keys: Keys
     act: Callable[[list[Outcome], float], Answer | None]
@@ -58,6 +60,7 @@ class Query:
     heads: bool = False
     rounds: int = MOST_ROUNDS
     most_bytes: int = MAX_HELD_BYTES
+    is_refill: bool = False
     fetched: Fetched = field(default_factory=dict)
     from_replicas: ReplicaEntries = field(default_factory=dict)
 
@@ -89,7 +92,7 @@ class Lookup:
             return None
         outcomes: list[Outcome] = results  # type: ignore[assignment]
         for at in unsure:
-            outcomes[at] = self._outcome(*query.keys[at], results[at], query.from_replicas, now)
+            outcomes[at] = self._outcome(*query.keys[at], results[at], query, now)
         self._replicas.forget(query.from_replicas)
         return query.act(outcomes, now)
 
@@ -109,7 +112,7 @@ class Lookup:
             return True
         doubtful = dict(query.keys[at] for at in unsure if results[at] is not LATER)
         keys = [(key, slot) for key, slot in doubtful.items() if key not in query.from_replicas]
-        return self._replicas.get(keys, query.from_replicas, query.heads, again, now, query.until)
+        return self._replicas.get(keys, query, again, now)
 
     def _again(self, query: Query, now: float) -> None:
         origin, owned = query.origin, self._store.directory.owned
@@ -134,12 +137,14 @@ class Lookup:
             self._outbox.answer(origin, answer)
 
     def _outcome(
-        self, key: bytes, slot: int, result: LookupResult, from_replicas: ReplicaEntries, now: float
+        self, key: bytes, slot: int, result: LookupResult, query: Query, now: float
     ) -> Outcome:
         if type(result) is NeedsFetch or result is LATER:
             return LATER
-        theirs = from_replicas.get(key, LATER) if self._replicas.exist(slot) else None
+        theirs = query.from_replicas.get(key, LATER) if self._replicas.exist(slot) else None
         if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
+            if result is OUT and query.is_refill:
+                return OUT
             return FAILED if result is FAILED else None
         return theirs
 
@@ -150,17 +155,9 @@ class Replicas(Protocol):
     def exist(self, slot: int) -> bool:
         """Whether this node owns the slot, and has a replica to ask."""
 
-    def get(
-        self,
-        keys: Keys,
-        from_replicas: ReplicaEntries,
-        heads: bool,
-        then: Callable[[float], None],
-        now: float,
-        until: float,
-    ) -> bool:
-        """Put the replicas' entries into ``from_replicas``, then call ``then``; False if there
-        is nobody to ask. Until `forget`, a key is removed from there as soon as it changes."""
+    def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
+        """Put the replicas' entries into ``query.from_replicas``, then call ``then``; False if
+        there is nobody to ask. Until `forget`, a key leaves there as soon as it changes."""
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
         """Whether these slots may hold recent writes of which this node knows no names."""

@@ -19,7 +19,7 @@ from tiercluster.node.entries.block_reads import PORTION, PORTION_BYTES
 from tiercluster.node.entries.cold_queue import PATIENCE_S
 from tiercluster.node.entries.lookup import Lookup, Outcome, Query
 from tiercluster.node.entries.packed_index import WORD_BITS
-from tiercluster.node.entries.store import EntryStore, Fetched, Found, Keys, Unknown
+from tiercluster.node.entries.store import OUT, EntryStore, Fetched, Found, Keys, Unknown
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.walk import END, Listing, Walk
 from tiercluster.node.failover.tier_health import NOT_LIVE
@@ -185,7 +185,7 @@ class Refill:
             fill.keys = [(key, slot) for key, slot in fill.keys if self._lacks(key, slot, now)]
         act, seen, fill.seen = partial(self._deliver, fill), fill.seen, {}
         query = Query(fill.keys, act, None, now + 2 * PATIENCE_S, fetched=seen)
-        query.most_bytes = PORTION_BYTES
+        query.most_bytes, query.is_refill = PORTION_BYTES, True
         self._lookup.run(query, now)
 
     def _lacks(self, key: bytes, slot: int, now: float) -> bool:
@@ -195,6 +195,14 @@ class Refill:
     def _deliver(self, fill: _Fill, outcomes: list[Outcome], now: float) -> None:
         fill.is_busy = False
         if self._fills.get(fill.node) is not fill:
+            return
+        # A tier may go out between the listing of a page and its lookup:
+        # 1. The page has x, which is on our disk. Then the disk goes out, and no replica has x.
+        # 2. If x counted as absent, as it does for a client, the slot would be filled without it.
+        # 3. The disk returns, and we hand the slot over to a node that lacks x.
+        # So the refill begins anew. Its listing waits for the tier, or gives x up.
+        if OUT in outcomes:
+            del self._fills[fill.node]
             return
         keys, fill.keys, check, same = fill.keys, [], fill.check, list[Same]()
         for (key, slot), one in zip(keys, outcomes, strict=True):

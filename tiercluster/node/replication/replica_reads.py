@@ -38,7 +38,7 @@ from tiercluster.node.entries.block_reads import PORTION_BYTES
 from tiercluster.node.entries.cold_queue import PATIENCE_S
 from tiercluster.node.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
 from tiercluster.node.entries.packed_index import WORD_BITS
-from tiercluster.node.entries.store import FAILED, LATER, Completeness, Found, Keys, ReplicaEntries
+from tiercluster.node.entries.store import FAILED, LATER, Completeness, Found, Keys
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import Gathering
 from tiercluster.node.entries.walk import END, Listing, Walk, position_of
@@ -76,16 +76,8 @@ class ReplicaReads:
     def exist(self, slot: int) -> bool:
         return bool(self._sender.replicas_of(slot))
 
-    def get(
-        self,
-        keys: Keys,
-        entries: ReplicaEntries,
-        heads: bool,
-        then: Callable[[float], None],
-        now: float,
-        until: float,
-    ) -> bool:
-        by_node = defaultdict[str, list[bytes]](list)
+    def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
+        entries, by_node = query.from_replicas, defaultdict[str, list[bytes]](list)
         for key, slot in keys:
             for node in self._sender.replicas_of(slot):
                 by_node[node].append(key)
@@ -120,8 +112,9 @@ class ReplicaReads:
         # 3. The value arrives. A refill would store it, and the key would be back.
         self._sender.watch(entries, [key for _, asked in batches for key in asked])
         for node, asked in batches:
-            fields, done = ReplicaGet(tuple(asked), heads), partial(finish, node, asked)
-            patience_s = min((until - now) / 2, PATIENCE_S)
+            fields = ReplicaGet(tuple(asked), query.heads, query.is_refill)
+            done = partial(finish, node, asked)
+            patience_s = min((query.until - now) / 2, PATIENCE_S)
             if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, patience_s):
                 done(None, now)
         return bool(batches)
@@ -251,6 +244,7 @@ class ReplicaAnswers:
         keys, until = list(zip(asked.keys, slots, strict=True)), now + PATIENCE_S / 2
         heads = asked.heads and not any(orphans)
         query = Query(keys, answer, origin, until, heads, most_bytes=PORTION_BYTES)
+        query.is_refill = asked.is_refill and not self._gives_up(now)
         return self._lookup.run(query, now)
 
     def keys(self, request: Request, origin: Origin, now: float) -> Answer | None:

@@ -85,6 +85,19 @@ def test_a_loss_during_a_refill_is_not_covered_by_it() -> None:
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
+def test_a_page_whose_disk_goes_out_after_it_was_read_does_not_count_as_sent() -> None:
+    cluster, values = filled(200)
+    cluster["n1"].holds_cold = True
+    cluster.recover("n2", Tier.COLD)
+    cluster.tick()
+    cluster.fail("n1", Tier.COLD)
+    cluster["n1"].holds_cold = False
+    cluster.tick()
+    cluster.recover("n1", Tier.COLD, keep=True)
+    cluster.settle()
+    assert (cluster.lacking(values), cluster.incomplete) == ([], {})
+
+
 def test_a_refill_is_never_far_ahead_of_the_confirmations() -> None:
     cluster, _ = filled(1500)
     cluster.recover("n2", Tier.COLD)
