@@ -86,6 +86,7 @@ class ShardLoop:
         self._clock, self._wall_clock = clock, wall_clock
         self._backlog = Backlog(self.serve, clock, shell.is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
+        self._is_behind = False  # the client port ran out of time in the last turn
         self._chores_at = 0.0
 
     def start(self) -> None:
@@ -103,7 +104,11 @@ class ShardLoop:
         """The arguments say where something has arrived: from the other workers, on the links to
         peers, on the client port."""
         core, backlog, now = self._core, self._backlog, self._clock()
-        self._bulk_until = 0.0 if backlog.waiting else now + TURN_S
+        # Without `_is_behind` no backlog would form:
+        # 1. Twenty connections each send a script that runs for long. Then a ping arrives.
+        # 2. A turn serves the first script, as it has time. After that it has none to read more.
+        # 3. So does every later turn, and the ping waits for all twenty.
+        self._bulk_until = 0.0 if backlog.waiting or self._is_behind else now + TURN_S
         if self._unread.size_bytes:
             self._unread.recount(now)
         # The chores have their own timer: on a saturated shard the core's falls due in the middle
@@ -112,8 +117,9 @@ class ShardLoop:
             self._begin_turn(now)
         for peer in peers:
             self._receive(peer, REPLY_TURN, now + TURN_S)
-        if clients is not None:
-            self._receive(clients, REQUEST_TURN, self._clock() + TURN_S)
+        self._is_behind = clients is not None and self._receive(
+            clients, REQUEST_TURN, self._clock() + TURN_S
+        )
         self._shell.serve_tcp(now)
         if backlog.waiting or backlog.held:
             backlog.serve_some()
@@ -134,10 +140,14 @@ class ShardLoop:
         wall, now = self._wall_clock(), self._clock()
         self._step(TurnBegan(wall, now - before), now)
 
-    def _receive(self, receive: Receive, most: int, until: float) -> None:
+    def _receive(self, receive: Receive, most: int, until: float) -> bool:
+        """True if its time has run out while messages may be waiting."""
         for _ in range(most):
-            if not receive() or self._clock() >= until:
-                return
+            if not receive():
+                break
+            if self._clock() >= until:
+                return True
+        return False
 
     # --- what the shell has received --------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Role,
     Status,
+    Transact,
 )
 from tiercluster.node.backpressure import RECEIPT_BYTES, UnreadAnswers
 from tiercluster.node.messages import ShardOrder, StopServing
@@ -124,6 +125,16 @@ def test_bulk_requests_wait_behind_small_ones_once_a_backlog_has_formed(world: W
     world.requests += [request(fields=keys, rid=2), request(rid=3)]
     world.turn()
     assert [event.request.rid for event in world.events if type(event) is Requested] == [3, 1, 2]
+
+
+def test_a_ping_does_not_wait_for_all_the_long_scripts_before_it(world: World) -> None:
+    script = Transact((b"k",), (), 2)
+    world.step_s = 4 * TURN_S
+    world.requests += [request(Kind.TRANSACT, script, rid) for rid in range(1, 11)]
+    world.requests.append(request(Kind.PEER_PING, rid=11))
+    assert world.turn() == [Requested]
+    world.turn()
+    assert [event.request.rid for event in world.events if type(event) is Requested] == [11, 2]
 
 
 def test_a_read_waits_until_its_client_has_read_earlier_answers(world: World) -> None:
