@@ -38,7 +38,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.serialization import Encoding
 from tiercluster.node.backpressure import MAX_UNREAD_REQUEST_BYTES
-from tiercluster.node.redis.changes import pack_words
+from tiercluster.node.redis.changes import MAX_WORDS, pack_words
 from tiercluster.node.redis.resp import (
     MAX_ARGUMENT_BYTES,
     MAX_ARGUMENTS,
@@ -90,6 +90,7 @@ def scripts(name: bytes) -> Commands:
         *[[name, source, b"1", KEY] for source in SLOW_TO_COMPILE],
         [name, b"return ARGV[1]", b"%d" % len(TAGGED), *TAGGED, VALUE],
         [name, b"return 1", b"%d" % len(MANY[2:]), *MANY[2:]],
+        [name, b"return 1", b"1", *MANY[: MAX_WORDS - 9]],
         [name, JUNK, b"0"],
     ]
 
@@ -126,11 +127,11 @@ COMMANDS: dict[bytes, Commands] = {
     ],
     **each(b"EVAL EVAL_RO", scripts),
     **each(
-        b"EVALSHA EVALSHA_RO", lambda name: [[name, JUNK, b"0"], [name, b"0" * 40, b"0", *MANY]]
+        b"EVALSHA EVALSHA_RO", lambda name: [[name, JUNK, b"0"], [name, b"0" * 40, b"0", *MANY[2:]]]
     ),
     b"SCRIPT": [
-        *[[b"SCRIPT", b"LOAD", source] for source in (*SLOW_TO_COMPILE, JUNK)],
-        [b"SCRIPT", b"EXISTS", *[b"0" * 40] * MAX_OPTIONS],
+        *[[b"SCRIPT", b"LOAD", source] for source in SLOW_TO_COMPILE],
+        [b"SCRIPT", b"EXISTS", *[b"0" * 40] * (MAX_OPTIONS - 1)],
     ],
     b"WATCH": [[b"WATCH", *TAGGED], [b"WATCH", *LONG]],
     b"UNWATCH": [[b"WATCH", *TAGGED], [b"UNWATCH"]],

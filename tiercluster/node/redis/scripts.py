@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from tiercluster.cluster.client.session.operations import GetOp, StoreOp
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.protocol.keys import SCRIPTS
-from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Mode
 from tiercluster.cluster.protocol.serialization import RAW_FLAGS
 
 from .arguments import integer
-from .changes import at_owner
+from .changes import LIMITS, MAX_WORDS, at_owner
 from .keys import flush
 from .lua_compiler import SHA_BYTES, Script, compile_us, sha1_of
 from .lua_sandbox import run_script
@@ -82,6 +82,8 @@ def _key_count(args: list[bytes]) -> int:
         raise CommandError("ERR Number of keys can't be greater than number of args")
     if count < 0:
         raise CommandError("ERR Number of keys can't be negative")
+    if count > MAX_REQUEST_KEYS or len(args) > MAX_WORDS:  # before any work for each of them
+        raise CommandError(f"ERR an atomic step has at most {LIMITS}")
     return count
 
 
