@@ -296,11 +296,24 @@ EVAL "return redis.call('incr', KEYS[1])" 1 s -> QUEUED
 EVAL "return 2" 0 -> QUEUED
 EXEC -> ['e0e1f9fabfc9d4800c877a703b823ac0578ff8db', 1, (NOSCRIPT No matching script. Please use \
 EVAL.), 'OK', 2, 2]
+MULTI -> OK
+EVALSHA e0e1f9fabfc9d4800c877a703b823ac0578ff8db 0 -> QUEUED
+EXEC -> [1]
+MULTI -> OK
+SCRIPT LOAD -> (ERR wrong number of arguments for 'script|load' command)
+CLIENT FOO -> (ERR unknown subcommand 'FOO'. Try CLIENT HELP.)
+EXEC -> (EXECABORT Transaction discarded because of previous errors.)
 SCRIPT FLUSH NOW -> (ERR SCRIPT FLUSH only support SYNC|ASYNC option)
 SCRIPT LOAD -> (ERR wrong number of arguments for 'script|load' command)
 SCRIPT KILL -> (NOTBUSY No scripts in execution right now.)
 SCRIPT FOO -> (ERR unknown subcommand 'FOO'. Try SCRIPT HELP.)
 COMMAND GETKEYS EVAL x 2 a b c -> ['a', 'b']
+COMMAND GETKEYS EVAL x 2 a -> []
+COMMAND GETKEYS SET a -> (ERR Invalid number of arguments specified for command)
+COMMAND GETKEYS FOO a -> (ERR Invalid command specified)
+CONFIG GET Databases -> ['Databases', '16']
+MEMORY USAGE none SAMPLES 1 SAMPLES 2 -> None
+HELLO x -> (ERR Protocol version is not an integer or out of range)
 SCAN x -> (ERR invalid cursor)
 FLUSHDB -> OK
 DBSIZE -> 0

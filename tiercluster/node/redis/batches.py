@@ -211,6 +211,8 @@ class _Batch:
                     continue
                 shipped = tried
             for part in _parts_of(command, shipped, selecting.prefix):
+                if not part.keys:  # it runs here, as the command that the client has sent
+                    part.request = request
                 self._add(part)
                 if not len(self._parts) % STEP:
                     yield None

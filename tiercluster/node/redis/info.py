@@ -16,6 +16,7 @@ from tiercluster.cluster.protocol.messages import Kind, StatusQuery, UsageQuery
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
 
+from .resp import Verbatim
 from .server import EVICTION_POLICY, REDIS_VERSION, hex_id
 from .state import ClientState, CommandSteps, ServerState, Steps
 
@@ -37,7 +38,8 @@ def info(client: ClientState, args: list[bytes]) -> CommandSteps:
     query = NodeOp(Kind.STATUS, server.node, StatusQuery())
     yield query
     status = decode_status(query.result)
-    return "\r\n".join(_section(name, SECTIONS[name](server, status)) for name in wanted).encode()
+    sections = [_section(name, SECTIONS[name](server, status)) for name in wanted]
+    return Verbatim("\r\n".join(sections).encode())
 
 
 def _section(name: str, figures: Figures) -> str:

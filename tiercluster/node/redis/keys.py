@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from itertools import dropwhile, islice, product
+from itertools import dropwhile, islice, product, zip_longest
 from math import inf
 
 from tiercluster.cluster.client.calls.scans import POSITION_BITS
@@ -34,7 +34,6 @@ from .arguments import MAX_PATTERN_BYTES, SYNTAX, Time, integer, matcher, prefix
 from .changes import change
 from .long_work import LongAnswer, check_all, slices
 from .resp import OK, CommandError, Simple
-from .server import unknown_subcommand, wrong_arity
 from .state import ClientState, CommandSteps, ServerState, Steps
 from .values import check_keys, checked_key, prefixed, text_or_none
 from .view import View
@@ -76,12 +75,9 @@ def type_(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 def memory(client: ClientState, args: list[bytes]) -> CommandSteps:
     """MEMORY USAGE: the bytes of a key and its value, before compression and in whatever tier."""
-    if args[0].upper() != b"USAGE":
-        raise unknown_subcommand("MEMORY", args[0])
-    if len(args) < 2:
-        raise wrong_arity("memory", args[0])
-    if args[2:] and (len(args) != 4 or args[2].upper() != b"SAMPLES" or integer(args[3]) < 0):
-        raise CommandError(SYNTAX)
+    for word, samples in zip_longest(args[2::2], args[3::2]):
+        if word.upper() != b"SAMPLES" or samples is None or integer(samples) < 0:
+            raise CommandError(SYNTAX)
     operation = GetOp((checked_key(client.prefix, args[1]),))
     yield operation
     data = operation.datas[0]
@@ -185,11 +181,9 @@ def scan(client: ClientState, args: list[bytes]) -> CommandSteps:
 def _scan_options(given: list[bytes]) -> tuple[int, bytes, bool]:
     """COUNT, MATCH, and whether TYPE allows strings, the only type here."""
     count, pattern, has_type = USUAL_COUNT, b"*", True
-    if len(given) % 2:
-        raise CommandError(SYNTAX)
-    for word, value in zip(map(bytes.upper, given[::2]), given[1::2], strict=True):
+    for word, value in zip(map(bytes.upper, given[::2]), given[1::2], strict=False):
         match word:
-            case b"COUNT":
+            case b"COUNT" if integer(value) > 0:
                 count = integer(value)
             case b"MATCH":
                 pattern = value
@@ -197,7 +191,7 @@ def _scan_options(given: list[bytes]) -> tuple[int, bytes, bool]:
                 has_type = value.lower() == b"string"
             case _:
                 raise CommandError(SYNTAX)
-    if count < 1:
+    if len(given) % 2:
         raise CommandError(SYNTAX)
     return count, pattern, has_type
 

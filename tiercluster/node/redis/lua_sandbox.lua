@@ -21,7 +21,8 @@ collectgarbage("stop")
 
 local error, gcinfo, next, pcall, select, tonumber, tostring, type, unpack =
   error, gcinfo, next, pcall, select, tonumber, tostring, type, unpack
-local find, format, gsub, sub = string.find, string.format, string.gsub, string.sub
+local find, format, gsub, match, sub =
+  string.find, string.format, string.gsub, string.match, string.sub
 
 -- --- work and memory -----------------------------------------------------------------------------
 
@@ -87,7 +88,9 @@ local function results_of(name, is_done, ...)
   if is_done then return ... end
   local problem = ...
   after_failure(problem)
-  if type(problem) ~= "string" or not find(problem, "^bad argument") then error(problem, 0) end
+  if type(problem) ~= "string" then error(problem, 0) end
+  local is_passed_on = name == "sort" or name == "rawset" -- these errors are not the library's own
+  if is_passed_on and not find(problem, "^bad argument") then error(problem, 0) end
   error(gsub(problem, "'%?'", "'" .. name .. "'", 1), 3)
 end
 
@@ -149,12 +152,21 @@ local function removing(list, place)
   store(nil)
 end
 
+-- Lua's own error would name a line of this file.
+local function check_comparable(one, other)
+  if one ~= other then error("attempt to compare " .. one .. " with " .. other, 0) end
+  if one ~= "number" and one ~= "string" then
+    error("attempt to compare two " .. one .. " values", 0)
+  end
+end
+
 -- It sorts a copy, which the script's own function cannot change meanwhile.
 local function sort(list, is_before)
   if type(list) ~= "table" then error("bad argument #1 to '?' (table expected)", 0) end
   touch(list, 1, nil, store)
   local count, copy = #list, {unpack(list)}
   table.sort(copy, function(a, b)
+    if not is_before then check_comparable(type(a), type(b)) end
     if a == nil or b == nil then error("invalid order function for sorting", 0) end
     if is_before then pass(1) return is_before(a, b) end
     spend(size_of(a) * READ_NS)
@@ -257,9 +269,13 @@ end
 
 local script_protocol = 2
 
-local function one_line(text)
+local function without_breaks(text)
   spend((#text < MAX_ERROR_BYTES and #text or MAX_ERROR_BYTES) * 10 * READ_NS)
-  return (gsub(sub(text, 1, MAX_ERROR_BYTES), "[\r\n%z]", " "))
+  return (gsub(sub(text, 1, MAX_ERROR_BYTES), "[\r\n]", " "))
+end
+
+local function one_line(text) -- Redis reads an error or a status only up to a zero byte
+  return match(without_breaks(text), "^%Z*")
 end
 
 local function failure(text)
@@ -324,7 +340,9 @@ end
 
 function redis.log(level, ...) -- the text goes nowhere
   if select("#", ...) == 0 then error(failure("redis.log() requires two arguments or more.")) end
-  if type(level) ~= "number" then error(failure("First argument must be a number (log level).")) end
+  spend(size_of(level) * READ_NS)
+  level = tonumber(level)
+  if not level then error(failure("First argument must be a number (log level).")) end
   if level < 0 or level > 3 then error(failure("Invalid debug level.")) end
 end
 
@@ -376,7 +394,9 @@ local function encoded(result, protocol)
     if type(value.err) == "string" then return put("-" .. one_line(value.err) .. "\r\n") end
     if type(value.ok) == "string" then return put("+" .. one_line(value.ok) .. "\r\n") end
     if type(value.double) == "number" then return put_text(",", format("%.17g", value.double)) end
-    if type(value.big_number) == "string" then return put_text("(", one_line(value.big_number)) end
+    if type(value.big_number) == "string" then
+      return put_text("(", without_breaks(value.big_number))
+    end
     if type(verbatim) == "table" and type(verbatim.format) == "string"
       and type(verbatim.string) == "string" then
       if not is_resp3 then return put_string("$", verbatim.string) end

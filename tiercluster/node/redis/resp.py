@@ -25,6 +25,13 @@ class Simple:
 
 
 @dataclass(frozen=True, slots=True)
+class Verbatim:
+    """Lines for people, which redis-cli shows without quotes. In RESP2 a plain string."""
+
+    text: bytes
+
+
+@dataclass(frozen=True, slots=True)
 class Encoded:
     """An answer that is already encoded as RESP, in pieces."""
 
@@ -43,7 +50,7 @@ class Push:
 
 
 Answer: TypeAlias = (
-    "bytes | int | float | Simple | Encoded | CommandError | Push | Sequence[Answer]"
+    "bytes | int | float | Simple | Verbatim | Encoded | CommandError | Push | Sequence[Answer]"
     " | Mapping[bytes, Answer] | None"
 )
 
@@ -82,6 +89,8 @@ def _encode_other(answer: Answer, protocol: int) -> bytes:
     match answer:
         case Simple(text):
             return b"+%b\r\n" % text
+        case Verbatim(text):
+            return b"=%d\r\ntxt:%b\r\n" % (4 + len(text), text) if protocol == 3 else encode(text)
         case Encoded(pieces):
             return b"".join(pieces)
         case CommandError():

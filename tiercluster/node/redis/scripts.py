@@ -24,7 +24,6 @@ from .keys import flush
 from .lua_compiler import SHA_BYTES, Script, compile_us, sha1_of
 from .lua_sandbox import run_script
 from .resp import Answer, CommandError, Request
-from .server import unknown_subcommand
 from .state import ClientState, CommandSteps, Steps
 from .values import prefixed
 from .view import View
@@ -123,29 +122,24 @@ def _find(client: ClientState, sha: bytes) -> Steps[Script | None]:
 
 def script_(client: ClientState, args: list[bytes]) -> CommandSteps:
     _check_allowed(client)
-    match [args[0][:10].upper(), *args[1:]]:
+    match [args[0].upper(), *args[1:]]:
         case [b"LOAD", source]:
             return (yield from _load(client, source))
-        case [b"EXISTS", *shas] if shas:
+        case [b"EXISTS", *shas]:
             found = []
             for sha in shas:
                 found.append(int((yield from _find(client, sha)) is not None))
             return found
         case [b"FLUSH", *options]:
             return (yield from _flush(client, options))
-        case [b"KILL"]:
+        case _:  # KILL
             raise CommandError("NOTBUSY No scripts in execution right now.")
-        case [b"LOAD" | b"EXISTS" | b"KILL" as name, *_]:
-            command = f"script|{name.decode().lower()}"
-            raise CommandError(f"ERR wrong number of arguments for '{command}' command")
-        case _:
-            raise unknown_subcommand("SCRIPT", args[0])
 
 
 def load_early(client: ClientState, request: Request) -> Steps[Request]:
     """In a batch SCRIPT runs after the commands with keys, but these may need what it loads."""
     _check_allowed(client)
-    if len(request) == 3 and request[1][:10].upper() == b"LOAD":
+    if request[1].upper() == b"LOAD":
         yield from _compile(client, request[2])
     return request
 

@@ -17,7 +17,7 @@ from tiercluster.tiermap import Member, NodeState
 
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, integer, matcher
 from .long_work import SLICE_KEYS
-from .resp import OK, Answer, CommandError, Encoded, Simple, encode_each
+from .resp import OK, Answer, CommandError, Encoded, Simple, Verbatim, encode_each
 from .state import ClientState, Command, CommandSteps, ServerState
 from .values import checked_key, integer_in
 
@@ -49,6 +49,10 @@ def echo(client: ClientState, args: list[bytes]) -> Answer:
 
 def select(client: ClientState, args: list[bytes]) -> Answer:
     number = integer(args[0])
+    if not -(2**31) <= number < 2**31:
+        raise CommandError(
+            f"ERR value is out of range, value must between {-(2**31)} and {2**31 - 1}"
+        )
     if not 0 <= number < len(DATABASES):
         raise CommandError("ERR DB index is out of range")
     client.prefix = DATABASES[number]
@@ -91,6 +95,8 @@ def _authenticate(client: ClientState, user: bytes, password: bytes) -> None:
 
 
 def hello(client: ClientState, args: list[bytes]) -> Answer:
+    if args and integer_in(args[0]) is None:
+        raise CommandError("ERR Protocol version is not an integer or out of range")
     if args and args[0] not in (b"2", b"3"):
         raise CommandError("NOPROTO unsupported protocol version")
     name = _hello_options(client, args[1:])
@@ -134,20 +140,9 @@ def _hello_options(client: ClientState, given: Sequence[bytes]) -> bytes | None:
 
 
 CLIENT_TYPES = (b"normal", b"master", b"replica", b"slave", b"pubsub")
-# The words of each subcommand, with its name; if negative, a minimum.
-CLIENT_ARITIES = {
-    **dict.fromkeys((b"ID", b"GETNAME", b"INFO", b"TRACKINGINFO", b"GETREDIR"), 1),
-    **dict.fromkeys((b"SETNAME", b"CACHING", b"NO-EVICT", b"NO-TOUCH"), 2),
-    b"SETINFO": 3,
-    b"LIST": -1,
-    b"TRACKING": -2,
-}
 
 
 def client_(client: ClientState, args: list[bytes]) -> Answer:
-    arity = CLIENT_ARITIES.get(args[0].upper(), -1)
-    if len(args) != arity if arity > 0 else len(args) < -arity:
-        raise wrong_arity("client", args[0])
     match [args[0].upper(), *args[1:]]:
         case [b"ID"]:
             return client.id
@@ -158,9 +153,9 @@ def client_(client: ClientState, args: list[bytes]) -> Answer:
         case [b"SETINFO", attribute, value]:
             _set_info(client, attribute.upper(), _name(value))
         case [b"INFO"]:
-            return _client_line(client)
+            return Verbatim(_client_line(client))
         case [b"LIST", *given]:
-            return b"".join(map(_client_line, _listed_clients(client.server, given)))
+            return Verbatim(b"".join(map(_client_line, _listed_clients(client.server, given))))
         case [b"TRACKING", switch, *given]:
             _client_tracking(client, switch.upper(), [word.upper() for word in given])
         case [b"TRACKINGINFO"]:
@@ -172,8 +167,6 @@ def client_(client: ClientState, args: list[bytes]) -> Answer:
         case [b"NO-EVICT" | b"NO-TOUCH", switch]:  # accepted, but without effect here
             if switch.upper() not in (b"ON", b"OFF"):
                 raise CommandError(SYNTAX)
-        case _:
-            raise unknown_subcommand("CLIENT", args[0])
     return OK
 
 
@@ -208,23 +201,31 @@ def _client_tracking(client: ClientState, switch: bytes, given: list[bytes]) -> 
     options = {word.lower() for word in given} - {b"noloop"}  # writers are notified anyway
     if options - set(CACHING.values()):
         raise CommandError("ERR CLIENT TRACKING supports only the options OPTIN, OPTOUT and NOLOOP")
+    if switch == b"OFF":
+        client.is_tracking = False
+        return
     if len(options) > 1:
         raise CommandError("ERR You can't specify both OPTIN mode and OPTOUT mode")
-    if switch == b"ON" and client.protocol != 3:
+    if client.is_tracking and len({*options, *client.tracking_mode}) > 1:
+        raise CommandError(
+            "ERR You can't switch OPTIN/OPTOUT mode before disabling tracking for this client, and "
+            "then re-enabling it with a different mode."
+        )
+    if client.protocol != 3:
         raise CommandError("ERR CLIENT TRACKING needs RESP3: send HELLO 3 first")
-    client.is_tracking, client.tracking_mode = switch == b"ON", tuple(options)
+    client.is_tracking, client.tracking_mode = True, tuple(options)
 
 
 def _client_caching(client: ClientState, word: bytes) -> None:
     """CLIENT CACHING: whether the client will cache its next read. It gets invalidations either
     way, which is harmless."""
-    if word not in CACHING:
-        raise CommandError(SYNTAX)
-    if not (client.is_tracking and client.tracking_mode):
+    if not client.is_tracking:
         raise CommandError(
             "ERR CLIENT CACHING can be called only when the client is in tracking mode with OPTIN "
             "or OPTOUT mode enabled"
         )
+    if word not in CACHING:
+        raise CommandError(SYNTAX)
     if CACHING[word] not in client.tracking_mode:
         mode = CACHING[word].decode().upper()
         raise CommandError(
@@ -261,18 +262,6 @@ def _client_line(client: ClientState) -> bytes:
     ).encode()
 
 
-def wrong_arity(command: str, part: bytes) -> CommandError:
-    """Redis's error for a known subcommand with too few or too many arguments."""
-    name = f"{command}|{part.lower().decode()}"
-    return CommandError(f"ERR wrong number of arguments for '{name}' command")
-
-
-def unknown_subcommand(command: str, part: bytes) -> CommandError:
-    """Redis's error for an unknown subcommand."""
-    text = part[:128].decode(errors="replace")
-    return CommandError(f"ERR unknown subcommand '{text}'. Try {command} HELP.")
-
-
 # --- this server ----------------------------------------------------------------------------------
 
 EVICTION_POLICY = b"allkeys-lru"  # the nearest of Redis's: any key may go, the least used first
@@ -295,25 +284,24 @@ def _settings(server: ServerState) -> dict[bytes, bytes]:
 
 def config(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
     match args[0].upper():
-        case b"GET" if len(args) > 1:
+        case b"GET":
             if max(map(len, args)) > MAX_PATTERN_BYTES:
                 raise CommandError(f"ERR a pattern has at most {MAX_PATTERN_BYTES} bytes")
             return _settings_like(_settings(client.server), args[1:])
-        case b"RESETSTAT" if len(args) == 1:
+        case b"RESETSTAT":
             client.server.commands = client.server.hits = client.server.misses = 0
             return OK
-        case b"SET":
-            raise CommandError("ERR CONFIG SET failed: use the node's configuration")
         case _:
-            raise unknown_subcommand("CONFIG", args[0])
+            raise CommandError("ERR CONFIG SET failed: use the node's configuration")
 
 
 def _settings_like(settings: dict[bytes, bytes], patterns: list[bytes]) -> CommandSteps:
-    names: set[bytes] = set()
+    spellings: dict[bytes, bytes] = {}  # a name comes back as it was asked for
     for pattern in patterns:
         yield None
-        names.update(filter(matcher(pattern.lower()).fullmatch, settings))
-    return {name: value for name, value in settings.items() if name in names}
+        for name in filter(matcher(pattern.lower()).fullmatch, settings):
+            spellings.setdefault(name, pattern if pattern.lower() == name else name)
+    return {spelling: settings[name] for name, spelling in spellings.items()}
 
 
 def time(client: ClientState, args: list[bytes]) -> Answer:
@@ -342,11 +330,9 @@ def cluster(client: ClientState, args: list[bytes]) -> Answer:
         case [b"SHARDS"]:
             owned = _owned(server)
             answer = [_shard(m, owned[m.id]) for m in server.router.tier_map.serving]
-        case [b"NODES"]:
+        case _:  # NODES
             owned, members = _owned(server), server.router.tier_map.members
-            answer = "".join(_node_line(server, m, owned[m.id]) for m in members).encode()
-        case _:
-            raise unknown_subcommand("CLUSTER", args[0])
+            answer = Verbatim("".join(_node_line(server, m, owned[m.id]) for m in members).encode())
     client.is_cluster_client = True
     return answer
 
@@ -451,4 +437,4 @@ def _cluster_info(server: ServerState) -> Answer:
         "cluster_size": len(serving),
         "cluster_current_epoch": server.router.version,
     }
-    return "".join(f"{name}:{value}\r\n" for name, value in figures.items()).encode()
+    return Verbatim("".join(f"{name}:{value}\r\n" for name, value in figures.items()).encode())

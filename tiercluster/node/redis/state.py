@@ -62,7 +62,8 @@ class Command:
             return []
         if "movablekeys" in self.flags:  # their number precedes them
             count = integer_in(request[self.first - 1]) if len(request) > self.first else None
-            return request[self.first : self.first + max(count or 0, 0)]
+            keys = request[self.first : self.first + max(count or 0, 0)]
+            return keys if len(keys) == count else []
         return request[self.first : len(request) if self.last < 0 else self.last + 1 : self.step]
 
 

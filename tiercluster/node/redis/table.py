@@ -11,6 +11,7 @@ from typing import TypeAlias
 from tiercluster.node.unknown_commands import counter_for
 
 from . import batches, info, keys, scripts, server, strings
+from .arguments import SYNTAX
 from .resp import Answer, CommandError, Simple
 from .state import ClientState, Command, CommandSteps
 
@@ -121,7 +122,7 @@ _keyless("readwrite", 1, server.readonly)
 def _command(client: ClientState, args: list[bytes]) -> Answer:
     """COMMAND: this table, for clients that want to know where the keys are."""
     match [args[0].upper(), *args[1:]] if args else []:
-        case []:
+        case [] | [b"INFO"]:
             return [_described(command) for command in _COMMANDS]
         case [b"COUNT"]:
             return len(_COMMANDS)
@@ -132,13 +133,21 @@ def _command(client: ClientState, args: list[bytes]) -> Answer:
             return [_described(command) if command else None for command in found]
         case [b"DOCS", *_]:
             return {}
-        case [b"GETKEYS", *request] if request:
-            command = TABLE.get(request[0].upper())
-            if command is None or not command.first:
-                raise CommandError("ERR The command has no key arguments")
-            return command.keys(request)
+        case [b"GETKEYS", *request]:
+            return _keys_in(request)
         case _:
-            raise server.unknown_subcommand("COMMAND", args[0])
+            raise CommandError(SYNTAX)
+
+
+def _keys_in(request: list[bytes]) -> Answer:
+    command = find(request)
+    if command is None:
+        raise CommandError("ERR Invalid command specified")
+    if not command.first:
+        raise CommandError("ERR The command has no key arguments")
+    if not _fits(command.arity, request):
+        raise CommandError("ERR Invalid number of arguments specified for command")
+    return command.keys(request)
 
 
 def _described(command: Command) -> Answer:
@@ -163,6 +172,22 @@ def _spec(command: Command) -> Answer:
 _keyless("command", -1, _command)
 
 TABLE = {command.name.upper().encode(): command for command in _COMMANDS}
+
+# The subcommands of each command that has some, with their arities. A handler sees no others.
+SUBCOMMANDS = {
+    "client": {
+        **dict.fromkeys((b"ID", b"GETNAME", b"INFO", b"TRACKINGINFO", b"GETREDIR"), 2),
+        **dict.fromkeys((b"SETNAME", b"CACHING", b"NO-EVICT", b"NO-TOUCH"), 3),
+        b"SETINFO": 4,
+        b"LIST": -2,
+        b"TRACKING": -3,
+    },
+    "cluster": {b"KEYSLOT": 3, b"MYID": 2, b"INFO": 2, b"SLOTS": 2, b"SHARDS": 2, b"NODES": 2},
+    "command": {b"COUNT": 2, b"LIST": -2, b"INFO": -2, b"DOCS": -2, b"GETKEYS": -4},
+    "config": {b"GET": -3, b"SET": -4, b"RESETSTAT": 2},
+    "memory": {b"USAGE": -3},
+    "script": {b"LOAD": 3, b"EXISTS": -3, b"FLUSH": -2, b"KILL": 2},
+}
 
 
 # --- starting a command ---------------------------------------------------------------------------
@@ -202,11 +227,30 @@ def checked(client: ClientState, command: Command | None, request: list[bytes]) 
     if command is None:
         raise _unknown(client, request)
     count = len(request)
-    if count != command.arity if command.arity > 0 else count < -command.arity:
-        raise CommandError(f"ERR wrong number of arguments for '{command.name}' command")
+    if not _fits(command.arity, request):
+        raise _wrong_arity(command.name)
+    if command.name in SUBCOMMANDS and count > 1:
+        _check_subcommand(command.name, request)
     if command.arity < 0 <= command.last and count > -command.arity:
         _check_options(command, request[-command.arity :])
     return command
+
+
+def _fits(arity: int, request: list[bytes]) -> bool:
+    return len(request) == arity if arity > 0 else len(request) >= -arity
+
+
+def _wrong_arity(name: str) -> CommandError:
+    return CommandError(f"ERR wrong number of arguments for '{name}' command")
+
+
+def _check_subcommand(name: str, request: list[bytes]) -> None:
+    word = request[1][:MAX_SHOWN_BYTES]
+    arity, text = SUBCOMMANDS[name].get(word.upper()), word.decode(errors="replace")
+    if arity is None:
+        raise CommandError(f"ERR unknown subcommand '{text}'. Try {name.upper()} HELP.")
+    if not _fits(arity, request):
+        raise _wrong_arity(f"{name}|{text.lower()}")
 
 
 def _check_options(command: Command, options: list[bytes]) -> None:
@@ -223,6 +267,6 @@ def _unknown(client: ClientState, request: list[bytes]) -> CommandError:
         if room <= 0:
             break
         shown += f"'{arg[:room].decode(errors='replace')}' "
-        room = MAX_SHOWN_BYTES - len(shown)
+        room -= len(arg) + len("'' ")
     text = name.decode(errors="replace")
     return CommandError(f"ERR unknown command '{text}', with args beginning with: {shown}")
