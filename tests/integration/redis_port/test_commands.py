@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import shutil
 import socket
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -18,8 +17,9 @@ import pytest
 import redis
 from redis.cache import CacheConfig
 
+from tests.differential.servers import NO_CONTROL, beside_redis, has_control
 from tests.harness.cluster import wait_until
-from tests.harness.ports import free_ports
+from tests.harness.real_redis import real_redis
 from tests.harness.redis_cluster import RedisClusterUnderTest
 from tiercluster import Client
 
@@ -59,27 +59,19 @@ def test_commands_are_answered_as_by_redis(cluster: RedisClusterUnderTest, wire:
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="Redis is not installed")
 def test_redis_gives_the_same_answers(tmp_path: Path) -> None:
-    (port,) = free_ports(1)
-    command = ["redis-server", "--port", str(port), "--bind", "127.0.0.1", "--save", ""]
-    server = subprocess.Popen([*command, "--dir", str(tmp_path)], stdout=subprocess.DEVNULL)
-    try:
-        wait_until(lambda: _accepts(port), "Redis serves")
+    with real_redis(tmp_path) as port:
         assert play(port) == []
         assert play_results(port) == []
-    finally:
-        server.kill()
-        server.wait()
 
 
-def test_the_largest_value_passes_through_a_script(client: redis.Redis) -> None:
-    add = "return redis.call('exists',KEYS[1])<1 and redis.call('setex',KEYS[1],ARGV[2],ARGV[1])"
-    assert client.eval(add, 1, "k", bytes(2**23), 60) == b"OK"
-    assert client.eval("return redis.call('get', KEYS[1])", 1, "k") == bytes(2**23)
-
-
-def _accepts(port: int) -> bool:
-    with socket.socket() as s:
-        return s.connect_ex(("127.0.0.1", port)) == 0
+def test_random_commands_are_answered_as_by_redis(
+    cluster: RedisClusterUnderTest, tmp_path: Path
+) -> None:
+    if not has_control():
+        pytest.skip(NO_CONTROL)
+    with beside_redis(cluster, tmp_path) as servers:
+        for report in filter(None, map(servers.report, range(20))):
+            pytest.fail(report, pytrace=False)
 
 
 def test_our_clients_and_redis_clients_read_each_others_values(
