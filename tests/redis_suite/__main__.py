@@ -24,6 +24,7 @@ FILES = (
     "test_pipeline.py",
     "test_encoding.py",
     "test_lock.py",
+    "test_scripting.py",
     "test_cache.py::TestCache",
 )
 SECONDS = 20  # for one test
@@ -34,7 +35,7 @@ def fetch(folder: Path) -> Path:
     pip = [sys.executable, "-m", "pip", "--quiet", "--disable-pip-version-check"]
     source = f"redis=={version('redis')}"
     subprocess.run(
-        [*pip, "download", "--no-deps", "--no-binary", ":all:", "--dest", str(folder), source],
+        [*pip, "download", "--no-deps", "--no-binary", "redis", "--dest", str(folder), source],
         check=True,
     )
     subprocess.run([*pip, "install", "--target", str(folder / "modules"), *NEEDED], check=True)
@@ -55,7 +56,8 @@ def main() -> int:
         client, raft, port = free_ports(3)
         command = [*PROGRAM, "start", "--data", str(folder / "data")]
         command += ["--listen", f"127.0.0.1:{client}", "--raft", f"127.0.0.1:{raft}"]
-        node = NodeProcess([*command, "--redis", f"127.0.0.1:{port}"], folder / "n1", environment())
+        plain = environment(TIERCLUSTER_REDIS_CLUSTER_ENABLED="false")  # or they wait for six nodes
+        node = NodeProcess([*command, "--redis", f"127.0.0.1:{port}"], folder / "n1", plain)
         try:
             node.wait_ready()
             arguments = sys.argv[1:] or ["-q", *(f"tests/{name}" for name in FILES)]
