@@ -26,6 +26,7 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import Router, holders, slot_of
+from tiercluster.node.entries import block_reads
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.redis.changes import pack_words, unpack_words
 from tiercluster.node.replication import stream
@@ -104,6 +105,29 @@ def test_a_transaction_that_waits_for_the_disk_sees_what_was_written_meanwhile()
 
 def test_a_transaction_that_only_overwrites_does_not_wait_for_the_disk() -> None:
     assert run(with_b_on_disk(), f"SET {B} 5", f"EXPIRE {B} 9", f"INCR {B}") == ["OK", "1", "6"]
+
+
+@pytest.mark.parametrize(
+    ("command", "left"), [("DEL {}", None), ("EXPIRE {} 9", b"x"), ("SET {} y XX", b"y")]
+)
+def test_a_transaction_that_needs_no_values_is_not_limited_by_their_size(
+    monkeypatch: pytest.MonkeyPatch, command: str, left: bytes | None
+) -> None:
+    world, names = only(Tier.COLD), [f"{{k}}{number}" for number in range(4)]
+    for name in names:
+        world.store(name, b"x")
+    monkeypatch.setattr(block_reads, "PORTION", 1)
+    monkeypatch.setattr(block_reads, "MAX_HELD_BYTES", 2)
+    world.recover(Tier.HOT)
+    assert set(run(world, *map(command.format, names))) <= {"1", "OK"}
+    assert [*map(world.get, names)] == [left] * len(names)
+
+
+@pytest.mark.parametrize("command", [f"SET {B} 2 get", f"GETEX {B} EX 9", f"GETDEL {B}"])
+def test_a_transaction_gets_the_values_that_it_needs_from_the_disk(command: str) -> None:
+    world = with_b_on_disk()
+    world.hold_cold = False
+    assert run(world, f"EXPIRE {B} 9", command) == ["1", "1"]
 
 
 def test_a_read_that_waits_for_the_disk_does_not_see_half_of_a_transaction() -> None:

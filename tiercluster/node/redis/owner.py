@@ -45,10 +45,16 @@ from .view import BYTES_PER_US, MAX_WORK_US, Abandoned, Find, View
 COMMAND_US, WORD_US = 4, 2  # the work of a command, besides that for its keys and bytes
 UNPACKED_BYTES = 2**20  # of warm's blocks, in one run; `lookup` takes turns for more
 KEYLESS = frozenset({"ping", "echo", "time"})  # the only commands without keys that run here
+# The commands that do not look at a stored value, unless they have the option GET.
+_NEED_NO_VALUES = frozenset(
+    b"SET SETNX SETEX PSETEX MSET DEL UNLINK EXISTS TOUCH PERSIST EXPIRE PEXPIRE EXPIREAT "
+    b"PEXPIREAT TTL PTTL EXPIRETIME PEXPIRETIME".split()
+)
 
 _TOO_LARGE = (
     f"ERR an atomic step writes at most {MAX_TRANSACTION_BYTES >> 20} MiB, and answers with as "
-    "much at most, so nothing was changed"
+    "much at most, so nothing was changed: send several batches, or the commands without MULTI "
+    "(redis-py: pipeline(transaction=False))"
 )
 _NOT_STORED = Transacted(
     error="OOM no tier could take a value, so the keys that were to change are gone: "
@@ -109,7 +115,8 @@ class Transactions:
         except Abandoned:
             self._work_us = 0  # or a long transaction would never get its second run
             keys = list(zip(args.keys, slots, strict=True))
-            return self._lookup.run(Query(keys, run_fetched, origin, until_of(origin, now)), now)
+            until, heads = until_of(origin, now), not any(map(_may_need_values, commands))
+            return self._lookup.run(Query(keys, run_fetched, origin, until, heads), now)
 
     def _in_memory(self, slot: int, now: float) -> Find:
         store = self._store
@@ -169,6 +176,12 @@ def _checked_commands(args: Transact, slots: Sequence[int], body: bytes) -> list
     if not {command[0] for command in commands}.issubset(DATABASES):
         raise WireError("a transaction names a database that does not exist")
     return commands
+
+
+def _may_need_values(command: list[bytes]) -> bool:
+    """Those of one hash tag may be more than a request can fetch."""
+    has_get = any(len(word) == 3 and word.upper() == b"GET" for word in command[4:])
+    return has_get or command[1][:16].upper() not in _NEED_NO_VALUES
 
 
 def _at_hand(result: LookupResult) -> Found | None:

@@ -37,7 +37,8 @@ BUILT_BYTES_PER_US = 1000  # of values that a command puts together, in memory t
 DECODED_BYTES_PER_US = 400  # of values that `Client` has serialized
 TOO_MUCH = (
     "ERR too much work for one atomic step, so nothing was changed: "
-    "use fewer commands, a shorter script or smaller values"
+    "use a shorter script or smaller values, or send fewer commands in one MULTI "
+    "(redis-py: pipeline(transaction=False))"
 )
 
 _NEW = 1  # in place of a version, until the entry is committed
