@@ -65,6 +65,13 @@ def test_a_batch_stores_all_keys(client: redis.Redis) -> None:
     assert batch.execute() == [True] * len(KEYS)
 
 
+def test_a_batch_counts_one_key_up(client: redis.Redis) -> None:
+    batch = client.pipeline()
+    for _ in KEYS:
+        batch.incr("counter")
+    assert batch.execute() == [*range(1, len(KEYS) + 1)]
+
+
 def test_a_pipeline_passes_tls(tmp_path_factory: pytest.TempPathFactory) -> None:
     directory = tmp_path_factory.mktemp("tls")
     (directory / "password").write_text("open sesame")

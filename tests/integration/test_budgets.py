@@ -122,6 +122,7 @@ COMMANDS: dict[bytes, Commands] = {
         *batch(*[[b"SET", key, b"v", b"EX", b"999"] for key in TAGGED]),
         *batch(*[[b"INCR", b"n"]] * 100_000),
         *batch(*[[b"INCR", b"n%d" % number] for number in range(100_000)]),
+        *batch(*[[b"EVAL", source[:-1], b"1", KEY] for source in SLOW_TO_COMPILE] * 40),
         *batch(*[[b"GET", BIG[0]]] * 100),
         *batch(*[[b"APPEND", BIG[0], b""]] * 100),
     ],

@@ -14,6 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from itertools import repeat
 from types import GeneratorType
 from typing import TypeVar, cast
 
@@ -35,12 +36,13 @@ from .resp import (
     size_of,
 )
 from .state import ClientState, Command, CommandSteps, Steps, Together
-from .values import check_keys, prefixed
+from .strings import INT64
+from .values import check_keys, integer_in, prefixed
 
 MAX_QUEUED = 250_000  # commands of a batch; one with many keys counts for each
 MAX_QUEUED_BYTES = 160 * 2**20
 PART_BYTES = 300  # the memory that EXEC needs for each of those commands
-MAX_UNDER_WAY = 64  # transactions of one batch
+MAX_UNDER_WAY, MAX_UNDER_WAY_BYTES = 64, 32 * 2**20  # transactions of one batch
 STEP = 64  # parts that are handled before others may have their turn
 
 QUEUED = Simple(b"QUEUED")
@@ -122,7 +124,8 @@ def unwatch(client: ClientState, args: list[bytes]) -> Answer:
 @dataclass(slots=True)
 class _Part:
     """A command, or its share for one key. Without ``keys`` it runs at this node. ``shares``: how
-    many parts, from this one on, make up the command; 0 if it is not split."""
+    many parts, from this one on, make up the command; 0 if it is not split. ``terms``: the
+    increments of which it is the sum."""
 
     command: Command
     request: Request
@@ -130,6 +133,7 @@ class _Part:
     keys: Sequence[bytes] = ()
     shares: int = 0
     answer: bytes = b""
+    terms: list[_Part] | None = None
 
 
 @dataclass(slots=True)
@@ -164,6 +168,7 @@ class _Batch:
         self._watched = watched
         self._parts: list[_Part] = []
         self._stages = [_Stage()]
+        self._most_under_way = MAX_UNDER_WAY
         self.answer_bytes = 0
 
     def run(self, queued: list[tuple[Command, Request]]) -> CommandSteps:
@@ -183,14 +188,15 @@ class _Batch:
                 if not (yield from self._transact(*groups[0])):
                     return Encoded((b"*-1\r\n",)) if self._client.protocol == 2 else None
             elif groups:
-                rest = iter(groups)
-                yield Together([self._transact_each(rest) for _ in groups[:MAX_UNDER_WAY]])
+                rest, most = iter(groups), self._most_under_way
+                yield Together([self._transact_each(rest) for _ in groups[:most]])
             for part in stage.keyless:
                 yield from self._run_here(part)
         answer = yield from self._answer(len(queued))
-        for stage, groups in zip(self._stages, planned, strict=True):
-            stage.by_slot.clear()
-            yield from _emptied(groups, 1)
+        while planned:
+            self._stages.pop().by_slot.clear()
+            yield from _emptied(planned.pop(), 1)
+            yield None
         yield from _emptied(self._parts, STEP)
         yield from _emptied(queued, STEP)
         return answer
@@ -205,6 +211,7 @@ class _Batch:
                     command.run(selecting, request[1:])
             shipped = request
             if command.for_owner is not None:
+                yield None  # to compile a script takes milliseconds, also if it fails
                 tried = yield from _tried(command.for_owner(selecting, request))
                 if isinstance(tried, bytes):
                     self._parts.append(_Part(command, request, answer=tried))
@@ -230,8 +237,12 @@ class _Batch:
     def _groups(self, stage: _Stage, may_split: bool) -> Steps[list[_Group]]:
         """With ``may_split``, a slot with too much for one transaction gets one for each key."""
         groups = []
+        yield None
         for parts in stage.by_slot.values():
             transaction = yield from self._transaction_of(parts)
+            if transaction is None:
+                parts = yield from _added_up(parts)
+                transaction = yield from self._transaction_of(parts)
             if transaction is not None:
                 groups.append((transaction, parts))
                 continue
@@ -255,6 +266,9 @@ class _Batch:
             if transaction.is_too_large:
                 return None
             yield None
+        # It may be far larger than what was queued: an EVALSHA has become its script's source.
+        fitting = MAX_UNDER_WAY_BYTES // max(transaction.size_bytes, 1)
+        self._most_under_way = min(self._most_under_way, fitting)
         return transaction
 
     # --- running ----------------------------------------------------------------------------------
@@ -263,7 +277,10 @@ class _Batch:
         """False if a watched key has changed."""
         outcome = yield from transaction.run(self._client)
         for part, answer in zip(parts, outcome.answers, strict=False):
-            self._keep(part, answer)
+            if part.terms:
+                yield from self._keep_each(part.terms, _answers_of_terms(part, answer))
+            else:
+                self._keep(part, answer)
         return not outcome.is_aborted
 
     def _transact_each(self, groups: Iterator[_Group]) -> CommandSteps:
@@ -273,7 +290,7 @@ class _Batch:
                 failure := (yield from _tried(self._transact(transaction, parts))), bytes
             ):
                 for part in parts:
-                    self._keep(part, failure)
+                    yield from self._keep_each(part.terms or [part], repeat(failure))
         return None
 
     def _run_here(self, part: _Part) -> Steps[None]:
@@ -284,6 +301,12 @@ class _Batch:
 
         yield None
         self._keep(part, (yield from _tried(steps())))
+
+    def _keep_each(self, parts: list[_Part], answers: Iterator[bytes]) -> Steps[None]:
+        for count, (part, answer) in enumerate(zip(parts, answers, strict=False), 1):
+            self._keep(part, answer)
+            if not count % STEP:
+                yield None
 
     def _keep(self, part: _Part, answer: bytes) -> None:
         if self.answer_bytes + len(answer) > MAX_ANSWER_BYTES:
@@ -330,6 +353,53 @@ def _tried(steps: Steps[T]) -> Steps[T | bytes]:
         return encode(error)
     except TierclusterError as error:
         return encode(redis_error(error, is_repeatable=False))
+
+
+# --- many increments of one key -------------------------------------------------------------------
+# Counting in a pipeline is how ordinary programs come to have thousands of commands on one key.
+
+_SIGNS = {"incr": 1, "incrby": 1, "decr": -1, "decrby": -1}
+
+
+def _added_up(parts: list[_Part]) -> Steps[list[_Part]]:
+    """These parts, with one INCRBY for increments of a key that have no other command on that key
+    between them. They have one sign: so if their sum does not overflow the counter, none would."""
+    fewer: list[_Part] = []
+    sums: dict[bytes, _Part] = {}  # those that may take another term, by key
+    for part in parts:
+        yield None
+        if (delta := _delta_of(part)) is None:
+            for key in part.keys:
+                sums.pop(key, None)
+            fewer.append(part)
+            continue
+        last = sums.get(part.keys[0])
+        total = int(last.request[2]) if last else 0
+        if last and last.terms and total * delta >= 0 and total + delta in INT64:
+            last.request[2] = b"%d" % (total + delta)
+            last.terms.append(part)
+        else:
+            request = [b"INCRBY", part.request[1], b"%d" % delta]
+            sums[part.keys[0]] = _Part(part.command, request, part.prefix, part.keys, terms=[part])
+            fewer.append(sums[part.keys[0]])
+    return fewer
+
+
+def _delta_of(part: _Part) -> int | None:
+    """None unless it is a valid increment."""
+    sign = _SIGNS.get(part.command.name, 0)
+    amount = integer_in(part.request[2]) if sign and len(part.request) > 2 else 1
+    return sign * amount if sign and amount is not None and sign * amount in INT64 else None
+
+
+def _answers_of_terms(added_up: _Part, answer: bytes) -> Iterator[bytes]:
+    """If the sum has failed, that is the answer of each."""
+    if not answer.startswith(b":"):
+        yield from repeat(answer)
+    counter = int(answer[1:]) - int(added_up.request[2])
+    for part in added_up.terms or ():
+        counter += _delta_of(part) or 0
+        yield encode(counter)
 
 
 # --- commands with many keys ----------------------------------------------------------------------

@@ -88,7 +88,7 @@ class Transaction:
         self._stamps = tuple(watched.values()) if watched else ()
         self._words: list[bytes] = []
         self._counts: list[int] = []
-        self._size_bytes = 0
+        self.size_bytes = 0
         self._read_keys: dict[bytes, None] = {}
         self._is_write = False
 
@@ -99,7 +99,7 @@ class Transaction:
         self._words.append(prefix)
         self._words += request
         self._counts.append(1 + len(request))
-        self._size_bytes += sum(map(len, request), len(prefix)) + SIZE_BYTES * self._counts[-1]
+        self.size_bytes += sum(map(len, request), len(prefix)) + SIZE_BYTES * self._counts[-1]
         if is_write:
             self._is_write = True
         else:
@@ -112,7 +112,7 @@ class Transaction:
             len(self._counts) > MAX_TRANSACTION_COMMANDS
             or len(self.keys) > MAX_REQUEST_KEYS
             or len(self._words) > MAX_WORDS
-            or self._size_bytes + SIZE_BYTES > MAX_TRANSACTION_BYTES
+            or self.size_bytes + SIZE_BYTES > MAX_TRANSACTION_BYTES
         )
 
     def run(self, client: ClientState) -> Steps[Outcome]:

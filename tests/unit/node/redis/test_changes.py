@@ -107,8 +107,8 @@ def test_the_longest_batch_on_one_key_runs(world: RedisWorld) -> None:
 @pytest.mark.parametrize(
     "commands",
     [
-        ["INCR {t}0"] * (MAX_TRANSACTION_COMMANDS + 1),
-        ["SET other 1", *["INCR {t}0"] * (MAX_TRANSACTION_COMMANDS + 1)],
+        ["SET {t}0 1"] * (MAX_TRANSACTION_COMMANDS + 1),
+        ["SET other 1", *["SET {t}0 1"] * (MAX_TRANSACTION_COMMANDS + 1)],
         ["MSET" + "".join(f" {{t}}{number} v" for number in range(MAX_REQUEST_KEYS + 1))],
     ],
     ids=["commands", "among other slots", "keys"],
@@ -118,6 +118,64 @@ def test_a_batch_that_is_too_large_to_be_atomic_changes_nothing(
 ) -> None:
     assert "transaction=False" in str(world.batch(*commands))
     assert world.play("DBSIZE") == 0
+
+
+def test_ten_thousand_increments_of_one_counter_are_one_request(world: RedisWorld) -> None:
+    assert world.batch(*["INCR k"] * 10_000, "EXPIRE k 9") == [*range(1, 10_001), 1]
+    assert (len(world.core.replies), world.queue.held_bytes) == (1, 0)
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["INCR {t}a", "DECR {t}b", "INCRBY {t}a 5", "DECRBY {t}b 2", "DECRBY {t}a -1"] * 5,
+        [*["INCR k"] * 9, "GET k", "INCR k", "DEL k other", *["DECR k"] * 9],
+        [*["INCR k"] * 9, "SELECT 1", *["INCR k"] * 9],
+        [*["INCR k"] * 9, "INCRBY k x", f"DECRBY k {-(2**63)}", "INCR k"],
+        ["SET k text", *["INCR k"] * 9],
+        [f"SET k {2**63 - 1}", "INCR k", "DECR k", *["INCRBY k 0"] * 9],
+        [f"SET k {-(2**63)}", *[f"INCRBY k {2**62}"] * 3, *["INCR k"] * 9],
+    ],
+    ids=["two keys", "between", "databases", "bad steps", "text", "signs", "large sum"],
+)
+def test_increments_that_are_added_up_get_the_answers_that_they_would_one_by_one(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch, commands: list[str]
+) -> None:
+    expected = RedisWorld().batch(*commands)
+    monkeypatch.setattr(changes, "MAX_TRANSACTION_COMMANDS", 6)
+    assert str(world.batch(*commands)) == str(expected)
+
+
+def test_increments_whose_sum_overflows_the_counter_all_fail(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(changes, "MAX_TRANSACTION_COMMANDS", 2)
+    world.play(f"SET k {2**63 - 2}")
+    assert str(world.batch(*["INCR k"] * 3)).count("overflow") == 3
+    assert world.play("GET k") == str(2**63 - 2)
+
+
+@pytest.mark.parametrize("command", ["EVAL ( 1 k", "EVALSHA none 1 k", "DBSIZE"])
+def test_a_batch_is_planned_over_many_turns(world: RedisWorld, command: str) -> None:
+    for line in ("MULTI", *[command] * 50):
+        world.play(line)
+    world.is_slow, world.steps_left = True, 20
+    world.send("EXEC")
+    assert (len(world.deferred), world.waiting, world.answers()) == (1, [], [])
+
+
+def test_few_large_transactions_of_a_batch_are_under_way_at_once(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "MAX_UNDER_WAY_BYTES", 3500)
+    sha = world.play(["SCRIPT", "LOAD", "return 1".ljust(1000)])
+    for command in ("MULTI", *[f"EVALSHA {sha} 1 k{number}" for number in range(9)]):
+        world.play(command)
+    world.is_slow = True
+    world.send("EXEC")
+    while world.deferred:
+        world.queue.continue_run(world.deferred.pop())
+    assert len(world.waiting) == 3
 
 
 def test_among_other_slots_a_crowded_one_is_run_key_by_key(
