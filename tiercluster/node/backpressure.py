@@ -24,6 +24,7 @@ FAIR_BYTES = 2**18  # a client that holds less is never dropped for the others
 # Input that is read before its requests can begin; see `ConnectionLimits.may_read`.
 AHEAD_BYTES = 32 * 2**20  # while all clients of the port hold less
 MAX_AHEAD_BYTES = 192 * 2**20  # while one that does not read its answers holds less
+STUCK_S = 0.5  # a client that has accepted no output for so long does not read its answers
 
 # A stranger has connected with TLS, and has not identified itself yet.
 STRANGER_READ_BYTES = 2048  # at once
@@ -146,9 +147,9 @@ class ConnectionProtocol(Protocol):
 class Connection:
     """What the limits know of one connection. ``unsent``: taken from the output, but not accepted
     by the socket yet. ``counted_bytes``: all that it held when last counted. ``progress_at``: when
-    it connected or, once identified, last accepted output."""
+    it connected or, once identified, last accepted output, or sent more while it ``is_stuck``."""
 
-    __slots__ = ("counted_bytes", "progress_at", "protocol", "unsent")
+    __slots__ = ("counted_bytes", "is_stuck", "progress_at", "protocol", "unsent")
 
     protocol: ConnectionProtocol
 
@@ -156,6 +157,7 @@ class Connection:
         self.unsent: bytes | memoryview = b""
         self.counted_bytes = 0
         self.progress_at = now
+        self.is_stuck = False
 
     @property
     def unsent_bytes(self) -> int:
@@ -165,7 +167,14 @@ class Connection:
         """The socket has accepted ``count`` bytes of this output. Refusals are output too, so they
         do not extend the time to authenticate."""
         self.unsent = memoryview(output)[count:] if count < len(output) else b""
+        if not self.unsent:
+            self.is_stuck = False
         if count and self.protocol.is_identified:
+            self.progress_at = now
+
+    def received(self, now: float) -> None:
+        """More has arrived. A pipeline may take any time to send before its answers are read."""
+        if self.is_stuck:
             self.progress_at = now
 
 
@@ -206,7 +215,8 @@ class ConnectionLimits(Generic[C]):
         # 1. It sends a long pipeline, and reads nothing until all of that is sent.
         # 2. The answers fill the socket's buffers, so no more requests begin.
         # 3. The requests fill the buffers of the other direction, and both sides wait.
-        if connection.unsent:
+        # One that reads can wait. Its input would take the room that its answers need.
+        if connection.is_stuck:
             return connection.counted_bytes < MAX_AHEAD_BYTES
         # What a client's system has not delivered when it hangs up is lost, so take it early.
         return self._held_bytes < AHEAD_BYTES
@@ -221,6 +231,14 @@ class ConnectionLimits(Generic[C]):
             large = (other for other in self._open if other.counted_bytes > FAIR_BYTES)
             worst = max(large, key=lambda one: (not one.protocol.is_identified, one.counted_bytes))
             self._drop(worst, "memory")
+
+    def mark_stuck(self, now: float) -> list[C]:
+        """The connections whose answers have got stuck since the last call."""
+        waiting = [one for one in self._open if one.unsent and one.protocol.is_identified]
+        stuck = [one for one in waiting if not one.is_stuck and now > one.progress_at + STUCK_S]
+        for connection in stuck:
+            connection.is_stuck = True
+        return stuck
 
     def drop_slow(self, now: float) -> None:
         """Drop the clients that do not read their answers, or do not authenticate."""

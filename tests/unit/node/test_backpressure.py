@@ -18,6 +18,7 @@ from tiercluster.node.backpressure import (
     MAX_UNREAD_REQUEST_BYTES,
     RECEIPT_BYTES,
     SLOW_S,
+    STUCK_S,
     Connection,
     ConnectionLimits,
     Output,
@@ -89,8 +90,18 @@ def test_input_is_read_ahead_only_within_limits_and_never_that_of_a_stranger(
     world = TcpWorld()
     world.connect(held_bytes=others_bytes)
     connection = world.connect(is_identified=is_identified, held_bytes=own_bytes)
-    cast(Mock, connection.protocol).wants_input, connection.unsent = False, b"+" * is_stuck
+    cast(Mock, connection.protocol).wants_input, connection.unsent = False, b"+"
+    world.limits.mark_stuck(STUCK_S + 0.1 * is_stuck)
     assert world.limits.may_read(connection) is may_read
+
+
+def test_a_client_that_reads_again_has_to_wait_again() -> None:
+    world = TcpWorld()
+    connection = world.connect(held_bytes=AHEAD_BYTES)
+    cast(Mock, connection.protocol).wants_input, connection.unsent = False, b"+"
+    assert world.limits.mark_stuck(1.0) == [connection]
+    connection.sent(b"+", 1, 1.0)
+    assert not world.limits.may_read(connection)
 
 
 def test_only_large_answers_are_refused_when_too_many_are_unread() -> None:

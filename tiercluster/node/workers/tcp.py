@@ -213,6 +213,7 @@ class TcpPort:
             client.protocol.resume()
         if events & client.events & READ and self._may_read(client):
             client.read()
+            client.received(self._now)
         self.flush(client)
 
     def _may_read(self, client: TcpClient) -> bool:
@@ -221,6 +222,8 @@ class TcpPort:
     def _do_chores(self, now: float) -> None:
         self._chores_at = now + CHORES_S
         self._clients.drop_slow(now)
+        for client in self._clients.mark_stuck(now):
+            self.flush(client)
         if self._is_accept_paused:
             self._is_accept_paused = False
             self._watch_listener(READ)

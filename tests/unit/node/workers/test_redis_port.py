@@ -64,7 +64,7 @@ class Port:
         """How much of it the port takes from a client that reads nothing."""
         sent = refusals = 0
         while sent < len(data) and refusals < 500:
-            self.turn(after_s=0.001)
+            self.turn(after_s=0.005)
             try:
                 sent += client.send(memoryview(data)[sent:], socket.MSG_DONTWAIT)
                 refusals = 0
@@ -140,6 +140,15 @@ def test_a_pipeline_may_be_sent_whole_before_an_answer_is_read(port: Port) -> No
         with suppress(BlockingIOError):
             answers += (data := client.recv(2**20, socket.MSG_DONTWAIT))
     assert answers == ECHOED * 1000
+
+
+def test_a_pipeline_may_take_any_time_to_send(port: Port) -> None:
+    port.ask(client := port.connect(), b"AUTH secret")
+    port.send_until_stuck(client, ECHO * 400)
+    for _ in range(6):
+        port.send_until_stuck(client, ECHO * 10)
+        port.turn(after_s=backpressure.SLOW_S / 2)
+    assert len(port.tcp) == 1
 
 
 def test_a_pipeline_that_is_too_long_waits_and_is_dropped_in_the_end(
