@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from decimal import Decimal, InvalidOperation
 from functools import partial
@@ -57,21 +58,42 @@ FLOAT_US = 6  # the work of an addition, beyond that of any command
 
 
 class BoundedRead(GetOp):
-    """A read that ends with an error once its values exceed what an answer may hold."""
+    """A read that ends with the first answer of each owner, or with an error once its values exceed
+    ``room_bytes``. ``left``: the keys that were left out."""
 
-    size_bytes = _rereads = 0
+    size_bytes = 0
+    left: Part = ()
+
+    def __init__(self, keys: Sequence[bytes], room_bytes: int = MAX_BODY_BYTES) -> None:
+        super().__init__(keys)
+        self._room_bytes = room_bytes
 
     def read_reply(self, part: Part, reply: Reply) -> Part:
-        left = super().read_reply(part, reply)
+        self.left += super().read_reply(part, reply)
         self.size_bytes = sum(map(len, filter(None, self.datas)))
-        if len(self.keys) > 1 and self.size_bytes + bool(left) > MAX_BODY_BYTES:
+        if self.size_bytes + bool(self.left) > self._room_bytes:
             raise ProtocolError(f"the values together exceed {MAX_BODY_BYTES} bytes")
-        # What a slow disk has held back is asked for again with the rest of its slot, or the answer
-        # might have half of a transaction. Not for ever: the values may be too large for one reply.
-        if left and self._rereads < MOST_REREADS and len(set(slots_of(self.keys))) == 1:
-            self._rereads += 1
-            return part
-        return left
+        return ()
+
+
+def _read_all(client: ClientState, keys: Sequence[bytes]) -> Steps[BoundedRead]:
+    """Read in rounds, so that the values count as held meanwhile, and each has its own deadline."""
+    # What a slow disk has held back is asked for again with the rest of its slot, or the answer
+    # might have half of a transaction. Not for ever: the values may be too large for one reply.
+    for _ in range(1 + MOST_REREADS):
+        read = BoundedRead(keys)
+        yield read
+        if not read.left or len(set(slots_of(keys))) > 1:
+            break
+    while left := read.left:
+        rest = BoundedRead([keys[at] for at in left], MAX_BODY_BYTES - read.size_bytes)
+        with client.holding(read.size_bytes):
+            yield rest
+        for at, data, flags in zip(left, rest.datas, rest.flags, strict=True):
+            read.datas[at], read.flags[at] = data, flags
+        read.left = tuple([left[at] for at in rest.left])
+        read.size_bytes += rest.size_bytes
+    return read
 
 
 def get(client: ClientState, args: list[bytes]) -> CommandSteps:
@@ -91,17 +113,15 @@ def mget(client: ClientState, args: list[bytes]) -> CommandSteps:
         return (yield from _texts_in_view(client, args))
     with LongAnswer(client) as answer:
         for some in slices(map(len, args)):
-            operation = BoundedRead(prefixed(client.prefix, args[some]))
-            yield operation
-            missing = operation.datas.count(None)
-            client.server.misses += missing
-            client.server.hits += len(operation.keys) - missing
-            yield from _add_texts(client, answer, operation)
+            yield from _add_texts(client, answer, prefixed(client.prefix, args[some]))
         return answer.whole()
 
 
-def _add_texts(client: ClientState, answer: LongAnswer, read: BoundedRead) -> Steps[None]:
-    size_bytes = read.size_bytes
+def _add_texts(client: ClientState, answer: LongAnswer, keys: Sequence[bytes]) -> Steps[None]:
+    read = yield from _read_all(client, keys)
+    size_bytes, missing = read.size_bytes, read.datas.count(None)
+    client.server.misses += missing
+    client.server.hits += len(keys) - missing
     if size_bytes <= SLICE_BYTES and max(read.flags) <= RAW:
         answer.extend(read.datas)
         return

@@ -6,22 +6,19 @@ import pytest
 
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol.messages import (
-    LEFT_OUT,
     MAX_REQUEST_KEYS,
     MAX_TRANSACTION_COMMANDS,
     Kind,
     Mode,
-    Reply,
     Status,
     Store,
     Transact,
-    Values,
 )
 from tiercluster.cluster.protocol.serialization import ValueCodec
 from tiercluster.node.entries import watches
 from tiercluster.node.redis import batches, changes
 from tiercluster.node.redis.changes import pack_words
-from tiercluster.node.redis.strings import MOST_REREADS, BoundedRead
+from tiercluster.node.redis.strings import MOST_REREADS
 
 KEY = b"\0k"
 
@@ -68,11 +65,18 @@ def test_the_reads_of_a_batch_are_counted(world: RedisWorld) -> None:
     assert (world.server.hits, world.server.misses) == (sum(verbs.hits), verbs.misses) == (1, 1)
 
 
-def test_a_read_of_one_slot_that_is_cut_short_is_repeated_as_a_whole() -> None:
-    read, values = BoundedRead((b"\0{t}a", b"\0{t}b")), Values((1, LEFT_OUT), b"\1\0")
-    reply = Reply(Kind.GET, 1, 1, 1, Status.OK, values, b"v")
-    asked_again = [read.read_reply((0, 1), reply) for _ in range(MOST_REREADS + 1)]
-    assert asked_again == [(0, 1)] * MOST_REREADS + [(1,)]
+def test_a_read_of_one_slot_that_is_cut_short_is_repeated_as_a_whole(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.node.entries.verbs.MAX_READ_BYTES", 1)
+    world.play("MSET {t}a 1 {t}b 2")
+    world.is_slow, asked = True, []
+    world.send("MGET {t}a {t}b")
+    while world.waiting:
+        asked += [len(run.operation.keys) for run in world.waiting if run.operation]
+        world.finish()
+    assert asked == [2] * (1 + MOST_REREADS) + [1]
+    assert world.answers() == [["1", "2"]]
 
 
 # --- batches --------------------------------------------------------------------------------------

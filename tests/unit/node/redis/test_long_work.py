@@ -103,3 +103,19 @@ def test_a_scan_waits_until_a_crowded_slot_is_sorted(monkeypatch: pytest.MonkeyP
     for number in range(300):
         world.play(f"SET {{tag}}{number} v")
     assert world.play("DBSIZE") == 300
+
+
+def test_values_are_counted_while_the_rest_of_an_mget_is_read(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.node.entries.verbs.MAX_READ_BYTES", 10_000)
+    values = [letter * 10_000 for letter in "abc"]
+    world.play("MSET a {} b {} c {}".format(*values))
+    world.is_slow = True
+    world.send("MGET a none b k1 c")
+    for rounds in (1, 2, 2):
+        world.finish()
+        assert world.queue.held_bytes > rounds * 10_000
+    world.finish()
+    assert world.answers() == [[values[0], None, values[1], "v", values[2]]]
+    assert world.queue.held_bytes == 0

@@ -10,7 +10,7 @@ import pytest
 
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.client.session.attempt import Attempt
-from tiercluster.cluster.client.session.operations import DeleteOp, IncrOp, Operation
+from tiercluster.cluster.client.session.operations import DeleteOp, GetOp, IncrOp, Operation
 from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.cluster.protocol.messages import (
@@ -26,7 +26,6 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.redis.command_queue import Run
 from tiercluster.node.redis.port import CALL_S, RedisPort
-from tiercluster.node.redis.strings import BoundedRead
 
 KEY = b"\0k"
 
@@ -167,7 +166,7 @@ def test_a_counter_beyond_its_range_is_no_failure_of_the_cluster(world: World) -
 
 
 def test_values_that_the_core_has_left_out_are_read_through_the_session(world: World) -> None:
-    assert not world.execute(BoundedRead((KEY, KEY)))[0]
+    assert not world.execute(GetOp((KEY, KEY)))[0]
     values = Values((1, LEFT_OUT), b"\1\1")
     world.port.reply_received(Reply(Kind.GET, world.requests[0].rid, 1, 1, Status.OK, values, b"v"))
     assert world.runnable() == []
