@@ -112,9 +112,17 @@ COMMANDS: dict[bytes, Commands] = {
     b"MSET": [
         [b"MSET", *(word for key in LONG[:MAX_KEYS] for word in (key, bytes(5000)))],
         [b"MSET", *(word for key in BIG[:7] for word in (key, VALUE))],
+        [b"MSET", *MANY],
+        [b"MSET", *(word for key in (BIG * 2)[:15] for word in (key, VALUE))],
     ],
-    b"MGET": [[b"MGET", *LONG], [b"MGET", *BIG], [b"MGET", *BIG * 2500], [b"MGET", *[b"json"] * 8]],
-    **each(b"EXISTS TOUCH DEL UNLINK", lambda name: [[name, *LONG]]),
+    b"MGET": [
+        *[[b"MGET", *keys] for keys in (LONG, BIG, BIG * 2500, [b"json"] * 8, MANY)],
+        [b"MGET", *[*BIG[:7], *[b"none"] * 249] * 3],
+        [b"MGET", *MANY],
+        [b"MGET", *[b"k1"] * len(MANY)],
+    ],
+    **each(b"EXISTS DEL", lambda name: [[name, *LONG], [name, *MANY], [name, *MANY]]),
+    **each(b"TOUCH UNLINK", lambda name: [[name, *LONG]]),
     b"SCAN": [[b"SCAN", b"0", b"MATCH", pattern, b"COUNT", b"9999"] for pattern in PATTERNS],
     b"KEYS": [[b"KEYS", b"*"], [b"KEYS", b"0" * 9 + PATTERNS[0]]],
     b"EXEC": [
@@ -148,14 +156,6 @@ COMMANDS: dict[bytes, Commands] = {
     **each(b"TIME RESET READONLY READWRITE", lambda name: [[name]] * 20_000),
     **each(b"DBSIZE FLUSHDB FLUSHALL", lambda name: [[name]]),
 }
-# Those that fill a request or an answer are measured one by one.
-FULL: dict[bytes, Commands] = {
-    **each(b"MSET MGET EXISTS DEL", lambda name: [[name, *MANY]]),
-    b"MSET_values": [[b"MSET", *(word for key in (BIG * 2)[:15] for word in (key, VALUE))]],
-    b"MGET_values": [[b"MGET", *[*BIG[:7], *[b"none"] * 249] * 3]],
-    b"MGET_answers": [[b"MGET", *[b"k1"] * len(MANY)]],
-}
-COMMAND_FORMS = COMMANDS | {name + b"_full": commands for name, commands in FULL.items()}
 
 # --- requests of our own protocol: each is a list of fields with their bodies ---------------------
 
@@ -411,13 +411,13 @@ def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", COMMAND_FORMS, ids=bytes.decode)
+@pytest.mark.parametrize("name", TABLE, ids=bytes.decode)
 def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes) -> None:
-    commands, client = COMMAND_FORMS[name], Wire(node.cluster.redis_port())
+    commands, client = COMMANDS[name], Wire(node.cluster.redis_port())
     client.socket.settimeout(PATIENCE_S)
     with (
         closing(client.socket),
-        node.within_budget(name.decode(), "redis", TURN_S + COPY_S * name.startswith(b"MGET")),
+        node.within_budget(name.decode(), "redis", TURN_S + COPY_S * (name == b"MGET")),
         ThreadPoolExecutor() as pool,
     ):
         sent = pool.submit(client.socket.sendall, b"".join([resp(*words) for words in commands]))

@@ -82,6 +82,9 @@ def discard(client: ClientState, args: list[bytes]) -> Answer:
 def queue(client: ClientState, command: Command, request: Request) -> Answer:
     """Keep a command for EXEC."""
     assert client.queued is not None
+    if command.name == "client" and request[1].upper() == b"TRACKING" and not client.is_tracking:
+        # It would run after the batch's reads, which would be cached and never invalidated.
+        raise CommandError("ERR CLIENT TRACKING inside MULTI is not allowed: send it before")
     size_bytes = client.queued_bytes + size_of(request)
     count = client.queued_count + ((len(request) - 1) // command.step if command.last < 0 else 1)
     if count > MAX_QUEUED or size_bytes > MAX_QUEUED_BYTES:
@@ -99,7 +102,6 @@ def watch(client: ClientState, args: list[bytes]) -> CommandSteps:
     _check_watchable(client, args)
     keys = dict.fromkeys(prefixed(client.prefix, args), 0)  # no key has this stamp
     outcome = yield from Transaction(keys).run(client)
-    _check_watchable(client, args)  # another WATCH of the pipeline may have ended meanwhile
     client.watched = dict(zip(keys, outcome.stamps, strict=True)) | client.watched
     return OK
 

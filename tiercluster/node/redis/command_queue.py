@@ -23,7 +23,7 @@ from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES
 from tiercluster.node.backpressure import Output
 
-from .long_work import SLICE_KEYS
+from .long_work import PIECE_BYTES, SLICE_KEYS
 from .resp import (
     Answer,
     CommandError,
@@ -110,7 +110,10 @@ class CommandQueue:
 
     @property
     def wants_input(self) -> bool:
-        return self._blocked is None and not (self._unread or self.client.is_closing)
+        """A long request waits for the running ones: both together might be too much to hold."""
+        if self._blocked is not None or self._unread or self.client.is_closing:
+            return False
+        return not self._running or self.held_bytes <= MAX_RUNNING_BYTES
 
     @property
     def reads_ahead(self) -> bool:
@@ -207,7 +210,12 @@ class CommandQueue:
         self._output_finished()
         if self._running:  # it waits, or its answer does
             assert command is not None
-            run.keys = command.keys(request) if len(request) <= SLICE_KEYS else ()  # else: alone
+            # Nothing may overtake a WATCH, not even a command on another key:
+            # 1. A client sends WATCH {t}version and GET {t}data. The GET is served first.
+            # 2. Another client changes both keys. Only then the WATCH is served.
+            # 3. EXEC finds no change, and stores what was made of the old data.
+            is_alone = len(request) > SLICE_KEYS or command.name == "watch"
+            run.keys = () if is_alone else command.keys(request)
             run.request_bytes = self._reader.last_bytes
             self._count_memory(run)
 
@@ -271,7 +279,14 @@ class CommandQueue:
 
     def push(self, push: Push) -> None:
         """Output a push message, after the answers to the commands started so far."""
-        if self.client.protocol == 3:
+        if self.client.protocol != 3:
+            return
+        last = self._running[-1] if self._running else None
+        # A long MGET may be followed by a message for each of its keys.
+        if last and last.script is None and last.answer and last.held_bytes < PIECE_BYTES:
+            last.answer = (b"".join([*last.answer, *pieces_of(push, 3)]),)
+            self._count_memory(last)
+        else:
             self._answer(push)
 
     def _answer(self, answer: Answer) -> None:

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
 
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node import backpressure
 from tiercluster.node.redis.command_queue import MAX_RUNNING, MAX_STARTED
+from tiercluster.node.redis.resp import Push
 
 
 @pytest.fixture
@@ -160,3 +163,39 @@ def test_input_that_is_read_ahead_is_counted_and_parsed_a_piece_a_turn(world: Re
     assert turns == 3
     assert world.answers() == [None, "PONG", "x" * 5000, "PONG"]
     assert world.queue.held_bytes == 0
+
+
+def test_a_long_request_is_not_read_to_its_end_while_another_command_runs(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.node.redis.command_queue.MAX_RUNNING_BYTES", 1000)
+    world.is_slow = True
+    world.send("GET a")
+    world.queue.data_received(b"*2\r\n$4\r\nECHO\r\n$3000\r\n" + b"x" * 2000)
+    wants_input = [world.queue.wants_input]
+    world.finish()
+    assert [*wants_input, world.queue.wants_input] == [False, True]
+
+
+def test_no_command_overtakes_a_watch(world: RedisWorld) -> None:
+    world.is_slow = True
+    world.send("WATCH {t}version")
+    world.send("GET {t}data")
+    assert len(world.waiting) == 1
+
+
+def test_tracking_cannot_begin_in_a_batch_whose_reads_it_would_miss(world: RedisWorld) -> None:
+    world.play("HELLO 3")
+    assert "EXECABORT" in str(world.batch("CLIENT TRACKING ON", "GET a"))
+
+
+def test_push_messages_behind_a_command_are_joined_and_keep_their_order(world: RedisWorld) -> None:
+    world.client.protocol, world.is_slow = 3, True
+    world.send("GET a")
+    for number in range(3000):
+        world.queue.push(Push([number]))
+    world.queue.output = output = Mock()
+    world.finish()
+    sent = [piece for call in output.add.call_args_list for piece in call.args[0]]
+    assert b"".join(sent) == b"_\r\n" + b"".join(b">1\r\n:%d\r\n" % n for n in range(3000))
+    assert len(sent) < 20
