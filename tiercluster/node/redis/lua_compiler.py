@@ -218,10 +218,12 @@ def _function(dump: _Dump) -> Iterator[bytes]:
 # --- instructions ---------------------------------------------------------------------------------
 # From the lowest bit: the operation (6 bits), A (8), C (9), B (9); or Bx (18) in place of C and B.
 
-_LOADK, _GETTABLE, _SETGLOBAL, _SETTABLE, _NEWTABLE, _SELF, _ADD = 1, 6, 7, 9, 10, 11, 12
+_LOADK, _LOADNIL, _GETTABLE, _SETGLOBAL, _SETTABLE, _NEWTABLE = 1, 3, 6, 7, 9, 10
+_SELF, _ADD = 11, 12
 _UNM, _LEN, _CONCAT, _JMP, _LT, _LE, _CALL, _TAILCALL, _RETURN = 18, 20, 21, 22, 24, 25, 28, 29, 30
 _FORLOOP, _FORPREP, _TFORLOOP, _SETLIST, _CLOSURE, _VARARG = 31, 32, 33, 34, 36, 37
 _IS_CONSTANT = 256  # a bit of B and C
+_FREE_NILS = 16  # so many take no longer than any instruction
 
 # What a toll pays for: a pass over all memory; comparing a string, or reading a number from it;
 # copying a string, or writing a number; storing a value in a table.
@@ -261,6 +263,8 @@ def _owed(instruction: int) -> list[tuple[int, int]]:
         return [(_READ, b)]
     if operation == _FORPREP:
         return [(_READ, a), (_READ, a + 1), (_READ, a + 2)]
+    if operation == _LOADNIL and b - a >= _FREE_NILS:
+        return [(_PASS, a)]
     if operation == _SETTABLE:
         return [(_STORE, c)]
     if operation == _CONCAT:

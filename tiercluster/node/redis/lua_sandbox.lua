@@ -127,6 +127,12 @@ local function unpacking(list, first, last)
   touch(list, first, last)
 end
 
+-- To find the next key, Lua looks up the last one.
+local function walking(list)
+  if type(list) ~= "table" then return end
+  for _ in next, list do pass(2) end
+end
+
 local function joining(list, separator, first, last)
   local size = 0
   touch(list, first, last, function(item)
@@ -205,8 +211,8 @@ local COSTS = {
     match = NO_PATTERNS, gmatch = NO_PATTERNS, gfind = NO_PATTERNS, gsub = NO_PATTERNS, dump = "",
   },
   table = {
-    getn = true, maxn = true, sort = true, concat = joining, insert = inserting, remove = removing,
-    foreach = "", foreachi = "", setn = "",
+    getn = true, maxn = walking, sort = true, concat = joining, insert = inserting,
+    remove = removing, foreach = "", foreachi = "", setn = "",
   },
 }
 
@@ -256,6 +262,20 @@ local function script_xpcall(body, handler)
   end
   pass(2)
   return handled(caught(pcall(body)))
+end
+
+-- A script may call the iterator itself, which would read a number from a string of any length.
+local next_element = ipairs({})
+local function script_next_element(list, index)
+  if type(index) == "string" then spend(#index * READ_NS) end
+  return next_element(list, index)
+end
+
+local function script_ipairs(...)
+  local list = ...
+  if type(list) == "table" then return script_next_element, list, 0 end
+  local kind = select("#", ...) == 0 and "no value" or type(list)
+  error("bad argument #1 to 'ipairs' (table expected, got " .. kind .. ")", 2)
 end
 
 local function script_tostring(value)
@@ -441,9 +461,9 @@ local function missing(_, name)
 end
 
 local globals = setmetatable({
-  _VERSION = _VERSION, assert = assert, error = error, ipairs = ipairs, next = next, pairs = pairs,
+  _VERSION = _VERSION, assert = assert, error = error, next = next, pairs = pairs,
   rawequal = rawequal, rawget = rawget, type = type,
-  pcall = script_pcall, xpcall = script_xpcall, tostring = script_tostring,
+  ipairs = script_ipairs, pcall = script_pcall, xpcall = script_xpcall, tostring = script_tostring,
   rawset = metered("rawset", rawset, function(_, _, value) store(value) end),
   select = metered("select", select),
   tonumber = metered("tonumber", tonumber),

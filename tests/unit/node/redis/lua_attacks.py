@@ -127,6 +127,9 @@ ATTACKS: dict[str, tuple[str, Sequence[bytes]]] = {
     "storing numbers with one hash": (forever("", colliding(4000)), ()),
     "rawget with one hash": (forever("rawget(t, far)", colliding(500)), ()),
     "pairs with one hash": (forever("for _ in pairs(t) do end", colliding(500)), ()),
+    "maxn with one hash": (forever("table.maxn(t)", colliding(500)), ()),
+    "a long index for ipairs": (forever("x(t, a)", "x = ipairs(t)"), SPACES),
+    "many nils": (forever("local " + ",".join(["v"] * 190)), ()),
     "next in an emptied table": (
         forever("next(t)", "t = {unpack(t, 1, 7000)}"),
         (),
