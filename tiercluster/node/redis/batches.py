@@ -159,11 +159,11 @@ def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
         with client.holding(client.queued_bytes + PART_BYTES * client.queued_count):
             return (yield from batch.run(queued))
     finally:
-        client.held_bytes -= batch.answer_bytes
+        client.held_bytes -= batch.answer_bytes + batch.source_bytes
 
 
 class _Batch:
-    """One EXEC. ``answer_bytes`` count as held by the connection."""
+    """One EXEC. ``answer_bytes`` and ``source_bytes`` count as held by the connection."""
 
     def __init__(self, client: ClientState, watched: dict[bytes, int]) -> None:
         self._client = client
@@ -171,7 +171,8 @@ class _Batch:
         self._parts: list[_Part] = []
         self._stages = [_Stage()]
         self._most_under_way = MAX_UNDER_WAY
-        self.answer_bytes = 0
+        self._sources: dict[int, bytes] = {}  # by id(): the cache may have made one again
+        self.answer_bytes = self.source_bytes = 0
 
     def run(self, queued: list[tuple[Command, Request]]) -> CommandSteps:
         """Whatever refuses the batch as a whole does so before anything is applied."""
@@ -219,12 +220,26 @@ class _Batch:
                     self._parts.append(_Part(command, request, answer=tried))
                     continue
                 shipped = tried
+                if len(shipped[1]) > len(request[1]):
+                    self._keep_source(shipped[1])
             for part in _parts_of(command, shipped, selecting.prefix):
                 if not part.keys:  # it runs here, as the command that the client has sent
                     part.request = request
                 self._add(part)
                 if not len(self._parts) % STEP:
                     yield None
+
+    def _keep_source(self, source: bytes) -> None:
+        """Count the script of an EVALSHA: the batch keeps it after the cache has dropped it."""
+        if id(source) not in self._sources:
+            self._sources[id(source)] = source
+            self.source_bytes += len(source)
+            self._client.held_bytes += len(source)
+        if self._client.queued_bytes + self.source_bytes > MAX_QUEUED_BYTES:
+            raise CommandError(
+                f"{DISCARDED}a batch has at most {MAX_QUEUED_BYTES} bytes, with the scripts that "
+                "it names. Send the commands in several batches"
+            )
 
     def _add(self, part: _Part) -> None:
         self._parts.append(part)
