@@ -200,7 +200,7 @@ class CommandQueue:
         try:
             outcome = start(self.client, command, request)
         except CommandError as error:
-            outcome, self.client.is_batch_aborted = error, True
+            outcome, self.client.is_batch_aborted = _bare(error), True
         if type(outcome) is not GeneratorType:
             self._answer(cast(Answer, outcome))
             return
@@ -248,7 +248,7 @@ class CommandQueue:
         except StopIteration as end:
             answer: Answer = end.value
         except CommandError as error:
-            answer = error
+            answer = _bare(error)
         except TierclusterError as error:
             answer = redis_error(error, run.operation is None or run.operation.is_repeatable)
         run.answer, run.operation = pieces_of(answer, self.client.protocol), None
@@ -307,3 +307,9 @@ class CommandQueue:
     def take_output(self) -> bytes:
         self._started = 0
         return self.output.take()
+
+
+def _bare(error: CommandError) -> CommandError:
+    """Without tracebacks. They would make a cycle with the frame that keeps the error, and the
+    request's values would wait for the garbage collector."""
+    return CommandError(str(error))

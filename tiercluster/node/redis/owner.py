@@ -195,10 +195,10 @@ def _answers(client: ClientState, view: View, commands: list[list[bytes]]) -> by
     answers, size_bytes = [], 0
     for client.prefix, *request in commands:
         try:
-            answer = _answer(client, view, request, is_in_script=False)
+            encoded = encode(_answer(client, view, request, is_in_script=False), client.protocol)
         except CommandError as error:
-            answer = error
-        answers.append(encoded := encode(answer, client.protocol))
+            encoded = encode(error)  # kept in a variable, it would make a cycle with this frame
+        answers.append(encoded)
         size_bytes += len(encoded)
         if size_bytes > MAX_TRANSACTION_BYTES:
             raise Abandoned(_TOO_LARGE)
@@ -224,6 +224,9 @@ def _answer(client: ClientState, view: View, request: list[bytes], is_in_script:
         )
     if not view.may_write and "write" in command.flags:
         raise CommandError("ERR Write commands are not allowed from read-only scripts.")
+    if is_in_script:  # it may catch the error, so an MSET must not be half done by then
+        for key in command.keys(request):
+            view.check_declared(client.prefix + key)
     outcome = command.run(client, request[1:])
     if not isinstance(outcome, Generator):
         return outcome

@@ -77,7 +77,7 @@ class View:
         self.read_keys: set[bytes] = set()
         self.may_write = True
         self.work_left_us = MAX_WORK_US
-        self._abandoned: Abandoned | None = None
+        self._why: tuple[object, ...] | None = None  # it was abandoned
 
     # --- limits -----------------------------------------------------------------------------------
 
@@ -89,8 +89,9 @@ class View:
 
     def abandon(self, why: Abandoned) -> NoReturn:
         """Every later `spend` raises, too, so a script cannot get around this by catching it."""
-        self._abandoned, self.work_left_us = self._abandoned or why, -1
-        raise self._abandoned
+        # Not the exception is kept: by its traceback it would make a cycle with all the values.
+        self._why, self.work_left_us = why.args if self._why is None else self._why, -1
+        raise Abandoned(*self._why)
 
     @contextmanager
     def confined(self, keys: Iterable[bytes], may_write: bool) -> Iterator[Call]:
@@ -111,7 +112,7 @@ class View:
 
     def entry(self, key: bytes) -> Found | None:
         """The key's entry after the changes so far; CommandError if the key was not declared."""
-        self._check_declared(key)
+        self.check_declared(key)
         if key in self.changes:
             return self.changes[key]
         if key not in self.stored:
@@ -137,7 +138,7 @@ class View:
 
     def write(self, key: bytes, value: bytes, expires: float) -> None:
         """Store a value without a look at the old one; CommandError if it is too large."""
-        self._check_declared(key)
+        self.check_declared(key)
         new = Found(_NEW, flags_for(value), expires, value, GONE)
         self.spend(len(value) // BYTES_PER_US)
         self.changes[key] = new if expires > self._now else None
@@ -162,7 +163,8 @@ class View:
         """The ``ttl`` of an operation as an expiry, in monotonic seconds."""
         return expires_at(ttl - self.wall if type(ttl) is UnixTime else ttl, self._now)
 
-    def _check_declared(self, key: bytes) -> None:
+    def check_declared(self, key: bytes) -> None:
+        """CommandError unless this wire key may be used."""
         if key not in self._keys:
             name = bare_key(key)[:100].decode(errors="replace")
             raise CommandError(

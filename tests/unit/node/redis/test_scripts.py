@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import shlex
 import time
 from dataclasses import replace
@@ -13,6 +14,7 @@ from tests.unit.node import core_world
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol.keys import SCRIPTS
 from tiercluster.cluster.protocol.messages import Mode, Store
+from tiercluster.node.redis import batches
 from tiercluster.node.redis.table import TABLE, find
 
 from .test_lua import LONGEST_S
@@ -66,6 +68,47 @@ def test_a_script_that_fails_has_changed_nothing(world: RedisWorld, rest: str, t
     world.play("MSET {t}a old {t}b old")
     assert text in str(evaluate(world, WRITES + rest, "{t}a", "{t}b"))
     assert world.play("MGET {t}a {t}b") == ["old", "old"]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["EVAL", "?", "0"],
+        ["EVAL", "error()", "0"],
+        ["EVAL", "string.rep('x', 2^30)", "0"],
+        ["EVAL", "redis.call('set', KEYS[1], 1) redis.call('setrange', 1, -1, 1)", "1", "k"],
+        ["SETRANGE", "k", "9000000", "x"],
+        ["GET"],
+    ],
+    ids=range(6),
+)
+def test_a_failure_leaves_no_values_to_the_garbage_collector(
+    world: RedisWorld, command: list[str]
+) -> None:
+    gc.collect(0)
+    gc.disable()
+    try:
+        world.send(command)
+        assert gc.collect(0) == 0
+    finally:
+        gc.enable()
+    assert isinstance(world.answers()[0], Exception)
+
+
+def test_a_command_with_one_undeclared_key_changes_none(world: RedisWorld) -> None:
+    assert "in KEYS" in str(evaluate(world, "return redis.pcall('mset', 'a', 1, 'b', 2)", "a"))
+    assert world.play("EXISTS a") == 0
+
+
+def test_a_batch_counts_the_sources_of_the_scripts_that_it_names(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(batches, "MAX_QUEUED_BYTES", 50_000)
+    shas = [world.play(["SCRIPT", "LOAD", INCR.ljust(16_000 + extra)]) for extra in range(4)]
+    calls = [f"EVALSHA {sha} 1 n" for sha in shas]
+    assert world.batch(*calls[:1] * 4) == [1, 2, 3, 4]
+    assert "EXECABORT" in str(world.batch(*calls))
+    assert (world.play("GET n"), world.client.held_bytes) == ("4", 0)
 
 
 def test_a_script_that_fails_in_a_batch_leaves_the_other_commands_alone(world: RedisWorld) -> None:
