@@ -1,7 +1,7 @@
 """Single commands with ordinary and with odd arguments.
 
 In a form, `[a|b]` is one of these or nothing, `(a|b)` is one of these, and a word in lower case is
-drawn from WORDS, or is a `key` or a `lifetime`.
+drawn from WORDS, or is a `key`, a `tagged` key (all are of one slot) or a `lifetime`.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ WRITES = (
     f"(EXPIRE|PEXPIRE) key lifetime {_CONDITION}",
     f"(EXPIREAT key at|PEXPIREAT key at_ms) {_CONDITION}",
     "PERSIST key",
+    "RENAME tagged tagged",
 )
 ON_KEYS = (*READS, *WRITES)
 ON_ALL_KEYS = (
@@ -173,6 +174,8 @@ class Commands:
     def _word(self, word: str, keys: Sequence[bytes]) -> bytes:
         if word == "key":
             return self.random.choice(keys)
+        if word == "tagged":
+            return self.random.choice([key for key in keys if key in TAGGED] or keys[:1])
         if word == "lifetime":
             return b"%d000000" % next(self._lifetimes)
         return self.random.choice(WORDS[word]) if word.islower() else word.encode()

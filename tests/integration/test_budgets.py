@@ -108,6 +108,7 @@ COMMANDS: dict[bytes, Commands] = {
     **each(b"EXPIRE PEXPIRE EXPIREAT PEXPIREAT", lambda name: one_key(name, b"9" * 13, b"LT")),
     b"SET": one_key(b"SET", VALUE, b"GET", b"KEEPTTL"),
     b"MEMORY": [[b"SET", KEY, VALUE], [b"MEMORY", b"USAGE", KEY]],
+    b"RENAME": [[b"SET", TAGGED[0], VALUE], [b"RENAME", *TAGGED[:2]]],
     b"GETEX": one_key(b"GETEX", b"EX", b"999"),
     b"MSET": [
         [b"MSET", *(word for key in LONG[:MAX_KEYS] for word in (key, bytes(5000)))],

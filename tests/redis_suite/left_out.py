@@ -35,6 +35,7 @@ LEFT_OUT = {
     "test_only_a_stored_read_enters_the_invalidation_table": "INFO does not count kept keys",
     "test_psync": _OTHER_COMMANDS,
     "test_readonly_invalid_cluster_state": "READONLY is answered by every node",
+    "test_rename": "RENAME takes keys of one slot",
     "test_slowlog_get": _OWN_SETTINGS,
     "test_slowlog_get_limit": _OWN_SETTINGS,
     "test_slowlog_length": _OWN_SETTINGS,

@@ -66,6 +66,18 @@ GETSET f new -> '5200'
 GETSET none2 1 -> None
 GETDEL f -> 'new'
 GETDEL f -> None
+RENAME {r}a {r}b -> (ERR no such key)
+SET {r}a 7 EX 100 -> OK
+SET {r}b old EX 900 -> OK
+RENAME {r}a {r}a -> OK
+RENAME {r}a {r}b -> OK
+MGET {r}a {r}b -> [None, '7']
+TTL {r}b -> 100
+MULTI -> OK
+RENAME {r}b {r}a -> QUEUED
+INCR {r}a -> QUEUED
+DEL {r}a {r}b -> QUEUED
+EXEC -> ['OK', 8, 1]
 GETEX a EX 100 -> '2'
 TTL a -> 100
 GETEX a PERSIST -> '2'

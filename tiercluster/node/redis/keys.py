@@ -31,11 +31,11 @@ from tiercluster.cluster.protocol.routing import SLOTS, Router
 from tiercluster.cluster.protocol.serialization import is_manifest, unseal
 
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, Time, integer, matcher, prefix_of, seconds
-from .changes import change
+from .changes import at_owner, change
 from .long_work import LongAnswer, check_all, slices
 from .resp import OK, CommandError, Simple
 from .state import ClientState, CommandSteps, ServerState, Steps
-from .values import check_keys, checked_key, prefixed, text_or_none
+from .values import check_keys, checked_key, prefixed, text_of, text_or_none
 from .view import View
 
 ABSENT, FOREVER = -2, -1  # in place of a time
@@ -60,6 +60,21 @@ def exists(client: ClientState, args: list[bytes]) -> CommandSteps:
         yield operation
         count -= operation.versions.count(0)
     return count
+
+
+def rename(client: ClientState, args: list[bytes]) -> CommandSteps:
+    """For keys of one slot. The value moves as Redis clients read it, with its expiry."""
+    view = client.view
+    if view is None:
+        return (yield from at_owner(client, [b"RENAME", *args], args))
+    old, new = (checked_key(client.prefix, key) for key in args)
+    found = view.read(old)
+    if found is None:
+        raise CommandError("ERR no such key")
+    if old != new:
+        view.write(new, text_of(found.value, found.flags), found.expires)
+        view.remove(old)
+    return OK
 
 
 def type_(client: ClientState, args: list[bytes]) -> CommandSteps:

@@ -64,6 +64,7 @@ _writes("incrbyfloat", 3, strings.incrbyfloat)
 
 _writes("del", -2, keys.delete, -1)
 _writes("unlink", -2, keys.delete, -1)
+_writes("rename", 3, keys.rename, 2)
 _reads("exists", -2, keys.exists, -1)
 _reads("touch", -2, keys.exists, -1)
 _reads("type", 2, keys.type_)

@@ -28,7 +28,9 @@ def world() -> RedisWorld:
     return RedisWorld()
 
 
-@pytest.mark.parametrize("command", ["GETDEL k", "GETSET k v", "SET k v GET", "GETEX k EX 9"])
+@pytest.mark.parametrize(
+    "command", ["GETDEL k", "GETSET k v", "SET k v GET", "GETEX k EX 9", "RENAME k {k}2"]
+)
 def test_a_command_that_fails_for_the_type_of_a_value_changes_nothing(command: str) -> None:
     world, (empty_list, flags) = RedisWorld(), ValueCodec("cbor").encode([])
     world.core.ask(99, Store(Mode.SET, (b"\0k",), (1,), bytes((flags,)), (None,)), empty_list)
@@ -56,6 +58,13 @@ def test_a_change_of_the_value_leaves_the_expiry_exactly_as_it_is(world: RedisWo
         world.core.pass_by(0.25)
         world.play(command)
     assert world.play("PTTL k") == 4000
+
+
+def test_a_key_cannot_be_renamed_into_another_slot(world: RedisWorld) -> None:
+    world.play("SET a 1")
+    assert "CROSSSLOT" in str(world.play("RENAME a b"))
+    assert "CROSSSLOT" in str(world.batch("RENAME a b"))
+    assert world.play("MGET a b") == ["1", None]
 
 
 def test_the_reads_of_a_batch_are_counted(world: RedisWorld) -> None:
