@@ -491,6 +491,16 @@ class Verbs:
             self._note_read(key, slot, found, now)
         self.reads.note([*read], [len(one.value) if one else MISS for one in read.values()])
 
+    def send_again(self, entries: Mapping[bytes, Found | None], slot: int) -> None:
+        """Make the replicas' entries of these keys the same as these; None: absent."""
+        with self._replication.together(slot):
+            for key, one in entries.items():
+                if one is None:
+                    self._remove(key, slot)
+                else:
+                    copy = Batch.of(one.record(key), slot, one.expires)
+                    self._replication.put_all(copy, NO_NAME)
+
     def commit(
         self,
         changes: Mapping[bytes, Found | None],

@@ -145,18 +145,32 @@ class Transactions:
         try:
             watched = args.keys[: len(args.stamps)]
             stamps = tuple([self._verbs.watches.stamp(key, view.entry(key)) for key in watched])
-            if stamps != args.stamps:
-                return OK, Transacted(True, () if commands else stamps), b""
-            body = _answers(client, view, commands)
+            body = _answers(client, view, commands) if stamps == args.stamps else None
         except Abandoned as why:
             if not why.args:
                 raise
+            self._undo_first_attempt(args.keys, slot, origin, find)
             return OK, Transacted(error=str(why)), b""
         finally:
             self._work_us += MAX_WORK_US - view.work_left_us
             client.view = None  # they refer to each other
+        unchanged = [key for key in args.keys if key not in view.changes]
+        self._undo_first_attempt(unchanged, slot, origin, find)
+        if body is None:
+            return OK, Transacted(True, () if commands else stamps), b""
         result = Transacted(hits=server.hits, misses=server.misses)
         return self._commit(view, slot, (OK, result, body), origin, now)
+
+    def _undo_first_attempt(
+        self, keys: Sequence[bytes], slot: int, origin: Origin, find: Find
+    ) -> None:
+        """For a retry from another owner, send the replicas the keys that it leaves as they are.
+        Abandoned if an entry is not at hand."""
+        # 1. The last owner applies an EXEC. Its changes reach another holder, but not this node.
+        # 2. The retry comes here, where nothing is watched. It is aborted, and the client is told.
+        # 3. This node dies before its refill has ended, and that holder serves the changes.
+        if origin.is_in_doubt:
+            self._verbs.send_again({key: find(key) for key in keys}, slot)
 
     def _commit(
         self, view: View, slot: int, answer: effects.Answer, origin: Origin, now: float

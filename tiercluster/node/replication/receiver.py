@@ -56,7 +56,7 @@ from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, Ti
 from .check import Checks
 from .refill import Refill
 from .replica_state import ReplicaState
-from .stream import Op, keeps_in
+from .stream import Clear, Op, keeps_in
 from .tail import Tail
 
 REQUEST_AGAIN_S = 1.0  # for slots that have not been filled
@@ -241,16 +241,29 @@ class ReplicationReceiver:
             self._purge.clear(message.prefix, slots, message.cleared_version, now)
             clear = message.prefix, tuple(slots), message.cleared_version
         if message.position > message.settled or self._tail:
-            ops = map(Op._make, zip(message.kinds, *columns, repeat(NO_NAME)))
-            self._tail.add(message.incarnation, message.position, ops, clear)
-            self._tail.settle(message.incarnation, message.settled)
+            ops = [*map(Op._make, zip(message.kinds, *columns, repeat(NO_NAME)))]
+            self._add_to_tail(message, ops, clear)
         if message.filled:
             self._replica_state.filled(message.node, message.filled, message.ticket)
             self._store.packed.unchecked.difference_update(message.filled)
-            complete = set(message.filled) - self._store.completeness.incomplete
-            for op in self._tail.pop_orphans(complete):
-                self._store.forget(op.key, op.slot)
+            self._forget_orphans(set(message.filled) - self._store.completeness.incomplete)
         self._tiering.make_room(now)
+
+    def _add_to_tail(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
+        # The orphans of a slot go together:
+        # 1. A transaction writes x and y. It reaches us but not the other replica, who takes over.
+        # 2. Its refill brings us the earlier x. It dies before the message with y.
+        # 3. We take over, and would answer with the earlier x and the later y.
+        # Those that were acknowledged are no orphans by now: the new owner's tail has come first.
+        set_back = self._tail.slots_set_back(ops) if self._store.completeness.incomplete else ()
+        self._tail.add(message.incarnation, message.position, ops, clear)
+        self._tail.settle(message.incarnation, message.settled)
+        if set_back:
+            self._forget_orphans(set_back)
+
+    def _forget_orphans(self, slots: set[int]) -> None:
+        for op in self._tail.pop_orphans(slots):
+            self._store.forget(op.key, op.slot)
 
     def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
         tiering, slots, values = (

@@ -25,7 +25,7 @@ from tiercluster.cluster.protocol.messages import OpKind
 
 from .stream import Clear, Op
 
-_DROP, _TOUCH, _ANSWER = int(OpKind.DROP), int(OpKind.TOUCH), int(OpKind.ANSWER)
+_PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
 
 
 @dataclass(slots=True, eq=False)
@@ -126,6 +126,16 @@ class Tail:
 
     def is_orphan(self, key: bytes) -> bool:
         return key in self._ops and self._ops[key][1] is None
+
+    def slots_set_back(self, ops: Iterable[Op]) -> set[int]:
+        """The slots in which these changes of a new owner put an earlier value over an orphan."""
+        puts = [op for op in ops if op.kind == _PUT and self.is_orphan(op.key)]
+        others = [op for op in puts if op.version != self._ops[op.key][0].version]
+        newest = defaultdict[int, int](int)  # by slot, because a delete has no version
+        for op, part in self._ops.values() if others else ():
+            if not part:
+                newest[op.slot] = max(newest[op.slot], op.version)
+        return {op.slot for op in others if op.version < newest[op.slot]}
 
     def slots_of_orphans(self) -> set[int]:
         return {op.slot for op, part in self._ops.values() if not part}

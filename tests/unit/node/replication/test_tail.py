@@ -20,7 +20,9 @@ from tiercluster.cluster.protocol.messages import (
     Touch,
 )
 from tiercluster.cluster.protocol.routing import ring_of, slot_of
-from tiercluster.node.replication import sender
+from tiercluster.node.entries.walk import position_of
+from tiercluster.node.replication import sender, stream
+from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import MapState, NodeState, Tier
 
 CHANGES = ("set", "delete", "touch", "prefix", "set, touch", "set, prefix", "prefix, set")
@@ -87,6 +89,31 @@ def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
     dies(cluster, "n1")
     cluster.settle()
     assert entry(cluster, "n3", name) is None
+
+
+@pytest.mark.parametrize("first", ["set", "delete"])
+def test_a_refill_that_is_cut_short_leaves_no_orphan_beside_an_earlier_value(
+    first: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The two changes may be one transaction."""
+    monkeypatch.setattr(stream, "MESSAGE_OPS", 1)
+    cluster = Cluster(replicas=3)
+    tags = ([key(f"{{{tag}}}{end}") for end in "ab"] for tag in range(100))
+    pair = next(pair for pair in tags if cluster.holders(pair[0]) == ("n1", "n2", "n3"))
+    pair.sort(key=position_of)  # the order of a refill
+    earlier = cluster.fill([*pair, *cluster.keys_of("n1", "n2", "n3")], 10)
+    cluster.holds = lambda message: message.node == "n2"
+    change(cluster, pair[0], first)
+    change(cluster, pair[1], "set")
+    cluster.held.clear()
+    cluster.holds = lambda message: pair[1] in getattr(message.fields, "keys", ())
+    cluster.change("n1", state=NodeState.DOWN)
+    cluster.settle()
+    assert entry(cluster, "n3", pair[0]) == (earlier[pair[0]], NEVER)
+    assert entry(cluster, "n3", pair[1]) is None
+    cluster.release()
+    cluster.settle()
+    assert cluster.lacking(earlier) == []
 
 
 @pytest.mark.parametrize("read", [Get, Peek])
