@@ -1,14 +1,14 @@
 """Clients that work on the same few keys and record every result.
 
 They write values that nobody else writes, and count on keys of their own kind. `OurCaller` has our
-client, `RedisCaller` one of Redis; what one writes, the others read.
+client, `RedisCaller` and `TransactingCaller` one of Redis; what one writes, the others read.
 """
 
 from __future__ import annotations
 
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from threading import Event
 from typing import Any, NamedTuple
@@ -22,6 +22,7 @@ from .history import Asked, Recorder
 
 VALUES = [f"key{i}" for i in range(8)]
 COUNTERS = [f"count{i}" for i in range(3)]
+PAIRS = [(f"{{pair{i}}}a", f"{{pair{i}}}b") for i in range(2)]
 COUNTER_STEP = 1_000_000  # between the values at which counters start: no count reaches the next
 PAUSE_S = 0.003
 LOST_S = 0.05  # between a Redis client's attempts to reconnect
@@ -181,6 +182,105 @@ class RedisCaller:
             Command(("GET", counter), (Asked(counter, "r"),)): 1,
         }
         return self._rng.choices(list(weights), list(weights.values()))[0]
+
+
+_SWAP = """
+local old = redis.call('MGET', unpack(KEYS))
+for _, key in ipairs(KEYS) do
+    if ARGV[1] then redis.call('SET', key, ARGV[1]) else redis.call('DEL', key) end
+end
+"""
+_COUNT = "local n = redis.call('INCR', KEYS[1]) redis.call('EXPIRE', KEYS[1], 3600) return n"
+
+Keys = tuple[str, ...]
+
+
+class TransactingCaller(RedisCaller):
+    """Uses MULTI, WATCH and scripts: on the keys of the others, and on PAIRS, whose two keys are
+    always written together and are one key of the history.
+
+    A step that reads and writes is recorded as a compare-and-set that has succeeded, so nothing may
+    lie between its halves. No operation writes what a failed script or an aborted EXEC has."""
+
+    def _step(self) -> None:
+        keys = self._rng.choice(self._rng.choice((PAIRS, [(key,) for key in self._values])))
+        new, by_script = self._numbers.next(), self._rng.random() < 0.5
+        swap = self._swap_by_script if by_script else self._swap_by_multi
+        match self._rng.choices("rstwfi", (5, 4, 2, 3, 1, 2))[0]:
+            case "r":
+                self._recorder.record(keys[0], "r", None, lambda: _whole(self._client.mget(keys)))
+            case "s":
+                self._record_swap(keys, new, swap)
+            case "t":
+                self._record_swap(keys, None, swap)
+            case "w":
+                self._watch(keys, new)
+            case "f":
+                self._recorder.record(keys[0], "r", None, lambda: self._fail(keys, new))
+            case _:
+                counter = self._rng.choice(self._counters)
+                self._recorder.record(counter, "i", (1, 1), lambda: self._count(counter, by_script))
+
+    def _record_swap(
+        self, keys: Keys, new: int | None, swap: Callable[[Keys, int | None], list[Any]]
+    ) -> None:
+        """With None for ``new`` it takes the value, as one takes a token."""
+        f = "d" if new is None else "w"
+        old = self._recorder.record(keys[0], f, new, lambda: _whole(swap(keys, new)))
+        if old is not None:
+            self._recorder.restate("c", (old, new), True)
+
+    def _swap_by_multi(self, keys: Keys, new: int | None) -> list[Any]:
+        pipe = self._client.pipeline()
+        for key in keys:
+            pipe.get(key)
+            pipe.execute_command(*(("DEL", key) if new is None else ("SET", key, new)))
+        return list(pipe.execute()[::2])
+
+    def _swap_by_script(self, keys: Keys, new: int | None) -> list[Any]:
+        script = self._client.register_script(f"{_SWAP} return old")
+        return list(script(keys, () if new is None else (new,)))
+
+    def _fail(self, keys: Keys, new: int) -> None:
+        try:
+            self._client.eval(f"{_SWAP} error('on purpose')", len(keys), *keys, new)
+        except redis.ResponseError as error:
+            if "on purpose" not in str(error):
+                raise
+
+    def _count(self, counter: str, by_script: bool) -> Any:
+        if by_script:
+            return self._client.eval(_COUNT, 1, counter)
+        return self._client.pipeline().incr(counter).expire(counter, 3600).execute()[0]
+
+    def _watch(self, keys: Keys, new: int) -> None:
+        def read() -> Any:
+            pipe.watch(keys[-1])
+            return told(pipe.get(keys[-1]))
+
+        def write() -> bool:
+            pipe.multi()
+            for key in keys:
+                pipe.set(key, new)
+            try:
+                pipe.execute()
+            except redis.WatchError as error:
+                if "changed" not in str(error):  # it is also raised for a broken connection
+                    raise
+                return False
+            return True
+
+        with self._client.pipeline() as pipe:
+            old = self._recorder.record(keys[0], "r", None, read)
+            if old is not None:
+                self._recorder.record(keys[0], "c", (old, new), write)
+
+
+def _whole(answers: list[Any]) -> Any:
+    """The value of keys that are written together. The cache may forget any of them; if they
+    differ, it is a value that nobody wrote."""
+    values = sorted({told(answer) or 0 for answer in answers} - {0})
+    return tuple(values) if len(values) > 1 else next(iter(values), None)
 
 
 class Callers(Crew):

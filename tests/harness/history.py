@@ -59,6 +59,10 @@ class Recorder:
         self._open = []
         return outs
 
+    def restate(self, f: str, arg: Any, out: Any) -> None:
+        """The last operation was answered, and its answer says that it was this one."""
+        self.ops[-1] = self.ops[-1]._replace(f=f, arg=arg, out=out)
+
     def all_ops(self) -> list[HistoryOp]:
         return [*self.ops, *self._open]
 
