@@ -5,7 +5,7 @@ The checkers only observe the cores' state and messages.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from tiercluster.cluster.client.session.attempt import Attempt
@@ -82,7 +82,7 @@ class Checkers:
     """Observes every step; raises Violation at the first wrong one."""
 
     def __init__(self, loop: Loop, plan: Plan, network: Network) -> None:
-        keys, waits = plan.keys + plan.fillers, plan.write_ack == "all"
+        keys, waits = plan.all_keys, plan.write_ack == "all"
         self._loop = loop
         self._slots = sorted({slot_of(key) for key in keys})
         self._recovery = RECOVERY
@@ -92,6 +92,8 @@ class Checkers:
         self.excuses = Excuses(loop, plan, network)
         self.misses = Misses(loop, keys, self.promises, self.excuses, waits)
         self.reached: set[str] = set()  # caps, and kinds of requests
+        # Called with a node, and the keys in a message of a stream that it is about to handle.
+        self.before_copies: Callable[[SimNode, Sequence[bytes]], None] | None = None
         self._losses = None if waits else Losses(keys, self.promises)
         self._moments: dict[str, Callable[[str], None]] = {}
         self._digests: dict[int, str] = {0: ""}
@@ -302,6 +304,8 @@ class Checkers:
         self.reached.add("merged GET" if is_merged else request.kind.name)
         if isinstance(fields, Fault):
             self.excuses.injected(node, fields)
+        if isinstance(fields, Replicate) and self.before_copies:
+            self.before_copies(node, fields.keys)
         if isinstance(fields, Replicate) and fields.resync:
             self.excuses.struck(node.name)
         if isinstance(fields, Replicate) and fields.kept:

@@ -168,7 +168,7 @@ class ReplicationReceiver:
             raise Violation(OLDER, f"{node.name} has found {audit.stale} by itself")
 
     def _judge(self, node: SimNode, keys: Iterable[bytes]) -> None:
-        if not self._is_up_to_date(node):
+        if not self.is_up_to_date(node):
             return
         least = self._least
         for key in keys:
@@ -177,7 +177,7 @@ class ReplicationReceiver:
             if entry is not None and entry.version < least[key]:
                 raise Violation(OLDER, f"{node.name} has {entry}, and v{least[key]:#x} was told")
 
-    def _is_up_to_date(self, node: SimNode) -> bool:
+    def is_up_to_date(self, node: SimNode) -> bool:
         core: Any = node.core
         if core is None or core.view.map.version != self.newest_map.version:
             return False
@@ -192,7 +192,7 @@ class ReplicationReceiver:
             return False
         others = [node for node in self.nodes if node.boot and node.name not in victims]
         return all(
-            self._is_up_to_date(node) and _core(node).engine.replica_state.is_whole
+            self.is_up_to_date(node) and _core(node).engine.replica_state.is_whole
             for node in others
         )
 

@@ -80,7 +80,7 @@ class Excuses:
         self.holders = holders(self.map)
         self.said: dict[str, dict[str, int]] = {}
         self.faulty: set[str] = set()
-        self._slot_of = {key: slot_of(key) for key in plan.keys + plan.fillers}
+        self._slot_of = {key: slot_of(key) for key in plan.all_keys}
         used = range(len(self.holders)) if plan.has_large_values else self._slot_of.values()
         self._slots = {slot: _Slot() for slot in sorted(set(used))}
         self._evicted_at: dict[bytes, float] = {}

@@ -90,7 +90,8 @@ class Misses:
         excuses.look()
         if excuses.may_be_lost(miss.key, write.began):
             return
-        if miss.kind not in PLAIN_READS or not excuses.may_be_unreachable(miss.key, miss.began):
+        is_plain = miss.kind in PLAIN_READS and not miss.is_atomic
+        if not is_plain or not excuses.may_be_unreachable(miss.key, miss.began):
             self._judge_doubt(miss, write)
 
     def _judge_doubt(self, miss: Call, write: Call) -> None:

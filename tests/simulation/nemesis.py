@@ -146,6 +146,19 @@ class Nemesis:
             )
             self._heal_after(lambda node=node: None if node.is_up else node.start())
 
+    def _lopsided(self) -> None:
+        """A node's last changes reach all its replicas but one, and then it dies."""
+        node, other = self._loop.random.sample(self._nodes, 2)
+        heal = self._cut_now([(node.name, other.name)])
+
+        def die() -> None:
+            if self._is_on:
+                node.crash()
+                self._start_later(node, self._loop.uniform(1.5, 3.0))
+                self._loop.after(DOUBT_S, heal)
+
+        self._loop.after(0.2, die)
+
     def _kill_all(self) -> None:
         for node in self._nodes:
             node.crash()

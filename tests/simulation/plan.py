@@ -6,7 +6,9 @@ import math
 from dataclasses import dataclass, replace
 from itertools import cycle
 from random import Random
+from typing import NamedTuple
 
+from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import wire_key
 from tiercluster.node.settings import (
     DetectorSettings,
@@ -39,6 +41,7 @@ MANY = 80  # keys
 NAMESPACES = (b"", b"a", b"users")
 FILLERS = 30  # filler keys per node: they push the others out of memory
 GROUPS = 12  # prefixes of the users' keys, in each namespace
+TAGS = 6  # hash tags on which transactions work
 SLOW_DISK = 3e5  # bytes a second
 WORK = ("restart", "restart", "stop_all", "drain_node", "drain_tier", "drain_tier", "remove")
 MISHAPS = ("crash", "stop_all_badly", "sicken", "sicken", "sicken_heir", "sicken_heir")
@@ -70,7 +73,7 @@ ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10), ("restart_all", 3))
 PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 7))
 # scenarios that take thousands of worlds to arise by chance
-RARE = (("alone", 10), ("doubt", 10), ("ousted", 10))
+RARE = (("alone", 10), ("doubt", 10), ("ousted", 10), ("lopsided", 10))
 # the methods of `trials.Trials`
 TRIALS = ("stuck", "walled_in", "most_die", "minority", "recovery", "recovery_after_a_cut")
 OF_A_DOMAIN = (("crash_domain", 12), ("pause_domain", 6), ("isolate_domain", 6), ("stop_domain", 6))
@@ -86,6 +89,29 @@ LAYOUTS = (
 )
 PLACES = ("/h1", "/h1", "/h2", "a/h3", "a/h3", "a/h4", "b/h5", "/")
 SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in FAULTS)
+
+
+class Tag(NamedTuple):
+    """The wire keys with one hash tag. Transactions write the first three together. The token has
+    the name of the first, in another database."""
+
+    first: bytes
+    second: bytes
+    log: bytes
+    token: bytes
+
+    @classmethod
+    def of(cls, number: int) -> Tag:
+        here, there = (DATABASES[(number + n) % 2] + b"{t%d}" % number for n in (0, 1))
+        return cls(here + b"first", here + b"second", here + b"log", there + b"first")
+
+    @property
+    def trio(self) -> tuple[bytes, ...]:
+        return self[:3]
+
+    @property
+    def name(self) -> str:
+        return self.log.partition(b"{")[2].partition(b"}")[0].decode()
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +165,15 @@ class Plan:
     loses_domain: bool = False  # that of the victims, at the end (`lost_domain`)
     places: tuple[str, ...] = ()  # "ZONE/HOST" of each node; none: each has a machine of its own
     has_shards: bool = False  # the further nodes of a host are named like the shards of its first
+    has_transactions: bool = False  # Redis clients use MULTI, WATCH and scripts (`transactors`)
+
+    @property
+    def all_keys(self) -> tuple[bytes, ...]:
+        return (*self.keys, *self.fillers, *[key for tag in self.tags for key in tag])
+
+    @property
+    def tags(self) -> tuple[Tag, ...]:
+        return tuple(map(Tag.of, range(TAGS * self.has_transactions)))
 
     @property
     def fillers(self) -> tuple[bytes, ...]:
@@ -399,6 +434,32 @@ def large_plan(plan: Plan) -> Plan:
         rough = replace(rough_plan(plan.seed), replicas=plan.replicas, fault_every_s=0.8)
         plan = replace(rough, faults=ALL_STOP, cold_bytes=60_000, evicts_large_values=True)
     return replace(plan, has_large_values=True, call_every_s=0.3, rough_s=6.0, is_starved=False)
+
+
+def transactions_plan(plan: Plan) -> Plan:
+    """Redis clients use MULTI, WATCH and scripts. Odd seeds are run by the book, a quarter of those
+    with stops of the whole cluster. Of the others, half have all faults and disks that evict, and
+    half lose nodes and links, on disks that have room."""
+    seed, random = plan.seed, Random(f"transactions' plan {plan.seed}")
+    if seed % 2:
+        plan = stops_plan(plan_of(seed // 8)) if seed % 8 == 7 else users_plan(plan)
+        plan = replace(plan, seed=seed, stock=60, has_surges=False, has_near_cache=False)
+        return with_transactions(plan)
+    if seed % 4:
+        rough = rough_plan(seed, "kill", "two", "pause", "cut", "one_way", "stop", "lopsided")
+        rough = replace(rough, cold_bytes=2**22)
+    else:
+        rough = replace(rough_plan(seed), faults=ALL_STOP, cold_bytes=60_000)
+    replicas = random.choice((1, 2, 2, 2, 3, 3, 3))
+    rough = replace(rough, replicas=replicas, fault_every_s=random.choice((0.6, 1.2)))
+    return with_transactions(replace(rough, uses_wire=plan.uses_wire))
+
+
+def with_transactions(plan: Plan) -> Plan:
+    """The same world, in which transactions are most of the calls."""
+    return replace(
+        plan, has_transactions=True, call_every_s=0.2, is_starved=False, ends_apart=False
+    )
 
 
 def full_plan(plan: Plan) -> Plan:

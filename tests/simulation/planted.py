@@ -42,6 +42,7 @@ from .planted_observers import OBSERVER_BUGS
 from .planted_probes import PROBE_BUGS
 from .planted_returns import RETURN_BUGS
 from .planted_stops import STOP_BUGS
+from .planted_transactions import TRANSACTION_BUGS
 from .planted_voters import VOTER_BUGS
 from .planting import (
     CAS,
@@ -157,6 +158,7 @@ BUGS: dict[str, Bug] = (
     | STOP_BUGS
     | VOTER_BUGS
     | OBSERVER_BUGS
+    | TRANSACTION_BUGS
     | {
         "no settling": Bug(
             set_to(SlotOwnership, "_has_confirmed", lambda self, member: True),

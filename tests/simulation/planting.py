@@ -28,6 +28,7 @@ from .plan import (
     stops_plan,
     users_plan,
     voters_plan,
+    with_transactions,
 )
 
 Plant = Callable[[ExitStack], None]
@@ -115,6 +116,7 @@ class Bug(NamedTuple):
     has_returns: bool = False  # likewise
     has_stops: bool = False  # likewise
     has_moves: bool = False  # likewise
+    has_transactions: bool = False  # in the rough world
 
     def plan(self, seed: int) -> Plan:
         if self.has_moves:
@@ -149,6 +151,8 @@ class Bug(NamedTuple):
             snapshots=self.snapshots,
             clients=self.clients,
         )
+        if self.has_transactions:
+            plan = replace(with_transactions(plan), cold_bytes=2**22)
         if self.is_full:
             plan = full_plan(plan)
         if self.spikes is not None:

@@ -46,6 +46,7 @@ class Call:
     is_weak: bool = False  # a node in a minority answered
     may_have_died: bool = False  # applied before by a node that went down with all that it had
     is_repeated: bool = False  # it may have been applied more than once
+    is_atomic: bool = False  # a read within a transaction, which must wait rather than miss
     has_stored: bool = False
     is_refused: bool = False  # its condition held, but no tier took the value
     version: int = 0  # read or stored; 0: a miss, or not stored, or not asked for

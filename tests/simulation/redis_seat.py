@@ -1,7 +1,7 @@
 """The Redis port of a simulated process: the real `RedisPort`, without its sockets.
 
-Each pipeline of commands comes on a connection of its own. Operations for other nodes' keys go
-through the port's real session, over the simulated network.
+A pipeline of commands comes on a connection of its own, or on one that is kept open. Operations for
+other nodes' keys go through the port's real session, over the simulated network.
 """
 
 from __future__ import annotations
@@ -36,10 +36,13 @@ OnAnswer = Callable[[Any], None]  # takes the decoded answer; an error is an Exc
 
 
 @dataclass(slots=True)
-class _Connection:
+class Connection:
+    """``is_open``: it stays when all its commands are answered."""
+
     queue: CommandQueue
-    unread: bytes
-    waiting: deque[OnAnswer]
+    is_open: bool = True
+    unread: bytes = b""
+    waiting: deque[OnAnswer] = field(default_factory=deque)
     reader: Any = field(default_factory=hiredis.Reader)
 
 
@@ -63,19 +66,36 @@ class RedisSeat:
         self.port = RedisPort(
             ServerState(node.name, node.wall), serve, session, node.clock, Counter()
         )
-        self._connections: list[_Connection] = []
+        self._connections: list[Connection] = []
         self._wake_at = 0.0
 
-    def send(self, commands: list[tuple[list[bytes], OnAnswer]]) -> None:
+    @property
+    def connections(self) -> int:
+        return len(self._connections)
+
+    def connect(self) -> Connection:
+        self._connections.append(Connection(self.port.connect("", lambda: None)))  # `turn` flushes
+        return self._connections[-1]
+
+    def close(self, connection: Connection) -> None:
+        """It ends once its commands are answered."""
+        connection.is_open = False
+
+    def send(
+        self, commands: list[tuple[list[bytes], OnAnswer]], connection: Connection | None = None
+    ) -> None:
+        if connection is None:
+            self.close(connection := self.connect())
         requests, answered = zip(*commands, strict=True)
-        queue = self.port.connect("", lambda: None)  # `turn` flushes all
-        self._connections.append(_Connection(queue, encode_each(requests, 2), deque(answered)))
+        connection.unread += encode_each(requests, 2)
+        connection.waiting += answered
         self._wake()
 
     def hang_up(self) -> None:
         """The process has ended."""
         connections, self._connections = self._connections, []
         for connection in connections:
+            connection.is_open = False
             for answered in connection.waiting:
                 answered(HUNG_UP)
 
@@ -97,17 +117,17 @@ class RedisSeat:
         port.turn(now, is_session_readable=True)
         for connection in self._connections:
             self._flush(connection)
-        self._connections = [one for one in self._connections if one.waiting]
+        self._connections = [one for one in self._connections if one.waiting or one.is_open]
         self._sleep(min(port.due - now, 0.1))
 
-    def _flush(self, connection: _Connection) -> None:
+    def _flush(self, connection: Connection) -> None:
         connection.reader.feed(connection.queue.take_output())
         while (answer := connection.reader.gets()) is not False:
             connection.waiting.popleft()(answer)
         if connection.queue.is_paused:
             connection.queue.resume()
             self._wake()
-        if not connection.waiting:
+        if not (connection.waiting or connection.is_open):
             connection.queue.connection_lost()
 
     def _sleep(self, wait_s: float) -> None:

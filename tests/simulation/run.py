@@ -29,6 +29,7 @@ from .plan import (
     sometimes_in_domains,
     starved_plan,
     stops_plan,
+    transactions_plan,
     users_plan,
     usual_plan,
     voters_plan,
@@ -36,6 +37,7 @@ from .plan import (
 from .planted import BUGS
 from .promises import Violation
 from .seeds import run_seeds, seed_parser
+from .transactors import OUTCOMES
 from .users import REDIS_COMMANDS
 from .world import World
 
@@ -62,6 +64,7 @@ def main() -> int:
     parser.add_argument("--returns", action="store_true", help="nodes return with their disks")
     parser.add_argument("--domains", action="store_true", help="whole hosts and zones fail")
     parser.add_argument("--stops", action="store_true", help="the whole cluster stops and starts")
+    parser.add_argument("--transactions", action="store_true", help="MULTI, WATCH and scripts")
     arguments = parser.parse_args()
     kinds = {
         arguments.starved: starved_plan,
@@ -81,6 +84,7 @@ def main() -> int:
         arguments.returns: lambda plan: sometimes_in_domains(returns_plan(plan)),
         arguments.stops: stops_plan,
         arguments.domains: domains_plan,
+        arguments.transactions: transactions_plan,
     }
     kind = kinds.get(True, _as_it_is)
     if arguments.count > 1:
@@ -146,6 +150,7 @@ def never_reached(reached: set[str]) -> str:
         "entries kept",
         "near hit",
         *(f"Redis {name}" for name in REDIS_COMMANDS),
+        *OUTCOMES,
     ]
     return "\n".join(
         f"{what} never reached: {', '.join(n for n in names if n not in reached) or 'none'}"

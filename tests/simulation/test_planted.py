@@ -21,12 +21,12 @@ MORE = 25  # worlds tried until a planted bug is found, from the one that found 
 
 
 def soonest_bugs() -> list[str]:
-    """For each invariant, the bug that is found soonest."""
+    """For each invariant, the bug that is found soonest. Those of transactions take too long."""
     soonest: dict[str, str] = {}
     for name in sorted(BUGS, key=lambda name: BUGS[name].seed):
         for invariant in BUGS[name].found:
             soonest.setdefault(invariant, name)
-    return [name for name in BUGS if name in soonest.values()]
+    return [name for name in BUGS if name in soonest.values() and not BUGS[name].has_transactions]
 
 
 def seed_that_finds(name: str) -> int:

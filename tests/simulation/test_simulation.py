@@ -25,6 +25,7 @@ from .plan import (
     many_plan,
     plan_of,
     returns_plan,
+    transactions_plan,
     voters_plan,
 )
 from .world import World
@@ -42,6 +43,7 @@ KINDS = {
     "large": large_plan,
     "returns": returns_plan,
     "domains": domains_plan,
+    "transactions": transactions_plan,
 }
 
 

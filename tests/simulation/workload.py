@@ -118,7 +118,7 @@ class Workload:
 
     def _clear(self, client: SimClient) -> None:
         space = Space(self._loop.random.choice(NAMESPACES))
-        keys = [key for key in self._plan.keys + self._fillers if key.startswith(space.prefix)]
+        keys = [key for key in self._plan.all_keys if key.startswith(space.prefix)]
         if keys:
             scripts.clear(client, self._checkers, space, "", keys)
 

@@ -37,6 +37,7 @@ from .network import Network
 from .node_model import SimNode
 from .plan import Plan, settings_of, usual_plan
 from .rota import Rota
+from .transactors import Transactors
 from .trials import Trials
 from .users import Users
 from .voters_model import ConsensusOfGroups
@@ -132,7 +133,7 @@ class World:
             self.plan.slow_close_s,
         )
         node.direct_port = int(self.plan.is_direct)
-        node.has_redis = self.plan.has_users
+        node.has_redis = self.plan.has_users or self.plan.has_transactions
         node.disk.bytes_per_s = self.plan.disk_bytes_per_s
         self.consensus.seat(node)
         return node
@@ -169,6 +170,7 @@ class World:
             users = self._users()
             rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
             lockers, large_users = self._lockers(), self._large_users()
+            transactors = self._transactors()
             nemesis.start()
             self.loop.run(self.loop.now + self.plan.rough_s)
             self._wait(
@@ -179,10 +181,8 @@ class World:
             nemesis.stop()
             rota.stop()
             workload.stop()
-            if users is not None:
-                users.stop()
-            if large_users is not None:
-                large_users.stop()
+            for callers in filter(None, (users, large_users, transactors)):
+                callers.stop()
             self._get_well(operators)
             if users is not None:
                 users.read_all()
@@ -190,6 +190,8 @@ class World:
                 lockers.finish()
             if large_users is not None:
                 large_users.finish()
+            if transactors is not None:
+                transactors.audit_all()
             self._prove()
             if self.plan.ends_apart:
                 self._prove_apart()
@@ -201,7 +203,7 @@ class World:
     @contextmanager
     def _caps(self) -> Iterator[None]:
         with ExitStack() as stack:
-            if self.plan.has_users:
+            if self.plan.has_users or self.plan.has_transactions:
                 stack.enter_context(small_caps(self.checkers.reached))
             if self.plan.has_locks:
                 stack.enter_context(short_leases(self.loop))
@@ -229,6 +231,11 @@ class World:
         if not self.plan.has_large_values:
             return None
         return LargeUsers(self.loop, self.plan, self.clients, self.nodes, self.checkers.excuses)
+
+    def _transactors(self) -> Transactors | None:
+        if not self.plan.has_transactions:
+            return None
+        return Transactors(self.loop, self.plan, self.nodes, self.checkers)
 
     def _join(self) -> None:
         self.consensus.start()
