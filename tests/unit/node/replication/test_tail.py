@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from tests.unit.node.engines_world import Cluster
-from tests.unit.node.shard_world import key, put
+from tests.unit.node.shard_world import CLIENT, handle, key, put
 from tiercluster.cluster.protocol.messages import (
     Delete,
     DeletePrefix,
@@ -16,11 +16,15 @@ from tiercluster.cluster.protocol.messages import (
     Get,
     Kind,
     Peek,
+    Request,
     Status,
     Touch,
+    Transact,
 )
 from tiercluster.cluster.protocol.routing import ring_of, slot_of
+from tiercluster.node.effects import Origin
 from tiercluster.node.entries.walk import position_of
+from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.replication import sender, stream
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import MapState, NodeState, Tier
@@ -114,6 +118,25 @@ def test_a_refill_that_is_cut_short_leaves_no_orphan_beside_an_earlier_value(
     cluster.release()
     cluster.settle()
     assert cluster.lacking(earlier) == []
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_the_retry_of_an_exec_that_is_aborted_removes_its_first_attempt(is_new: bool) -> None:
+    cluster = Cluster(replicas=3)
+    name, other = cluster.keys_of("n1", "n2", "n3", count=2)
+    cluster.fill([other] if is_new else [name, other], 10)
+    expected = entry(cluster, "n2", name)
+    cluster.holds = lambda message: message.node == "n2"
+    change(cluster, name, "set")
+    cluster.held.clear()
+    cluster.holds = lambda message: message.kind is Kind.FILL
+    cluster.change("n1", state=NodeState.DOWN)
+    fields, body = Transact((name,), (), 2, stamps=(1,)), pack_words([])
+    retry = Request(Kind.TRANSACT, 99, cluster.map.version, 0, CLIENT, False, fields, body)
+    origin = Origin(CLIENT, 99, Kind.TRANSACT, cluster.now + 10, is_in_doubt=True)
+    assert handle(cluster["n2"].shard, retry, origin, cluster.now)
+    cluster.run()
+    assert entry(cluster, "n3", name) == expected
 
 
 @pytest.mark.parametrize("read", [Get, Peek])
