@@ -28,7 +28,8 @@ from .examples import Wire, play, play_results
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[RedisClusterUnderTest]:
-    with RedisClusterUnderTest(tmp_path_factory.mktemp("redis"), nodes=1, faults=False) as cluster:
+    directory, sizes = tmp_path_factory.mktemp("redis"), {"cold": "256MiB"}  # takes 8 MiB values
+    with RedisClusterUnderTest(directory, nodes=1, faults=False, sizes=sizes) as cluster:
         yield cluster
 
 
@@ -62,6 +63,12 @@ def test_redis_gives_the_same_answers(tmp_path: Path) -> None:
     with real_redis(tmp_path) as port:
         assert play(port) == []
         assert play_results(port) == []
+
+
+def test_the_largest_value_passes_through_a_script(client: redis.Redis) -> None:
+    add = "return redis.call('exists',KEYS[1])<1 and redis.call('setex',KEYS[1],ARGV[2],ARGV[1])"
+    assert client.eval(add, 1, "k", bytes(2**23), 60) == b"OK"
+    assert client.eval("return redis.call('get', KEYS[1])", 1, "k") == bytes(2**23)
 
 
 def test_random_commands_are_answered_as_by_redis(
