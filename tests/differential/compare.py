@@ -41,7 +41,9 @@ class Servers:
         found = self.difference(steps, self.counts)
         if found is None:
             return ""
-        lines = [line for step in self._shortened(steps, found) for line in _lines(step)]
+        lines = ["  (it did not happen a second time)"]
+        if self._recurs(steps, found):
+            lines = [line for step in self._shortened(steps, found) for line in _lines(step)]
         lines += [f"differs: {found.where}", f"  Redis: {found.redis}", f"  here:  {found.ours}"]
         return "\n".join([f"python -m tests.differential {seed}", *lines])
 
@@ -55,10 +57,12 @@ class Servers:
         while size := size // 2:
             for at in reversed(range(0, len(steps), size)):
                 fewer = steps[:at] + steps[at + size :]
-                again = self.difference(fewer, Counter())
-                if again and _outline(again) == _outline(found):
-                    steps = fewer
+                steps = fewer if self._recurs(fewer, found) else steps
         return steps
+
+    def _recurs(self, steps: Sequence[Step], found: Difference) -> bool:
+        again = self.difference(steps, Counter())
+        return again is not None and _outline(again) == _outline(found)
 
 
 def _outline(found: Difference) -> tuple[str, str, str]:
