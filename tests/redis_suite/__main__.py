@@ -77,6 +77,7 @@ def main() -> int:
                     "--timeout",
                     str(SECONDS),
                     "--tb=line",
+                    "--disable-warnings",  # hundreds, about their own marks
                     *arguments,
                 ],
                 cwd=suite,

@@ -12,6 +12,8 @@ _OWN_SETTINGS = "a node's settings are its own, not those of Redis"
 _ELSEWHERE = "it wants another server at a fixed port"
 _NO_FIXTURE = "it wants a fixture that redis-py has no more"
 _OTHER_COMMANDS = "it counts or asks for commands that we do not have"
+_SLOTS = "WATCH and scripts take keys of one slot"
+_NO_LIBRARY = "scripts have no cmsgpack"
 LEFT_OUT = {
     "test_auth": _OWN_SETTINGS,
     "test_cache_clears_on_disconnect": _NO_FIXTURE,
@@ -27,8 +29,12 @@ LEFT_OUT = {
     "test_config_get_multi_params": _OWN_SETTINGS,
     "test_config_set": _OWN_SETTINGS,
     "test_config_set_multi_params": _OWN_SETTINGS,
+    "test_eval_crossslot": _SLOTS,
+    "test_eval_msgpack": _NO_LIBRARY,
+    "test_eval_msgpack_pipeline_error_in_lua": _NO_LIBRARY,
     "test_exec_error_in_pipeline_redacts_credentials": _OTHER_COMMANDS,
     "test_info_with_non_utf8_errorstat": "INFO counts no errors",
+    "test_invalidation_burst_during_a_blocking_command": _OTHER_COMMANDS,
     "test_module": _ELSEWHERE,
     "test_module_loadex": _ELSEWHERE,
     "test_mset_on_cluster_multiple_slots": "MSET takes keys of any slots",
@@ -39,6 +45,11 @@ LEFT_OUT = {
     "test_slowlog_get": _OWN_SETTINGS,
     "test_slowlog_get_limit": _OWN_SETTINGS,
     "test_slowlog_length": _OWN_SETTINGS,
+    "test_transaction_callable": _SLOTS,
+    "test_unwatch": _SLOTS,
+    "test_watch_failure": _SLOTS,
+    "test_watch_failure_in_empty_transaction": _SLOTS,
+    "test_watch_succeed": _SLOTS,
 }
 
 
