@@ -63,7 +63,7 @@ def exists(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def rename(client: ClientState, args: list[bytes]) -> CommandSteps:
-    """For keys of one slot. The value moves as Redis clients read it, with its expiry."""
+    """For keys of one slot. Only a value that Redis clients can read is moved."""
     view = client.view
     if view is None:
         return (yield from at_owner(client, [b"RENAME", *args], args))
@@ -72,7 +72,8 @@ def rename(client: ClientState, args: list[bytes]) -> CommandSteps:
     if found is None:
         raise CommandError("ERR no such key")
     if old != new:
-        view.write(new, text_of(found.value, found.flags), found.expires)
+        text_of(found.value, found.flags)
+        view.copy(found, new)
         view.remove(old)
     return OK
 

@@ -149,6 +149,12 @@ class View:
         self.spend(len(value) // BUILT_BYTES_PER_US)
         self.write(key, value, NEVER if found is None else found.expires)
 
+    def copy(self, found: Found, key: bytes) -> None:
+        """Store an entry under another key, with its type and its expiry."""
+        self.check_declared(key)
+        self.spend(len(found.value) // BYTES_PER_US)
+        self.changes[key] = Found(_NEW, found.flags, found.expires, found.value, GONE)
+
     def retime(self, key: bytes, expires: float) -> bool:
         """Change the key's expiry; return whether there is such a key."""
         found = self.entry(key)

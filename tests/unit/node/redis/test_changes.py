@@ -8,6 +8,7 @@ from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol.messages import (
     MAX_REQUEST_KEYS,
     MAX_TRANSACTION_COMMANDS,
+    Get,
     Kind,
     Mode,
     Status,
@@ -58,6 +59,17 @@ def test_a_change_of_the_value_leaves_the_expiry_exactly_as_it_is(world: RedisWo
         world.core.pass_by(0.25)
         world.play(command)
     assert world.play("PTTL k") == 4000
+
+
+@pytest.mark.parametrize(("codec", "value"), [("cbor", "text"), ("cbor", 0.5), ("json", {"a": 1})])
+def test_a_value_of_our_own_client_keeps_its_type_under_a_new_name(
+    world: RedisWorld, codec: str, value: object
+) -> None:
+    data, flags = ValueCodec(codec).encode(value)
+    world.core.ask(99, Store(Mode.SET, (KEY,), (len(data),), bytes((flags,)), (None,)), data)
+    assert world.play("RENAME k {k}2") == "OK"
+    reply = world.core.ask(100, Get((b"\0{k}2",)))
+    assert (reply.body, reply.fields.flags) == (data, bytes((flags,)))  # type: ignore[attr-defined]
 
 
 def test_a_key_cannot_be_renamed_into_another_slot(world: RedisWorld) -> None:
