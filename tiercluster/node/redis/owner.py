@@ -60,6 +60,7 @@ _NOT_STORED = Transacted(
     error="OOM no tier could take a value, so the keys that were to change are gone: "
     "the tiers are full, failing or too small"
 )
+_NOT_UNDONE = Status.UNKNOWN_OUTCOME, Refusal("its keys are too large to rule that out"), b""
 
 
 class Transactions:
@@ -115,7 +116,9 @@ class Transactions:
         except Abandoned:
             self._work_us = 0  # or a long transaction would never get its second run
             keys = list(zip(args.keys, slots, strict=True))
-            until, heads = until_of(origin, now), not any(map(_may_need_values, commands))
+            # A retry sends its keys to the replicas, which would take a head for an empty value.
+            heads = not (origin.is_in_doubt or any(map(_may_need_values, commands)))
+            until = until_of(origin, now)
             return self._lookup.run(Query(keys, run_fetched, origin, until, heads), now)
 
     def _in_memory(self, slot: int, now: float) -> Find:
@@ -149,13 +152,14 @@ class Transactions:
         except Abandoned as why:
             if not why.args:
                 raise
-            self._undo_first_attempt(args.keys, slot, origin, find)
-            return OK, Transacted(error=str(why)), b""
+            is_undone = self._undo_first_attempt(args.keys, slot, origin, find)
+            return (OK, Transacted(error=str(why)), b"") if is_undone else _NOT_UNDONE
         finally:
             self._work_us += MAX_WORK_US - view.work_left_us
             client.view = None  # they refer to each other
         unchanged = [key for key in args.keys if key not in view.changes]
-        self._undo_first_attempt(unchanged, slot, origin, find)
+        if not self._undo_first_attempt(unchanged, slot, origin, find):
+            return _NOT_UNDONE
         if body is None:
             return OK, Transacted(True, () if commands else stamps), b""
         result = Transacted(hits=server.hits, misses=server.misses)
@@ -163,14 +167,18 @@ class Transactions:
 
     def _undo_first_attempt(
         self, keys: Sequence[bytes], slot: int, origin: Origin, find: Find
-    ) -> None:
+    ) -> bool:
         """For a retry from another owner, send the replicas the keys that it leaves as they are.
-        Abandoned if an entry is not at hand."""
+        False if their values are too large. Abandoned if an entry is not at hand."""
         # 1. The last owner applies an EXEC. Its changes reach another holder, but not this node.
         # 2. The retry comes here, where nothing is watched. It is aborted, and the client is told.
         # 3. This node dies before its refill has ended, and that holder serves the changes.
         if origin.is_in_doubt:
-            self._verbs.send_again({key: find(key) for key in keys}, slot)
+            entries = {key: find(key) for key in keys}
+            if sum([len(one.value) for one in entries.values() if one]) > MAX_TRANSACTION_BYTES:
+                return False
+            self._verbs.send_again(entries, slot)
+        return True
 
     def _commit(
         self, view: View, slot: int, answer: effects.Answer, origin: Origin, now: float

@@ -24,6 +24,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import ring_of, slot_of
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries.walk import position_of
+from tiercluster.node.redis import owner
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.replication import sender, stream
 from tiercluster.node.tiers.entry import NEVER
@@ -131,12 +132,39 @@ def test_the_retry_of_an_exec_that_is_aborted_removes_its_first_attempt(is_new: 
     cluster.held.clear()
     cluster.holds = lambda message: message.kind is Kind.FILL
     cluster.change("n1", state=NodeState.DOWN)
+    assert retry_of_exec(cluster, name) is Status.OK
+    assert entry(cluster, "n3", name) == expected
+
+
+def retry_of_exec(cluster: Cluster, name: bytes) -> Status:
+    """At n2, where the key is not watched."""
     fields, body = Transact((name,), (), 2, stamps=(1,)), pack_words([])
     retry = Request(Kind.TRANSACT, 99, cluster.map.version, 0, CLIENT, False, fields, body)
-    origin = Origin(CLIENT, 99, Kind.TRANSACT, cluster.now + 10, is_in_doubt=True)
-    assert handle(cluster["n2"].shard, retry, origin, cluster.now)
+    origin = Origin(CLIENT, 99, Kind.TRANSACT, cluster.now + 10, is_in_doubt=True, client=CLIENT)
+    at_once = handle(cluster["n2"].shard, retry, origin, cluster.now)
     cluster.run()
-    assert entry(cluster, "n3", name) == expected
+    return (at_once or cluster.answers[99])[0]
+
+
+def test_the_retry_of_an_exec_sends_the_replicas_the_whole_of_a_value_on_disk() -> None:
+    cluster = Cluster(replicas=3)
+    (name,) = cluster.keys_of("n1", "n2", "n3")
+    cluster.fail("n2", Tier.HOT)
+    cluster.fail("n2", Tier.WARM)
+    values = cluster.fill([name])
+    cluster.tick(1.0, 15)
+    cluster.change("n1", state=NodeState.DOWN)
+    assert retry_of_exec(cluster, name) is Status.OK
+    assert entry(cluster, "n3", name) == (values[name], NEVER)
+
+
+def test_the_retry_of_an_exec_is_in_doubt_if_it_would_send_more_than_a_transaction_may(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(owner, "MAX_TRANSACTION_BYTES", 10)
+    cluster, name = three()
+    cluster.change("n1", state=NodeState.DOWN)
+    assert retry_of_exec(cluster, name) is Status.UNKNOWN_OUTCOME
 
 
 @pytest.mark.parametrize("read", [Get, Peek])
