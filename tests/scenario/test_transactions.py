@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.harness.memory_cluster import MemoryCluster, MemoryNode, joined
-from tests.unit.node.shard_world import World, key, noise, only
+from tests.unit.node.shard_world import MiB, World, key, noise, only, settings
 from tiercluster.cluster.protocol.codec import decode_request, encode_request
 from tiercluster.cluster.protocol.messages import (
     MAX_KEPT_ANSWER_BYTES,
@@ -162,6 +162,17 @@ def test_if_no_tier_takes_one_value_no_key_keeps_its_new_one() -> None:
     assert isinstance(fields, Transacted)
     assert fields.error.startswith("OOM")
     assert (world.get(A), world.get(B)) == (None, None)
+
+
+def test_if_the_disk_fails_before_it_has_a_value_the_error_says_that_the_rest_is_done() -> None:
+    world = only(Tier.HOT, Tier.COLD, config=settings(cold=64 * MiB))
+    world.hold_cold = True
+    waiting = world.send(*transaction(f"INCR {A}", [b"SET", B.encode(), noise(1, 900_000)]))
+    assert waiting not in world.answers
+    world.fail(Tier.COLD)
+    world.tick(1.0, 2)
+    assert (world.get(A), world.get(B)) == (b"1", None)
+    assert "all other changes were made" in world.answers[waiting][1].error  # type: ignore[attr-defined]
 
 
 # --- the owner dies -------------------------------------------------------------------------------

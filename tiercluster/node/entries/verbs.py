@@ -507,13 +507,14 @@ class Verbs:
         absent: Sequence[bytes],
         slot: int,
         answer: Answer,
-        not_stored: Result,
+        failures: tuple[Result, Result],
         origin: Origin,
         now: float,
     ) -> Answer | None:
         """Apply the ``changes`` of a `View` together, and give ``answer``. ``absent``: the other
         keys that it found absent. If no tier takes one of the values, all keys that were to change
-        are removed, and the answer is ``not_stored``."""
+        are removed, and the answer is the first of the ``failures``. It is the second if a disk
+        took a value and then failed: by then others may have read or changed the other keys."""
         if not (changes or absent):
             return answer
         new = [(key, one) for key, one in changes.items() if one and one.place == GONE]
@@ -543,7 +544,8 @@ class Verbs:
         self._tiering.make_room(now)
 
         def whole(versions: Sequence[int]) -> Answer:
-            return answer if all(versions) else (OK, not_stored, b"")
+            not_stored, lost = failures
+            return answer if all(versions) else (OK, not_stored if GONE in places else lost, b"")
 
         return self._answer_after_disks(batch, places, whole, origin, now)
 

@@ -60,6 +60,10 @@ _NOT_STORED = Transacted(
     error="OOM no tier could take a value, so the keys that were to change are gone: "
     "the tiers are full, failing or too small"
 )
+_LOST = Transacted(
+    error="ERR the disk failed before it had one of the values, so that key is gone; "
+    "all other changes were made"
+)
 _NOT_UNDONE = Status.UNKNOWN_OUTCOME, Refusal("its keys are too large to rule that out"), b""
 
 
@@ -188,7 +192,8 @@ class Transactions:
         if origin.kind is Kind.TRANSACT_READ:
             return answer
         absent = [key for key, one in view.stored.items() if not one and key not in view.changes]
-        return self._verbs.commit(view.changes, absent, slot, answer, _NOT_STORED, origin, now)
+        failures = _NOT_STORED, _LOST
+        return self._verbs.commit(view.changes, absent, slot, answer, failures, origin, now)
 
 
 def _checked_commands(args: Transact, slots: Sequence[int], body: bytes) -> list[list[bytes]]:
