@@ -19,11 +19,12 @@ from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     DeletePrefixOp,
     GetOp,
+    Operation,
     PeekOp,
     ScanOp,
     TouchOp,
 )
-from tiercluster.cluster.errors import Unavailable
+from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.cluster.protocol.chunks import read_manifest
 from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
@@ -275,9 +276,9 @@ def _flush_owners(server: ServerState, router: Router, prefixes: Sequence[bytes]
         try:
             yield operation
         except Unavailable:
-            if node in _serving(server.router):
+            if node in _serving(newest := _newest(server, operation)):
                 raise
-            return server.router
+            return newest
         newest = operation.router or router
         if newest.tier_map.ring_version != ring:
             return newest
@@ -303,7 +304,12 @@ def _page(
         raise Unavailable(NO_OWNER)
     while True:
         operation = ScanOp(node, prefix + prefix_of(pattern), cursor, count)
-        yield operation
+        try:
+            yield operation
+        except (Unavailable, DeadlineExceeded):
+            if _newest(client.server, operation).tier_map.ring_version == ring:
+                raise
+            return [], mark | cursor  # it has died, and others have its keys
         page = operation.page
         if (operation.router or client.server.router).tier_map.ring_version != ring:
             return [], mark | cursor  # this node's map is about to change, too
@@ -346,6 +352,11 @@ def _serving(router: Router) -> list[str]:
     if not router.tier_map.serving:
         raise Unavailable(NO_OWNER)
     return [member.id for member in router.tier_map.serving]
+
+
+def _newest(server: ServerState, operation: Operation) -> Router:
+    """The session that an operation went through may learn of a map before this node does."""
+    return max(server.router, operation.router or server.router, key=_version)
 
 
 def _version(router: Router) -> int:

@@ -290,6 +290,9 @@ class ClusterExecutor:
         client, now = run.queue.client, self._clock()
         if client.is_tracking:
             self._tracker.invalidate(client.id, keys_read(operation))
+        if operation.node:  # it then ends as soon as a later map has taken that member's keys
+            routers = self._server.router, self._session.feed.router
+            operation.ring_version = max(one.tier_map.ring_version for one in routers if one)
         deadline = (now if prior is None else prior.began) + CALL_S  # within the dedup window
         attempt = self._session.begin(operation, now, min(deadline, operation.until), pumps=False)
         # The new owner must learn the id under which the write was tried here:
@@ -308,6 +311,8 @@ class ClusterExecutor:
     def _end(self, attempt: Attempt, run: Run) -> None:
         self._session.end(attempt)
         run.error = attempt.error
+        if run.error is not None:
+            attempt.operation.router = self._session.feed.router
 
     # --- late answers -----------------------------------------------------------------------------
 

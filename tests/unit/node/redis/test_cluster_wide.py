@@ -11,7 +11,7 @@ import pytest
 from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.errors import DeadlineExceeded
+from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.redis import info
 from tiercluster.node.redis.command_queue import Run
@@ -73,6 +73,27 @@ def test_a_cursor_fits_a_float_and_any_node_goes_on_with_it(
             break
     assert calls > 12
     assert sorted(set(found) if loses_a_node else found) == sorted(KEYS)
+
+
+class PortThatLosesAMember(Port):
+    """n3 dies when it is asked. The session learns of it before the port does."""
+
+    def execute(self, operation: Operation, run: Run) -> bool:
+        if operation.node != "n3":
+            return super().execute(operation, run)
+        if self.cluster.member("n3").serves:
+            self.cluster.down("n3")
+        else:
+            self.server.router = Router(self.cluster.map)
+        operation.router, run.error = Router(self.cluster.map), Unavailable("n3 went down")
+        return True
+
+
+@pytest.mark.parametrize(("command", "answer"), [("DBSIZE", len(KEYS)), ("KEYS key7", ["key7"])])
+def test_a_scan_goes_on_at_the_next_owners_if_the_member_that_it_asks_dies(
+    ports: list[Port], command: str, answer: object
+) -> None:
+    assert PortThatLosesAMember(ports[0].cluster, "n1").play(command) == answer
 
 
 def test_info_counts_the_keys_of_each_database_on_all_members(ports: list[Port]) -> None:
