@@ -9,6 +9,7 @@ from itertools import count
 import hiredis
 
 from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.cluster.protocol.messages import Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.redis.command_queue import CommandQueue, Run
 from tiercluster.node.redis.resp import encode
@@ -16,6 +17,7 @@ from tiercluster.node.redis.state import ClientState, ServerState
 
 from .core_world import ALONE, CoreWorld
 
+TRIES = 5  # of an operation that the core puts off
 _RIDS = count(1000)
 
 
@@ -50,7 +52,10 @@ class RedisWorld:
     def _carry_out(self, operation: Operation) -> None:
         part = tuple(range(len(operation.keys)))
         fields, body = operation.build_request(part)
-        reply = self.core.ask(next(_RIDS), fields, body, kind=operation.kind)
+        for _ in range(TRIES):
+            reply = self.core.ask(next(_RIDS), fields, body, kind=operation.kind)
+            if reply.status is not Status.RETRY:
+                break
         operation.router = self.server.router
         operation.read_reply(part, reply)
 

@@ -38,11 +38,13 @@ from tiercluster.node.wall_clock import WallClock
 
 from .changes import commands_in, pack_words
 from .resp import Answer, CommandError, encode, redis_error
+from .scripts import compile_ahead
 from .state import ClientState, ServerState
 from .table import checked, find
 from .view import BYTES_PER_US, MAX_WORK_US, Abandoned, Find, View
 
 COMMAND_US, WORD_US = 4, 2  # the work of a command, besides that for its keys and bytes
+FREE_COMPILE_US = 4000  # after more than this, a transaction runs when it is sent again
 UNPACKED_BYTES = 2**20  # of warm's blocks, in one run; `lookup` takes turns for more
 KEYLESS = frozenset({"ping", "echo", "time"})  # the only commands without keys that run here
 # The commands that do not look at a stored value, unless they have the option GET.
@@ -56,6 +58,7 @@ _TOO_LARGE = (
     "much at most, so nothing was changed: send several batches, or the commands without MULTI "
     "(redis-py: pipeline(transaction=False))"
 )
+_COMPILED = Status.RETRY, Refusal("the owner is compiling the scripts"), b""
 _NOT_STORED = Transacted(
     error="OOM no tier could take a value, so the keys that were to change are gone: "
     "the tiers are full, failing or too small"
@@ -101,6 +104,9 @@ class Transactions:
             return Status.BAD_REQUEST, Refusal(str(error)), b""
         if origin.kind is Kind.TRANSACT and self._verbs.is_disk_behind(slots[:1]):
             return DISK_BEHIND
+        # Charged to the budget, compiling would fail a script only at owners that are new to it.
+        if compile_ahead(self._server, (command[1:] for command in commands)) > FREE_COMPILE_US:
+            return _COMPILED
         run = partial(self._run, args, commands, slots[0], origin)
 
         def run_fetched(outcomes: list[Outcome], now: float) -> effects.Answer | None:

@@ -9,8 +9,10 @@ which a client's next connection may lead, and by a node that has restarted.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import islice
 
 from tiercluster.cluster.client.session.operations import GetOp, StoreOp
 from tiercluster.cluster.errors import TierclusterError
@@ -24,11 +26,12 @@ from .keys import flush
 from .lua_compiler import SHA_BYTES, Script, compile_us, sha1_of
 from .lua_sandbox import run_script
 from .resp import Answer, CommandError, Request
-from .state import ClientState, CommandSteps, Steps
+from .state import ClientState, CommandSteps, ServerState, Steps
 from .values import prefixed
-from .view import View
+from .view import MAX_WORK_US, View
 
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
+MOST_SCRIPTS = 160  # no transaction has the budget to run more
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,6 +104,23 @@ def _compile(client: ClientState, source: bytes) -> Steps[Script]:
         script = cache.compile(source)
         yield None
     return script
+
+
+def compile_ahead(server: ServerState, requests: Iterable[Request]) -> int:
+    """At the owner: compile the new scripts of a transaction, or as many as fit into a step.
+    Return that work, in estimated microseconds."""
+    if not server.settings.scripts:
+        return 0
+    sources = (one[1] for one in requests if len(one) > 1 and one[0] in (b"EVAL", b"EVAL_RO"))
+    work_us = 0
+    for source in islice(sources, MOST_SCRIPTS):
+        if server.scripts.with_source(source) is None:
+            if work_us + compile_us(source) > MAX_WORK_US:
+                break
+            work_us += compile_us(source)
+            with suppress(CommandError):  # its command will say so
+                server.scripts.compile(source)
+    return work_us
 
 
 def _find(client: ClientState, sha: bytes) -> Steps[Script | None]:

@@ -130,6 +130,15 @@ def test_the_scripts_of_a_batch_share_one_budget(world: RedisWorld) -> None:
     assert world.play("GET n") == "100"
 
 
+def test_a_script_that_the_owner_has_not_compiled_yet_has_the_whole_budget(
+    world: RedisWorld,
+) -> None:
+    long = f"local n = 0 for i = 1, 100000 do n = n + 1 end {INCR}"
+    assert evaluate(world, long.ljust(16_000), "n") == 1
+    calls = [["EVAL", INCR.ljust(16_000 + extra), "1", "n"] for extra in range(3)]
+    assert world.batch(*calls) == [2, 3, 4]
+
+
 @pytest.mark.parametrize("name", [name.decode() for name in TABLE])
 def test_no_command_takes_a_script_beyond_its_keys(world: RedisWorld, name: str) -> None:
     world.play("SET other 7")
