@@ -185,10 +185,21 @@ local NO_PATTERNS = ": matching a pattern has no limit of time; use string.find(
 local NO_RANDOM = ": pass a random number in ARGV"
 
 local function searching(text, wanted, _, is_plain)
+  if not is_plain then spend(size_of(wanted) * 5 * READ_NS) end
   if not is_plain and find(tostring(wanted), "[%^%$%*%+%?%.%(%[%%%-]") then
     error("user_script: " .. unavailable("string.find with a pattern", NO_PATTERNS), 0)
   end
   spend(size_of(text) * size_of(wanted) * PASS_NS)
+end
+
+-- %q writes up to four bytes for one, and each by itself.
+local function formatting(template, ...)
+  local values, count, size = {...}, select("#", ...), size_of(template)
+  spend((count + 1) * 10 * NUMBER_NS)
+  if type(template) == "string" and find(template, "q", 1, true) then
+    for i = 1, count do size = size + 4 * size_of(values[i]) end
+  end
+  build(size)
 end
 
 local function substring(...)
@@ -201,9 +212,8 @@ end
 -- advice, if it is left out. What is not named here does not exist.
 local COSTS = {
   string = {
-    char = true, len = true, sub = true, find = searching,
+    char = true, len = true, sub = true, find = searching, format = formatting,
     byte = function(text, _, last) spend(last and size_of(text) * READ_NS or 0) end,
-    format = function(...) spend(select("#", ...) * 10 * NUMBER_NS) build(size_of((...))) end,
     lower = function(text) build(size_of(text)) end,
     upper = function(text) build(size_of(text)) end,
     reverse = function(text) build(size_of(text)) end,

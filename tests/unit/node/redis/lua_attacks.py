@@ -151,6 +151,8 @@ ATTACKS: dict[str, tuple[str, Sequence[bytes]]] = {
     "byte": (forever("a:byte(1, -1)"), [b"x" * 7000]),
     "format of numbers": (forever("string.format('%99.99f', 1e308)"), ()),
     "format with quotes": (forever("string.format('%q', a)"), ZEROS),
+    "quoting one long string": ("return #string.format('%q', ARGV[1])", [bytes(3 * MiB)]),
+    "a long text that may be a pattern": ("return string.find('', ARGV[1])", [b"x" * 3 * MiB]),
     "a plain search": (forever("a:find(b, 1, true)"), [b"x" * 10**5, b"x" * 1000 + b"y"]),
     "insert far below": ("table.insert({}, -2^31 + 1, 1)", ()),
     "insert beyond 32 bits": ("table.insert({}, 2^31 + 1, 1)", ()),
