@@ -22,7 +22,7 @@ MAX_DEPTH = 32  # of the tables in its result
 MAX_ERROR_BYTES = 4096  # the rest of an error or a status is cut off
 # The allocator's own limit only stops a single instruction. Python must never run into it: Lua
 # would jump out of Python's frames, or abort the process.
-_ALLOCATOR_BYTES = 4 * MAX_MEMORY_BYTES
+ALLOCATOR_BYTES = 4 * MAX_MEMORY_BYTES
 
 # Estimated time. `python benchmarks/scripts.py` compares it with that of the worst scripts known.
 _START_US = 250
@@ -78,13 +78,14 @@ class _Run:
     def __init__(self, call: Call, budget: Budget) -> None:
         self._call, self._budget = call, budget
         self._raised: list[BaseException] = []
+        self._held: list[_LuaValue] = []  # until the allocator's limit is lifted
         self._lua = LuaRuntime(
             encoding=None,
             attribute_handlers=(_no_attributes, _no_attributes),
             register_eval=False,
             register_builtins=False,
             unpack_returned_tuples=True,
-            max_memory=_ALLOCATOR_BYTES,
+            max_memory=ALLOCATOR_BYTES,
         )
 
     def result(
@@ -95,6 +96,8 @@ class _Run:
         except LuaError:  # the allocator's limit, outside the script's own code
             raise CommandError(OUT_OF_MEMORY) from None
         finally:
+            self._lua.set_max_memory(0)  # Lua may be at the limit, and letting go allocates, too
+            self._held.clear()
             del self._lua  # it refers to this object; its memory must not wait for the collector
         if self._raised:
             raise self._raised.pop()
@@ -110,14 +113,10 @@ class _Run:
         self._lua.execute(_sandbox_code(), self._command, sha1_of, *limits)
         self._start_bytes = self._lua.get_memory_used()
         # No variable refers to the Lua state, as a traceback would keep it alive.
-        outcome, spent_ns, value = self._lua.globals()[b"run"](
-            script.code,
-            script.sha,
-            self._to_lua(keys, False),
-            self._to_lua(arguments, False),
-            protocol,
-            self._left_ns,
-        )
+        held = self._held
+        held += self._lua.globals()[b"run"], script.code, script.sha
+        held += self._to_lua(keys, False), self._to_lua(arguments, False)
+        outcome, spent_ns, value = held[0](*held[1:], protocol, self._left_ns)
         return outcome, spent_ns, b"".join(value.values()) if outcome == b"result" else value
 
     def _spend(self, work_ns: float) -> None:

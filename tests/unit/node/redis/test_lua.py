@@ -10,7 +10,7 @@ from contextlib import suppress
 import pytest
 from lupa.lua51 import LuaRuntime
 
-from tiercluster.node.redis import lua_compiler
+from tiercluster.node.redis import lua_compiler, lua_sandbox
 from tiercluster.node.redis.lua_compiler import MAX_SCRIPT_BYTES, ScriptCache, compile_script
 from tiercluster.node.redis.lua_sandbox import MAX_DEPTH, MAX_ERROR_BYTES, MAX_MEMORY_BYTES
 from tiercluster.node.redis.resp import Answer, CommandError
@@ -28,6 +28,16 @@ def test_a_script_that_wants_too_much_is_stopped_in_time(name: str) -> None:
     with pytest.raises(Spent):
         run(*ATTACKS[name])
     assert time.thread_time() - began < LONGEST_S
+
+
+def test_a_script_that_ends_at_the_limit_of_the_allocator_does_not_end_the_process(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(lua_sandbox, "MAX_MEMORY_BYTES", 30_000)
+    for limit in range(120_000, 150_000, 100):
+        monkeypatch.setattr(lua_sandbox, "ALLOCATOR_BYTES", limit)
+        with pytest.raises(CommandError):
+            run("local a = ARGV[1]:rep(120) error(a)", [b"a" * 200])
 
 
 @pytest.mark.parametrize(
