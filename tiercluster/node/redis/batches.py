@@ -56,6 +56,7 @@ _NOT_WATCHABLE = (
     f"{DISCARDED}WATCH guards only commands on the slot of the watched keys. "
     "Give all keys one hash tag, as in {user1}:a and {user1}:b"
 )
+_UNGUARDED = f"{DISCARDED}the WATCH before it has failed, so nothing would guard it"
 
 T = TypeVar("T")
 
@@ -99,10 +100,12 @@ def queue(client: ClientState, command: Command, request: Request) -> Answer:
 def watch(client: ClientState, args: list[bytes]) -> CommandSteps:
     if client.queued is not None:
         return CommandError("ERR WATCH inside MULTI is not allowed")
+    had_failed, client.has_failed_watch = client.has_failed_watch, True  # until it has succeeded
     _check_watchable(client, args)
     keys = dict.fromkeys(prefixed(client.prefix, args), 0)  # no key has this stamp
     outcome = yield from Transaction(keys).run(client)
     client.watched = dict(zip(keys, outcome.stamps, strict=True)) | client.watched
+    client.has_failed_watch = had_failed
     return OK
 
 
@@ -116,7 +119,7 @@ def _check_watchable(client: ClientState, keys: list[bytes]) -> None:
 
 
 def unwatch(client: ClientState, args: list[bytes]) -> Answer:
-    client.watched = {}
+    client.watched, client.has_failed_watch = {}, False
     return OK
 
 
@@ -148,12 +151,14 @@ _Group = tuple[Transaction, list[_Part]]
 
 
 def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
-    queued, watched = client.queued, client.watched
+    queued, watched, has_failed_watch = client.queued, client.watched, client.has_failed_watch
     if queued is None:
         raise CommandError("ERR EXEC without MULTI")
     client.end_batch()
     if client.is_batch_aborted:
         raise CommandError(ABORTED)
+    if has_failed_watch:
+        raise CommandError(_UNGUARDED)
     batch = _Batch(client, watched)
     try:
         with client.holding(client.queued_bytes + PART_BYTES * client.queued_count):

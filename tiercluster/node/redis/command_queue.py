@@ -130,12 +130,21 @@ class CommandQueue:
     # --- input ------------------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
+        # A client that has waited for the error of its WATCH knows that it has no guard. redis-py
+        # sends no UNWATCH then, and gives the connection to others, whose batches must not fail.
+        client = self.client
+        if client.has_failed_watch and client.last_command == "watch" and self._is_all_answered():
+            client.has_failed_watch = False
         if self.wants_input:
             self._unparsed, self._input_bytes = self._reader.feed(data), len(data)
             self.resume()
         else:
             self._unread.append(data)
             self._unread_bytes += size_of([data])
+
+    def _is_all_answered(self) -> bool:
+        has_input = self._blocked or self._input_bytes or self._unread or self._reader.held_bytes
+        return not (has_input or self._running or self._started)
 
     def eof_received(self) -> None:
         self.client.is_closing = True

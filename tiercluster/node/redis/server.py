@@ -360,6 +360,7 @@ def check_owner(client: ClientState, command: Command, request: list[bytes]) -> 
     member = server.router.tier_map.member(owner) if owner else None
     if owner != server.node and member is not None:
         host, port = _address(member)
+        client.has_failed_watch |= command.name == "watch"
         raise CommandError(f"MOVED {hash_slot(keys[0])} {join(host, port)}")
 
 

@@ -130,6 +130,7 @@ class ClientState:
     watched: dict[bytes, int] = field(default_factory=dict)
     view: View | None = None
     is_batch_aborted: bool = False  # a command since MULTI was refused, so EXEC will fail
+    has_failed_watch: bool = False  # and the client may not know, so EXEC will fail
     is_cluster_client: bool = False  # it has the map, so a wrong node answers MOVED
     is_tracking: bool = False  # it caches values, and wants invalidations
     tracking_mode: tuple[bytes, ...] = ()  # optin or optout, if it chose a mode
@@ -142,7 +143,7 @@ class ClientState:
         return DATABASES.index(self.prefix)
 
     def end_batch(self) -> None:
-        self.queued, self.watched = None, {}
+        self.queued, self.watched, self.has_failed_watch = None, {}, False
 
     @contextmanager
     def holding(self, size_bytes: int) -> Iterator[None]:

@@ -184,6 +184,37 @@ def test_no_command_overtakes_a_watch(world: RedisWorld) -> None:
     assert len(world.waiting) == 1
 
 
+@pytest.mark.parametrize("between", [b"", b"WATCH a\r\n", b"GET a\r\n"])
+def test_a_batch_in_a_pipeline_does_not_run_after_a_refused_watch(
+    world: RedisWorld, between: bytes
+) -> None:
+    world.queue.data_received(b"WATCH a b\r\n" + between + b"MUL")
+    assert "CROSSSLOT" in str(world.answers()[0])
+    world.queue.data_received(b"TI\r\nSET a 1\r\nEXEC\r\n")
+    assert "WATCH before it has failed" in str(world.answers()[-1])
+    assert world.batch("INCR a") == [1]
+
+
+@pytest.mark.parametrize("has_waited", [False, True])
+def test_a_watch_that_fails_aborts_a_batch_unless_the_client_has_waited_for_the_error(
+    world: RedisWorld, has_waited: bool
+) -> None:
+    world.is_slow = True
+    for command in ["WATCH a"] if has_waited else ["WATCH a", "PING"]:
+        world.send(command)
+    run, world.is_slow = world.waiting.pop(), False
+    run.error = Unavailable("no owner")
+    world.queue.continue_run(run)
+    assert "CLUSTERDOWN" in str(world.answers()[0])
+    world.batch("SET a 1")
+    assert world.play("EXISTS a") == has_waited
+
+
+def test_unwatch_ends_a_watch_that_has_failed(world: RedisWorld) -> None:
+    world.queue.data_received(b"WATCH a b\r\nUNWATCH\r\nMULTI\r\nINCR a\r\nEXEC\r\n")
+    assert world.answers()[-1] == [1]
+
+
 def test_tracking_cannot_begin_in_a_batch_whose_reads_it_would_miss(world: RedisWorld) -> None:
     world.play("HELLO 3")
     assert "EXECABORT" in str(world.batch("CLIENT TRACKING ON", "GET a"))
