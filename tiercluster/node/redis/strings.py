@@ -15,7 +15,7 @@ from tiercluster.cluster.client.session.operations import (
     Part,
     StoreOp,
 )
-from tiercluster.cluster.errors import ProtocolError, SerializationError
+from tiercluster.cluster.errors import ProtocolError, SerializationError, Unavailable
 from tiercluster.cluster.protocol.messages import (
     MAX_BODY_BYTES,
     MAX_VALUE_BYTES,
@@ -51,6 +51,7 @@ NO_FLOAT = "ERR value is not a valid float"
 LONGEST_FLOAT = 5119
 SMALLEST_FLOAT, LARGEST_FLOAT = Decimal("3.65e-4951"), Decimal("1.18973e4932")
 MOST_REREADS = 3
+AT_ONE_MOMENT_BYTES = 4 * 2**20  # one reply has room for so much, also from a replica's disk
 FLOAT_US = 6  # the work of an addition, beyond that of any command
 
 
@@ -77,14 +78,24 @@ class BoundedRead(GetOp):
 
 
 def _read_all(client: ClientState, keys: Sequence[bytes]) -> Steps[BoundedRead]:
-    """Read in rounds, so that the values count as held meanwhile, and each has its own deadline."""
-    # What a slow disk has held back is asked for again with the rest of its slot, or the answer
-    # might have half of a transaction. Not for ever: the values may be too large for one reply.
+    """Keys of one slot are read at one moment, if their values are within AT_ONE_MOMENT_BYTES."""
+    # 1. The owner answers with {t}x = 1, and leaves out {t}y, for which its disk is too slow.
+    # 2. A transaction sets both to 2.
+    # 3. The next round brings {t}y = 2, and the answer would have half of that transaction.
     for _ in range(1 + MOST_REREADS):
         read = BoundedRead(keys)
         yield read
-        if not read.left or len(set(slots_of(keys))) > 1:
-            break
+        if not read.left:
+            return read
+        yield from _read_rest(client, read)
+        if read.size_bytes > AT_ONE_MOMENT_BYTES or len(set(slots_of(keys))) > 1:
+            return read
+    raise Unavailable("a tier is too slow to read these keys of one slot at one moment")
+
+
+def _read_rest(client: ClientState, read: BoundedRead) -> Steps[None]:
+    """Read in rounds, so that the values count as held meanwhile, and each has its own deadline."""
+    keys = read.keys
     while left := read.left:
         rest = BoundedRead([keys[at] for at in left], MAX_BODY_BYTES - read.size_bytes)
         with client.holding(read.size_bytes):
@@ -93,7 +104,6 @@ def _read_all(client: ClientState, keys: Sequence[bytes]) -> Steps[BoundedRead]:
             read.datas[at], read.flags[at] = data, flags
         read.left = tuple([left[at] for at in rest.left])
         read.size_bytes += rest.size_bytes
-    return read
 
 
 def get(client: ClientState, args: list[bytes]) -> CommandSteps:

@@ -16,7 +16,7 @@ from tiercluster.cluster.protocol.messages import (
     Transact,
 )
 from tiercluster.cluster.protocol.serialization import ValueCodec
-from tiercluster.node.entries import watches
+from tiercluster.node.entries import verbs, watches
 from tiercluster.node.redis import batches, changes
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.redis.strings import MOST_REREADS
@@ -82,22 +82,41 @@ def test_a_key_cannot_be_renamed_into_another_slot(world: RedisWorld) -> None:
 def test_the_reads_of_a_batch_are_counted(world: RedisWorld) -> None:
     world.play("SET {t}a 1")
     world.batch("GET {t}a", "GET {t}b", "SET {t}c 1")
-    verbs = world.core.core.engine.verbs
-    assert (world.server.hits, world.server.misses) == (sum(verbs.hits), verbs.misses) == (1, 1)
+    owner = world.core.core.engine.verbs
+    assert (world.server.hits, world.server.misses) == (sum(owner.hits), owner.misses) == (1, 1)
 
 
-def test_a_read_of_one_slot_that_is_cut_short_is_repeated_as_a_whole(
+@pytest.mark.parametrize("short_replies", range(1, 4 + 2 * MOST_REREADS))
+def test_a_read_of_one_slot_that_is_cut_short_never_has_half_of_a_transaction(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch, short_replies: int
+) -> None:
+    other, replies = RedisWorld(world.core), 0
+    world.is_slow = True
+    world.send("MGET {t}a {t}b")
+    while world.waiting:
+        replies += 1
+        other.batch(f"SET {{t}}a {replies % 10}", f"SET {{t}}b {replies % 10}")
+        monkeypatch.setattr(verbs, "MAX_READ_BYTES", 1 if replies <= short_replies else 2)
+        world.finish()
+    (answer,) = world.answers()
+    if short_replies > 2 * MOST_REREADS:
+        assert str(answer).startswith("CLUSTERDOWN a tier is too slow")
+    else:
+        assert answer == [str(replies)] * 2
+
+
+def test_a_read_that_is_too_large_for_one_moment_is_not_repeated(
     world: RedisWorld, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tiercluster.node.entries.verbs.MAX_READ_BYTES", 1)
+    monkeypatch.setattr(verbs, "MAX_READ_BYTES", 1)
+    monkeypatch.setattr("tiercluster.node.redis.strings.AT_ONE_MOMENT_BYTES", 1)
     world.play("MSET {t}a 1 {t}b 2")
     world.is_slow, asked = True, []
     world.send("MGET {t}a {t}b")
     while world.waiting:
         asked += [len(run.operation.keys) for run in world.waiting if run.operation]
         world.finish()
-    assert asked == [2] * (1 + MOST_REREADS) + [1]
-    assert world.answers() == [["1", "2"]]
+    assert (asked, world.answers()) == ([2, 1], [["1", "2"]])
 
 
 # --- batches --------------------------------------------------------------------------------------
