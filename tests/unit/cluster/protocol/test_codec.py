@@ -122,9 +122,16 @@ def touches(draw: st.DrawFn) -> tuple[wire.Touch, bytes]:
 
 
 @st.composite
+def transactions(draw: st.DrawFn) -> tuple[wire.Transact, bytes]:
+    plain = draw(messages(wire.Transact))
+    return replace(plain, protocol=draw(st.sampled_from([2, 3]))), draw(st.binary(max_size=9))
+
+
+@st.composite
 def requests(draw: st.DrawFn) -> Request:
     kind = draw(st.sampled_from(list(KINDS)))
     whole = {Kind.STORE: stores(), Kind.REPLICATE: replicates(), Kind.TOUCH: touches()}
+    whole |= dict.fromkeys((Kind.TRANSACT, Kind.TRANSACT_READ), transactions())
     others = st.tuples(messages(KINDS[kind].request), st.binary(max_size=9))
     fields, body = draw(whole.get(kind, others))
     prior = draw(st.just(0) | COUNTS)
