@@ -270,3 +270,13 @@ def test_a_client_that_has_sent_its_last_byte_still_gets_its_answers(wire: Wire)
     wire.send(b"EXISTS", *[b"k"] * 20_000)
     wire.socket.shutdown(socket.SHUT_WR)
     assert wire.receive() == 0
+
+
+def test_a_refused_watch_stops_its_own_pipeline_and_no_later_batch(client: redis.Redis) -> None:
+    pipeline = client.pipeline(transaction=False)
+    for command in ("WATCH a b", "MULTI", "INCR a", "EXEC"):
+        pipeline.pipeline_execute_command(*command.split())
+    assert "WATCH before it has failed" in str(pipeline.execute(raise_on_error=False)[-1])
+    with client.pipeline() as guarded, pytest.raises(redis.ResponseError, match="same slot"):
+        guarded.watch("a", "b")
+    assert client.pipeline().incr("a").execute() == [1]
