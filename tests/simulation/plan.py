@@ -73,7 +73,7 @@ ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10), ("restart_all", 3))
 PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 7))
 # scenarios that take thousands of worlds to arise by chance
-RARE = (("alone", 10), ("doubt", 10), ("ousted", 10), ("lopsided", 10))
+RARE = (("alone", 10), ("doubt", 10), ("ousted", 10), ("lopsided", 10), ("scatter", 10))
 # the methods of `trials.Trials`
 TRIALS = ("stuck", "walled_in", "most_die", "minority", "recovery", "recovery_after_a_cut")
 OF_A_DOMAIN = (("crash_domain", 12), ("pause_domain", 6), ("isolate_domain", 6), ("stop_domain", 6))
@@ -204,6 +204,10 @@ class Plan:
         return f"n{self.places.index(place) + 1}.{shard}" if shard else f"n{at + 1}"
 
 
+def numbered_keys(count: int) -> tuple[bytes, ...]:
+    return tuple(wire_key(b"", b"k%d" % i) for i in range(count))
+
+
 def plan_of(seed: int) -> Plan:
     """The same plan for the same seed."""
     random = Random(f"plan {seed}")
@@ -272,7 +276,7 @@ def roomy_plan(plan: Plan, late: int = 0) -> Plan:
     """The same world, but no write may be lost: there is room for all, and every fault hits a
     single node."""
     if late:  # some of many keys move between the others, too
-        plan = replace(plan, keys=tuple(wire_key(b"", b"k%d" % i) for i in range(MANY)))
+        plan = replace(plan, keys=numbered_keys(MANY))
     return replace(
         plan,
         nodes=3 + late,
@@ -500,7 +504,7 @@ def domains_plan(plan: Plan) -> Plan:
         nodes=len(places),
         places=places,
         voters=voters,
-        keys=tuple(wire_key(b"", b"k%d" % i) for i in range(16)),
+        keys=numbered_keys(16),
         clients=2,
         call_every_s=0.06,
         rough_s=4.0,
@@ -584,7 +588,7 @@ def rough_plan(seed: int, *faults: str, victims: tuple[str, ...] = ()) -> Plan:
         plan_of(seed),
         nodes=3,
         clients=3,
-        keys=tuple(wire_key(b"", b"k%d" % i) for i in range(6)),
+        keys=numbered_keys(6),
         on_quorum_loss="fence",
         rough_s=8.0,
         fault_every_s=0.3,

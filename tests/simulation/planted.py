@@ -177,7 +177,7 @@ BUGS: dict[str, Bug] = (
             every_s=3.0,
         ),
         "late requests served": Bug(
-            wrapped(Gate, "check", _no_deadline), 28, only(STALE), ("cut_client",)
+            wrapped(Gate, "check", _no_deadline), 35, only(STALE), ("cut_client",)
         ),
         "one report is a majority": Bug(
             set_to(
@@ -189,7 +189,7 @@ BUGS: dict[str, Bug] = (
             only(NO_LEASE),
         ),
         "writes applied twice": Bug(
-            set_to(RequestDedup, "knows", lambda self, client, rid: False), 6, only(COUNTED)
+            set_to(RequestDedup, "knows", lambda self, client, rid: False), 12, only(COUNTED)
         ),
         "a client that forgets its ids": Bug(
             wrapped(session.Session, "_send", _forgetful), 3, only(COUNTED)
@@ -253,7 +253,7 @@ BUGS: dict[str, Bug] = (
         ),
         "a node that missed a change of voters asks nobody": Bug(
             set_to(quorum, "ALONE_S", math.inf),
-            34,
+            39,
             only(WELL),
             ("isolate", "pause", "stop"),
             every_s=0.6,

@@ -8,7 +8,7 @@ from typing import Any
 from tiercluster.cluster.protocol.messages import Kind, Values
 from tiercluster.node.control.actions import ProposeFrame, TellShard
 from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.entries.store import Directory, EntryStore
+from tiercluster.node.entries.store import NOBODYS, Directory, EntryStore
 from tiercluster.node.entries.verbs import Gathering, Verbs
 from tiercluster.node.messages import UseMap
 from tiercluster.node.replication.sender import ReplicationSender
@@ -18,11 +18,18 @@ from tiercluster.tiermap import apply, decode_command
 
 from .copies import AGREE, KEPT, OLDER
 from .planted_copies import NO_WAIT, OWNERS_GO
-from .planting import COPIES, GROW, STALE, Bug, all_of, only, wrapped
+from .planting import COPIES, GROW, LASTING, STALE, Bug, all_of, only, wrapped
 
 
 def _no_floors(original: Any) -> Any:
-    return lambda self, floors, era: original(self, [0] * len(floors), era)
+    """Old entries are visible. The store still knows which slots it keeps."""
+
+    def set_floors(self: EntryStore, floors: Any, era: int) -> None:
+        original(self, [0] * len(floors), era)
+        if not self.is_sealed:
+            self.directory.kept = [slot for slot, floor in enumerate(floors) if floor != NOBODYS]
+
+    return set_floors
 
 
 def _same_versions(original: Any) -> Any:
@@ -166,7 +173,15 @@ CHECK_BUGS: dict[str, Bug] = {
         mute=COPIES,
     ),
     "no floors, by what is read": Bug(
-        NO_FLOORS, 2, only(STALE), ("pause",), ("n2",), 1.0, replicas=1, mute=COPIES
+        NO_FLOORS,
+        4,
+        only(STALE),
+        ("pause",),
+        ("n2",),
+        1.0,
+        replicas=1,
+        mute=COPIES,
+        changes=LASTING,
     ),
-    "versions start anew, by what is written": Bug(SAME_VERSIONS, 1, only(GROW), mute=COPIES),
+    "versions start anew, by what is written": Bug(SAME_VERSIONS, 3, only(GROW), mute=COPIES),
 }

@@ -15,7 +15,7 @@ from tiercluster.tiermap import CopiesApart, machine
 from .checkers import GAPS_ARE_KNOWN
 from .copies import OLDER
 from .misses import COMPLETE, LOST
-from .planting import COUNTED, EXPIRED, WELL, Bug, only, set_to, wrapped
+from .planting import COUNTED, EXPIRED, LASTING, WELL, Bug, only, set_to, wrapped
 
 OWNERS_GO = ("crash", "kill", "pause", "isolate")
 CUTS = ("cut", "one_way", "flap", "isolate", "kill")
@@ -120,11 +120,12 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "a stream resumes as if it had no gap": Bug(
         wrapped(ReplicationSender, "_begin", _as_if_nothing_was_lost),
-        108,
+        0,
         only(OLDER),
-        ("pause_many",),
-        every_s=1.5,
+        ("scatter",),
+        every_s=2.0,
         on_quorum_loss="serve",
+        changes=LASTING,
     ),
     "an absent key is not dropped": Bug(
         wrapped(Verbs, "_remove", _drops_what_is_there),
@@ -159,7 +160,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "maps passed over are no gap": Bug(
         wrapped(ReplicaState, "_compare", _knows_of_no_gap),
-        0,
+        4,
         only(OLDER),
         ("crash", "kill"),
         ("n3",),
@@ -184,20 +185,23 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "a touch is not copied": Bug(
         set_to(ReplicationSender, "touch", lambda self, *args: None),
-        84,
+        0,
         only(EXPIRED),
         ("kill", "crash"),
-        every_s=0.8,
+        every_s=2.0,
         touches=True,
+        mute=(COMPLETE,),
+        changes=LASTING,
     ),
     "a refill is reported done, and nothing sent": Bug(
         set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True, mute=(COMPLETE,)
     ),
     "a node always reports itself whole": Bug(
         set_to(ReplicaState, "is_whole", property(lambda self: True)),
-        40,
+        0,
         only(LOST),
         is_roomy=True,
+        late=1,
     ),
     "keys move before their new owners have them": Bug(
         set_to(machine, "_old_ring", lambda before, after, members: ()),

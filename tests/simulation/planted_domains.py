@@ -13,7 +13,7 @@ DOMAIN_BUGS: dict[str, Bug] = {
             set_to(Domains, "choose", lambda self, ranked, rank, room: None),
             set_to(Domains, "needed", lambda self, first, copies: copies),
         ),
-        0,
+        6,
         only(LOST),
         has_domains=True,
     ),

@@ -77,7 +77,7 @@ LARGE_BUGS = {
         wrapped(collector.Collector, "_answered", _silence_is_absence), 1, KEPT
     ),
     "a reader that is overtaken does not look again": _bug(
-        set_to(Api, "_read_again", _never_again), 7, KEPT
+        set_to(Api, "_read_again", _never_again), 13, KEPT
     ),
     "replicas do not collect their chunks": _bug(
         wrapped(Tiering, "_put_chunk", _only_as_owner), 1, LEFT

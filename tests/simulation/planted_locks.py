@@ -31,7 +31,7 @@ LOCK_BUGS = {
     ),
     "a clean stop saves no locks": Bug(
         set_to(LockTable, "succeed", lambda self, said, said_at, now: None),
-        1,
+        9,
         only(FREE),
         has_locks=True,
     ),

@@ -104,14 +104,14 @@ LOSS_BUGS: dict[str, Bug] = {
         wrapped(Purge, "clear", _empties_slots), 2, LOST, COMPLETE
     ),
     "a drained disk is not refilled": _of_users(
-        wrapped(EntryStore, "abandon", _disk_goes_unnoticed), 19, COMPLETE
-    ),
+        wrapped(EntryStore, "abandon", _disk_goes_unnoticed), 0, COMPLETE, LOST
+    )._replace(changes={"work": ("drain_tier",)}),
     "a refill outruns the disk": _of_users(
         all_of(
             set_to(Tiering, "pressure", property(lambda self: 0)),
             set_to(Tiering, "_drop_overflow", _drops_in_silence),
         ),
-        0,
+        13,
         COMPLETE,
     ),
     "large values have no replica": _of_users(

@@ -13,6 +13,7 @@ from tiercluster.node.tiers.entry import NEVER, UNCHECKED
 
 from .copies import LEFT_OVER, OLDER
 from .misses import COMPLETE
+from .plan import MANY, numbered_keys
 from .planting import COPIES, EXPIRED, STALE, Bug, only, set_to, wrapped
 
 
@@ -71,7 +72,9 @@ RETURN_BUGS: dict[str, Bug] = {
     "a check misses a delete": _returning(
         wrapped(ReplicationReceiver, "_apply", _keeps_the_rest), 0, OLDER
     ),
-    "a check misses a touch": _returning(_keeps_old_expiries, 4, EXPIRED, COMPLETE),
+    "a check misses a touch": _returning(_keeps_old_expiries, 2, EXPIRED, COMPLETE)._replace(
+        changes={"keys": numbered_keys(MANY), "call_every_s": 0.02}
+    ),
     "a touch makes an unchecked entry visible": _returning(
         wrapped(EntryStore, "retime", _also_if_unchecked), 0, OLDER
     ),

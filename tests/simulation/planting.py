@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from dataclasses import replace
 from inspect import isfunction, signature
+from types import MappingProxyType
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -13,6 +14,7 @@ from .checkers import GAPS_ARE_KNOWN, Checkers
 from .copies import AGREE, KEPT, OLDER, ReplicationReceiver
 from .misses import COMPLETE, LOST, Misses
 from .plan import (
+    MANY,
     SMALL_TIER_BYTES,
     Plan,
     domains_plan,
@@ -21,6 +23,7 @@ from .plan import (
     large_plan,
     locks_plan,
     moves_plan,
+    numbered_keys,
     plan_of,
     returns_plan,
     roomy_plan,
@@ -37,6 +40,8 @@ OWNER, STALE, GROW = "one owner at a time", "stale read", "versions grow"
 COUNTED, CAS, EXPIRED = "counted once", "cas sees the newest", "expired read"
 WELL = "gets well"
 COPIES = (OLDER, KEPT, AGREE)
+# With many keys and room for them, a wrong entry is not overwritten or evicted before it is read.
+LASTING = {"keys": numbered_keys(MANY), "memory_bytes": 2**20}
 # The checkers that find a bug of replication or ownership before any client sees a wrong result.
 JUDGES: dict[str, tuple[tuple[type, str], ...]] = {
     OLDER: ((ReplicationReceiver, "_judge"), (ReplicationReceiver, "_judge_audit")),
@@ -117,8 +122,12 @@ class Bug(NamedTuple):
     has_stops: bool = False  # likewise
     has_moves: bool = False  # likewise
     has_transactions: bool = False  # in the rough world
+    changes: Mapping[str, Any] = MappingProxyType({})  # to the plan, of whichever kind
 
     def plan(self, seed: int) -> Plan:
+        return replace(self._plan_of_its_kind(seed), **self.changes)
+
+    def _plan_of_its_kind(self, seed: int) -> Plan:
         if self.has_moves:
             return moves_plan(plan_of(seed))
         if self.has_stops:
