@@ -62,12 +62,19 @@ class Watcher:
         self.subscription = subscription
         self.until = 0.0
         self.seq = 0  # of the last message
-        self.keys: dict[bytes, _Bucket] = {}  # each with its bucket, so that all can go quickly
+        # Each with its slot. With its bucket, the garbage collector would walk all in one turn.
+        self.keys: dict[bytes, int] = {}
         self.changed: list[bytes] = []  # for the next message
         self.everything = False
 
 
-_Bucket = dict[bytes, Watcher | dict[Watcher, None]]
+class _Bucket(dict[bytes, Watcher | dict[Watcher, None]]):
+    """The watchers of one slot's keys. A plain dict would be new to the garbage collector with its
+    first watcher, and a young collection would walk all watches."""
+
+    __slots__ = ()
+
+
 NOT_WATCHING = Watching(0, 0)
 
 
@@ -93,10 +100,10 @@ class InvalidationTable:
         self._subscription = subscription
         self._watchers: dict[bytes, Watcher] = {}
         # Most keys have one watcher, some have several. By slot, like the directory.
-        self._buckets: tuple[_Bucket, ...] = tuple({} for _ in range(SLOTS))
+        self._buckets: tuple[_Bucket, ...] = tuple(_Bucket() for _ in range(SLOTS))
         self._open: dict[Watcher, None] = {}  # those with something to report
         self._sealed: list[Recall] = []
-        self._dropped: list[tuple[Watcher, dict[bytes, _Bucket]]] = []  # still in the buckets
+        self._dropped: list[tuple[Watcher, dict[bytes, int]]] = []  # still in the buckets
 
     # --- clients --------------------------------------------------------------------------------
 
@@ -160,7 +167,7 @@ class InvalidationTable:
             held[watcher] = None
         else:
             bucket[key] = {held: None, watcher: None}
-        watcher.keys[key] = bucket
+        watcher.keys[key] = slot
         self.count += 1
         return True
 
@@ -175,7 +182,7 @@ class InvalidationTable:
         watcher = self._watchers.get(client)
         for key in keys:
             if watcher is not None and key in watcher.keys:
-                _remove(watcher, key, watcher.keys.pop(key))
+                _remove(watcher, key, self._buckets[watcher.keys.pop(key)])
                 self.count -= 1
 
     def _unwatch_all(self, watcher: Watcher) -> None:
@@ -189,9 +196,9 @@ class InvalidationTable:
         while self._dropped and most:
             most -= 1
             watcher, keys = self._dropped[-1]
-            key, bucket = keys.popitem()
+            key, slot = keys.popitem()
             if key not in watcher.keys:  # else it was read again
-                _remove(watcher, key, bucket)
+                _remove(watcher, key, self._buckets[slot])
             if not keys:
                 self._dropped.pop()
 

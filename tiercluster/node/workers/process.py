@@ -92,10 +92,10 @@ def run_node(
     keep_free_pages(KEPT_FREE_BYTES)
     raise_limit()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    gc.freeze()
     gc.set_threshold(*GC_THRESHOLDS)
     log_to_stderr(settings.id if settings.shard_of else "")
     node = Node(settings, lambda: ready())
+    gc.freeze()  # with the node's tables, which may be long by the first young collections
     supervisor = Supervisor(os.environ, node.control.life)
 
     def ready() -> None:
