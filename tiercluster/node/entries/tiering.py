@@ -84,6 +84,7 @@ class Tiering:
         self._lacks_chunks_until = 0.0  # 0 unless one has come lately, while the disk is out
         self._expects_disk_until = 0.0  # 0 unless it may return with its entries
         self._may_demote = MOST_DEMOTED
+        self._is_pausing = self._has_paused = False  # at the next tick; at the last
         self._chunks_leaving = deque[tuple[int, int]]()  # the block and the size of each
         self._chunk_bytes = 0  # their sum
 
@@ -116,8 +117,15 @@ class Tiering:
         self._index_beyond = left - self._index_in_hot
         self._index_in_hot += min(hot.spare_bytes, int(hot.capacity * HOT_SPARE_SHARE))
 
+    def pause(self) -> None:
+        """Leave the turn to a long request: demote nothing now or at the next tick. Never at two
+        ticks in a row."""
+        if not self._has_paused:
+            self._may_demote, self._is_pausing = 0, True
+
     def tick(self, now: float) -> None:
-        self._may_demote = MOST_DEMOTED
+        self._has_paused, self._is_pausing = self._is_pausing, False
+        self._may_demote = 0 if self._has_paused else MOST_DEMOTED
         self.rebalance(now)
 
     def rebalance(self, now: float) -> None:

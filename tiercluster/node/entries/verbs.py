@@ -66,6 +66,7 @@ from .watches import Watches
 NOT_STORED = 0  # in place of a version
 LAST = -1  # in place of the next cursor
 ROOM_EACH = 128  # keys of one STORE between two checks of the tiers' limits
+MOST_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
 INT64 = range(-(2**63), 2**63)
 COUNTER_FLAGS = 0  # used by integers only (cluster/protocol/serialization.py)
 
@@ -189,13 +190,14 @@ class Verbs:
         def answer(found: list[Outcome], now: float) -> Answer:
             if not args.at_once and found.count(LATER) == len(slots) > 0:
                 return NOT_NOW
+            most_promoted = self._tiering.promoted + MOST_PROMOTED
             for index, (key, slot), one in zip(holes, wanted, found, strict=True):
                 if one is LATER:
                     gathering.sizes[index] = LEFT_OUT
                     continue
                 if isinstance(one, Found):
                     gathering.fill(index, one)
-                self._note_read(key, slot, one, now)
+                self._note_read(key, slot, one, most_promoted, now)
             answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
             self.reads.note(args.keys, gathering.sizes)
             return answered
@@ -204,7 +206,9 @@ class Verbs:
         query = Query(wanted, answer, origin, until, rounds=rounds, most_bytes=MAX_READ_BYTES)
         return self._lookup.run(query, now)
 
-    def _note_read(self, key: bytes, slot: int, one: Outcome, now: float) -> None:
+    def _note_read(
+        self, key: bytes, slot: int, one: Outcome, most_promoted: int, now: float
+    ) -> None:
         retention = self._tiering.retention
         if not isinstance(one, Found):
             self.misses += 1
@@ -215,7 +219,7 @@ class Verbs:
             self._cold_bytes += len(one.value)
         if one.place == HOT:
             self._store.directory.hit(key, slot)
-        elif retention.note_hit(key, one):
+        elif retention.note_hit(key, one) and self._tiering.promoted < most_promoted:
             self._tiering.promote(key, slot, one, now)
         if one.flags == CHUNK:
             self._store.chunks.note_read(key, now)
@@ -487,8 +491,9 @@ class Verbs:
 
     def note_reads(self, read: Mapping[bytes, Found | None], slot: int, now: float) -> None:
         """Count these entries as a GET would. That may promote them, so it precedes `commit`."""
+        most_promoted = self._tiering.promoted + MOST_PROMOTED
         for key, found in read.items():
-            self._note_read(key, slot, found, now)
+            self._note_read(key, slot, found, most_promoted, now)
         self.reads.note([*read], [len(one.value) if one else MISS for one in read.values()])
 
     def send_again(self, entries: Mapping[bytes, Found | None], slot: int) -> None:

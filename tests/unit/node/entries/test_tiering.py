@@ -24,7 +24,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.cold_messages import ColdRead, ColdWrite
 from tiercluster.node.effects import Origin
-from tiercluster.node.entries import block_writer, tiering
+from tiercluster.node.entries import block_writer, tiering, verbs
 from tiercluster.node.entries.store import VERSION_SHIFT
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
@@ -219,6 +219,31 @@ def test_a_value_that_displaces_thousands_does_so_over_several_turns(
     world.run()
     assert world.answers[0][0] is Status.OK
     assert world.shard.store.hot.size_bytes <= MiB
+
+
+def test_one_request_promotes_few_entries_and_the_next_one_more(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(verbs, "MOST_PROMOTED", 2)
+    world, promoted = World(is_alone=True), []
+    fill(world, 50)
+    for _ in range(4):
+        world.ask(Get(tuple(map(key, range(5))), False))
+        promoted.append(counter(world, "promoted"))
+    assert promoted == [0, 2, 4, 5]
+
+
+def test_long_requests_put_off_demotions_but_not_at_two_ticks_in_a_row() -> None:
+    world, has_demoted = World(is_alone=True), []
+    fill(world, 50)
+    for number in range(50, 54):
+        before, value = counter(world, "demoted"), noise(number)
+        request = Request(Kind.STORE, number, 1, 0, CLIENT, False, put(key(number), value), value)
+        world.shard.tiering.pause()
+        handle(world.shard, request, Origin(b"me", number, Kind.STORE), world.now)
+        world.shard.tick(world.now)
+        has_demoted.append(counter(world, "demoted") > before)
+    assert has_demoted == [False, True, False, True]
 
 
 def test_a_disk_that_was_lent_room_returns_to_its_size_and_keeps_what_is_alive() -> None:
