@@ -215,7 +215,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.INSPECT: lambda: plain(wire.Inspect(KEYS, True), wire.Inspect(BIG_KEYS * 125)),
     Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 125, 9999.0)),
     Kind.INCR: lambda: plain(wire.Incr(BIG_KEYS[0], 1, 0, None)),
-    Kind.TRANSACT: lambda: transact(b"SET", bytes(3000), b"EX", b"999"),
+    Kind.TRANSACT: lambda: transact(b"SET", bytes(9000), b"EX", b"999"),
     Kind.TRANSACT_READ: lambda: transact(b"PTTL"),
     Kind.SCAN: lambda: plain(wire.Scan(b"\0", 0, 2**62), wire.Scan(b"\0", 1, 2**62)),
     Kind.STORE: lambda: [

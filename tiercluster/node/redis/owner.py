@@ -31,6 +31,7 @@ from tiercluster.node import effects
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries.lookup import NOT_NOW, Lookup, Outcome, Query, until_of
 from tiercluster.node.entries.store import FAILED, EntryStore, Fetched, Found, LookupResult
+from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import DISK_BEHIND, Verbs
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import GONE
@@ -43,7 +44,8 @@ from .state import ClientState, ServerState
 from .table import checked, find
 from .view import BYTES_PER_US, MAX_WORK_US, Abandoned, Find, View
 
-COMMAND_US, WORD_US = 4, 2  # the work of a command, besides that for its keys and bytes
+COMMAND_US, WORD_US = 10, 2  # the work of a command, besides that for its keys and bytes
+KEY_US = 8  # for each key of a transaction: to check it, to look it up, and to commit it
 FREE_COMPILE_US = 4000  # after more than this, a transaction runs when it is sent again
 UNPACKED_BYTES = 2**20  # of warm's blocks, in one run; `lookup` takes turns for more
 KEYLESS = frozenset({"ping", "echo", "time"})  # the only commands without keys that run here
@@ -79,11 +81,13 @@ class Transactions:
         store: EntryStore,
         lookup: Lookup,
         verbs: Verbs,
+        tiering: Tiering,
         wall: WallClock,
     ) -> None:
         self._store = store
         self._lookup = lookup
         self._verbs = verbs
+        self._tiering = tiering
         self._server = ServerState(
             settings.id, lambda: self._ran_at + wall.offset_s, settings=settings
         )
@@ -156,6 +160,7 @@ class Transactions:
         keys = frozenset(args.keys)
         view = client.view = View(keys, find, partial(_call, client), now, server.wall)
         try:
+            view.spend(KEY_US * len(keys))
             watched = args.keys[: len(args.stamps)]
             stamps = tuple([self._verbs.watches.stamp(key, view.entry(key)) for key in watched])
             body = _answers(client, view, commands) if stamps == args.stamps else None
@@ -193,6 +198,8 @@ class Transactions:
     def _commit(
         self, view: View, slot: int, answer: effects.Answer, origin: Origin, now: float
     ) -> effects.Answer | None:
+        if view.work_left_us < MAX_WORK_US // 2:
+            self._tiering.pause()
         read = {key: found for key, found in view.stored.items() if key in view.read_keys}
         self._verbs.note_reads(read, slot, now)
         if origin.kind is Kind.TRANSACT_READ:

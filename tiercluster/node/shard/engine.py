@@ -103,7 +103,9 @@ class ShardEngine:
         walk = Walk(store, self._reads, replicas)
         self._purge = Purge(store, walk)
         self.verbs = Verbs(store, tiering, lookup, walk, self._purge, sender, outbox, self.wall)
-        self.transactions = Transactions(settings, store, lookup, self.verbs, self.wall)
+        self.transactions = Transactions(
+            settings, store, lookup, self.verbs, self.tiering, self.wall
+        )
         self._versions = Versions(store, queue)
         self._checks = Checks(store, self._versions, sender, peers, outbox)
         self._refill = Refill(store, tiering, lookup, walk, replicas, sender, self._checks)

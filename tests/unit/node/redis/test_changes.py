@@ -148,6 +148,14 @@ def test_the_longest_batch_on_one_key_runs(world: RedisWorld) -> None:
     assert answers == [*range(1, MAX_TRANSACTION_COMMANDS + 1)]
 
 
+@pytest.mark.parametrize("command", ["SET {} 1 EX 99 NX GET", "INCRBYFLOAT {} 0.5"])
+def test_the_longest_batch_of_small_commands_is_not_too_much_work(
+    world: RedisWorld, command: str
+) -> None:
+    world.batch(*[command.format(f"{{t}}{n}") for n in range(MAX_TRANSACTION_COMMANDS)])
+    assert world.play("DBSIZE") == MAX_TRANSACTION_COMMANDS
+
+
 @pytest.mark.parametrize(
     "commands",
     [
