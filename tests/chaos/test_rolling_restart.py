@@ -1,6 +1,6 @@
 """A rolling restart under load, beside busy programs: no call fails, and no value is lost.
 
-TIERCLUSTER_ROLLING_BUSY=0 TIERCLUSTER_ROLLING_ROUNDS=1 TIERCLUSTER_ROLLING_SHARDS=2 \\
+TIERCLUSTER_ROLLING_BUSY=0 TIERCLUSTER_ROLLING_ROUNDS=1 \\
     pytest -m slow -s tests/chaos/test_rolling_restart.py        a small run
 """
 
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.slow
 
 BUSY = int(os.environ.get("TIERCLUSTER_ROLLING_BUSY", "4"))  # programs
 ROUNDS = int(os.environ.get("TIERCLUSTER_ROLLING_ROUNDS", "3"))
-SHARDS = int(os.environ.get("TIERCLUSTER_ROLLING_SHARDS", "3"))
+SHARDS = int(os.environ.get("TIERCLUSTER_ROLLING_SHARDS", "2"))  # three need more than two cores
 KEYS = [f"k{number}" for number in range(1000)]
 COUNTERS, PAUSE_S = 30, 0.01
 # It ends with the test's process, however that ends.
