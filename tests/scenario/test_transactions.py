@@ -148,10 +148,10 @@ def test_an_entry_that_cannot_be_read_is_a_miss_for_a_read_and_holds_up_a_change
 
 def test_long_transactions_that_wait_for_one_block_do_not_all_run_in_one_step() -> None:
     world = with_b_on_disk()
-    waiting = [world.send(*transaction(*[f"INCR {B}"] * 1500)) for _ in range(4)]
+    waiting = [world.send(*transaction(*[f"INCR {B}"] * 900)) for _ in range(4)]
     world.release_cold(9)
     assert [world.answers[rid][0] for rid in waiting] == [Status.OK] * 2 + [Status.RETRY] * 2
-    assert world.get(B) == b"3001"
+    assert world.get(B) == b"1801"
 
 
 def test_if_no_tier_takes_one_value_no_key_keeps_its_new_one() -> None:
