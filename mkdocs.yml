@@ -35,6 +35,7 @@ nav:
   - Start here:
       - tutorial.md
       - client.md
+      - caching-functions.md
       - local.md
       - frameworks.md
       - coming-from.md
@@ -43,7 +44,7 @@ nav:
       - consistency.md
       - protocol.md
       - reliability.md
-      - performance.md
+      - benchmarks.md
       - scale.md
       - simulation.md
   - Running it:

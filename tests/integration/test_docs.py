@@ -70,6 +70,7 @@ def test_the_examples_of_the_client_page_are_true(cluster: ClusterUnderTest) -> 
     known = run("docs/client.md", cluster)
     known["cache"].close()
     known["optional"].close()
+    run("docs/caching-functions.md", cluster)["cache"].close()
 
 
 def test_each_call_of_the_migration_page_returns_what_the_page_says(

@@ -84,7 +84,7 @@ PROGRAMS = (
         PYTHON,
         {
             "RedisStore from a URL": "it takes the nodes for Redis Cluster; "
-            "pass `client=`, or set [`redis_cluster_enabled = false`](#which-node)",
+            "pass `client=`, or set [`redis_cluster_enabled = false`](#choosing-a-node)",
             "RedisCache": "needs hashes; **it never hits**, with only a log line",
         },
     ),
