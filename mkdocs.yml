@@ -49,8 +49,14 @@ nav:
       - simulation.md
   - Running it:
       - deployment.md
+      - maintenance.md
+      - observability.md
       - operations.md
-      - page.md
+      - etcd.md
+      - restarts.md
+      - overload.md
+      - limits.md
+      - dashboard.md
       - usage.md
       - gameday.md
       - configuration.md

@@ -25,7 +25,7 @@ from servers import cluster_of, make_keys, resident, server
 
 from tiercluster import Client
 
-FIXED_MB, FACTOR = 110, 1.15  # the formula of docs/operations.md
+FIXED_MB, FACTOR = 110, 1.15  # the formula of docs/deployment.md
 ENTRY_BYTES = 270  # what hot counts beside key and value
 BATCH_BYTES = 2**19
 READS = 6  # of the popular entries, during the shift

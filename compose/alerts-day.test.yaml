@@ -14,4 +14,4 @@ tests:
           - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
               summary: n1/cold has been out of service for a day, by an operator
-              what_to_do: docs/operations.md#a-disk-out-of-service-on-a-tuesday
+              what_to_do: docs/maintenance.md#planned-disk-maintenance

@@ -47,7 +47,7 @@ tests:
           - exp_labels: {severity: critical}
             exp_annotations:
               summary: the cluster is stopped, and serves nothing until its nodes are back
-              what_to_do: docs/operations.md#stopping-and-starting-the-whole-cluster
+              what_to_do: docs/operations.md#the-cluster-is-stopped
 
   - name: A node that was drained on purpose may serve nothing, another may not
     interval: 1m
@@ -126,7 +126,7 @@ tests:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
               summary: a turns work away
-              what_to_do: docs/operations.md#overload
+              what_to_do: docs/overload.md#what-to-do
       - alertname: TierclusterCopiesMissing
         eval_time: 40m
       - alertname: TierclusterCopiesMissing
@@ -135,7 +135,7 @@ tests:
           - exp_labels: {subject: n1, severity: warning}
             exp_annotations:
               summary: "n1 lacks copies: losing another node may lose entries"
-              what_to_do: docs/operations.md#slots-lack-copies
+              what_to_do: docs/operations.md#missing-replicas
       - alertname: TierclusterTierRemedied
         eval_time: 20m
         exp_alerts:

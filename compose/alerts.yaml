@@ -20,7 +20,7 @@ groups:
           severity: critical
         annotations:
           summary: the cluster is stopped, and serves nothing until its nodes are back
-          what_to_do: docs/operations.md#stopping-and-starting-the-whole-cluster
+          what_to_do: docs/operations.md#the-cluster-is-stopped
 
       - alert: TierclusterNodeDown
         expr: max by (subject) (tiercluster_finding{kind="node_down"})
@@ -91,7 +91,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.subject }} lacks copies: losing another node may lose entries"
-          what_to_do: docs/operations.md#slots-lack-copies
+          what_to_do: docs/operations.md#missing-replicas
 
       - alert: TierclusterOverload
         expr: sum by (instance) (rate(tiercluster_node_events_total{kind=~"refused_shed|dropped_disk_too_slow"}[5m])) > 1
@@ -100,7 +100,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} turns work away"
-          what_to_do: docs/operations.md#overload
+          what_to_do: docs/overload.md#what-to-do
 
       - alert: TierclusterDrainForgotten
         expr: max by (subject) (tiercluster_finding{kind=~"tier_drained|node_drained"})
@@ -109,4 +109,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.subject }} has been out of service for a day, by an operator"
-          what_to_do: docs/operations.md#a-disk-out-of-service-on-a-tuesday
+          what_to_do: docs/maintenance.md#planned-disk-maintenance

@@ -178,7 +178,7 @@ def test_a_tier_that_is_no_longer_probed_is_restored(tmp_path: Path) -> None:
         site.has_lost_nothing()
 
 
-# --- A drain does not end -----------------------------------------------------------------------
+# --- A drain does not finish --------------------------------------------------------------------
 
 
 def test_a_drain_that_the_guard_refuses_is_done_once_the_other_tier_is_back(
@@ -298,7 +298,7 @@ def test_a_slow_disk_returns_with_its_data_when_it_is_as_fast_as_the_others(tmp_
         assert "its data is kept" in site.do("tier", "why", REF)
 
 
-# --- A disk out of service on a Tuesday, and slots that lack copies meanwhile -------------------
+# --- Planned disk maintenance, and the replicas that are missing meanwhile ----------------------
 
 
 def test_a_disk_that_works_is_taken_out_and_put_back(site: Site, disk: Ext4Disk) -> None:

@@ -162,7 +162,7 @@ def test_a_node_that_starts_alone_waits_for_the_others(cluster: ClusterUnderTest
     serves_again(cluster, "n1")
 
 
-# --- Slots lack copies ----------------------------------------------------------------------------
+# --- Missing replicas -----------------------------------------------------------------------------
 
 
 def test_copies_wait_for_a_stopped_node_until_it_is_started(cluster: ClusterUnderTest) -> None:

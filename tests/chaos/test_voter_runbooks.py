@@ -86,7 +86,7 @@ def test_a_voter_comes_back_with_its_disk_at_another_address(cluster: ClusterUnd
     write(cluster, "found")
 
 
-# --- How many nodes -------------------------------------------------------------------------------
+# --- Change the voters ----------------------------------------------------------------------------
 
 
 def test_a_vote_is_given_only_once_the_port_can_be_used(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Which test carries out which runbook of docs/operations.md."""
+"""Which test carries out which procedure of the operator's guides."""
 
 from __future__ import annotations
 
@@ -14,52 +14,64 @@ VOTERS = "chaos/test_voter_runbooks.py"
 # In these three files, a runbook's tests stand below a comment with its heading.
 SECTION = re.compile(r"^# --- (.+?) -+\n(?:(?!# --- ).*\n)*?def test_", re.MULTILINE)
 ELSEWHERE = {
-    "Keys and certificates": [
+    "Credentials and certificates": [
         "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "chaos/test_rotation.py::test_all_keys_are_rotated",
         "integration/redis_port/test_cluster.py::test_a_new_certificate_and_password_are_used",
     ],
     "Start a cluster": ["integration/test_secrets.py::test_no_secret_is_shown_by_a_running"],
-    "Add a node, remove a node": [
+    "Add a node": [
         "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "integration/test_cluster_members.py::test_a_follower_joins_owns_keys_and_leaves",
     ],
-    "Machines with many cores and disks": [
+    "Use many cores and disks": [
         "chaos/test_shards.py::test_one_machine_has_one_door_of_each_kind",
         "chaos/test_shards.py::test_only_the_cold_tiers_on_a_failed_disk_fail_over",
         "chaos/test_shards.py::test_a_machine_that_is_the_whole_cluster_changes_its_shards",
     ],
-    "Hosts and zones": [
+    "Spread replicas across hosts and zones": [
         "chaos/test_lost_domain.py::test_six_nodes_in_three_zones_lose_no_value_with_a_zone",
         "chaos/test_lost_domain.py::test_three_hosts_of_four_shards_lose_no_value_with_a_host",
     ],
-    "The direct port": [
+    "Open the ports": [
         "integration/test_direct_with_keys.py::test_values_of_every_size_take_the_direct_connection",
         "integration/test_direct_with_keys.py::test_calls_take_zeromq_while_the_port_does_not_answer",
     ],
-    "The map on etcd": [
+    "Use etcd instead of Raft": [
         "integration/test_map_on_etcd.py::test_nodes_go_on_while_etcd_is_away",
         f"{VOTERS}::test_most_nodes_die_while_etcd_has_a_quorum",
     ],
-    "A machine out of service": [
+    "Take a machine out of service": [
         "chaos/test_rolling_restart.py::test_one_after_the_other_goes_and_returns",
         "cli/admin/test_machines.py::test_a_machine_is_drained_and_restored",
     ],
-    "Stopping and starting the whole cluster": [
+    "Stop and start the whole cluster": [
         "chaos/test_stop_of_all.py::test_the_command_keeps_every_value",
         "chaos/test_stop_of_all.py::test_the_keys_of_a_node_that_stays_away",
     ],
-    "Upgrading": ["integration/test_planned_work.py::test_a_rolling_restart_by_status_wait"],
+    "Rolling restart": ["integration/test_planned_work.py::test_a_rolling_restart_by_status_wait"],
 }
 NOTHING_TO_DO = {
-    "What to watch",
-    "How many nodes, what sizes",
-    "Names and addresses",
-    "What a restart keeps",
-    "Overload",
-    "Near caches",
+    "Size the cluster",
+    "Plan for near caches",
+    "Use DNS names and changing addresses",
+    # These need a service manager or a scheduler. Each says what was tested instead.
+    "Run with systemd",
+    "Run with Kubernetes",
 }
-HEADINGS = re.findall(r"^## (.+)$", (ROOT / "docs/operations.md").read_text(), re.MULTILINE)
+ELSEWHERE |= {
+    "The cluster is stopped": ELSEWHERE["Stop and start the whole cluster"],
+    "Replicas or voters share a host or zone": ELSEWHERE["Spread replicas across hosts and zones"],
+    "Run with Docker Compose": ["chaos/test_containers.py::test_a_cluster_in_containers_survives"],
+    "The index does not fit in memory": [
+        "unit/node/entries/test_packed_index.py::test_the_index_takes_its_room_from_the_tiers"
+    ],
+}
+GUIDES = "".join(
+    (ROOT / "docs" / name).read_text()
+    for name in ("operations.md", "deployment.md", "maintenance.md")
+)
+HEADINGS = [*re.findall(r"^## (.+)$", GUIDES, re.MULTILINE), "Use etcd instead of Raft"]
 
 
 def source(name: str) -> str:

@@ -17,7 +17,7 @@ from .entries.defrag import defragment, pooled_bytes
 from .entries.store import EntryStore
 from .pools import RetiredPools
 
-FACTOR = 1.15  # times hot and warm, as in docs/operations.md; the fixed part is measured
+FACTOR = 1.15  # times hot and warm, as in docs/deployment.md; the fixed part is measured
 SLACK_BYTES = 4 * 2**20  # for what a node allocates after its start, whatever it holds
 LOOK_S = 0.25
 SLICE_S, LONGEST_SLICE_S = 0.001, 0.004  # of work in one turn; more after a long turn

@@ -85,19 +85,19 @@ class Runbook(StrEnum):
     """Where docs/operations.md says more. These headings never change."""
 
     TIER_DOWN = "a-tier-is-down"
-    DRAIN = "a-drain-does-not-end"
+    DRAIN = "a-drain-does-not-finish"
     NODE_SILENT = "a-node-does-not-answer"
     NOT_SERVING = "a-node-serves-no-keys"
-    COPIES = "slots-lack-copies"
+    COPIES = "missing-replicas"
     VOTER = "a-dead-voter"
     NO_QUORUM = "no-quorum"
     DISK_FULL = "disk-full"
     SLOW_DISK = "a-slow-disk"
-    SIZES = "how-many-nodes-what-sizes"
-    DOMAINS = "hosts-and-zones"
+    SIZES = "the-index-does-not-fit-in-memory"
+    DOMAINS = "replicas-or-voters-share-a-host-or-zone"
     CLOCK = "a-clock-is-wrong"
     DIGESTS = "members-disagree"
-    STOP = "stopping-and-starting-the-whole-cluster"
+    STOP = "the-cluster-is-stopped"
 
 
 class Rule(NamedTuple):

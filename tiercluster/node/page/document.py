@@ -1,6 +1,6 @@
 """The page's data as one JSON document: the map, every member's figures, committed changes.
 
-Its shape is in docs/page.md. The changes are encoded once and not for each reader.
+Its shape is in docs/dashboard.md. The changes are encoded once and not for each reader.
 """
 
 from __future__ import annotations
