@@ -8,11 +8,12 @@ from pathlib import Path
 import pytest
 
 from tests import ROOT
+from tests.harness.pages import DOCS, FOR_CONTRIBUTORS, USER_PAGES
 from tests.harness.process import python_output
 from tiercluster.node.health.findings import Runbook
 
-DOCS = ROOT / "docs"
 PAGES = sorted(DOCS.rglob("*.md"))
+DECISIONS = DOCS / "decisions"
 FENCED = re.compile(r"^```.*?^```$", re.DOTALL | re.MULTILINE)
 LINK = re.compile(r"\]\((?!https?://)([^)#\s]*)(?:#([^)\s]*))?\)")
 MAX_WORDS = 500
@@ -29,11 +30,25 @@ def _anchors(page: Path) -> set[str]:
     return {re.sub(r"\s", "-", head) for head in plain if not re.search(r"[-\s]{2}", head)}
 
 
-def test_the_site_lists_every_page_once() -> None:
+def _linked_from(page: Path) -> set[Path]:
+    return {page.parent / target for target, _ in LINK.findall(_prose(page))}
+
+
+def test_the_navigation_lists_every_user_page_once() -> None:
     nav = (ROOT / "mkdocs.yml").read_text().partition("\nnav:")[2]
-    assert sorted(re.findall(r"- (\S+\.md)$", nav, re.MULTILINE)) == sorted(
-        str(page.relative_to(DOCS)) for page in PAGES
-    ), "add the page to `nav` in mkdocs.yml, or take it out there"
+    listed = [DOCS / name for name in re.findall(r" (\S+\.md)$", nav, re.MULTILINE)]
+    assert sorted(listed) == USER_PAGES, "add the page to `nav` in mkdocs.yml, or take it out there"
+
+
+def test_the_home_page_leads_to_the_pages_for_contributors() -> None:
+    assert _linked_from(DOCS / "README.md") >= {*FOR_CONTRIBUTORS, DECISIONS / "README.md"}
+
+
+def test_the_index_of_the_decisions_lists_each_with_its_title() -> None:
+    index = (DECISIONS / "README.md").read_text()
+    for page in DECISIONS.glob("0*.md"):
+        _, number, title = page.read_text().partition("\n")[0].split(" ", 2)
+        assert f"- [{number}]({page.name}) {title}\n" in index
 
 
 @pytest.mark.parametrize(
