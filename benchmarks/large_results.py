@@ -121,7 +121,7 @@ def start_ours(bench: Bench, count: int = 1, cpu: int | None = None) -> tuple[St
     """The store, and the arguments for another client of it."""
     home, keys = bench.home(OURS), make_keys(bench.directory / "keys")
     half, disk = f"{bench.memory_mib // 2}MiB", f"{bench.disk_mib}MiB"
-    flags = "--keys", str(keys), "--hot", half, "--warm", half, "--cold", disk
+    flags = "--credentials", str(keys), "--hot", half, "--warm", half, "--cold", disk
     nodes = cluster_of(count, home, *flags)
     pids = [bench.stack.enter_context(server(node.command, node.port, cpu)) for node in nodes]
     arguments = {"nodes": [node.address for node in nodes], "keys": keys, "timeout": READY_S}

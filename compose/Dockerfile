@@ -9,7 +9,7 @@ ARG PIP_FLAGS=""
 COPY pyproject.toml README.md /src/
 COPY tiercluster /src/tiercluster
 RUN python3 -m pip install --no-cache-dir ${PIP_FLAGS} /src \
-    && python3 -c "import os; [(os.makedirs(d), os.chown(d, 10001, 10001)) for d in ('/data', '/keys')]"
+    && python3 -c "import os; [(os.makedirs(d), os.chown(d, 10001, 10001)) for d in ('/data', '/credentials')]"
 USER 10001:10001
 ENV PYTHONUNBUFFERED=1 TIERCLUSTER_DATA=/data
 VOLUME ["/data"]

@@ -1,4 +1,4 @@
-# Three nodes with keys of their own, a Prometheus that watches them, and a place to try commands:
+# Three nodes with their own credentials, Prometheus to monitor them, and a container for trying commands:
 #   docker compose -f compose/compose.yaml up -d --wait
 #   docker compose -f compose/compose.yaml run --rm shell status
 # Members are known by name. Any of them may be recreated, and may get another address.
@@ -10,7 +10,7 @@ x-settings: &settings
   TIERCLUSTER_DIRECT: 0.0.0.0:7601
   TIERCLUSTER_HTTP: 0.0.0.0:7901
   TIERCLUSTER_HOST: docker  # not the container's name: all of them share one machine
-  TIERCLUSTER_KEYS: /keys
+  TIERCLUSTER_CREDENTIALS: /credentials
   TIERCLUSTER_JOIN: cluster:7701
 
 x-first: &first  # they begin the cluster; who votes later on is up to `tiercluster voter`
@@ -36,7 +36,7 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
   stop_grace_period: 15m  # until others have what this node had
   depends_on:
-    keys:
+    credentials:
       condition: service_completed_successfully
 
 x-networks: &any  # one name for all of them, as a later one does not know who will be there
@@ -44,12 +44,12 @@ x-networks: &any  # one name for all of them, as a later one does not know who w
     aliases: [cluster]
 
 services:
-  keys:
+  credentials:
     <<: *image
-    command: ["keygen", "--out", "/keys", "--node", "n1", "--node", "n2", "--node", "n3", "--client", "app"]
+    command: ["keygen", "--out", "/credentials", "--node", "n1", "--node", "n2", "--node", "n3", "--client", "app"]
     healthcheck:
       disable: true
-    volumes: ["keys:/keys"]
+    volumes: ["credentials:/credentials"]
     network_mode: none
 
   n1:
@@ -58,7 +58,7 @@ services:
       <<: *first
       TIERCLUSTER_ID: n1
       TIERCLUSTER_ADVERTISE: n1:7701
-    volumes: ["n1:/data", "keys:/keys:ro"]
+    volumes: ["n1:/data", "credentials:/credentials:ro"]
     networks: *any
 
   n2:
@@ -67,7 +67,7 @@ services:
       <<: *first
       TIERCLUSTER_ID: n2
       TIERCLUSTER_ADVERTISE: n2:7701
-    volumes: ["n2:/data", "keys:/keys:ro"]
+    volumes: ["n2:/data", "credentials:/credentials:ro"]
     networks: *any
 
   n3:
@@ -76,7 +76,7 @@ services:
       <<: *first
       TIERCLUSTER_ID: n3
       TIERCLUSTER_ADVERTISE: n3:7701
-    volumes: ["n3:/data", "keys:/keys:ro"]
+    volumes: ["n3:/data", "credentials:/credentials:ro"]
     networks: *any
 
   n4:
@@ -86,7 +86,7 @@ services:
       <<: *settings
       TIERCLUSTER_ID: n4
       TIERCLUSTER_ADVERTISE: n4:7701
-    volumes: ["n4:/data", "keys:/keys:ro"]
+    volumes: ["n4:/data", "credentials:/credentials:ro"]
     networks: *any
 
   n5:
@@ -96,7 +96,7 @@ services:
       <<: *settings
       TIERCLUSTER_ID: n5
       TIERCLUSTER_ADVERTISE: n5:7701
-    volumes: ["n5:/data", "keys:/keys:ro"]
+    volumes: ["n5:/data", "credentials:/credentials:ro"]
     networks: *any
 
   shell:
@@ -106,8 +106,8 @@ services:
       disable: true
     environment:
       TIERCLUSTER_CLUSTER: n1:7701,n2:7701,n3:7701
-      TIERCLUSTER_KEYS: /keys
-    volumes: ["keys:/keys:ro"]
+      TIERCLUSTER_CREDENTIALS: /credentials
+    volumes: ["credentials:/credentials:ro"]
 
   prometheus:
     image: prom/prometheus:v2.53.0
@@ -130,7 +130,7 @@ services:
     ports: ["127.0.0.1:3000:3000"]
 
 volumes:
-  keys: {}
+  credentials: {}
   n1: {}
   n2: {}
   n3: {}

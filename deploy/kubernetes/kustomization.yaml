@@ -6,6 +6,6 @@ images:
   - name: tiercluster
     newName: registry.example.com/tiercluster
     newTag: "0.1.0"
-secretGenerator:  # other keys are another name, and so a rolling restart
-  - name: tiercluster-keys
-    files: [keys.tgz]
+secretGenerator:  # new credentials get a new name, which triggers a rolling restart
+  - name: tiercluster-credentials
+    files: [credentials.tgz]

@@ -45,15 +45,15 @@ spec:
                 labelSelector:
                   matchLabels: {app: tiercluster}
       initContainers:
-        - name: keys  # each node gets its own secret key, not those of the others
+        - name: credentials  # each node gets its own secret key, not those of the others
           image: tiercluster
           command:
             - python3
             - -c
             - |
               import os, pathlib, tarfile
-              tarfile.open("/archive/keys.tgz").extractall("/keys")
-              for file in pathlib.Path("/keys/nodes").rglob("*.key_secret"):
+              tarfile.open("/archive/credentials.tgz").extractall("/credentials")
+              for file in pathlib.Path("/credentials/nodes").rglob("*.key_secret"):
                   if file.stem != os.environ["TIERCLUSTER_ID"]:
                       file.unlink()
           env:
@@ -68,7 +68,7 @@ spec:
             limits: {memory: 64Mi}
           volumeMounts:
             - {name: archive, mountPath: /archive, readOnly: true}
-            - {name: keys, mountPath: /keys}
+            - {name: credentials, mountPath: /credentials}
       containers:
         - name: node
           image: tiercluster
@@ -92,7 +92,7 @@ spec:
             # A container that exits is started again, which would undo `tiercluster stop`.
             - {name: TIERCLUSTER_STAY_AFTER_STOP, value: "true"}
             - {name: TIERCLUSTER_DATA, value: /data}
-            - {name: TIERCLUSTER_KEYS, value: /keys}
+            - {name: TIERCLUSTER_CREDENTIALS, value: /credentials}
             - {name: TIERCLUSTER_HOT_SIZE, value: 256MiB}
             - {name: TIERCLUSTER_WARM_SIZE, value: 256MiB}
             - {name: TIERCLUSTER_COLD_SIZE, value: 15GiB}
@@ -117,12 +117,12 @@ spec:
             limits: {memory: 1Gi}
           volumeMounts:
             - {name: data, mountPath: /data}
-            - {name: keys, mountPath: /keys, readOnly: true}
+            - {name: credentials, mountPath: /credentials, readOnly: true}
             - {name: tmp, mountPath: /tmp}
       volumes:
         - name: archive
-          secret: {secretName: tiercluster-keys, defaultMode: 0440}
-        - name: keys
+          secret: {secretName: tiercluster-credentials, defaultMode: 0440}
+        - name: credentials
           emptyDir: {medium: Memory, sizeLimit: 4Mi}
         - name: tmp
           emptyDir: {sizeLimit: 64Mi}

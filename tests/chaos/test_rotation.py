@@ -186,7 +186,7 @@ def test_a_rotation_leaves_a_follower_following_and_the_map_unchanged(
     assert cluster.cli("keygen", "--out", str(keys), "--node", "n4").code == 0
     for node in cluster.ids:
         tell(cluster, node)
-    env = environment(TIERCLUSTER_KEYS=str(keys))
+    env = environment(TIERCLUSTER_CREDENTIALS=str(keys))
     command = [*PROGRAM, "start", "--id", "n4", "--listen", f"127.0.0.1:{client}"]
     command += ["--http", f"127.0.0.1:{http}", "--data", str(cluster.data("n4"))]
     command += ["--join", cluster.address("n1")]

@@ -107,7 +107,7 @@ def test_shards_use_the_key_of_their_machine_and_restart_while_the_first_is_down
     tmp_path: Path,
 ) -> None:
     keys = str(tmp_path / "keys")
-    machines = Machines(tmp_path, nodes=3, shards=0, env={"TIERCLUSTER_KEYS": keys})
+    machines = Machines(tmp_path, nodes=3, shards=0, env={"TIERCLUSTER_CREDENTIALS": keys})
     machines.shards["n1"] = 2
     machines.own_flags = {node: ["--redis="] for node in machines.ids}
     assert machines.cli("keygen", "--out", keys).code == 0

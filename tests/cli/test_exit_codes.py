@@ -103,7 +103,7 @@ def test_an_unknown_node_or_tier_exits_4_and_lists_the_known_ones(
         ("config", "check", "/nonexistent/node.toml"),
         ("config", "check", "/dev/zero"),
         ("start", "--hot", "much"),
-        ("start", "--keys", "/nonexistent"),
+        ("start", "--credentials", "/nonexistent"),
         ("dev", "--hot", "5XB"),
         ("dev", "--cold", "1KiB"),
         ("dev", "--replicas", "9"),
@@ -186,7 +186,7 @@ def test_start_off_loopback_without_keys_exits_6_and_says_how_to_make_them(run: 
     ran = run("start", "--listen", "10.0.0.1:7701")
     assert ran.code == 6
     assert "tiercluster keygen --out DIR" in ran.err
-    assert "--keys DIR" in ran.err
+    assert "--credentials DIR" in ran.err
 
 
 @pytest.mark.parametrize(

@@ -24,7 +24,7 @@ DOORS = {"redis", "redis before AUTH", "http"}
 def fuzzed(directory: Path, seed: int, turns: int, nodes: int, has_keys: bool) -> Counter[str]:
     (directory / "password").write_bytes(PASSWORD)
     keys = directory / "keys"
-    env = {"TIERCLUSTER_KEYS": str(keys)} if has_keys else {}
+    env = {"TIERCLUSTER_CREDENTIALS": str(keys)} if has_keys else {}
     flags = ("--redis-secrets", str(directory))
     cluster = RedisClusterUnderTest(directory, nodes=nodes, faults=False, flags=flags, env=env)
     if has_keys:

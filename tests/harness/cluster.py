@@ -223,7 +223,7 @@ class ClusterUnderTest:
     def admin(self, *nodes: str) -> Admin:
         """Asks these members only; all of them by default."""
         chosen = nodes or self.ids
-        return Admin(map(self.address, chosen), keys=self._env.get("TIERCLUSTER_KEYS"))
+        return Admin(map(self.address, chosen), keys=self._env.get("TIERCLUSTER_CREDENTIALS"))
 
     def client(self, *nodes: str, **options: Any) -> Client:
         """Like `admin`, with time-outs long enough for a busy machine."""
@@ -239,8 +239,8 @@ class ClusterUnderTest:
     def cli(self, *arguments: str, at: str | None = None) -> CliResult:
         """One command, against all members or the one named; not from two threads at once."""
         where = ["--cluster", self.address(at) if at else self.addresses]
-        if keys := self._env.get("TIERCLUSTER_KEYS"):
-            where += ["--keys", keys]
+        if keys := self._env.get("TIERCLUSTER_CREDENTIALS"):
+            where += ["--credentials", keys]
         began = time.monotonic()
         done = CliRunner().invoke(cli, [*where, *arguments], prog_name="tiercluster")
         return CliResult(done.exit_code, done.stdout, done.stderr, time.monotonic() - began)
@@ -316,7 +316,7 @@ def with_keys(
 ) -> Iterator[ClusterUnderTest]:
     """A cluster whose keys are in ``directory``/keys, with those of these applications."""
     keys = directory / "keys"
-    env = {"TIERCLUSTER_KEYS": str(keys)}
+    env = {"TIERCLUSTER_CREDENTIALS": str(keys)}
     cluster = ClusterUnderTest(directory, nodes=nodes, sizes=sizes, env=env, program=program)
     flags = [flag for name in applications for flag in ("--client", name)]
     assert cluster.cli("keygen", "--out", str(keys), *flags).code == 0

@@ -87,7 +87,7 @@ class ComposeProject:
         """Applications in containers of their own."""
         self._directory.chmod(0o777)  # they run as another user
         here = self._directory
-        mounts = (f"{ROOT}:{ROOT}:ro", f"{here}:{here}", f"{self.name}_keys:/keys:ro")
+        mounts = (f"{ROOT}:{ROOT}:ro", f"{here}:{here}", f"{self.name}_credentials:/credentials:ro")
         program = [  # not by `compose run`, which does not pass signals on
             "docker",
             "run",
@@ -104,7 +104,7 @@ class ComposeProject:
             load,
             seed=1,
             nodes="n1:7701,n2:7701,n3:7701",
-            keys=Path("/keys/clients/app"),
+            keys=Path("/credentials/clients/app"),
             directory=self._directory,
             program=lambda _: program,
         )

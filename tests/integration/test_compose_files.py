@@ -22,7 +22,7 @@ def test_a_node_is_known_by_the_name_of_its_service(node: str) -> None:
     assert (settings.id, settings.advertise) == (node, f"{node}:7701")
     assert settings.peers == tuple((n, f"{n}:7801") for n in NODES if n != node)
     assert (settings.raft, settings.direct) == ("0.0.0.0:7801", "0.0.0.0:7601")
-    assert settings.keys is not None
+    assert settings.credentials is not None
     assert f"{node}:/data" in SERVICES[node]["volumes"]
 
 

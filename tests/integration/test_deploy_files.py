@@ -20,7 +20,7 @@ UNIT = (DEPLOY / "systemd" / "tiercluster.service").read_text()
 
 def test_the_settings_that_come_with_the_systemd_unit_are_valid() -> None:
     settings = load(DEPLOY / "systemd" / "node.toml", {}).settings
-    assert settings.keys is not None
+    assert settings.credentials is not None
     assert settings.data == Path("/var/lib/tiercluster")
 
 

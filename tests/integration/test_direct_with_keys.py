@@ -45,7 +45,7 @@ class Cluster(ClusterUnderTest):
             nodes=1,
             sizes={"hot": "256MiB"},
             flags=[f"--direct=127.0.0.1:{self.direct_port}"],
-            env={"TIERCLUSTER_KEYS": str(directory / "keys")},
+            env={"TIERCLUSTER_CREDENTIALS": str(directory / "keys")},
         )
         assert self.cli("keygen", "--out", str(directory / "keys"), "--client", "web").code == 0
 

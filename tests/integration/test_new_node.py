@@ -19,7 +19,9 @@ def test_a_new_key_is_asked_for_on_both_sides_and_then_lets_the_node_in(tmp_path
         assert cluster.cli("keygen", "--out", str(keys), "--node", "n4").code == 0
         command = [*PROGRAM, "start", "--id", "n4", "--listen", f"127.0.0.1:{free_ports(1)[0]}"]
         command += ["--join", cluster.address("n1"), "--data", str(tmp_path / "n4")]
-        process = NodeProcess(command, tmp_path / "new", environment(TIERCLUSTER_KEYS=str(keys)))
+        process = NodeProcess(
+            command, tmp_path / "new", environment(TIERCLUSTER_CREDENTIALS=str(keys))
+        )
         cluster.processes["n4"] = process
         wait_until(lambda: "does not know the key of n4" in process.tail(), "the new one says it")
         wait_until(lambda: "key_not_known" in cluster.log("n1"), "the member says it")
@@ -34,7 +36,7 @@ def test_a_new_key_is_asked_for_on_both_sides_and_then_lets_the_node_in(tmp_path
         second = NodeProcess(
             [*command[:-1], str(tmp_path / "second")],
             tmp_path / "second.log",
-            environment(TIERCLUSTER_KEYS=str(keys)),
+            environment(TIERCLUSTER_CREDENTIALS=str(keys)),
         )
         cluster.processes["second"] = second
         assert second.wait() == 1

@@ -91,11 +91,11 @@ def commands(keys: str, tmp_path: Path) -> list[tuple[str, ...]]:
         ("keygen", "--out", keys, "--node", "n7"),
         ("keygen", "--out", keys, "--rotate", "start"),
         ("keygen", "--out", keys, "--rotate", "start", "--json"),
-        ("status", "--keys", str(broken)),
-        ("start", "--keys", str(broken), "--id", "n1"),
-        ("status", "--keys", SECRET),
-        ("start", "--keys", SECRET),
-        ("get", "k", "--keys", SECRET),
+        ("status", "--credentials", str(broken)),
+        ("start", "--credentials", str(broken), "--id", "n1"),
+        ("status", "--credentials", SECRET),
+        ("start", "--credentials", SECRET),
+        ("get", "k", "--credentials", SECRET),
         ("start", "--config", str(file)),
         ("status", "--cluster", f"user:{SECRET}@h:1"),
     ]
@@ -106,7 +106,7 @@ def test_no_secret_is_shown_by_a_running_cluster_or_its_commands(
 ) -> None:
     seen, process = Seen(), cluster.processes["n1"]
     asked = commands(str(keys), tmp_path)
-    env = {"TIERCLUSTER_CLUSTER": cluster.addresses, "TIERCLUSTER_KEYS": str(keys)}
+    env = {"TIERCLUSTER_CLUSTER": cluster.addresses, "TIERCLUSTER_CREDENTIALS": str(keys)}
     for command in asked:
         done = CliRunner().invoke(cli, command, env=env, prog_name="tiercluster")
         assert isinstance(done.exception, SystemExit | None)
@@ -150,8 +150,8 @@ def test_the_keys_of_entries_are_listed_only_for_the_operator_and_never_over_htt
         client.set("4f9a-session", "alice")
         client.get("4f9a-session")
     assert "4f9a-session" in cluster.cli("keys", "--big").out
-    assert cluster.cli("keys", "--hot", "--keys", str(web)).code == 6
-    assert "logins" in cluster.cli("namespaces", "--keys", str(web)).out
+    assert cluster.cli("keys", "--hot", "--credentials", str(web)).code == 6
+    assert "logins" in cluster.cli("namespaces", "--credentials", str(web)).out
     wait_until(lambda: 'bytes{name="logins"}' in fetch("metrics"), "the namespace is shown")
     assert "logins" in fetch("usage.json")
     assert "4f9a-session" not in "".join(map(fetch, ("metrics", "usage.json", "cluster.json")))
@@ -236,7 +236,7 @@ def test_the_key_of_an_application_reads_and_writes_and_administers_nothing(
                     asked()
         assert client.get("k") == 1
     for command in (("tier", "drain", "n1/hot"), ("tier", "probe", "n1/cold")):
-        refused = cluster.cli(*command, "--keys", str(web))
+        refused = cluster.cli(*command, "--credentials", str(web))
         assert refused.code != 0
         assert "Traceback" not in refused.err
         assert "give the operator's keys" in refused.err, refused.err

@@ -35,7 +35,7 @@ def open_admin(invocation: Invocation) -> AbstractContextManager[AdminLike]:
 @contextmanager
 def _admin(invocation: Invocation) -> Iterator[AdminLike]:
     try:
-        admin = Admin(invocation.addresses, timeout=CALL_S, keys=invocation.keys)
+        admin = Admin(invocation.addresses, timeout=CALL_S, credentials=invocation.credentials)
     except ValueError as error:  # unreadable keys
         raise Stop(Code.USAGE, str(error)) from error
     try:
@@ -57,7 +57,10 @@ def open_client(
 def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterator[ClientLike]:
     try:
         client = Client(
-            invocation.addresses, namespace=namespace, timeout=timeout_s, keys=invocation.keys
+            invocation.addresses,
+            namespace=namespace,
+            timeout=timeout_s,
+            credentials=invocation.credentials,
         )
     except ValueError as error:  # invalid namespace or unreadable keys
         raise Stop(Code.USAGE, str(error)) from error

@@ -62,9 +62,9 @@ def advice_on(error: Exception) -> str:
     """Advice that the error itself cannot give; empty if there is none."""
     text = str(error)
     if isinstance(error, errors.Unavailable) and "requires keys" in text:
-        return "; give the cluster's keys with --keys DIR"
+        return "; give the cluster's keys with --credentials DIR"
     if isinstance(error, errors.Unavailable) and "rejects these keys" in text:
-        return "; they belong to another cluster, or this one uses no keys: omit --keys"
+        return "; they belong to another cluster, or this one uses no keys: omit --credentials"
     if isinstance(error, errors.Unavailable) and "no member reachable" in text:
         return f"; {START_OR_NAME}"
     if isinstance(error, errors.DeadlineExceeded) and "no answer in time" in text:
@@ -72,7 +72,7 @@ def advice_on(error: Exception) -> str:
     if isinstance(error, errors.Refused) and "without --allow-faults" in text:
         return f"; {TRY_FAULTS}"
     if isinstance(error, errors.Unauthorized):
-        return "; give the operator's keys with --keys DIR"
+        return "; give the operator's keys with --credentials DIR"
     return ""
 
 

@@ -1,4 +1,4 @@
-"""The context of every command: the cluster's addresses, the keys, and how to connect.
+"""The context of every command: the cluster's addresses, the credentials, and how to connect.
 
 Tests replace the connections: an invocation may carry its own functions to open them.
 """
@@ -26,8 +26,9 @@ if TYPE_CHECKING:
 
 DEFAULT_PORT = 7701
 DEFAULT_CLUSTER = f"127.0.0.1:{DEFAULT_PORT}"
-CLUSTER_META, KEYS_META = "tiercluster.cluster", "tiercluster.keys"  # set by the flags
-LOCAL_META = "tiercluster.local"
+# Set by the flags.
+CLUSTER_META, LOCAL_META = "tiercluster.cluster", "tiercluster.local"
+CREDENTIALS_META = "tiercluster.credentials"
 
 
 class AdminLike(Protocol):
@@ -125,7 +126,7 @@ class Invocation:
     """``make_admin`` and ``make_client`` are None except in tests."""
 
     cluster: str = DEFAULT_CLUSTER
-    keys: Path | None = None
+    credentials: Path | None = None
     make_admin: AdminMaker | None = None
     make_client: ClientMaker | None = None
 
@@ -134,20 +135,25 @@ class Invocation:
         """The members to try."""
         return split_list(self.cluster)
 
-    def at(self, cluster: str | None, keys: Path | None) -> Invocation:
+    def at(self, cluster: str | None, credentials: Path | None) -> Invocation:
         """This invocation, with a command's own flags applied."""
-        return replace(self, cluster=cluster or self.cluster, keys=keys or self.keys)
+        return replace(
+            self, cluster=cluster or self.cluster, credentials=credentials or self.credentials
+        )
 
 
 def invocation_of(ctx: click.Context) -> Invocation:
     """The invocation of the root command, with this command's flags applied."""
     invocation = ctx.find_object(Invocation) or Invocation()
     if (directory := ctx.meta.pop(LOCAL_META, None)) is not None:
-        if CLUSTER_META in ctx.meta or KEYS_META in ctx.meta:
-            raise click.UsageError("--local cannot be combined with --cluster or --keys", ctx)
+        if CLUSTER_META in ctx.meta or CREDENTIALS_META in ctx.meta:
+            raise click.UsageError(
+                "--local cannot be combined with --cluster or --credentials", ctx
+            )
         join_local = import_module("tiercluster.cli.connections").join_local  # not for --help
-        ctx.meta[CLUSTER_META], ctx.meta[KEYS_META] = ctx.with_resource(join_local(directory))
-    return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(KEYS_META))
+        joined = ctx.with_resource(join_local(directory))
+        ctx.meta[CLUSTER_META], ctx.meta[CREDENTIALS_META] = joined
+    return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(CREDENTIALS_META))
 
 
 def split_list(text: str) -> tuple[str, ...]:

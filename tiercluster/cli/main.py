@@ -17,6 +17,7 @@ from typing import Any, NamedTuple, Never
 import click
 
 from tiercluster import __version__
+from tiercluster.credentials import directory_in
 
 from .exit_codes import (
     INTERRUPTED,
@@ -28,8 +29,8 @@ from .exit_codes import (
     one_line,
     print_note,
 )
-from .invocation import Invocation
-from .options import Location, members
+from .invocation import CREDENTIALS_META, Invocation
+from .options import credentials_flag, members
 
 
 class LazyCommand(NamedTuple):
@@ -243,15 +244,9 @@ def _discard_unwritten_output() -> None:
     metavar="HOST:PORT[,HOST:PORT...]",
     help="Any reachable members. [env: TIERCLUSTER_CLUSTER; default: 127.0.0.1:7701]",
 )
-@click.option(
-    "--keys",
-    type=Location(),
-    envvar="TIERCLUSTER_KEYS",
-    metavar="DIR",
-    help="Directory of keys made by keygen. [env: TIERCLUSTER_KEYS]",
-)
+@credentials_flag
 @click.pass_context
-def cli(ctx: click.Context, cluster: str | None, keys: Path | None) -> None:
+def cli(ctx: click.Context, cluster: str | None) -> None:
     """A distributed cluster cache with replicated tier failover.
 
     Exit codes: 0 done or found, 1 failed or a miss, 2 wrong usage, 3 no member reachable or no
@@ -264,7 +259,11 @@ def cli(ctx: click.Context, cluster: str | None, keys: Path | None) -> None:
       tiercluster tier drain n2/cold --wait
     """
     given = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
-    ctx.obj = given.at(cluster, keys)
+    try:
+        credentials = ctx.meta.pop(CREDENTIALS_META, None) or directory_in(os.environ)
+    except ValueError as error:
+        raise click.UsageError(str(error), ctx) from error
+    ctx.obj = given.at(cluster, Path(credentials) if credentials else None)
 
 
 def main() -> None:

@@ -9,13 +9,14 @@ from typing import Any, TypeVar
 
 import click
 
+from tiercluster.credentials import one_directory
 from tiercluster.units import exact_size, parse_seconds, parse_size
 
-from .invocation import CLUSTER_META, KEYS_META, LOCAL_META, split_list
+from .invocation import CLUSTER_META, CREDENTIALS_META, LOCAL_META, split_list
 
 MAX_NAME_BYTES = 64  # the same limit as for node ids
 DEFAULT_WAIT_S = 60.0
-META = {"cluster": CLUSTER_META, "keys": KEYS_META, "local": LOCAL_META}
+META = {"cluster": CLUSTER_META, "credentials": CREDENTIALS_META, "local": LOCAL_META}
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -120,9 +121,38 @@ def members(text: str) -> str:
 json_flag = click.option("--json", "as_json", is_flag=True, help="Print JSON instead of a table.")
 
 
+class Aliased(click.Option):
+    """An option whose help shows only the first of its names."""
+
+    def get_help_record(self, ctx: click.Context) -> tuple[str, str] | None:
+        record = super().get_help_record(ctx)
+        return record and (f"{self.opts[0]} {self.make_metavar(ctx)}", record[1])
+
+
+def _keep_credentials(ctx: click.Context, param: click.Parameter, given: tuple[Path, ...]) -> None:
+    try:
+        directory = one_directory(" and ".join(param.opts), *given)
+    except ValueError as error:
+        raise click.UsageError(str(error), ctx) from error
+    _keep(ctx, param, directory and Path(directory))
+
+
+credentials_flag = click.option(
+    "--credentials",
+    "--keys",
+    cls=Aliased,
+    type=Location(),
+    multiple=True,
+    metavar="DIR",
+    expose_value=False,
+    callback=_keep_credentials,
+    help="Directory created by `tiercluster keygen`. [env: TIERCLUSTER_CREDENTIALS]",
+)
+
+
 def reach_cluster(function: F) -> F:
-    """Add --cluster and --keys, also accepted before the command's name, and --local, which stands
-    for both; see `invocation_of`."""
+    """Add --cluster and --credentials, also accepted before the command's name, and --local, which
+    stands for both; see `invocation_of`."""
     function = click.option(
         "--local",
         type=Location(),
@@ -131,14 +161,7 @@ def reach_cluster(function: F) -> F:
         callback=_keep,
         help="The node of tiercluster.local(DIR) instead.",
     )(function)
-    function = click.option(
-        "--keys",
-        type=Location(),
-        metavar="DIR",
-        expose_value=False,
-        callback=_keep,
-        help="Directory of keys made by keygen. [env: TIERCLUSTER_KEYS]",
-    )(function)
+    function = credentials_flag(function)
     return click.option(
         "--cluster",
         type=members,

@@ -128,7 +128,7 @@ class NodeSettings:
     allow_faults: bool = False
     scripts: bool = True  # run the Lua scripts of Redis clients
     insecure: bool = False  # allow non-loopback addresses without keys
-    keys: Path | None = None  # directory made by `tiercluster keygen`
+    credentials: Path | None = None  # directory created by `tiercluster keygen`
     on_quorum_loss: str = "serve"
     max_unavailable: float = 1 / 3
     replicas: int = DEFAULT_REPLICAS

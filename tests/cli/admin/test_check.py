@@ -67,7 +67,7 @@ def trouble(cluster: StagedCluster, what: str) -> None:
         ("keys", "", 3, "UNKNOWN - n1 does not accept"),
         ("", "--warning many", 3, "UNKNOWN - Invalid value for '--warning'"),
         ("", "--cluster nowhere:x", 3, "UNKNOWN - Invalid value for '--cluster'"),
-        ("", "--keys /nowhere --no-such", 3, "UNKNOWN - No such option"),
+        ("", "--credentials /nowhere --no-such", 3, "UNKNOWN - No such option"),
     ],
 )
 def test_check_prints_one_line_and_exits_with_its_level(

@@ -130,7 +130,7 @@ def test_a_worker_stops_when_the_run_is_over(client: Client) -> None:
 
 
 def test_bench_reports_and_clears_its_keys(run: Run, client: Client) -> None:
-    ran = run("bench", "--requests", "50", "--threads", "3", "--keys-count", "5", "--json")
+    ran = run("bench", "--requests", "50", "--threads", "3", "--key-count", "5", "--json")
     assert ran.code == 0
     document = ran.json
     assert document["hits"] + document["misses"] == 50
@@ -147,7 +147,7 @@ def test_bench_reports_and_clears_its_keys(run: Run, client: Client) -> None:
 def test_bench_runs_at_its_limits_and_refuses_more(
     run: Run, flag: str, most: int, requests: int
 ) -> None:
-    small = ("--threads", "1", "--keys-count", "5", "--value-size", "16B", "--json")
+    small = ("--threads", "1", "--key-count", "5", "--value-size", "16B", "--json")
     bench = partial(run, "bench", *small, "--requests", str(requests), flag)
     document = bench(str(most)).json
     assert (document["hits"] + document["misses"], document["errors"]) == (most, 0)

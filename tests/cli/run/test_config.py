@@ -192,7 +192,7 @@ def test_the_default_raft_port_follows_from_the_client_port() -> None:
         ({"listen": "0.0.0.0:1", "advertise": "n1:1"}, 2),
         ({"listen": "cache-1:1", "raft": "127.0.0.1:2"}, 1),
         ({"listen": "10.0.0.1:1", "insecure": True}, 0),
-        ({"listen": "10.0.0.1:1", "keys": "dir"}, 0),
+        ({"listen": "10.0.0.1:1", "credentials": "dir"}, 0),
     ],
 )
 def test_an_address_off_loopback_needs_keys_or_insecure(

@@ -99,7 +99,7 @@ def test_every_flag_reaches_the_node(run: Run, started: list[NodeSettings], tmp_
         "prod",
         "--on-quorum-loss",
         "fence",
-        "--keys",
+        "--credentials",
         str(keys),
         "--allow-faults",
     )
@@ -108,7 +108,7 @@ def test_every_flag_reaches_the_node(run: Run, started: list[NodeSettings], tmp_
     assert settings.peers == (("n2", "10.0.0.2:7801"), ("n3", "10.0.0.3:7801"))
     tiers = (settings.hot, settings.warm, settings.cold)
     assert [tier.capacity_bytes >> 30 for tier in tiers] == [1, 2, 3]
-    assert (settings.data, settings.keys) == (tmp_path, keys)
+    assert (settings.data, settings.credentials) == (tmp_path, keys)
     assert (settings.weight, settings.cluster, settings.on_quorum_loss) == (2.0, "prod", "fence")
     assert settings.allow_faults
     assert not settings.insecure

@@ -35,7 +35,7 @@ class LabCluster(ClusterUnderTest):
         self.keys = directory / "keys"
         self.extra: dict[str, dict[str, str]] = {}
         self.names: dict[str, str] = {}
-        common = {"TIERCLUSTER_KEYS": str(self.keys), **(env or {})}
+        common = {"TIERCLUSTER_CREDENTIALS": str(self.keys), **(env or {})}
         super().__init__(directory, nodes=nodes, sizes=sizes, flags=flags, env=common)
         names = [f"--node={node}" for node in self.ids]
         subprocess.run(

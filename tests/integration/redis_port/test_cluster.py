@@ -48,7 +48,7 @@ def cluster(
         nodes=2,
         faults=False,
         flags=["--redis-secrets", str(secrets)],
-        env={"TIERCLUSTER_KEYS": str(keys)},
+        env={"TIERCLUSTER_CREDENTIALS": str(keys)},
     )
     assert made.cli("keygen", "--out", str(keys)).code == 0
     with made:
@@ -200,7 +200,7 @@ def test_a_node_refuses_to_start_with_an_unprotected_public_port(
     start = ["start", "--data", str(tmp_path), "--redis", "127.0.0.1:1"]
     past_keys = cluster.program(*start)
     assert past_keys.code == 6
-    assert "bypass the keys" in past_keys.err
+    assert "bypass the credentials" in past_keys.err
     assert "--redis-secrets" in past_keys.err
     (tmp_path / "password").write_text("x")
     far = cluster.program(*start[:-1], "0.0.0.0:1", "--redis-secrets", str(tmp_path))

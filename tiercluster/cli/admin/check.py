@@ -101,7 +101,7 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
 
     \b
     Example:
-      tiercluster check --cluster 10.0.0.1:7701,10.0.0.2:7701 --keys /etc/nagios/tiercluster
+      tiercluster check --cluster 10.0.0.1:7701,10.0.0.2:7701 --credentials /etc/nagios/tiercluster
       tiercluster check --warning 1 --critical 3 --timeout 10
     """
     limits = Limits(warning, critical)

@@ -102,7 +102,7 @@ def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
 def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
     """Check whether a node with these settings could run on this machine."""
     for where in exposed(settings):
-        advice = "`tiercluster keygen --out DIR`, then --keys DIR"
+        advice = "`tiercluster keygen --out DIR`, then --credentials DIR"
         yield Diagnosis(FAIL, "keys", f"{where} is open to the network and has no keys", advice)
     yield _data(settings.data)
     if settings.map:

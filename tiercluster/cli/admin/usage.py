@@ -106,7 +106,7 @@ def keys(
     """The most read keys, or the largest, of all namespaces.
 
     Reads are sampled, and include misses. A value that is stored in chunks is listed once, with its
-    whole size. Keys may be secrets, so in a cluster with --keys this takes the operator's.
+    whole size. Keys may be secrets, so in a cluster with --credentials this takes the operator's.
 
     \b
     Example:

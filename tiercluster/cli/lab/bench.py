@@ -27,7 +27,15 @@ from tiercluster.cli.invocation import ClientLike, invocation_of
 from tiercluster.cli.lab.measuring import Timeline
 from tiercluster.cli.lab.picture.saving import picture_flag, save
 from tiercluster.cli.lab.picture.scene import Scene
-from tiercluster.cli.options import Location, Number, Seconds, json_flag, reach_cluster, size
+from tiercluster.cli.options import (
+    Aliased,
+    Location,
+    Number,
+    Seconds,
+    json_flag,
+    reach_cluster,
+    size,
+)
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_VALUE_BYTES
@@ -99,7 +107,9 @@ class BenchPlan:
     help="Replay these keys: one per line, gzip accepted.",
 )
 @click.option(
+    "--key-count",
     "--keys-count",
+    cls=Aliased,
     type=click.IntRange(min=1, max=10_000_000),
     default=10_000,
     show_default=True,
@@ -173,7 +183,7 @@ def bench(
       tiercluster bench --seconds 30 --threads 8 --batch 100
       tiercluster bench --trace web07.keys.gz --value-size 4KiB --json
     """
-    params["keys"] = params.pop("keys_count")
+    params["keys"] = params.pop("key_count")
     plan = _plan(params)
     space = namespace if namespace is not None else f"bench-{uuid.uuid4().hex[:8]}"
     invocation = invocation_of(ctx)

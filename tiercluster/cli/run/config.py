@@ -25,6 +25,7 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, json_flag
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.net.curve_keys import check_directory
+from tiercluster.credentials import VARIABLE_ALIAS, directory_in, one_directory
 from tiercluster.node.settings import OF_A_SHARD, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.tiermap import check_domain_name
@@ -154,8 +155,8 @@ def read_path(value: Any) -> Path:
     return Path(value).expanduser()
 
 
-def read_keys(value: Any) -> Path:
-    """Read the path of a key directory; reject a key given in its place."""
+def read_credentials(value: Any) -> Path:
+    """Read the path of the credentials directory; reject a key given in its place."""
     path = read_path(value)
     check_directory(path)
     return path
@@ -257,7 +258,7 @@ _READ_BY_NAME: dict[str, Callable[[Any], Any]] = {
     "host": read_host,
     "zone": read_domain_name,
     "peers": read_peers,
-    "keys": read_keys,
+    "credentials": read_credentials,
 }
 
 
@@ -279,6 +280,7 @@ SETTINGS: dict[str, Setting] = {s.name: s for s in _settings_of(NodeSettings)}
 _BY_ENV = {s.env: s for s in SETTINGS.values()} | {
     f"{ENV_PREFIX}{tier.upper()}": SETTINGS[f"{tier}.size"] for tier in _SIZES
 }
+_BY_ENV[VARIABLE_ALIAS] = SETTINGS["credentials"]
 _TABLES = {s.path[0] for s in SETTINGS.values() if len(s.path) > 1}
 
 
@@ -293,6 +295,12 @@ def from_toml(text: str, origin: str) -> dict[str, Given]:
         raise ConfigError([f"{origin} is not valid TOML: {error}"]) from error
     given: dict[str, Given] = {}
     problems: list[str] = []
+    if "keys" in document:
+        both = document.setdefault("credentials", document["keys"]), document.pop("keys")
+        try:
+            one_directory("credentials and keys", *map(str, both))
+        except ValueError as error:
+            problems.append(f"{origin}: {error}")
     for name, value in _flat(document):
         if name in SETTINGS:
             given[name] = Given(value, origin)
@@ -315,6 +323,10 @@ def from_env(environ: Mapping[str, str]) -> dict[str, Given]:
     """Read the settings in the environment; ConfigError names unknown TIERCLUSTER_ variables."""
     given: dict[str, Given] = {}
     problems: list[str] = []
+    try:
+        directory_in(environ)
+    except ValueError as error:
+        problems.append(str(error))
     for name, value in sorted(environ.items()):
         if not name.startswith(ENV_PREFIX) or name in OTHER_ENV or _FOREIGN_ENV.fullmatch(name):
             continue
@@ -465,7 +477,7 @@ def _is_beside(direct: str, settings: NodeSettings) -> bool:
 
 def exposed(settings: NodeSettings) -> list[str]:
     """The addresses that other machines can reach without authentication."""
-    if settings.insecure or settings.keys is not None:
+    if settings.insecure or settings.credentials is not None:
         return []
     ports = ("listen", settings.listen), ("direct", settings.direct), ("raft", settings.raft)
     return [
@@ -489,8 +501,8 @@ def open_to_redis_clients(settings: NodeSettings) -> str:
     """The reason why the Redis port is unsafe without a password; empty if it is safe."""
     if not settings.redis or settings.insecure or settings.redis_secrets is not None:
         return ""
-    if settings.keys is not None:
-        return "would let anyone bypass the keys"
+    if settings.credentials is not None:
+        return "would let anyone bypass the credentials"
     is_local = addresses.is_loopback(addresses.split(settings.redis)[0])
     return "" if is_local else "can be reached from other machines"
 
@@ -549,7 +561,7 @@ def check(file: Path, as_json: bool) -> None:
             f"note: redis {effective.settings.redis} {why}: start will require --redis-secrets"
         )
     for where in exposed(effective.settings):
-        print_note(f"note: {where} is open to the network: start will require keys")
+        print_note(f"note: {where} is open to the network: start will require credentials")
 
 
 def load_or_stop(file: Path | None, flags: Mapping[str, object]) -> Effective:

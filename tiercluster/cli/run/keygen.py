@@ -43,7 +43,7 @@ class OutOfOrder(Exception):
 @click.option(
     "--out",
     type=Location(file_okay=False),
-    default=Path("tiercluster-keys"),
+    default=Path("tiercluster-credentials"),
     show_default=True,
     metavar="DIR",
     help="Where to write them.",
@@ -76,10 +76,10 @@ def keygen(
 
     \b
     Example:
-      tiercluster keygen --out keys --node n1 --node n2 --node n3 --client web
-      tiercluster start --id n1 --listen 10.0.0.1:7701 --keys keys
-      tiercluster status --cluster 10.0.0.1:7701 --keys keys
-      tiercluster keygen --out keys --rotate start
+      tiercluster keygen --out credentials --node n1 --node n2 --node n3 --client web
+      tiercluster start --id n1 --listen 10.0.0.1:7701 --credentials credentials
+      tiercluster status --cluster 10.0.0.1:7701 --credentials credentials
+      tiercluster keygen --out credentials --rotate start
     """
     if not zmq.has("curve"):
         raise Stop(Code.FAILED, "this libzmq was built without CURVE; install pyzmq's own wheel")

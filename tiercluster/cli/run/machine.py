@@ -108,8 +108,8 @@ def supervise(layout: Layout, announce: Callable[[], None]) -> int:
     failed to start or to stop, or if all were removed."""
     settings = layout.settings
     try:
-        if settings.keys is not None:
-            load_node_keys(settings.keys, settings.id)
+        if settings.credentials is not None:
+            load_node_keys(settings.credentials, settings.id)
         _write_record(settings.data, layout.record)
     except ValueError as error:
         raise Stop(Code.USAGE, str(error)) from error
@@ -246,7 +246,7 @@ class Machine:
 
         for number in (signal.SIGTERM, signal.SIGINT, END_OF_INPUT):
             signal.signal(number, stop)
-        if self._settings.keys or self._settings.redis_secrets or self._systemd.is_present:
+        if self._settings.credentials or self._settings.redis_secrets or self._systemd.is_present:
             signal.signal(signal.SIGHUP, pass_on)
 
     # --- threads, for what may block ------------------------------------------------------------
@@ -280,9 +280,9 @@ class Machine:
 
     def _admin(self) -> Admin:
         """With the keys as they are now."""
-        directory = self._settings.keys
+        directory = self._settings.credentials
         keys = load_node_keys(directory, self._settings.id).for_links if directory else None
-        return Admin(self._seeds, keys=keys)
+        return Admin(self._seeds, credentials=keys)
 
     def _delete(self, number: int) -> None:
         shard = self._layout.shards[number]

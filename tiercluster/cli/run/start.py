@@ -13,7 +13,7 @@ import click
 from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop, drop_output
 from tiercluster.cli.invocation import invocation_of
-from tiercluster.cli.options import Location
+from tiercluster.cli.options import Location, credentials_flag
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT, StartError, WrongSettings, run_node
 
@@ -114,8 +114,10 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     type=click.Choice(ON_QUORUM_LOSS),
     help="What to do without a majority. [default: serve]",
 )
-@click.option("--keys", metavar="DIR", help="Directory of keys made by keygen.")
-@click.option("--insecure", is_flag=True, default=None, help="Allow remote access without keys.")
+@credentials_flag
+@click.option(
+    "--insecure", is_flag=True, default=None, help="Allow remote access without credentials."
+)
 @click.option(
     "--allow-faults", is_flag=True, default=None, help="Allow `fault inject` and `gameday`."
 )
@@ -138,13 +140,12 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     Example:
       tiercluster start
       tiercluster start --shards auto --hot 32GiB --cold 2TB --cold-dir /mnt/a --cold-dir /mnt/b
-      tiercluster start --id n1 --listen 10.0.0.1:7701 --keys keys \\
+      tiercluster start --id n1 --listen 10.0.0.1:7701 --credentials credentials \\
           --peer n2=10.0.0.2:7801 --peer n3=10.0.0.3:7801
       tiercluster start --id n9 --listen 0.0.0.0:7701 --advertise n9.example:7701 \\
-          --keys keys --join n1.example:7701
+          --credentials credentials --join n1.example:7701
     """
-    if params["keys"] is None:
-        params["keys"] = invocation_of(ctx).keys
+    params["credentials"] = invocation_of(ctx).credentials
     settings = load_or_stop(file, _flags(params)).settings
     _refuse_exposed(settings)
     _refuse_open_etcd(settings)
@@ -190,8 +191,8 @@ def _refuse_exposed(settings: NodeSettings) -> None:
         raise Stop(
             Code.REFUSED,
             f"{' and '.join(open_to_all)} can be reached from other machines and there are no "
-            "keys: make them with `tiercluster keygen --out DIR` and add `--keys DIR` (or "
-            "--insecure, if the network is trusted)",
+            "credentials: create them with `tiercluster keygen --out DIR` and add `--credentials "
+            "DIR` (or --insecure, if the network is trusted)",
         )
 
 

@@ -29,6 +29,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
+from tiercluster.credentials import one_directory
 from tiercluster.tiermap import (
     Command,
     Event,
@@ -58,9 +59,15 @@ class Admin:
         self,
         nodes: str | Iterable[str],
         timeout: float = 2.0,
-        keys: str | os.PathLike[str] | CurveKeys | None = None,
+        credentials: str | os.PathLike[str] | CurveKeys | None = None,
+        *,
+        keys: str | os.PathLike[str] | None = None,
     ) -> None:
-        curve = keys if isinstance(keys, CurveKeys | None) else load_client_keys(keys)
+        if isinstance(credentials, CurveKeys):
+            curve: CurveKeys | None = credentials
+        else:
+            path = one_directory("credentials and keys", credentials, keys)
+            curve = None if path is None else load_client_keys(path)
         self._timeout = check_timeout(timeout)
         self._pool = Pool(parse_nodes(nodes), curve)
 

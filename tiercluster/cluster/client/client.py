@@ -53,7 +53,7 @@ class Client(Handle[Pool]):
     - ``on_error``: "raise", or "miss": when the cluster fails, reads return their default and
       writes False; a delete or overwrite that failed is retried as a delete until it is confirmed
     - ``near_cache``: how many values to keep in this process; nodes report when they change
-    - ``keys``: a directory created by ``tiercluster keygen``
+    - ``credentials``: a directory created by ``tiercluster keygen``; ``keys`` is an alias
 
     Invalid arguments raise ValueError or TypeError. Calls raise `TierclusterError`, ``incr`` and
     ``open`` also KeyError."""

@@ -12,6 +12,7 @@ from tiercluster.cluster.client.near_cache.copies import MAX_ENTRIES
 from tiercluster.cluster.numbers import integer
 from tiercluster.cluster.protocol.keys import encode_namespace
 from tiercluster.cluster.protocol.serialization import TTL, Serializer, ValueCodec, seconds
+from tiercluster.credentials import directory_in
 
 DEFAULT_NODES = "127.0.0.1:7701"
 DEFAULT_PORT = 7701
@@ -26,7 +27,6 @@ _ENVIRONMENT = {
     "TIERCLUSTER_TIMEOUT": "timeout",
     "TIERCLUSTER_ON_ERROR": "on_error",
     "TIERCLUSTER_NEAR_CACHE": "near_cache",
-    "TIERCLUSTER_KEYS": "keys",
 }
 
 
@@ -102,6 +102,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "timeout": float,
     "on_error": str,
     "near_cache": int,
+    "credentials": str,
     "keys": str,
 }
 
@@ -133,8 +134,11 @@ def arguments_of_url(url: str) -> dict[str, Any]:
 
 def arguments_of_environment(environment: Mapping[str, str]) -> dict[str, Any]:
     """Read the arguments of a client from the ``TIERCLUSTER_*`` variables."""
-    return {
+    arguments = {
         name: _parsed(name, environment[variable])
         for variable, name in _ENVIRONMENT.items()
         if environment.get(variable)
     }
+    if credentials := directory_in(environment):
+        arguments["credentials"] = credentials
+    return arguments

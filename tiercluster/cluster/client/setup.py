@@ -19,6 +19,7 @@ from tiercluster.cluster.client.near_cache.near_cache import NearCache, NearFigu
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.cluster.protocol.keys import Space, encode_namespace
 from tiercluster.cluster.protocol.serialization import TTL, Serializer
+from tiercluster.credentials import one_directory
 
 from .background import Background, Connection, DeleteRetrier, LockKeeper
 from .options import (
@@ -49,9 +50,10 @@ class Handle(StandsFor, Generic[C]):
         timeout: float = 1.0,
         on_error: str = "raise",
         near_cache: int = 0,
+        credentials: str | os.PathLike[str] | None = None,
         keys: str | os.PathLike[str] | None = None,
     ) -> None:
-        path = None if keys is None else os.fspath(keys)
+        path = one_directory("credentials and keys", credentials, keys)
         options = make_options(
             nodes, namespace, default_ttl, serializer, timeout, on_error, near_cache
         )
@@ -85,8 +87,8 @@ class Handle(StandsFor, Generic[C]):
         self._owns_connection = False
 
     def __reduce__(self) -> tuple[Any, ...]:
-        """A client is pickled as its settings, with the directory of its keys but no key. The copy
-        is a new client."""
+        """A client is pickled as its settings, with the path of its credentials but no secret. The
+        copy is a new client."""
         options, keys = self._options, self._connection.keys
         serializer = options.serializer
         arguments = {
@@ -97,7 +99,7 @@ class Handle(StandsFor, Generic[C]):
             "timeout": options.timeout,
             "on_error": "miss" if options.swallows else "raise",
             "near_cache": options.near_cache,
-            "keys": keys and os.path.abspath(keys.directory),
+            "credentials": keys and os.path.abspath(keys.directory),
         }
         return _unpickled, (type(self), arguments)
 
@@ -113,7 +115,7 @@ class Handle(StandsFor, Generic[C]):
         """Create a client from environment variables.
 
         They are ``TIERCLUSTER_CLUSTER``, ``_NAMESPACE``, ``_TIMEOUT``, ``_ON_ERROR``,
-        ``_DEFAULT_TTL``, ``_SERIALIZER``, ``_NEAR_CACHE`` and ``_KEYS``, all optional."""
+        ``_DEFAULT_TTL``, ``_SERIALIZER``, ``_NEAR_CACHE`` and ``_CREDENTIALS``, all optional."""
         return cls(**arguments_of_environment(os.environ))
 
     def __repr__(self) -> str:

@@ -78,8 +78,8 @@ class ClientPort:
         self._caller = b"", b""  # the identity and the key of the last request
         self._log_full_at = 0.0
         self._access = (
-            Access(keys, UnknownKeys(settings.keys, settings.key_name))
-            if keys and settings.keys
+            Access(keys, UnknownKeys(settings.credentials, settings.key_name))
+            if keys and settings.credentials
             else None
         )
         self._authenticator = self._access.guard(context) if self._access else None

@@ -96,7 +96,7 @@ def _settings(directory: LocalDirectory, given: Mapping[str, int]) -> NodeSettin
         listen=listen,
         raft=raft,
         data=directory.path / f"data-{PROTOCOL}",
-        keys=directory.keys,
+        credentials=directory.keys,
         stop_grace_s=STOP_GRACE_S,
         hot=replace(usual.hot, capacity_bytes=sizes["hot"]),
         warm=replace(usual.warm, capacity_bytes=sizes["warm"]),

@@ -152,7 +152,11 @@ def _handle_signals(node: Node, settings: NodeSettings, supervisor: Supervisor) 
         if not node.inbox:
             node.inbox.tell(MainMessage.RENEW_KEYS)
 
-    if settings.keys is not None or settings.redis_secrets is not None or supervisor.is_present:
+    if (
+        settings.credentials is not None
+        or settings.redis_secrets is not None
+        or supervisor.is_present
+    ):
         signal.signal(signal.SIGHUP, renew)
 
 
@@ -323,14 +327,16 @@ def _check_keys(settings: NodeSettings, keys: NodeKeys | None) -> None:
     known = dict(keys.nodes) if keys is not None else {}
     missing = [node for node, _ in settings.peers if node not in known]
     if keys is not None and missing:
-        raise WrongSettings(f"--keys {settings.keys} has no nodes/{missing[0]}.key for that voter")
+        raise WrongSettings(
+            f"{settings.credentials}/nodes/{missing[0]}.key, the public key of a voter, is missing"
+        )
 
 
 def _load_keys(settings: NodeSettings) -> NodeKeys | None:
-    if settings.keys is None:
+    if settings.credentials is None:
         return None
     try:
-        return load_node_keys(settings.keys, settings.key_name)
+        return load_node_keys(settings.credentials, settings.key_name)
     except ValueError as error:
         raise WrongSettings(str(error)) from error
 

@@ -53,7 +53,8 @@ def local(
       A node that has other clients keeps its sizes, and a warning is logged
     - ``linger``: seconds that the node waits for another client. With 0, the last client waits in
       `Client.close`, or at the program's end, until the node has saved the cache and stopped
-    - ``options``: as for `Client`, except ``nodes`` and ``keys``; ``timeout`` defaults to 10 s
+    - ``options``: as for `Client`, except ``nodes`` and ``credentials``; ``timeout`` defaults to
+      10 s
 
     ValueError or TypeError for an invalid argument; Unavailable if the directory cannot be used or
     the node cannot start; DeadlineExceeded if that takes over 120 s; ProtocolError if the node of
@@ -89,8 +90,8 @@ class LocalHandle(Handle[Any]):
         try:
             load_client_keys(keys)
         except ValueError as error:
-            raise Unavailable(f"the keys in {keys} are damaged: remove that directory") from error
-        options["keys"] = keys
+            raise Unavailable(f"corrupt credentials in {keys}: remove that directory") from error
+        options["credentials"] = keys
         super().__init__(node, **options)
 
     @property

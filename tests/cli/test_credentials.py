@@ -1,0 +1,76 @@
+"""The credentials directory has two names everywhere; `keys` is the alias."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tiercluster import Client
+from tiercluster.cli.run import start
+from tiercluster.cli.run.config import ConfigError, load
+from tiercluster.cluster.client.setup import connection_of
+from tiercluster.cluster.net.curve_keys import make_keys
+
+from .conftest import Run
+
+DIFFERENT = "are the same setting but have different values: use only one"
+
+
+@pytest.fixture
+def directory(tmp_path: Path) -> str:
+    for name in ("cluster", "client"):
+        make_keys(tmp_path, name)
+    return str(tmp_path)
+
+
+@pytest.mark.parametrize("names", [["credentials"], ["keys"], ["credentials", "keys"]], ids=str)
+def test_either_name_or_both_give_the_credentials(
+    names: list[str], directory: str, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    found: list[Path | None] = []
+    monkeypatch.setattr(start, "run_node", lambda settings, _: found.append(settings.credentials))
+    monkeypatch.setattr(start, "port_problem", lambda _: "")
+    flags = [f"--{name}={directory}" for name in names]
+    run("start", *flags)
+    run(*flags, "start")
+    file = Path(directory, "node.toml")
+    file.write_text("".join(f'{name} = "{directory}"\n' for name in names))
+    found.append(load(file, {}).settings.credentials)
+    for name in names:
+        monkeypatch.setenv(f"TIERCLUSTER_{name.upper()}", directory)
+    run("start")
+    arguments: dict[str, Any] = dict.fromkeys(names, directory)
+    url = "tier://a:1?" + "&".join(f"{name}={directory}" for name in names)
+    for client in (Client(**arguments), Client.from_url(url), Client.from_env()):
+        with client:
+            keys = connection_of(client).keys
+            found.append(keys and Path(keys.directory))
+    assert found == [Path(directory)] * 7
+
+
+def test_two_different_directories_are_an_error(
+    tmp_path: Path, run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ran = run("status", "--credentials", "a", "--keys", "b")
+    assert ran.code == 2
+    assert f"--credentials and --keys {DIFFERENT}" in ran.err
+    with pytest.raises(ValueError, match=f"^credentials and keys {DIFFERENT}"):
+        Client(credentials="a", keys="b")
+    (file := tmp_path / "node.toml").write_text('credentials = "a"\nkeys = "b"\n')
+    with pytest.raises(ConfigError, match=f"credentials and keys {DIFFERENT}"):
+        load(file, {})
+    monkeypatch.setenv("TIERCLUSTER_CREDENTIALS", "a")
+    monkeypatch.setenv("TIERCLUSTER_KEYS", "b")
+    for ran in (run("status"), run("start", "--credentials", "a")):
+        assert ran.code == 2
+        assert f"TIERCLUSTER_CREDENTIALS and TIERCLUSTER_KEYS {DIFFERENT}" in ran.err
+    with pytest.raises(ValueError, match=DIFFERENT):
+        Client.from_env()
+
+
+def test_help_shows_only_the_new_name(run: Run) -> None:
+    out = run("status", "--help").out
+    assert "--credentials DIR" in out
+    assert "--keys" not in out
