@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from tests.harness.memory_cluster import MemoryCluster, MemoryNode, joined
-from tests.unit.node.shard_world import MiB, World, key, noise, only, settings
+from tests.unit.node.shard_world import MiB, World, key, noise, only, settings, transaction
 from tiercluster.cluster.protocol.codec import decode_request, encode_request
 from tiercluster.cluster.protocol.messages import (
     MAX_KEPT_ANSWER_BYTES,
@@ -37,14 +37,6 @@ from .outcomes import ALONE_CELLS, CELLS
 from .test_verbs_by_state import ROWS, at, bring_into, comes_back, world_with_key_in
 
 A, B = "{k}a", "{k}b"
-
-
-def transaction(*commands: str | list[bytes], stamps: tuple[int, ...] = ()) -> tuple[Any, bytes]:
-    """Fields and body, for commands of one key each."""
-    requests = [one.encode().split() if isinstance(one, str) else one for one in commands]
-    keys = tuple(dict.fromkeys(b"\0" + request[1] for request in requests))
-    body = pack_words([word for request in requests for word in (b"\0", *request)])
-    return Transact(keys, tuple(1 + len(request) for request in requests), 2, stamps), body
 
 
 def answers(body: bytes) -> list[str]:
@@ -295,7 +287,8 @@ def test_a_new_owner_passes_on_a_transaction_in_one_piece(monkeypatch: pytest.Mo
     assert trio.owner.id == heir
     trio.lose(lambda node, message: bool(sent.append(message.keys)))
     trio.pass_time(1.0)
-    assert next(keys for keys in sent if key(A) in keys) == (key(A), key(B))
+    # The last is that of its answer, which marks the two changes as belonging together.
+    assert next(keys for keys in sent if key(A) in keys) == (key(A), key(B), key(A))
 
 
 @pytest.mark.parametrize("comes_back", [False, True], ids=["at the next owner", "there and back"])

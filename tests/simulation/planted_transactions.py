@@ -144,7 +144,7 @@ TRANSACTION_BUGS = {
         wrapped(Gate, "_without_lease", _reads_without_lease), 0, STALE, "pause", every_s=1.5
     ),
     "a refill overwrites orphans one by one": _bug(
-        set_to(Tail, "slots_set_back", lambda self, ops: set()),
+        set_to(Tail, "slots_torn_by", lambda self, ops: set()),
         8,
         WHOLE,
         "lopsided",

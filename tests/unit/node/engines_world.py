@@ -16,6 +16,7 @@ from tiercluster.cluster.protocol.messages import (
     Reply,
     Request,
     Status,
+    Transact,
     Values,
 )
 from tiercluster.cluster.protocol.routing import slot_of
@@ -184,7 +185,8 @@ class Cluster:
         self._rid += 1
         kind: Kind = KINDS[type(fields).__name__]
         request = Request(kind, self._rid, self.map.version, 0, CLIENT, False, fields, body)
-        origin = Origin(CLIENT, self._rid, kind, self.now + 10)
+        keys = fields.keys if isinstance(fields, Transact) else ()
+        origin = Origin(CLIENT, self._rid, kind, self.now + 10, keys=keys)
         if answered := handle(self[node].shard, request, origin, self.now):
             self.answers[self._rid] = answered
         self.run()

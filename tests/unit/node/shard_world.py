@@ -43,6 +43,7 @@ from tiercluster.node.entries.store import LACKING, OUT, Found, NeedsFetch
 from tiercluster.node.locks import is_about_locks
 from tiercluster.node.messages import ShardReport
 from tiercluster.node.near_cache import Recall
+from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.shard.requests import DATA, keys_of
@@ -343,6 +344,16 @@ def alone() -> World:
 
 def counter(world: World, name: str) -> int:
     return dict(world.shard.counters())[name]
+
+
+def transaction(
+    *commands: str | list[bytes], stamps: tuple[int, ...] = ()
+) -> tuple[Transact, bytes]:
+    """Fields and body, for commands of one key each."""
+    requests = [one.encode().split() if isinstance(one, str) else one for one in commands]
+    keys = tuple(dict.fromkeys(b"\0" + request[1] for request in requests))
+    body = pack_words([word for request in requests for word in (b"\0", *request)])
+    return Transact(keys, tuple(1 + len(request) for request in requests), 2, stamps), body
 
 
 def put(name: bytes, value: bytes = b"v", mode: Mode = Mode.SET, *version: int) -> Store:

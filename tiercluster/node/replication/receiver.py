@@ -250,16 +250,16 @@ class ReplicationReceiver:
         self._tiering.make_room(now)
 
     def _add_to_tail(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
-        # The orphans of a slot go together:
+        # The orphans of a transaction go together:
         # 1. A transaction writes x and y. It reaches us but not the other replica, who takes over.
-        # 2. Its refill brings us the earlier x. It dies before the message with y.
-        # 3. We take over, and would answer with the earlier x and the later y.
-        # Those that were acknowledged are no orphans by now: the new owner's tail has come first.
-        set_back = self._tail.slots_set_back(ops) if self._store.completeness.incomplete else ()
+        # 2. It writes x, or its refill brings us the earlier x. It dies before its y arrives.
+        # 3. We take over, and would answer with its x and the y of the transaction.
+        # If it has the transaction, its tail brings both keys at once, or else its refill does.
+        torn = self._tail.slots_torn_by(ops) if self._store.completeness.incomplete else ()
         self._tail.add(message.incarnation, message.position, ops, clear)
         self._tail.settle(message.incarnation, message.settled)
-        if set_back:
-            self._forget_orphans(set_back)
+        if torn:
+            self._forget_orphans(torn)
 
     def _forget_orphans(self, slots: set[int]) -> None:
         for op in self._tail.pop_orphans(slots):

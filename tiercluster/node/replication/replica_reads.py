@@ -7,6 +7,7 @@ removes such a key from the answers (`ReplicationSender.watch`), and the owner a
 A replica may also have an orphan (`tail`): an earlier owner's write that this owner never saw. To
 pass it on to a reader would let the older value return with the owner's disk, or from another
 replica. So the replica marks it, with the place ORPHAN, and the owner writes it as its own.
+One that may be a part of a transaction is a miss instead, because the owner has none of the rest.
 """
 
 from __future__ import annotations
@@ -226,10 +227,14 @@ class ReplicaAnswers:
         assert isinstance(asked, ReplicaGet)
         slots, count = slots_of(asked.keys), len(asked.keys)
         orphans = [*map(self._tail.is_orphan, asked.keys)]
+        in_doubt = self._tail.slots_in_doubt(slots)
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if not self._may_answer(slots, request.map_version):
                 return _NO_REPLICA
+            for index, slot in enumerate(slots) if in_doubt else ():
+                if orphans[index] and slot in in_doubt:
+                    outcomes[index] = None
             sizes = [MISS if one is None else LEFT_OUT for one in outcomes]
             gathering = Gathering(True, sizes, [0] * count, [b""] * count)
             for index, one in enumerate(outcomes):

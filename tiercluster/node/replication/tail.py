@@ -13,11 +13,15 @@ a new leader's uncommitted entries, with only the last change of each key.
 If w has reached only C, nobody was told of it. But C is no longer what its owner was: it counts
 such *orphans* as a loss, the refill overwrites them, and it forgets the keys that are left over.
 If B cannot read its own copy until then, and gets an orphan from C, it writes it (`replica_reads`).
+
+The orphans of a transaction must not be seen beside what B has, so C forgets them together as soon
+as B changes their slot, and does not give them to B. A slot is marked by the last answer to a
+transaction in it, which is settled, sent on and orphaned like any change.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 
@@ -34,7 +38,7 @@ class _Part:
 
     source: str
     position: int
-    keys: list[bytes] = field(default_factory=list)
+    keys: list[bytes | int] = field(default_factory=list)
     clear: Clear | None = None
 
 
@@ -45,7 +49,8 @@ class Tail:
     """Its size is limited by the owners (`sender.MOST_UNSETTLED_BYTES`)."""
 
     def __init__(self) -> None:
-        self._ops: dict[bytes, tuple[Op, _Part | None]] = {}  # no part: an orphan
+        # Changes by key, answers by slot. No part: an orphan.
+        self._ops: dict[bytes | int, tuple[Op, _Part | None]] = {}
         self._parts = defaultdict[str, deque[_Part]](deque)  # by source, oldest first
 
     def __bool__(self) -> bool:
@@ -56,20 +61,21 @@ class Tail:
         part = _Part(source, position, clear=clear)
         self._parts[source].append(part)
         for op in ops:
-            if op.kind != _ANSWER:
-                self._ops[op.key] = self._after(op), part
-                part.keys.append(op.key)
+            key = op.slot if op.kind == _ANSWER else op.key
+            self._ops[key] = self._after(op), part
+            part.keys.append(key)
         if clear:
             prefix, slots, version = clear[0], set(clear[1]), clear[2]
             for key, (op, its) in self._ops.items():
-                if key.startswith(prefix) and op.slot in slots and op.version <= version:
+                is_under = op.kind != _ANSWER and op.key.startswith(prefix)
+                if is_under and op.slot in slots and op.version <= version:
                     self._ops[key] = op._replace(kind=_DROP, flags=0, value=b""), its
 
     def _after(self, op: Op) -> Op:
         """The one change that does the same as the key's earlier one followed by this."""
         if op.kind == _TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)
-        return op
+        return op._replace(value=b"") if op.kind == _ANSWER else op
 
     def settle(self, source: str, position: int) -> None:
         """All holders have what this owner had sent at ``position``."""
@@ -124,18 +130,22 @@ class Tail:
         clears: list[Change] = [(part.source, (), part.clear) for part in parts if part.clear]
         return clears + [(of.source if of else "", (op,), None) for op, of in self._ops.values()]
 
-    def is_orphan(self, key: bytes) -> bool:
+    def is_orphan(self, key: bytes | int) -> bool:
         return key in self._ops and self._ops[key][1] is None
 
-    def slots_set_back(self, ops: Iterable[Op]) -> set[int]:
-        """The slots in which these changes of a new owner put an earlier value over an orphan."""
-        puts = [op for op in ops if op.kind == _PUT and self.is_orphan(op.key)]
-        others = [op for op in puts if op.version != self._ops[op.key][0].version]
-        newest = defaultdict[int, int](int)  # by slot, because a delete has no version
-        for op, part in self._ops.values() if others else ():
-            if not part:
-                newest[op.slot] = max(newest[op.slot], op.version)
-        return {op.slot for op in others if op.version < newest[op.slot]}
+    def slots_in_doubt(self, slots: Iterable[int]) -> set[int]:
+        """Those of these slots that have several orphans, which may be of one transaction."""
+        marked = set(filter(self.is_orphan, slots))
+        orphans = (op for op, part in self._ops.values() if not part) if marked else ()
+        counts = Counter(op.slot for op in orphans if op.kind != _ANSWER)
+        return {slot for slot in marked if counts[slot] > 1}
+
+    def slots_torn_by(self, ops: Iterable[Op]) -> set[int]:
+        """The slots in doubt in which these changes of a new owner do more than repeat ours."""
+        return self.slots_in_doubt(op.slot for op in ops if not self._has(op))
+
+    def _has(self, op: Op) -> bool:
+        return op.kind == _PUT and op.key in self._ops and self._ops[op.key][0][:4] == op[:4]
 
     def slots_of_orphans(self) -> set[int]:
         return {op.slot for op, part in self._ops.values() if not part}
@@ -143,4 +153,4 @@ class Tail:
     def pop_orphans(self, slots: Container[int]) -> list[Op]:
         """Remove and return the orphans in these slots."""
         keys = [key for key, (op, part) in self._ops.items() if not part and op.slot in slots]
-        return [self._ops.pop(key)[0] for key in keys]
+        return [op for op, _ in map(self._ops.pop, keys) if op.kind != _ANSWER]

@@ -8,7 +8,7 @@ from itertools import product
 import pytest
 
 from tests.unit.node.engines_world import Cluster
-from tests.unit.node.shard_world import CLIENT, handle, key, put
+from tests.unit.node.shard_world import CLIENT, handle, key, put, transaction
 from tiercluster.cluster.protocol.messages import (
     Delete,
     DeletePrefix,
@@ -40,7 +40,7 @@ def three() -> tuple[Cluster, bytes]:
     return cluster, name
 
 
-def change(cluster: Cluster, name: bytes, changes: str) -> None:
+def change(cluster: Cluster, name: bytes, changes: str, at: str = "n1") -> None:
     requests: dict[str, tuple[Fields, bytes]] = {
         "set": (put(name, b"new"), b"new"),
         "delete": (Delete((name,)), b""),
@@ -48,7 +48,7 @@ def change(cluster: Cluster, name: bytes, changes: str) -> None:
         "prefix": (DeletePrefix(name, 0), b""),
     }
     for one in changes.split(", "):
-        cluster.send("n1", *requests[one])
+        cluster.send(at, *requests[one])
 
 
 def dies(cluster: Cluster, node: str) -> None:
@@ -96,20 +96,34 @@ def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
     assert entry(cluster, "n3", name) is None
 
 
-@pytest.mark.parametrize("first", ["set", "delete"])
-def test_a_refill_that_is_cut_short_leaves_no_orphan_beside_an_earlier_value(
-    first: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The two changes may be one transaction."""
-    monkeypatch.setattr(stream, "MESSAGE_OPS", 1)
+def with_pair() -> tuple[Cluster, list[bytes], dict[bytes, bytes]]:
+    """Two keys of one slot, in the order of a refill, and their settled values."""
     cluster = Cluster(replicas=3)
     tags = ([key(f"{{{tag}}}{end}") for end in "ab"] for tag in range(100))
     pair = next(pair for pair in tags if cluster.holders(pair[0]) == ("n1", "n2", "n3"))
-    pair.sort(key=position_of)  # the order of a refill
-    earlier = cluster.fill([*pair, *cluster.keys_of("n1", "n2", "n3")], 10)
+    pair.sort(key=position_of)
+    return cluster, pair, cluster.fill([*pair, *cluster.keys_of("n1", "n2", "n3")], 10)
+
+
+def transact(cluster: Cluster, pair: list[bytes], first: str = "SET {} both") -> None:
+    commands = first.format(pair[0][1:].decode()), f"SET {pair[1][1:].decode()} both"
+    cluster.send("n1", *transaction(*commands))
+
+
+def dies_and_nobody_refills(cluster: Cluster) -> None:
+    cluster.held.clear()
+    cluster.holds = lambda message: message.node == "n1" or message.kind is Kind.FILL
+    cluster.change("n1", state=NodeState.DOWN)
+
+
+@pytest.mark.parametrize("first", ["SET {} both", "DEL {}"])
+def test_a_refill_that_is_cut_short_leaves_no_half_of_a_transaction(
+    first: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(stream, "MESSAGE_OPS", 1)
+    cluster, pair, earlier = with_pair()
     cluster.holds = lambda message: message.node == "n2"
-    change(cluster, pair[0], first)
-    change(cluster, pair[1], "set")
+    transact(cluster, pair, first)
     cluster.held.clear()
     cluster.holds = lambda message: pair[1] in getattr(message.fields, "keys", ())
     cluster.change("n1", state=NodeState.DOWN)
@@ -119,6 +133,36 @@ def test_a_refill_that_is_cut_short_leaves_no_orphan_beside_an_earlier_value(
     cluster.release()
     cluster.settle()
     assert cluster.lacking(earlier) == []
+
+
+@pytest.mark.parametrize("changes", ["set", "delete", "touch"])
+@pytest.mark.parametrize("first", ["SET {} both", "DEL {}", "EXPIRE {} 9"])
+@pytest.mark.parametrize("lacks", ["n2", "n3", "nobody"])
+def test_a_replica_keeps_a_transaction_beside_a_later_write_only_if_its_new_owner_has_it(
+    lacks: str, first: str, changes: str
+) -> None:
+    cluster, pair, _ = with_pair()
+    cluster.holds = lambda message: message.node == lacks
+    transact(cluster, pair, first)
+    dies_and_nobody_refills(cluster)
+    change(cluster, pair[0], changes, at="n2")
+    assert entry(cluster, "n3", pair[1]) == (None if lacks == "n2" else (b"both", NEVER))
+
+
+@pytest.mark.parametrize("is_transaction", [True, False])
+def test_a_new_owner_whose_tier_fails_adopts_no_half_of_a_transaction(is_transaction: bool) -> None:
+    cluster, pair, _ = with_pair()
+    cluster.holds = lambda message: message.node == "n2"
+    if is_transaction:
+        transact(cluster, pair)
+    else:
+        for name in pair:
+            change(cluster, name, "set")
+    dies_and_nobody_refills(cluster)
+    cluster.fail("n2", Tier.HOT)
+    assert cluster.answers[cluster.send("n2", Get((pair[0],)))][2] == (
+        b"" if is_transaction else b"new"
+    )
 
 
 @pytest.mark.parametrize("is_new", [False, True])
