@@ -1,8 +1,11 @@
 """Large results, beside Redis, Valkey, Kvrocks and extstore: `python benchmarks/large_results.py`.
 
-Prints two Markdown tables: each aim beside its peers, and what each server has kept of ten times
-its memory. The servers take turns, in another order in each round, and a ratio is the median of the
-rounds' ratios. Values are incompressible, and every value that is read is compared, off the clock.
+Prints Markdown tables: our times beside those of the peers, and what each server has kept of ten
+times its memory. `--save` also replaces the run in large_results.json, and with it the tables in
+docs/benchmarks.md and the README's chart.
+
+The servers take turns, in another order in each round, and a ratio is the median of the rounds'
+ratios. Values are incompressible, and every value that is read is compared, off the clock.
 
     hot    a get of one key from memory. The servers share one CPU, and the client has another
     large  one value of 200 MiB, written and read; and the client's memory for such an array
@@ -33,6 +36,7 @@ import importlib.util
 import json
 import multiprocessing
 import os
+import platform
 import random
 import re
 import shutil
@@ -50,19 +54,29 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import large_results_report as report
+from large_results_report import (
+    EXTSTORE,
+    KVROCKS,
+    OURS,
+    REDIS,
+    VALKEY,
+    Figure,
+    KiB,
+    Load,
+    MiB,
+    Peak,
+    Setup,
+    Timing,
+)
 from peers import BULK, wait_for_members
 from servers import READY_S, cluster_of, free_port, make_certificate, make_keys, resident, server
-from speed import ROUND_S, ratio_and_aim, split_cpus
+from speed import ROUND_S, split_cpus
 
 from tiercluster import Client
 from tiercluster.cluster.protocol.chunks import CHUNK_BYTES
 
-KiB, MiB = 2**10, 2**20
-OURS, REDIS, VALKEY, KVROCKS, EXTSTORE = "tiercluster", "Redis", "Valkey", "Kvrocks", "extstore"
-
-HOT_AIMS = {KiB: 1.5, MiB: 1.2}
-READ_AIM, WRITE_AIM, DISK_AIM, ARRAY_AIM = 0.5, 1.0, 2.0, 1.2
-
+HOT_SIZES = (KiB, MiB)
 ROUNDS_A_LARGE_ROUND = 4
 REST_S = 0.3  # after a large write, so that nobody's turn pays for another's background work
 MEMORY_MIB = 128
@@ -321,10 +335,10 @@ def timed(call: Callable[..., Any], *arguments: Any) -> tuple[float, Any]:
     return time.perf_counter() - began, result
 
 
-def hot(bench: Bench) -> Iterator[str]:
+def hot(bench: Bench) -> Iterator[Figure]:
     cpu = split_cpus(bench.stack)
     stores = [start_ours(bench, cpu=cpu)[0], *bench.start(REDIS, VALKEY, cpu=cpu)]
-    for size, aim in HOT_AIMS.items():
+    for size in HOT_SIZES:
         value = value_of(key := f"{size}:hot")
         for store in stores:
             store.client.set(key, value)
@@ -332,7 +346,7 @@ def hot(bench: Bench) -> Iterator[str]:
         times = in_turns(stores, [(key, value)] * bench.asked.rounds, hot_turn)
         if stores[0].client.gets(key).tier != "hot":
             raise SystemExit(f"{OURS} did not keep {key} in hot")
-        yield from rows(f"get with keys, {shown_size(size)}", times, {REDIS: aim})
+        yield from timings("hot", size, times)
 
 
 def hot_turn(store: Store, entry: tuple[str, bytes]) -> float:
@@ -345,7 +359,7 @@ def hot_turn(store: Store, entry: tuple[str, bytes]) -> float:
     return statistics.median(took)
 
 
-def large(bench: Bench) -> Iterator[str]:
+def large(bench: Bench) -> Iterator[Figure]:
     ours, arguments = start_ours(bench, 3)
     stores, size = [ours, *bench.start(REDIS, VALKEY, KVROCKS)], bench.asked.large_mib * MiB
     count = max(2, bench.asked.rounds // ROUNDS_A_LARGE_ROUND)
@@ -353,12 +367,9 @@ def large(bench: Bench) -> Iterator[str]:
     turn = partial(large_turn, bench.asked.uncached)
     pairs = in_turns(stores, ((key, value_of(key)) for key in keys), turn)
     writes, reads = ({name: [p[at] for p in pairs[name][1:]] for name in pairs} for at in (0, 1))
-    notes = dict.fromkeys((REDIS, VALKEY), "from memory") | {KVROCKS: "from disk"}
-    yield from rows(f"{shown_size(size)} read from disk", reads, {REDIS: READ_AIM}, notes)
-    notes = dict.fromkeys(PEERS, "one copy")
-    what = f"{shown_size(size)} written with two copies"
-    yield from rows(what, writes, {REDIS: WRITE_AIM}, notes)
-    yield from array_rows(arguments, size)
+    yield from timings("large read", size, reads)
+    yield from timings("large write", size, writes)
+    yield from array_peaks(arguments, size)
 
 
 def large_turn(uncached: bool, store: Store, entry: tuple[str, bytes]) -> tuple[float, float]:
@@ -377,7 +388,7 @@ def large_turn(uncached: bool, store: Store, entry: tuple[str, bytes]) -> tuple[
     return write_s, read_s
 
 
-def array_rows(arguments: dict, size: int) -> Iterator[str]:
+def array_peaks(arguments: dict, size: int) -> Iterator[Peak]:
     if not importlib.util.find_spec("numpy"):
         print("The array is left out. To include it: pip install numpy", file=sys.stderr)
         return
@@ -388,9 +399,7 @@ def array_rows(arguments: dict, size: int) -> Iterator[str]:
         digests.add(digest)
         if len(digests) > 1:
             raise SystemExit(f"{OURS} did not return the array")
-        aim = f"{ARRAY_AIM:g}" + ("" if peak <= ARRAY_AIM * size else ", missed")
-        what = f"the client's peak memory for `{verb}` of an array"
-        yield line(what, "its size", shown_size(size), shown_size(peak), f"{peak / size:.2f}", aim)
+        yield Peak(verb, size, peak)
 
 
 def array_peak(arguments: dict, size: int, verb: str) -> tuple[int, bytes]:
@@ -409,7 +418,7 @@ def array_peak(arguments: dict, size: int, verb: str) -> tuple[int, bytes]:
         return figure_in("/proc/self/status", "VmHWM") * KiB - before, digest
 
 
-def disk(bench: Bench) -> Iterator[str]:
+def disk(bench: Bench) -> Iterator[Figure]:
     asked, bench = bench.asked, replace(bench, memory_mib=bench.asked.memory_mib)
     on_disk = [start_ours(bench)[0], *bench.start(EXTSTORE, KVROCKS)]
     stores = [*on_disk, *bench.start(REDIS, VALKEY, evicts=True)]
@@ -419,15 +428,12 @@ def disk(bench: Bench) -> Iterator[str]:
     time.sleep(REST_S)
     memory = {store.name: sum(map(resident, with_children(store.pids))) for store in stores}
     for size in DISK_SIZES:
-        yield from disk_rows(on_disk, size, keys[size], asked)
+        yield from disk_timings(on_disk, size, keys[size], asked)
     total = batches * BATCH_BYTES * len(DISK_SIZES)
-    kept_titles = [f"kept, {shown_size(size)}" for size in DISK_SIZES]
-    title = f"{total / MiB:,.0f} MiB into {asked.memory_mib} MiB of memory"
-    yield "\n" + heading(title, *kept_titles, "written, MiB/s", "resident memory")
     for store in stores:
-        shares = [f"{kept(store, size, keys[size]) * 100:.1f} %" for size in DISK_SIZES]
-        rate = f"{total / MiB / sum(loads[store.name]):.0f}"
-        yield line(store.name, *shares, rate, shown_size(memory[store.name]))
+        shares = [(size, round(kept(store, size, keys[size]), 4)) for size in DISK_SIZES]
+        rate = round(total / sum(loads[store.name]))
+        yield Load(store.name, total, asked.memory_mib * MiB, shares, rate, memory[store.name])
 
 
 def load(keys: dict[int, list[str]], batches: int) -> Iterator[dict[str, bytes]]:
@@ -436,19 +442,16 @@ def load(keys: dict[int, list[str]], batches: int) -> Iterator[dict[str, bytes]]
         yield from ({key: value_of(key) for key in part} for part in parts)
 
 
-def disk_rows(stores: list[Store], size: int, keys: list[str], asked: Any) -> Iterator[str]:
+def disk_timings(stores: list[Store], size: int, keys: list[str], asked: Any) -> Iterator[Timing]:
     """No key is read twice, as a server might then keep it in memory."""
     old = keys[: int(len(keys) * OLD_SHARE)]
     random.Random(1).shuffle(old)
     turns = cut(old, max(1, min(TURN_KEYS, len(old) // (2 * asked.rounds))))
     bulk = min(BULK, BULK_BYTES // size, len(turns[0]))
-    for what, count, rounds, aims in (
-        ("get", 1, turns[0::2], {EXTSTORE: DISK_AIM}),
-        (f"`get_many` of {bulk}", bulk, turns[1::2], {}),
-    ):
+    for operation, count, rounds in (("disk", 1, turns[0::2]), ("bulk", bulk, turns[1::2])):
         turn = partial(disk_turn, count, asked.uncached)
         times = in_turns(stores, rounds[: asked.rounds], turn)
-        yield from rows(f"{what} from disk, {shown_size(size)}", times, aims)
+        yield from timings(operation, size, times, count)
 
 
 def disk_turn(count: int, uncached: bool, store: Store, keys: list[str]) -> float:
@@ -488,34 +491,16 @@ def cut(keys: list[str], count: int) -> list[list[str]]:
 # --- telling ------------------------------------------------------------------------------------
 
 
-def rows(
-    what: str, times: Times, aims: dict[str, float], notes: dict[str, str] | None = None
-) -> Iterator[str]:
+def timings(operation: str, size: int, times: Times, keys: int = 1) -> Iterator[Timing]:
     """One for each peer; without any, one with our time alone."""
-    ours = shown_time(times[OURS])
-    if len(times) == 1:
-        yield line(what, "", "", ours, "", "")
-    for name in (name for name in times if name != OURS):
-        beside = f"{name}, {notes[name]}" if notes else name
-        ratio, aim = ratio_and_aim(zip(times[name], times[OURS], strict=True), aims.get(name))
-        yield line(what, beside, shown_time(times[name]), ours, ratio, aim)
-
-
-def shown_time(rounds: list[float]) -> str:
-    seconds = statistics.median(rounds)
-    return f"{seconds * 1e6:,.0f} us" if seconds < 0.01 else f"{seconds * 1e3:,.0f} ms"
-
-
-def shown_size(size: int) -> str:
-    return f"{size / KiB:.0f} KiB" if size < MiB else f"{size / MiB:,.0f} MiB"
-
-
-def line(*cells: str) -> str:
-    return f"| {' | '.join(cells)} |"
-
-
-def heading(*titles: str) -> str:
-    return f"{line(*titles)}\n{line(*['---'] * len(titles))}"
+    medians = {name: round(statistics.median(rounds), 6) for name, rounds in times.items()}
+    ours = Timing(operation, size, keys, medians.pop(OURS))
+    if not medians:
+        yield ours
+    for name, theirs_s in medians.items():
+        pairs = zip(times[OURS], times[name], strict=True)
+        quartiles = statistics.quantiles(our_s / their_s for our_s, their_s in pairs)
+        yield ours._replace(peer=name, theirs_s=theirs_s, ratios=[round(q, 2) for q in quartiles])
 
 
 GROUPS = {"hot": hot, "large": large, "disk": disk}
@@ -531,7 +516,11 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--large-mib", type=int, default=200, help="of the large value")
     parser.add_argument("--uncached", action="store_true", help="read from the device itself")
     parser.add_argument("--directory", default="/var/tmp", help="on the disk to be used")
+    parser.add_argument("--save", action="store_true", help="update the docs and the chart")
+    parser.add_argument("--redraw", action="store_true", help="only that, from the saved run")
     asked = parser.parse_args()
+    if asked.redraw:
+        return asked
     if asked.rounds < 2 or asked.memory_mib < 16 or not 16 <= asked.large_mib <= 500:
         parser.error("it takes at least 2 rounds and 16 MiB of memory, and 16 to 500 --large-mib")
     if sys.platform != "linux" or not shutil.which("openssl"):
@@ -541,16 +530,34 @@ def arguments() -> argparse.Namespace:
     return asked
 
 
-def main() -> None:
-    asked, versions = arguments(), installed()
-    peers = [f"{PEERS[name].program} {version}" for name, version in versions.items()]
-    source = "the device" if asked.uncached else "the page cache"
-    print(f"Peers: {', '.join(peers) or 'none'}. All with TLS. Files are read from {source}.\n")
-    print(heading("", "beside", "theirs", "ours", "ours / theirs (quartiles)", "aim"))
-    for group in [GROUPS[asked.only]] if asked.only else GROUPS.values():
+def measured(asked: argparse.Namespace, peers: Sequence[str]) -> Iterator[Figure]:
+    for group in [asked.only] if asked.only else GROUPS:
+        print(f"measuring: {group}", file=sys.stderr)
         with tempfile.TemporaryDirectory(dir=asked.directory) as directory, ExitStack() as stack:
-            for row in group(Bench(stack, Path(directory), list(versions), asked)):
-                print(row, flush=True)
+            yield from GROUPS[group](Bench(stack, Path(directory), peers, asked))
+
+
+def main() -> None:
+    asked = arguments()
+    if asked.redraw:
+        report.redraw()
+        return
+    versions = installed()
+    if asked.save and (asked.only or versions.keys() != PEERS.keys()):
+        raise SystemExit("--save needs a complete run: install every peer, and leave out --only")
+    setup = Setup(
+        date=time.strftime("%Y-%m-%d"),
+        cores=len(os.sched_getaffinity(0)),
+        python=".".join(platform.python_version_tuple()[:2]),
+        peers=[f"{PEERS[name].program} {version}" for name, version in versions.items()],
+        is_uncached=asked.uncached,
+        source=" ".join(["benchmarks/large_results.py", *sys.argv[1:]]),
+    )
+    figures = list(measured(asked, list(versions)))
+    print(report.markdown(setup, figures))
+    if asked.save:
+        report.save(setup, figures)
+        report.redraw()
 
 
 if __name__ == "__main__":

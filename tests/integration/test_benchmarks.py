@@ -57,7 +57,8 @@ NEEDS = {
 
 
 def test_every_benchmark_has_arguments_for_a_short_run() -> None:
-    assert {path.stem for path in BENCHMARKS.glob("*.py")} - {"servers"} == set(SHORT)
+    libraries = {"servers", "large_results_report"}
+    assert {path.stem for path in BENCHMARKS.glob("*.py")} - libraries == set(SHORT)
 
 
 @pytest.mark.slow
@@ -143,6 +144,21 @@ def test_large_results_names_missing_peers_and_does_not_take_valkey_for_redis(
     assert large_results.installed() == {"Valkey": "9.1.0"}
     named = [line.split()[0] for line in capsys.readouterr().err.splitlines()]
     assert named == ["Redis", "Kvrocks", "extstore"]
+
+
+def test_the_chart_and_the_tables_of_large_results_show_the_saved_run(large_results: Any) -> None:
+    for path, text in large_results.report.derived().items():
+        assert path.read_text() == text, "run: ./dev python benchmarks/large_results.py --redraw"
+
+
+def test_large_results_does_not_save_a_run_that_lacks_a_peer(
+    large_results: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    asked = SimpleNamespace(redraw=False, save=True, only=None)
+    monkeypatch.setattr(large_results, "arguments", lambda: asked)
+    monkeypatch.setattr(large_results, "installed", lambda: {"Redis": "7.0.15"})
+    with pytest.raises(SystemExit, match="--save needs a complete run"):
+        large_results.main()
 
 
 def test_the_peers_benchmark_measures_every_verb() -> None:
