@@ -41,12 +41,13 @@ BAR_WIDTH = 40
 def get(
     ctx: click.Context, key: str, to: str | None, namespace: str, timeout: float, as_json: bool
 ) -> None:
-    """Print the value of KEY; exit 1 if it is not there.
+    """Print the value of KEY, or exit with 1 if it does not exist.
 
-    Text and bytes are printed as they are and other values as JSON, followed by a newline. With a
-    final `-` the exact bytes are written, with nothing added. --json also shows the version, the
-    remaining TTL and the location; binary values appear as {"base64": ...}. Without
-    --json, bytes of any size are streamed.
+    Text and bytes are printed unchanged and other values as JSON, followed by a newline. Add `-`
+    after the key to write the exact bytes without a newline.
+
+    --json also shows the version, the remaining TTL and the location; binary values appear as
+    {"base64": ...}. Without --json, binary values of any size are streamed.
 
     \b
     Example:
@@ -150,7 +151,7 @@ def _item_document(key: str, item: ItemLike) -> dict[str, Any]:
     "--ttl",
     type=lifetime,
     metavar="S",
-    help="Seconds until it expires, or 10m, 2h, 7d. [default: never]",
+    help="Time to live: seconds, or a duration such as 10m, 2h or 7d. [default: no expiry]",
 )
 @namespace_flag
 @deadline_flag
@@ -159,11 +160,11 @@ def _item_document(key: str, item: ItemLike) -> dict[str, Any]:
 def set_(
     ctx: click.Context, key: str, value: str, ttl: float | None, namespace: str, timeout: float
 ) -> None:
-    """Store VALUE under KEY; `-` reads the value from stdin.
+    """Store VALUE under KEY. Use `-` to read the value from stdin.
 
-    A value is stored as text even if it looks like a number; invalid UTF-8 is stored as bytes.
-    Stdin is stored exactly, including a final newline; more than 8 MiB are streamed, and stored as
-    bytes. Put `--` before a value that starts with `-`.
+    The value is stored as text even if it looks like a number; invalid UTF-8 is stored as bytes.
+    Input from stdin is stored exactly, including a trailing newline. Input larger than 8 MiB is
+    streamed and stored as bytes. Put `--` before a value that starts with `-`.
 
     \b
     Example:
@@ -204,7 +205,7 @@ def _text_or_bytes(content: bytes) -> str | bytes:
 @reach_cluster
 @click.pass_context
 def delete(ctx: click.Context, key: str, namespace: str, timeout: float) -> None:
-    """Delete KEY; exit 4 if it was not there.
+    """Delete KEY, or exit with 4 if it does not exist.
 
     \b
     Example:
@@ -223,7 +224,9 @@ def delete(ctx: click.Context, key: str, namespace: str, timeout: float) -> None
 @json_flag
 @click.pass_context
 def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: bool) -> None:
-    """Print the seconds that KEY has left, or never; exit 4 if it is not there.
+    """Print the remaining time to live of KEY in seconds, or "never".
+
+    Exits with 4 if the key does not exist.
 
     \b
     Example:
@@ -243,13 +246,18 @@ def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: b
 @click.command()
 @click.argument("key")
 @click.option(
-    "--by", type=integer, default=1, show_default=True, metavar="N", help="May be negative."
+    "--by",
+    type=integer,
+    default=1,
+    show_default=True,
+    metavar="N",
+    help="Amount to add; may be negative.",
 )
 @click.option(
     "--ttl",
     type=lifetime,
     metavar="S",
-    help="TTL, if this creates the counter. [default: never expires]",
+    help="Time to live, if this creates the counter. [default: no expiry]",
 )
 @namespace_flag
 @deadline_flag
@@ -258,9 +266,9 @@ def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: b
 def incr(
     ctx: click.Context, key: str, by: int, ttl: float | None, namespace: str, timeout: float
 ) -> None:
-    """Add to the counter KEY and print its new value; a missing counter starts at 0.
+    """Increment the counter KEY and print its new value. A missing counter starts at 0.
 
-    Values stored by `set` are text and cannot be incremented.
+    Values stored with `set` are text and cannot be incremented.
 
     \b
     Example:
@@ -289,9 +297,9 @@ def scan(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """Print the keys that start with PREFIX, one per line, unordered; --json quotes them.
+    """List the keys that start with PREFIX, one per line, in no particular order.
 
-    Keys written during the scan may be missing or appear twice.
+    Keys written during the scan may be missed or listed twice. With --json, keys are quoted.
 
     \b
     Example:
@@ -309,7 +317,7 @@ def scan(
 @json_flag
 @click.pass_context
 def ping(ctx: click.Context, timeout: float, as_json: bool) -> None:
-    """Print how long a member takes to answer; exit 3 if none does.
+    """Measure the round-trip time to a member, or exit with 3 if none responds.
 
     \b
     Example:

@@ -54,45 +54,49 @@ def load(lazy: LazyCommand) -> click.Command:
 COMMANDS: dict[str, LazyCommand] = {
     name: LazyCommand(f"tiercluster.cli.{path}", short_help)
     for name, path, short_help in (
-        ("start", "run.start:start", "Run one node in the foreground."),
-        ("dev", "run.dev:dev", "Run a whole local cluster in one command."),
-        ("stop", "admin.stop:stop", "Stop the whole cluster, and keep its values."),
+        ("start", "run.start:start", "Run a node in the foreground."),
+        ("dev", "run.dev:dev", "Run a local cluster for development."),
+        ("stop", "admin.stop:stop", "Shut down the whole cluster and keep its values."),
         ("demo", "lab.demo.command:demo", "Watch a tier fail over and recover on a real cluster."),
         (
             "status",
             "admin.status:status",
-            "Nodes, tiers, states, sizes, hit ratios, leader, quorum.",
+            "Show the state of the cluster, its nodes and tiers.",
         ),
-        ("top", "admin.top.command:top", "The same, live."),
-        ("namespaces", "admin.usage:namespaces", "Entries, bytes, hits and misses by namespace."),
-        ("keys", "admin.usage:keys", "The most read keys, or the largest."),
+        ("top", "admin.top.command:top", "Show a live view of the cluster."),
+        (
+            "namespaces",
+            "admin.usage:namespaces",
+            "Show entries, bytes, hits and misses per namespace.",
+        ),
+        ("keys", "admin.usage:keys", "List the hottest or the largest keys."),
         ("tier", "admin.tier:tier", "List, drain, restore, probe and explain tiers."),
         ("node", "admin.node:node", "List, drain, restore and remove nodes."),
-        ("voter", "admin.voter:voter", "Add, remove and replace voting nodes."),
-        ("events", "admin.events:events", "Committed changes of the tier map, oldest first."),
+        ("voter", "admin.voter:voter", "Add, remove and replace Raft voters."),
+        ("events", "admin.events:events", "Show the history of the tier map."),
         ("get", "data:get", "Print the value of a key."),
         ("set", "data:set_", "Store a value."),
         ("delete", "data:delete", "Delete a key."),
-        ("ttl", "data:ttl", "Seconds that a key has left."),
-        ("incr", "data:incr", "Add to a counter."),
+        ("ttl", "data:ttl", "Print the remaining time to live of a key."),
+        ("incr", "data:incr", "Increment a counter."),
         ("scan", "data:scan", "List keys."),
-        ("locate", "admin.locate:locate", "Where a key lives now, and why."),
-        ("ping", "data:ping", "How long a member takes to answer."),
+        ("locate", "admin.locate:locate", "Show where a key is stored, and why."),
+        ("ping", "data:ping", "Measure the round-trip time to a member."),
         (
             "bench",
             "lab.bench:bench",
-            "Generate load; measure throughput, latency and hit ratio.",
+            "Measure throughput, latency and hit ratio under load.",
         ),
-        ("fault", "admin.fault:fault", "Inject faults into a tier's own I/O, for game days."),
+        ("fault", "admin.fault:fault", "Inject faults into a tier to test failover."),
         (
             "gameday",
             "lab.gameday.command:gameday",
-            "Break something on purpose; check every promise.",
+            "Inject a fault under load and verify the guarantees.",
         ),
         ("config", "run.config:config", "Check a configuration file."),
-        ("doctor", "admin.doctor:doctor", "Diagnose this machine and the cluster."),
-        ("check", "admin.check:check", "One line and an exit code for monitors such as Nagios."),
-        ("keygen", "run.keygen:keygen", "Make keys for nodes, clients and operators."),
+        ("doctor", "admin.doctor:doctor", "Diagnose problems with this machine and the cluster."),
+        ("check", "admin.check:check", "Run a health check for Nagios and compatible systems."),
+        ("keygen", "run.keygen:keygen", "Create credentials for nodes, clients and the operator."),
     )
 }
 # Names that other caches and tools use for our commands.
@@ -242,14 +246,14 @@ def _discard_unwritten_output() -> None:
     type=members,
     envvar="TIERCLUSTER_CLUSTER",
     metavar="HOST:PORT[,HOST:PORT...]",
-    help="Any reachable members. [env: TIERCLUSTER_CLUSTER; default: 127.0.0.1:7701]",
+    help="Addresses of one or more members. [env: TIERCLUSTER_CLUSTER; default: 127.0.0.1:7701]",
 )
 @credentials_flag
 @click.pass_context
 def cli(ctx: click.Context, cluster: str | None) -> None:
-    """A distributed cluster cache with replicated tier failover.
+    """Run, inspect and manage a distributed three-tier cache.
 
-    Exit codes: 0 done or found, 1 failed or a miss, 2 wrong usage, 3 no member reachable or no
+    Exit codes: 0 success, 1 failure or cache miss, 2 usage error, 3 no member reachable or no
     quorum, 4 not found, 5 --wait timed out, 6 refused for safety.
 
     \b

@@ -159,7 +159,7 @@ def reach_cluster(function: F) -> F:
         metavar="DIR",
         expose_value=False,
         callback=_keep,
-        help="The node of tiercluster.local(DIR) instead.",
+        help="Connect to the node of tiercluster.local(DIR) instead of a cluster.",
     )(function)
     function = credentials_flag(function)
     return click.option(
@@ -168,7 +168,9 @@ def reach_cluster(function: F) -> F:
         metavar="HOST:PORT[,HOST:PORT...]",
         expose_value=False,
         callback=_keep,
-        help="Any reachable members. [env: TIERCLUSTER_CLUSTER; default: 127.0.0.1:7701]",
+        help=(
+            "Addresses of one or more members. [env: TIERCLUSTER_CLUSTER; default: 127.0.0.1:7701]"
+        ),
     )(function)
 
 
@@ -186,9 +188,9 @@ def wait_flags(function: F) -> F:
         default=DEFAULT_WAIT_S,
         show_default=True,
         metavar="S",
-        help="Seconds to wait; then exit 5.",
+        help="Seconds to wait before exiting with 5.",
     )(function)
-    return click.option("--wait", is_flag=True, help="Return only when it is done.")(function)
+    return click.option("--wait", is_flag=True, help="Wait for completion.")(function)
 
 
 namespace_flag = click.option(
@@ -196,7 +198,7 @@ namespace_flag = click.option(
     default="",
     envvar="TIERCLUSTER_NAMESPACE",
     metavar="NAME",
-    help="Keys of this namespace. [env: TIERCLUSTER_NAMESPACE]",
+    help="Namespace of the keys. [env: TIERCLUSTER_NAMESPACE]",
 )
 
 deadline_flag = click.option(
@@ -205,5 +207,5 @@ deadline_flag = click.option(
     default=5.0,
     show_default=True,
     metavar="S",
-    help="Seconds for the whole call; for a large value, without progress.",
+    help="Timeout in seconds for the whole call; for a large value, the time without progress.",
 )

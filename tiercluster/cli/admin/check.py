@@ -69,7 +69,7 @@ class _Plugin(click.Command):
     default=0,
     show_default=True,
     metavar="N",
-    help="WARNING if more than N tiers are out.",
+    help="Report WARNING if more than N tiers are out of service.",
 )
 @click.option(
     "--critical",
@@ -78,7 +78,7 @@ class _Plugin(click.Command):
     default=2,
     show_default=True,
     metavar="N",
-    help="CRITICAL if more than N tiers are out.",
+    help="Report CRITICAL if more than N tiers are out of service.",
 )
 @click.option(
     "--timeout",
@@ -87,17 +87,19 @@ class _Plugin(click.Command):
     default=5.0,
     show_default=True,
     metavar="S",
-    help="Overall timeout in seconds; then CRITICAL.",
+    help="Report CRITICAL if the check takes longer than this.",
 )
 @reach_cluster
 @click.pass_context
 def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> None:
-    """One line for monitors such as Nagios. Exit 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
+    """Run a health check for Nagios and compatible monitoring systems.
 
-    A tier is out if it is down, failing or recovering; a node that is down counts as three. Drained
-    tiers are listed but not counted. No quorum, no answer or members that disagree are CRITICAL,
-    and unusable keys UNKNOWN. Any other problem is a WARNING, such as slots that lack copies (also
-    while a disk is drained).
+    Prints one line and exits with 0 (OK), 1 (WARNING), 2 (CRITICAL) or 3 (UNKNOWN).
+
+    A tier is out of service if it is down, failing or recovering; a node that is down counts as
+    three tiers. Drained tiers are listed but not counted. Loss of quorum, no response and
+    disagreement between members are CRITICAL. Unusable credentials are UNKNOWN. Any other problem
+    is a WARNING, including missing replicas, even while a disk is drained.
 
     \b
     Example:

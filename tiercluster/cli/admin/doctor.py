@@ -57,15 +57,16 @@ class Diagnosis:
     type=Location(),
     envvar="TIERCLUSTER_CONFIG",
     metavar="FILE",
-    help="Configuration of the local node.",
+    help="Configuration file of the node on this machine.",
 )
 @reach_cluster
 @json_flag
 @click.pass_context
 def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
-    """Diagnose this machine and the cluster; each line is fail, warn or ok, with what to do.
+    """Diagnose problems with this machine and the cluster.
 
-    Exit 1 if anything fails.
+    Each check is reported as fail, warn or ok, with a suggested fix. Exits with 1 if any check
+    fails.
 
     \b
     Example:

@@ -81,21 +81,22 @@ def _clock_time(seconds: float) -> str:
 
 
 @click.command()
-@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until ctrl-c.")
+@click.option("--follow", "-f", is_flag=True, help="Keep printing new events until interrupted.")
 @click.option(
     "--since",
     type=click.IntRange(0, MAX_VERSION),
     default=0,
     metavar="VERSION",
-    help="Only events after this map version.",
+    help="Show only events after this map version.",
 )
 @reach_cluster
 @json_flag
 @click.pass_context
 def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
-    """Committed changes of the tier map, oldest first; with --json one object per line.
+    """Show the history of the tier map, oldest change first.
 
-    The cluster keeps the last 1000. To resume a script, pass the last version it saw to --since.
+    The cluster keeps the last 1000 events. With --json, each line is one object. To resume in a
+    script, pass the last version it saw to --since.
 
     \b
     Example:

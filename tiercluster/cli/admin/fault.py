@@ -19,9 +19,10 @@ MAX_FOR_S = 300.0  # the most that a node accepts
 
 @click.group()
 def fault() -> None:
-    """Faults inside a tier's own I/O path, for game days.
+    """Inject faults into a tier's I/O path to test failover.
 
-    Refused (exit 6) unless the node runs with --allow-faults. Not for production data.
+    Refused (exit code 6) unless the node was started with --allow-faults. Do not use this on
+    production data.
 
     \b
     Example:
@@ -32,14 +33,14 @@ def fault() -> None:
 
 @fault.command()
 @click.argument("ref")
-@click.option("--kind", type=click.Choice(KINDS), required=True, help="The kind of fault.")
+@click.option("--kind", type=click.Choice(KINDS), required=True, help="Kind of fault to inject.")
 @click.option(
     "--ms",
     type=Number(min=0),
     default=DEFAULT_MS,
     show_default=True,
     metavar="N",
-    help="For slow and hang: how long an operation takes.",
+    help="Duration of each operation, for the kinds slow and hang.",
 )
 @click.option(
     "--rate",
@@ -47,7 +48,7 @@ def fault() -> None:
     default=1.0,
     show_default=True,
     metavar="P",
-    help="The fraction of operations affected.",
+    help="Fraction of operations to affect.",
 )
 @click.option(
     "--for",
@@ -55,7 +56,7 @@ def fault() -> None:
     type=Seconds(min=0, max=MAX_FOR_S),
     default=0.0,
     metavar="S",
-    help=f"End the fault after S seconds, at most {MAX_FOR_S:g}. [default: when cleared]",
+    help=f"Clear the fault after S seconds (at most {MAX_FOR_S:g}). [default: until cleared]",
 )
 @reach_cluster
 @json_flag
@@ -87,7 +88,7 @@ def inject(
 @json_flag
 @click.pass_context
 def clear(ctx: click.Context, ref: str, as_json: bool) -> None:
-    """End the faults of a tier; probes then bring it back.
+    """Clear a tier's injected faults. The tier returns to service once its probes succeed.
 
     \b
     Example:

@@ -21,10 +21,10 @@ from tiercluster.tiermap import TIERS
 @json_flag
 @click.pass_context
 def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: bool) -> None:
-    """Whether KEY exists, where it lives now, and which nodes and tiers were skipped.
+    """Show whether KEY exists, where it is stored, and which nodes and tiers were skipped.
 
-    The placement is computed from the ring and the tier map, so this also works for keys that do
-    not exist. If the key exists, its value is read. --json prints only the placement.
+    The placement is computed from the hash ring and the tier map, so this also works for keys that
+    do not exist. If the key exists, its value is read. --json prints only the placement.
 
     \b
     Example:

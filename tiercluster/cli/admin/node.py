@@ -20,10 +20,11 @@ from .goals import Intent, lacks_of_others
 
 @click.group()
 def node() -> None:
-    """Whole nodes: list them, take them out of service, put them back, replace or remove them.
+    """List, drain, restore, replace and remove nodes.
 
-    For drain, restore and remove, NAME is a node with all its shards (n2 means n2, n2.1, ...),
-    or else a host with all that runs on it. n2.1 is that shard alone.
+    For drain, restore and remove, NAME is either a node, including all its shards (n2 means n2,
+    n2.1, ...), or a host, including every node on it. To select a single shard, use its ID, such as
+    n2.1.
 
     \b
     Example:
@@ -37,7 +38,7 @@ def node() -> None:
 @json_flag
 @click.pass_context
 def list_(ctx: click.Context, as_json: bool) -> None:
-    """All nodes with state, address and the states of their tiers.
+    """List all nodes with their state, address and tier states.
 
     \b
     Example:
@@ -62,7 +63,7 @@ def _row(node: dict[str, object]) -> tuple[object, ...]:
 
 @node.command()
 @click.argument("id_", metavar="NAME")
-@click.option("--force", is_flag=True, help="Even if the guard finds it unsafe.")
+@click.option("--force", is_flag=True, help="Drain even if the safety check fails.")
 @wait_flags
 @reach_cluster
 @json_flag
@@ -70,10 +71,11 @@ def _row(node: dict[str, object]) -> tuple[object, ...]:
 def drain(
     ctx: click.Context, id_: str, force: bool, wait: bool, timeout: float, as_json: bool
 ) -> None:
-    """Take a node with all its shards, or a host, out of service; its keys move to the others.
+    """Take a node or a host out of service and move its keys to the other nodes.
 
-    It stays DRAINING until the other nodes are complete; --wait says what they lack. If the
-    cluster refuses (exit 6), nothing is drained.
+    All shards of the node are drained. The node stays DRAINING until the other nodes have all the
+    replicas they need; --wait shows what is still missing. If the cluster refuses (exit code 6),
+    nothing is drained.
 
     \b
     Example:
@@ -90,7 +92,9 @@ def drain(
 @json_flag
 @click.pass_context
 def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: bool) -> None:
-    """Put a node with all its shards, or a host, back, through probes.
+    """Return a node or a host to service once its probes succeed.
+
+    All shards of the node are restored.
 
     \b
     Example:
@@ -103,18 +107,22 @@ def restore(ctx: click.Context, id_: str, wait: bool, timeout: float, as_json: b
 @node.command()
 @click.argument("id_", metavar="NAME")
 @click.option(
-    "--force", is_flag=True, help="Even while it is UP or has a vote, or values may be lost."
+    "--force",
+    is_flag=True,
+    help="Remove the node even if it is UP or a voter, or values may be lost.",
 )
 @reach_cluster
 @json_flag
 @click.pass_context
 def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
-    """Take a node out of the cluster for good (LEFT); refused while it is UP or has a vote.
+    """Permanently remove a node from the cluster.
 
-    That is all its shards, or all members of a host. Its process cannot rejoin unless
-    `node restore` allows it, and commands no longer list it.
-    Two nodes keep no replicas, so one of three is not removed (exit 6) while the others lack
-    copies.
+    This removes all shards of the node, or all members on a host, and is refused while the node is
+    UP or a voter. A removed node has the state LEFT: commands no longer list it, and it cannot
+    rejoin until you run `node restore`.
+
+    A cluster of two nodes keeps no replicas, so removing one of three is refused (exit code 6)
+    while the other two are missing replicas.
 
     \b
     Example:
@@ -161,9 +169,9 @@ def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:
 @json_flag
 @click.pass_context
 def join(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
-    """Let a running node join the voters; the same as `voter add`.
+    """Make a running node a voter. This is an alias of `voter add`.
 
-    A node does not need a vote to serve keys: `start --join` is enough.
+    A node does not have to be a voter to serve keys: `start --join` is enough.
 
     \b
     Example:
@@ -180,7 +188,7 @@ def join(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 @json_flag
 @click.pass_context
 def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: bool) -> None:
-    """Replace a dead voter for good: NEW gets its vote, then OLD is removed.
+    """Permanently replace a dead voter: make NEW a voter, then remove OLD.
 
     NEW must already be running, started with --join.
 

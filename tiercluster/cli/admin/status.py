@@ -46,17 +46,17 @@ class Tables(NamedTuple):
 @json_flag
 @click.pass_context
 def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_json: bool) -> None:
-    """Nodes, tiers, states, sizes, hit ratios, leader, map version and quorum.
+    """Show the state of the cluster: nodes, tiers, sizes, hit ratios, leader and quorum.
 
-    The map comes from any member that answers, the numbers from each node that is UP. Nodes that do
-    not answer show zeros. Unless a member sees a quorum, the last agreed map is shown, and the exit
-    code is 3.
+    The tier map comes from any member that responds, and the statistics from each node that is UP.
+    Unresponsive nodes show zeros. If no member has a quorum, the last committed map is shown and
+    the exit code is 3.
 
-    Machines with shards or zones get a line each, with their sums. A large cluster lists only the
-    tiers that are out; NAME, a node or a host, lists all of that machine.
+    With shards or zones, each machine gets one line of totals. For a large cluster, only tiers that
+    are out of service are listed. Pass NAME, a node or a host, to list all tiers of that machine.
 
-    With --wait it returns once the next node may be stopped or drained without loss: all members
-    serve, all tiers work unless they are DRAINED, and no slot lacks a copy. Meanwhile it prints
+    With --wait, the command returns once it is safe to stop or drain the next node: all members are
+    serving, every tier is working or DRAINED, and no replicas are missing. Until then, it prints
     what it is waiting for.
 
     \b

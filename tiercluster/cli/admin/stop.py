@@ -34,25 +34,29 @@ class Outcome(NamedTuple):
 
 
 @click.command()
-@click.option("--yes", is_flag=True, help="Do not ask. It asks only on a terminal.")
-@click.option("--wait/--no-wait", default=True, help="Return when all have stopped. [default]")
+@click.option(
+    "--yes", is_flag=True, help="Skip the confirmation prompt, which appears only on a terminal."
+)
+@click.option("--wait/--no-wait", default=True, help="Wait until all nodes have stopped. [default]")
 @click.option(
     "--timeout",
     type=Seconds(min=0),
     default=DEFAULT_TIMEOUT_S,
     show_default=True,
     metavar="S",
-    help="Seconds to wait; then exit 5, and the stop goes on.",
+    help="Seconds to wait before exiting with 5. The shutdown continues.",
 )
 @reach_cluster
 @json_flag
 @click.pass_context
 def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: bool) -> None:
-    """Stop all nodes, so that the cluster starts again with all its values.
+    """Shut down the whole cluster and keep its values for the next start.
 
-    Each node moves its memory to its disk, and exits with code 0. The command lists how many
-    entries each has saved, replicas included. It exits with 1 if a node could not save all of its
-    entries, or did not say. Start the nodes again as before, in any order.
+    Each node saves its in-memory entries to disk and exits with 0. The command lists how many
+    entries each node saved, including replicas. It exits with 1 if a node could not save all its
+    entries or did not report back.
+
+    To bring the cluster back, start the nodes as before, in any order.
 
     \b
     Example:

@@ -38,9 +38,9 @@ from .proposals import Target, parse_target
 
 @click.group()
 def tier() -> None:
-    """Single tiers: take them out of service, put them back, explain their state.
+    """List, drain, restore, probe and explain individual tiers.
 
-    REF is NODE/TIER, such as n2/cold, or NODE/* for all tiers of a node (quote the star).
+    REF is NODE/TIER, such as n2/cold, or NODE/* for all tiers of a node (quote the asterisk).
 
     \b
     Example:
@@ -54,7 +54,7 @@ def tier() -> None:
 @json_flag
 @click.pass_context
 def list_(ctx: click.Context, as_json: bool) -> None:
-    """All tiers with state, reason and the map version of their last change.
+    """List all tiers with their state, its reason, and the map version of the last change.
 
     \b
     Example:
@@ -84,8 +84,8 @@ def _row(tier: dict[str, Any]) -> tuple[object, ...]:
 
 @tier.command()
 @click.argument("ref")
-@click.option("--dry-run", is_flag=True, help="Only show what would move.")
-@click.option("--force", is_flag=True, help="Even if it is unsafe; do not wait for copies.")
+@click.option("--dry-run", is_flag=True, help="Show what would move, without changing anything.")
+@click.option("--force", is_flag=True, help="Skip the safety check and do not wait for replicas.")
 @wait_flags
 @reach_cluster
 @json_flag
@@ -99,15 +99,18 @@ def drain(
     timeout: float,
     as_json: bool,
 ) -> None:
-    """Take tiers out of service by hand: DRAINING, then DRAINED.
+    """Take tiers out of service for maintenance.
 
-    The tier takes no new entries, and stays readable while its entries are moved. If entries would
-    stay behind, as those of cold always do, it stays DRAINING until the other nodes are complete;
-    a tier that has failed, for at most 30 s. The cluster refuses (exit 6) if too little would be
-    left. --force overrides both. Draining a drained tier does nothing (exit 0). With --wait it says
-    what it waits for and what was left behind, and returns once DRAINED; a disk may then be pulled.
+    A DRAINING tier accepts no new entries but stays readable while its entries are moved; then it
+    becomes DRAINED. If entries would be left behind, which is always the case for cold, the tier
+    stays DRAINING until the other nodes have all the replicas they need (for at most 30 s if the
+    tier has failed). The cluster refuses (exit code 6) if too little would remain in service.
+    --force overrides both rules. Draining a drained tier does nothing and exits with 0.
 
-    With --dry-run it shows what would move where, and the tier's share of its node's hits.
+    --wait reports progress and any entries left behind, and returns once the tier is DRAINED. It is
+    then safe to remove the disk.
+
+    --dry-run shows what would move where, and the tier's share of its node's hits.
 
     \b
     Example:
@@ -143,11 +146,13 @@ def _dry_run(ctx: click.Context, target: Target, force: bool, as_json: bool) -> 
 @json_flag
 @click.pass_context
 def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: bool) -> None:
-    """Put tiers back: RECOVERING, and UP once probes through the real path succeeded.
+    """Return tiers to service.
 
-    Ends a drain, and restarts probing of a tier that is DOWN or latched after too many relapses.
-    A tier that is UP is probed first, and is not called restored if it fails: exit 1, or with
-    --wait exit 5 unless it recovers in time.
+    A tier becomes RECOVERING, then UP once its probes succeed. This ends a drain, and restarts
+    probing of a tier that is DOWN or was latched after failing repeatedly.
+
+    A tier that is already UP is probed first. If that probe fails, the command exits with 1; with
+    --wait, it exits with 5 unless the tier recovers in time.
 
     \b
     Example:
@@ -163,11 +168,11 @@ def restore(ctx: click.Context, ref: str, wait: bool, timeout: float, as_json: b
 @json_flag
 @click.pass_context
 def probe(ctx: click.Context, ref: str, as_json: bool) -> None:
-    """Write, read back, verify and delete a probe entry now, on the owning node.
+    """Test a tier now by writing, reading back, verifying and deleting a probe entry.
 
-    Exit 1 if a probe failed. Probing does not change the tier's state. A tier whose breaker has
-    just opened is probed as soon as the breaker is half-open; if that takes too long, the failure
-    is not_now.
+    Exits with 1 if a probe fails. Probing does not change the tier's state. If the tier's circuit
+    breaker has just opened, the probe runs as soon as the breaker is half-open; if that takes too
+    long, the failure is reported as not_now.
 
     \b
     Example:
@@ -200,9 +205,9 @@ def _probe_row(probed: dict[str, Any]) -> tuple[object, ...]:
 @json_flag
 @click.pass_context
 def why(ctx: click.Context, ref: str, as_json: bool) -> None:
-    """The committed decisions about a tier, with their evidence, newest last.
+    """Explain a tier's state: show the decisions about it and their evidence, oldest first.
 
-    Decisions about its whole node are included, because they affect the tier too.
+    Decisions about the whole node are included, because they also affect the tier.
 
     \b
     Example:

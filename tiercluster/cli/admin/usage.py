@@ -39,7 +39,7 @@ timeout_flag = click.option(
     default=30.0,
     show_default=True,
     metavar="S",
-    help="Seconds to wait for the nodes to count; then their last figures are shown.",
+    help="Seconds to wait for the nodes to finish counting before showing their last figures.",
 )
 
 
@@ -50,20 +50,20 @@ timeout_flag = click.option(
     default=50,
     show_default=True,
     metavar="N",
-    help="Namespaces to list; the rest are summed up as (other).",
+    help="Number of namespaces to list; the rest are combined as (other).",
 )
 @timeout_flag
 @reach_cluster
 @json_flag
 @click.pass_context
 def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) -> None:
-    """Entries, bytes, hits and misses by namespace, the largest first.
+    """Show entries, bytes, hits and misses per namespace, largest first.
 
-    Each entry counts once, in whatever tier it is and however many replicas it has. Sizes are those
-    of keys and values before compression. Hits and misses count from the start of each node. Keys
-    without a namespace, such as Redis database 0, are in (default).
+    Each entry is counted once, regardless of its tier and number of replicas. Sizes include keys
+    and values before compression. Hits and misses are counted since each node started. Keys without
+    a namespace, such as those in Redis database 0, are listed under (default).
 
-    A note on stderr says if the figures are sampled, or partial because a node is down.
+    A note on stderr tells you if the figures are sampled, or incomplete because a node is down.
 
     \b
     Example:
@@ -86,15 +86,15 @@ def _row(usage: Usage) -> tuple[object, ...]:
 
 
 @click.command()
-@click.option("--hot", is_flag=True, help="The keys that were read most in the last minute.")
-@click.option("--big", is_flag=True, help="The keys with the largest values.")
+@click.option("--hot", is_flag=True, help="List the most frequently read keys of the last minute.")
+@click.option("--big", is_flag=True, help="List the keys with the largest values.")
 @click.option(
     "--limit",
     type=click.IntRange(1, MOST_KEYS),
     default=20,
     show_default=True,
     metavar="N",
-    help="Keys to list.",
+    help="Number of keys to list.",
 )
 @timeout_flag
 @reach_cluster
@@ -103,10 +103,11 @@ def _row(usage: Usage) -> tuple[object, ...]:
 def keys(
     ctx: click.Context, hot: bool, big: bool, limit: int, timeout: float, as_json: bool
 ) -> None:
-    """The most read keys, or the largest, of all namespaces.
+    """List the hottest or the largest keys across all namespaces.
 
-    Reads are sampled, and include misses. A value that is stored in chunks is listed once, with its
-    whole size. Keys may be secrets, so in a cluster with --credentials this takes the operator's.
+    Reads are sampled and include misses. A value stored in chunks is listed once, with its total
+    size. Key names may contain secrets, so if the cluster uses credentials, this command requires
+    the operator's.
 
     \b
     Example:

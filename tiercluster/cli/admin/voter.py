@@ -39,16 +39,16 @@ timeout_flag = click.option(
     default=DEFAULT_WAIT_S,
     show_default=True,
     metavar="S",
-    help="Seconds to wait for the new voters to agree; then exit 5.",
+    help="Seconds to wait for the new voters to agree before exiting with 5.",
 )
 
 
 @click.group()
 def voter() -> None:
-    """Add, remove and replace voting nodes, one at a time, without downtime.
+    """Add, remove and replace Raft voters, one at a time and without downtime.
 
-    Three voters survive the loss of one, five the loss of two. Any running node can get a vote;
-    `tiercluster node list` shows the voters.
+    A cluster with three voters tolerates the loss of one; a cluster with five, the loss of two. Any
+    running node can become a voter. `tiercluster node list` shows the current voters.
 
     \b
     Example:
@@ -64,10 +64,10 @@ def voter() -> None:
 @json_flag
 @click.pass_context
 def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
-    """Give a node a vote. It must already be running, started with --join.
+    """Make a node a voter. It must already be running, started with --join.
 
-    The vote counts only once the node has written to its disk and the voters have reached its Raft
-    port. If that takes longer than --timeout, nothing changes.
+    The change takes effect only after the node has written to its disk and the other voters have
+    reached its Raft port. If that takes longer than --timeout, nothing changes.
 
     \b
     Example:
@@ -86,9 +86,9 @@ def add(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 @json_flag
 @click.pass_context
 def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
-    """Remove a node's vote, whether or not it is running. It remains a cache node.
+    """Remove a node from the voters, whether or not it is running. It remains a cache node.
 
-    Nothing changes unless a majority of the remaining voters shows that it can vote.
+    Nothing changes unless a majority of the remaining voters confirm that they can vote.
 
     \b
     Example:
@@ -107,7 +107,9 @@ def remove(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 @json_flag
 @click.pass_context
 def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: bool) -> None:
-    """Give the vote of one node to another. OLD keeps it until NEW votes, unless OLD is out.
+    """Transfer a vote from OLD to NEW.
+
+    OLD keeps its vote until NEW is voting, unless OLD is not UP.
 
     \b
     Example:
@@ -120,7 +122,9 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
 
 @voter.command()
 @click.argument("id_", metavar="ID")
-@click.option("--force", is_flag=True, help="Do it. Without this, only say what would happen.")
+@click.option(
+    "--force", is_flag=True, help="Perform the recovery. Without this, only show what would happen."
+)
 @click.option("--forget", is_flag=True, help="Also empty the cache of the surviving nodes.")
 @timeout_flag
 @reach_cluster
@@ -129,11 +133,11 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
 def recover(
     ctx: click.Context, id_: str, force: bool, forget: bool, timeout: float, as_json: bool
 ) -> None:
-    """Make a running node the only voter, after most voters are lost for good.
+    """Recover from the permanent loss of most voters by making one node the only voter.
 
-    The nodes that answer keep their cache, and all others are marked DOWN. You must be sure that
-    those are dead, and that they did not outlive their contact with the survivors; if they may
-    have, use --forget. Give votes to more nodes afterwards.
+    The nodes that respond keep their cache, and all others are marked DOWN. Make sure that those
+    nodes are really dead. If they may have kept serving after losing contact with the survivors,
+    use --forget. Afterwards, add more voters.
 
     \b
     Example:

@@ -89,10 +89,16 @@ class BenchPlan:
     "--seconds",
     type=Seconds(min=0, min_open=True),
     metavar="S",
-    help="Duration of the run. [default: 10, or to the end of the trace]",
+    help="Duration of the run. [default: 10, or until the trace ends]",
 )
-@click.option("--requests", type=click.IntRange(min=1), metavar="N", help="Stop after N.")
-@click.option("--threads", type=click.IntRange(1, MAX_THREADS), default=4, show_default=True)
+@click.option("--requests", type=click.IntRange(min=1), metavar="N", help="Stop after N requests.")
+@click.option(
+    "--threads",
+    type=click.IntRange(1, MAX_THREADS),
+    default=4,
+    show_default=True,
+    help="Number of client threads.",
+)
 @click.option(
     "--batch",
     type=click.IntRange(1, MAX_BATCH),
@@ -104,7 +110,7 @@ class BenchPlan:
     "--trace",
     type=Location(),
     metavar="FILE",
-    help="Replay these keys: one per line, gzip accepted.",
+    help="Replay a trace file with one key per line, optionally gzipped.",
 )
 @click.option(
     "--key-count",
@@ -114,14 +120,14 @@ class BenchPlan:
     default=10_000,
     show_default=True,
     metavar="N",
-    help="Without a trace: how many keys.",
+    help="Number of distinct keys, unless --trace is given.",
 )
 @click.option(
     "--skew",
     type=Number(0, 5),
     default=0.99,
     show_default=True,
-    help="Without a trace: the Zipf exponent; 0 is uniform.",
+    help="Zipf exponent of the key distribution, unless --trace is given; 0 is uniform.",
 )
 @click.option(
     "--value-size",
@@ -135,7 +141,7 @@ class BenchPlan:
     "--ttl",
     type=Seconds(min=0, min_open=True),
     metavar="S",
-    help="TTL of each value. [default: never expires]",
+    help="Time to live of each value. [default: no expiry]",
 )
 @click.option(
     "--writes",
@@ -143,7 +149,7 @@ class BenchPlan:
     default=0.0,
     show_default=True,
     metavar="P",
-    help="Share of requests that write without reading first.",
+    help="Fraction of requests that write without reading first.",
 )
 @click.option(
     "--timeout",
@@ -151,13 +157,13 @@ class BenchPlan:
     default=1.0,
     show_default=True,
     metavar="S",
-    help="Deadline of one request.",
+    help="Timeout of each request.",
 )
 @click.option("--seed", type=int, default=1, show_default=True, help="Random seed.")
 @click.option(
     "--namespace",
     metavar="NAME",
-    help="Namespace to use and keep. [default: a new one, then cleared]",
+    help="Namespace to use; its keys are kept. [default: a temporary namespace]",
 )
 @picture_flag
 @reach_cluster
@@ -172,11 +178,11 @@ def bench(
     as_json: bool,
     **params: Any,
 ) -> None:
-    """Generate load and measure operations per second, latencies and the hit ratio.
+    """Generate load and measure throughput, latency and hit ratio.
 
-    Each request reads keys and writes the ones that miss, as an application fills its cache. Values
-    are derived from their key and checked: "wrong" must be 0. Exit 1 if it is not, or if nothing
-    was answered.
+    Each request reads keys and writes the ones that miss, like an application filling its cache.
+    Values are derived from their keys and verified, so "wrong" must be 0. Exits with 1 if it is
+    not, or if no request succeeded.
 
     \b
     Example:

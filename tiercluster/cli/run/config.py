@@ -540,9 +540,9 @@ def config() -> None:
 @click.argument("file", type=Location())
 @json_flag
 def check(file: Path, as_json: bool) -> None:
-    """Print the effective settings of FILE and the environment, with the origin of each.
+    """Validate FILE and the environment, and print each effective setting with its origin.
 
-    Exit 2 if a name is unknown or a value is invalid.
+    Exits with 2 if a name is unknown or a value is invalid.
 
     \b
     Example:

@@ -231,19 +231,23 @@ def _plan(
 
 @click.command()
 @click.option(
-    "--nodes", type=click.IntRange(1, MAX_NODES), default=3, show_default=True, help="Node count."
+    "--nodes",
+    type=click.IntRange(1, MAX_NODES),
+    default=3,
+    show_default=True,
+    help="Number of nodes.",
 )
 @click.option(
     "--hosts",
     type=click.IntRange(1, MAX_NODES),
     metavar="N",
-    help="Pretend that the nodes are on N machines: h1, h2, ... in turn.",
+    help="Simulate N hosts (h1, h2, ...), with nodes assigned round-robin.",
 )
 @click.option(
     "--zones",
     type=click.IntRange(1, MAX_NODES),
     metavar="N",
-    help="Pretend that the hosts, or else the nodes, are in N zones: z1, z2, ... in turn.",
+    help="Simulate N zones (z1, z2, ...), with hosts or nodes assigned round-robin.",
 )
 @click.option(
     "--port",
@@ -256,18 +260,18 @@ def _plan(
     "--data",
     type=Location(file_okay=False),
     metavar="DIR",
-    help="Data directory, kept at the end. [default: a temporary directory, removed]",
+    help="Data directory, kept on exit. [default: a temporary directory]",
 )
 @click.option(
     "--shards",
     type=click.IntRange(1, MAX_SHARDS),
     metavar="N",
-    help="Member processes of each node, which divide its sizes. [default: none]",
+    help="Processes per node; the tier sizes are divided among them. [default: none]",
 )
-@click.option("--hot", metavar="SIZE", help="Memory of each hot tier.")
-@click.option("--warm", metavar="SIZE", help="Memory of each warm tier.")
-@click.option("--cold", metavar="SIZE", help="Disk of each cold tier.")
-@click.option("--replicas", metavar="N", help="Nodes that hold each entry, 1 to 3.")
+@click.option("--hot", metavar="SIZE", help="Size of each hot tier (memory).")
+@click.option("--warm", metavar="SIZE", help="Size of each warm tier (memory).")
+@click.option("--cold", metavar="SIZE", help="Size of each cold tier (disk).")
+@click.option("--replicas", metavar="N", help="Number of nodes that store each entry, 1 to 3.")
 @click.option("--allow-faults", is_flag=True, help="Allow `fault inject` and `gameday`.")
 @click.pass_context
 def dev(
@@ -284,14 +288,17 @@ def dev(
     replicas: str | None,
     allow_faults: bool,
 ) -> None:
-    """Run a whole local cluster, with one process per node; ctrl-c stops all.
+    """Run a local cluster for development, with one process per node. Ctrl-C stops it.
 
-    Node i is called ni and listens on PORT+i-1 (clients), PORT+99+i (Raft), PORT+199+i (HTTP) and
-    PORT+299+i (Redis clients); its files and its log are in DIR/ni. The first five nodes vote
-    (three on three or four hosts), and the rest follow. A node that dies is reported and the others
-    keep running: try kill -9 on one, or on all of a host or zone.
+    Node i is named ni and listens on PORT+i-1 (clients), PORT+99+i (Raft), PORT+199+i (HTTP) and
+    PORT+299+i (Redis clients). Its files and log are in DIR/ni. The first five nodes are voters
+    (three, with three or four hosts) and the rest are followers.
 
-    With --shards the nodes' ports are ten apart, and without --hosts each has a host of its own.
+    If a node dies, it is reported and the others keep running. Try kill -9 on one node, or on all
+    nodes of a host or zone.
+
+    With --shards, the nodes' ports are ten apart, and each node is on a separate simulated host
+    unless you pass --hosts.
 
     \b
     Example:

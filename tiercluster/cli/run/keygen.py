@@ -46,33 +46,44 @@ class OutOfOrder(Exception):
     default=Path("tiercluster-credentials"),
     show_default=True,
     metavar="DIR",
-    help="Where to write them.",
+    help="Directory to write the credentials to.",
 )
 @click.option(
-    "--node", "nodes", type=file_name, multiple=True, metavar="ID", help="[default: n1, n2 and n3]"
+    "--node",
+    "nodes",
+    type=file_name,
+    multiple=True,
+    metavar="ID",
+    help="Node to create credentials for; may be repeated. [default: n1, n2 and n3]",
 )
 @click.option(
-    "--client", "clients", type=file_name, multiple=True, metavar="NAME", help="An application."
+    "--client",
+    "clients",
+    type=file_name,
+    multiple=True,
+    metavar="NAME",
+    help="Application to create credentials for; may be repeated.",
 )
 @click.option(
     "--rotate",
     "step",
     type=click.Choice(STEPS),
-    help="Replace keys without downtime.",
+    help="Run one step of a credential rotation.",
 )
 @json_flag
 def keygen(
     out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], step: str | None, as_json: bool
 ) -> None:
-    """Make CURVE keys for nodes, the operator and clients.
+    """Create credentials (CURVE key pairs) for nodes, clients and the operator.
 
-    Existing keys are kept, so more can be added to the same directory. DIR itself is for nodes and
-    the operator, and grants full access. DIR/clients/NAME is self-contained and lets one
+    Existing credentials are kept, so you can add more to the same directory. DIR itself is for
+    nodes and the operator, and grants full access. DIR/clients/NAME is self-contained and lets one
     application read and write.
 
-    Rotation takes three steps: --rotate start creates the next keys (all, or only those named),
-    --rotate switch puts them in place, and --rotate finish removes the old ones. After each step,
-    distribute DIR and send SIGHUP to every node (docs/security.md).
+    To rotate credentials without downtime, run three steps: --rotate start creates new key pairs
+    (all of them, or only those you name), --rotate switch activates them, and --rotate finish
+    removes the old ones. After each step, distribute DIR and send SIGHUP to every node. See
+    docs/security.md.
 
     \b
     Example:

@@ -43,76 +43,104 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     type=Location(),
     envvar="TIERCLUSTER_CONFIG",
     metavar="FILE",
-    help="Settings in TOML. [env: TIERCLUSTER_CONFIG]",
+    help="TOML configuration file. [env: TIERCLUSTER_CONFIG]",
 )
-@click.option("--id", "id", metavar="ID", help="The node's name. [default: n1]")
+@click.option("--id", "id", metavar="ID", help="Name of this node. [default: n1]")
 @click.option(
     "--listen",
     metavar="HOST:PORT",
-    help="Address for clients and members. [default: 127.0.0.1:7701]",
+    help="Address to listen on for clients and members. [default: 127.0.0.1:7701]",
 )
 @click.option(
     "--advertise",
     metavar="HOST:PORT",
-    help="Address that others should connect to. [default: as --listen]",
+    help="Address that others should connect to. [default: same as --listen]",
 )
 @click.option(
     "--direct",
     metavar="HOST:PORT",
-    help="Clients' faster connection; fix it for a firewall. [default: a free port]",
+    help=(
+        "Address for direct client connections. Set this if a firewall needs a fixed port. "
+        "[default: a free port]"
+    ),
 )
-@click.option("--raft", metavar="HOST:PORT", help="Consensus. [default: the --listen port + 100]")
+@click.option(
+    "--raft",
+    metavar="HOST:PORT",
+    help="Address to listen on for Raft. [default: the --listen port + 100]",
+)
 @click.option(
     "--peer",
     "peers",
     multiple=True,
     metavar="ID=HOST:RAFTPORT",
-    help="Another voter; repeat for each.",
+    help="Raft address of another voter; repeat for each one.",
 )
-@click.option("--join", metavar="HOST:PORT", help="Follow a running cluster; any member will do.")
+@click.option(
+    "--join", metavar="HOST:PORT", help="Join a running cluster through any of its members."
+)
 @click.option(
     "--map",
     metavar="URL",
-    help="etcd://HOST:2379,HOST:2379/NAME: agree on the tiers through this etcd, not by Raft.",
+    help="Store the tier map in etcd instead of Raft: etcd://HOST:2379,HOST:2379/NAME.",
 )
 @click.option(
     "--map-secrets",
     metavar="DIR",
-    help="For --map: the files ca.crt, tls.crt, tls.key, username, password.",
+    help="Directory with the files for etcd: ca.crt, tls.crt, tls.key, username, password.",
 )
 @click.option("--data", metavar="DIR", help="Data directory. [default: tiercluster-data]")
-@click.option("--hot", metavar="SIZE", help="Memory of the hot tier. [default: 64MiB]")
-@click.option("--warm", metavar="SIZE", help="Memory of the warm tier. [default: 64MiB]")
-@click.option("--cold", metavar="SIZE", help="Disk of the cold tier. [default: 256MiB]")
+@click.option("--hot", metavar="SIZE", help="Size of the hot tier (memory). [default: 64MiB]")
+@click.option("--warm", metavar="SIZE", help="Size of the warm tier (memory). [default: 64MiB]")
+@click.option("--cold", metavar="SIZE", help="Size of the cold tier (disk). [default: 256MiB]")
 @click.option(
     "--cold-dir",
     multiple=True,
     metavar="DIR",
-    help="A disk for the cold tier; repeat for each. [default: below --data]",
+    help="Directory for the cold tier; repeat for each disk. [default: inside --data]",
 )
 @click.option(
     "--shards",
     metavar="N|auto",
-    help="Member processes, which divide the sizes; auto: one for each core. [default: none]",
+    help=(
+        "Number of processes, or auto for one per core. The tier sizes are divided among them. "
+        "[default: none]"
+    ),
 )
-@click.option("--http", metavar="HOST:PORT", help="/metrics, /healthz, /readyz. [default: off]")
-@click.option("--redis", metavar="HOST:PORT", help="For Redis clients. [default: off]")
 @click.option(
-    "--redis-secrets", metavar="DIR", help="For --redis: the files password, tls.crt, tls.key."
+    "--http",
+    metavar="HOST:PORT",
+    help="Address for the dashboard, /metrics, /healthz and /readyz. [default: off]",
+)
+@click.option(
+    "--redis", metavar="HOST:PORT", help="Address to listen on for Redis clients. [default: off]"
+)
+@click.option(
+    "--redis-secrets",
+    metavar="DIR",
+    help="Directory with the files for the Redis port: password, tls.crt, tls.key.",
 )
 @click.option(
     "--host",
     metavar="NAME",
-    help="Its machine; copies go to different ones. [default: the machine's name]",
+    help="Name of this machine; replicas are spread across hosts. [default: the hostname]",
 )
-@click.option("--zone", metavar="NAME", help="Its rack or availability zone; likewise.")
-@click.option("--weight", metavar="W", help="Relative share of the keys. [default: 1]")
-@click.option("--replicas", metavar="N", help="Nodes that hold each entry, 1 to 3. [default: 2]")
-@click.option("--cluster-name", metavar="NAME", help="Other clusters' nodes are refused.")
+@click.option(
+    "--zone", metavar="NAME", help="Rack or availability zone; replicas are spread across zones."
+)
+@click.option("--weight", metavar="W", help="This node's relative share of the keys. [default: 1]")
+@click.option(
+    "--replicas", metavar="N", help="Number of nodes that store each entry, 1 to 3. [default: 2]"
+)
+@click.option(
+    "--cluster-name",
+    metavar="NAME",
+    help="Name of the cluster; nodes with a different name are rejected.",
+)
 @click.option(
     "--on-quorum-loss",
     type=click.Choice(ON_QUORUM_LOSS),
-    help="What to do without a majority. [default: serve]",
+    help="What to do when quorum is lost. [default: serve]",
 )
 @credentials_flag
 @click.option(
@@ -122,19 +150,23 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     "--allow-faults", is_flag=True, default=None, help="Allow `fault inject` and `gameday`."
 )
 @click.option(
-    "--scripts/--no-scripts", default=None, help="Run Lua scripts of Redis clients. [default: on]"
+    "--scripts/--no-scripts",
+    default=None,
+    help="Allow Redis clients to run Lua scripts. [default: on]",
 )
-@click.option("--until-eof", is_flag=True, help="Stop when standard input ends.")
+@click.option("--until-eof", is_flag=True, help="Stop when standard input is closed.")
 @click.pass_context
 def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: Any) -> None:
-    """Run one node in the foreground; SIGTERM or ctrl-c stops it cleanly.
+    """Run a node in the foreground. SIGTERM or Ctrl-C stops it cleanly.
 
-    With neither --peer, --join nor --map it is a cluster of one. Settings come from --config, then
-    TIERCLUSTER_* variables, then flags; later wins (docs/configuration.md). Once it serves it
-    prints one line: ready, with its id and addresses.
+    Without --peer, --join or --map, the node forms a single-node cluster. Flags override
+    TIERCLUSTER_* environment variables, which override the --config file (see
+    docs/configuration.md). Once the node is serving, it prints one line with the word "ready", its
+    ID and its addresses.
 
-    With --shards it supervises that many members: ID, and ID.k at the ports + k. They share one
-    HTTP port and one Redis address. A start with another number moves the values between them.
+    With --shards, this process supervises that many members, named ID, ID.1, ID.2 and so on. Shard
+    k uses the configured ports plus k. All shards share one HTTP port and one Redis address. If you
+    restart with a different number of shards, the values are redistributed.
 
     \b
     Example:

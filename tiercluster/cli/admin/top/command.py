@@ -39,11 +39,14 @@ MAX_INTERVAL_S = 86_400
 @json_flag
 @click.pass_context
 def top(ctx: click.Context, interval: float, count: int | None, as_json: bool) -> None:
-    """A live view of the cluster, with keys to drain, restore, probe and explain tiers.
+    """Show a live view of the cluster, in which you can drain, restore and probe tiers.
 
-    Arrows or j and k select a tier, ? lists all keys, q quits. Draining asks for confirmation.
-    A large cluster has a line for each machine, which enter opens.
-    Without a terminal it prints the last frame; with --json, one status document per line.
+    Select a tier with the arrow keys or j and k, press ? for all shortcuts, and press q to quit.
+    Draining asks for confirmation. A large cluster is shown with one line per machine; press Enter
+    to see its tiers.
+
+    If the output is not a terminal, the last frame is printed. With --json, each line is one status
+    document.
 
     \b
     Example:

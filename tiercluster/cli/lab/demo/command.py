@@ -35,7 +35,7 @@ PICTURE = Path("tiercluster-demo.svg")
 
 @click.command()
 @click.option(
-    "--inject", is_flag=True, help="Use the fault hook even where a disk can be broken for real."
+    "--inject", is_flag=True, help="Inject I/O errors even if a real disk failure can be staged."
 )
 @click.option("--play", "is_played", is_flag=True, help="Break tiers and nodes interactively.")
 @picture_flag
@@ -44,15 +44,15 @@ PICTURE = Path("tiercluster-demo.svg")
 def demo(
     ctx: click.Context, inject: bool, is_played: bool, picture: Path | None, as_json: bool
 ) -> None:
-    """Start three nodes, play a real key trace, break a disk, watch it fail over and recover.
+    """Watch a disk fail over and recover in a three-node cluster that replays a real key trace.
 
-    Everything runs in a temporary directory, on free ports of this machine, and is cleaned up.
-    Exits 0 if no read failed, none was stale, and the tier failed over and came back. On a terminal
-    it leaves a picture of the failover, tiercluster-demo.svg, unless --picture names another file.
-    That needs the extra `picture`.
+    Everything runs in a temporary directory on free local ports and is cleaned up afterwards. Exits
+    with 0 if no read failed or was stale and the tier failed over and recovered. On a terminal, a
+    chart of the failover is saved as tiercluster-demo.svg, or as the file given by --picture. The
+    chart requires the `picture` extra.
 
-    With --play you see the cluster live, as in `top`, and cause the faults: b breaks a tier, x
-    kills a node.
+    With --play, you watch the cluster live, as in `top`, and cause the faults yourself: b breaks a
+    tier and x kills a node.
 
     \b
     Example:

@@ -33,14 +33,14 @@ SHORTEST_S, LONGEST_S = 1.0, 60.0  # of a fault: long enough to be noticed, with
     multiple=True,
     default=("eio",),
     show_default=True,
-    help="The fault to inject; may be repeated.",
+    help="Fault to inject; may be repeated.",
 )
 @click.option(
     "--target",
     "targets",
     multiple=True,
     metavar="NODE or NODE/TIER",
-    help="Where to inject it. [default: a node that allows faults, and its cold tier]",
+    help="Where to inject the fault. [default: the cold tier of a node that allows faults]",
 )
 @click.option(
     "--duration",
@@ -56,7 +56,7 @@ SHORTEST_S, LONGEST_S = 1.0, 60.0  # of a fault: long enough to be noticed, with
     default=1,
     show_default=True,
     metavar="N",
-    help="The most nodes that may be touched.",
+    help="Maximum number of nodes to affect.",
 )
 @click.option(
     "--timeout",
@@ -72,9 +72,11 @@ SHORTEST_S, LONGEST_S = 1.0, 60.0  # of a fault: long enough to be noticed, with
     show_default=True,
     type=size(),
     metavar="SIZE",
-    help="The most data to write in order to reach a lower tier.",
+    help="Maximum amount of data to write to reach a lower tier.",
 )
-@click.option("--dry-run", is_flag=True, help="Only print the plan, or why it is refused.")
+@click.option(
+    "--dry-run", is_flag=True, help="Only print the plan, or the reason it would be refused."
+)
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @picture_flag
 @reach_cluster
@@ -93,12 +95,14 @@ def gameday(
     picture: Path | None,
     as_json: bool,
 ) -> None:
-    """Break something on purpose and check that the cluster keeps its promises.
+    """Inject a fault under load and verify that the cluster's guarantees hold.
 
-    Prints the plan, runs traffic in its own namespace, injects the fault, watches failover and
-    recovery, and checks every read. Refused (exit 6) if a node was started without --allow-faults,
-    if the cluster is not healthy, or if the guard would not allow the loss. Faults end by
-    themselves; ctrl-c ends them at once. Exit 1 if a promise was broken.
+    Prints the plan, generates traffic in a separate namespace, injects the fault, follows failover
+    and recovery, and checks every read. Faults expire automatically; Ctrl-C clears them
+    immediately. Exits with 1 if a guarantee was violated.
+
+    Refused (exit code 6) if a target node was started without --allow-faults, if the cluster is
+    unhealthy, or if the safety check would not allow the loss.
 
     \b
     Example:

@@ -31,7 +31,7 @@ picture_flag = click.option(
     type=Location(dir_okay=False, writable=True),
     callback=_checked,
     metavar="FILE",
-    help="Draw what clients saw, and the states of the tiers, as SVG. Needs the extra `picture`.",
+    help="Save an SVG chart of client results and tier states. Requires the `picture` extra.",
 )
 
 
