@@ -1,10 +1,12 @@
 """The exceptions that client calls raise."""
 
 from tiercluster.cluster.errors import (
+    CannotWrite,
     DeadlineExceeded,
     InvalidKey,
     LockLost,
     NoQuorum,
+    NotRemembered,
     ProtocolError,
     Refused,
     SerializationError,
@@ -16,10 +18,12 @@ from tiercluster.cluster.errors import (
 )
 
 __all__ = [
+    "CannotWrite",
     "DeadlineExceeded",
     "InvalidKey",
     "LockLost",
     "NoQuorum",
+    "NotRemembered",
     "ProtocolError",
     "Refused",
     "SerializationError",
