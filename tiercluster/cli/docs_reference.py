@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
+import re
+import textwrap
 from collections.abc import Iterator
 
 import click
@@ -10,35 +13,60 @@ from .main import COMMANDS, cli
 
 WIDTH = 100
 
-_HEAD = """# The command line
+_HEAD = """# Command line
 
-Generated from the commands' `--help` by `python -m tiercluster.cli.docs_reference > docs/cli.md`; a
-test keeps the two in sync.
+<!-- Generated: python -m tiercluster.cli.docs_reference > docs/cli.md -->
 
-Data goes to stdout, messages to stderr. `--json` prints one JSON document, streams print one object
-per line. An error is one line on stderr.
+This page has the same text as `tiercluster COMMAND --help`.
 
-| exit code | meaning |
+## Conventions
+
+Commands write data to stdout, and messages and errors to stderr. With `--json`, a command prints a
+single JSON document, or one object per line if it streams.
+
+A tier is written `NODE/TIER`, such as `n2/cold`. `NODE/*` means all tiers of a node.
+
+`set` stores its value as text, even if it looks like a number. A value of `-` is read from stdin,
+and stored as text if it is text and as bytes otherwise. `get KEY` adds a newline after the value;
+`get KEY -` writes the exact bytes.
+
+### Connection options
+
+Commands that connect to a cluster accept these options. `--cluster` and `--credentials` may also
+come before the name of the command. For `--local`, see [Running without a cluster](local.md).
+
+{connection}
+
+### Exit codes
+
+| Code | Meaning |
 | --- | --- |
-| 0 | done, or found; also when draining an already drained tier |
-| 1 | failed, also if a command finds that it has not had its effect; or `get` found nothing |
-| 2 | wrong usage, or invalid settings |
-| 3 | no member reachable, or no quorum |
-| 4 | key, node or tier not found |
-| 5 | `--wait` timed out; the state is reported |
-| 6 | refused for safety |
+| 0 | Success, including when there was nothing to do, such as draining a drained tier |
+| 1 | The command failed or did not have its intended effect, or `get` found nothing |
+| 2 | Invalid usage or settings |
+| 3 | No node is reachable, or there is no quorum |
+| 4 | The key, node or tier was not found |
+| 5 | `--wait` timed out; the current state is reported |
+| 6 | The command was refused as unsafe |
 
-Only `check` has the codes of Nagios: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
+`check` is the exception. It uses the Nagios codes: 0 OK, 1 WARNING, 2 CRITICAL, 3 UNKNOWN.
 
-Any one reachable member is enough: `--cluster HOST:PORT[,HOST:PORT...]` or `TIERCLUSTER_CLUSTER`,
-before or after the command's name; default `127.0.0.1:7701`. A tier is written `NODE/TIER`, such as
-`n2/cold`, and `NODE/*` means all tiers of a node. `--local DIR` reaches the
-[local node](local.md) of that directory instead, and starts it if need be.
+## Commands
 
-Values given to `set` are stored as text, whatever they look like; `-` reads the value from stdin,
-where text is stored as text and anything else as bytes. `get KEY` ends the value with a newline,
-`get KEY -` writes its bytes exactly.
-"""
+| Command | Purpose |
+| --- | --- |"""
+_CONNECTION = ("cluster", "credentials", "local")
+_EXAMPLE = re.compile(r"^Examples?:\n", re.MULTILINE)
+_CODE = re.compile(
+    r"""`[^`]*`                  # marked already
+    | (?<![\w-])--[a-z][\w-]*    # an option
+    | TIERCLUSTER_[A-Z_*]+
+    | \w+://\S*\w
+    | [\w/.:]*[*<>][\w/*<>=.]*(?<!\.)  # what Markdown would misread: NODE/*, 1<=x<=9
+    """,
+    re.VERBOSE,
+)
+_PAGE = re.compile(r"\bdocs/([\w-]+\.md(?:#[\w-]+)?)")
 
 
 def commands() -> Iterator[tuple[str, click.Command, click.Context]]:
@@ -70,13 +98,48 @@ def _with_inner(
 
 def markdown() -> str:
     """The whole page."""
-    parts = [_HEAD, "## Commands\n"]
-    parts += [f"- `tiercluster {name}`: {lazy.short_help}" for name, lazy in COMMANDS.items()]
-    for name, command, context in commands():
-        level = "##" if " " not in name else "###"
-        help_text = command.get_help(context)
-        parts.append(f"\n{level} tiercluster {name}\n\n```text\n{help_text}\n```")
-    return "\n".join(parts) + "\n"
+    every = list(commands())
+    status = next(context for name, _, context in every if name == "status")
+    connection = [one for one in status.command.params if one.name in _CONNECTION]
+    lines = [_HEAD.format(connection=_option_list(connection, status))]
+    for name, lazy in COMMANDS.items():
+        lines.append(f"| [`{name}`](#tiercluster-{name}) | {_marked(lazy.short_help)} |")
+    return "\n\n".join(["\n".join(lines), *(p for one in every for p in _section(*one))]) + "\n"
+
+
+def _section(name: str, command: click.Command, context: click.Context) -> Iterator[str]:
+    description, example = _EXAMPLE.split(inspect.cleandoc(command.help or ""))
+    yield f"{'###' if ' ' in name else '##'} tiercluster {name}"
+    yield f"`{context.command_path} {' '.join(command.collect_usage_pieces(context))}`"
+    yield from filter(None, map(_paragraph, description.split("\n\n")))
+    connects = {one.name for one in command.params}.issuperset(_CONNECTION)
+    own = [one for one in command.params if not (connects and one.name in _CONNECTION)]
+    options = [_option_list(own, context)]
+    if connects:
+        options.append("- The [connection options](#connection-options).")
+    if any(options):
+        yield "\n".join(filter(None, options))
+    yield f"```sh\n{textwrap.dedent(example).strip()}\n```"
+
+
+def _paragraph(text: str) -> str:
+    """Click does not rewrap a paragraph that begins with a backspace."""
+    if not text.startswith("\b"):
+        return _marked(text.strip())
+    lines = textwrap.dedent(text.removeprefix("\b")).strip("\n")
+    return lines and f"```text\n{lines}\n```"
+
+
+def _option_list(params: list[click.Parameter], context: click.Context) -> str:
+    options = (one for one in params if isinstance(one, click.Option))
+    records = filter(None, (one.get_help_record(context) for one in options))
+    return "\n".join(f"- `{names}`: {_marked(' '.join(text.split()))}" for names, text in records)
+
+
+def _marked(text: str) -> str:
+    """Help text as Markdown."""
+    text = _CODE.sub(lambda found: f"`{found[0].strip('`')}`", text)
+    return _PAGE.sub(r"[\1](\1)", text)
 
 
 if __name__ == "__main__":
