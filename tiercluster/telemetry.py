@@ -1,11 +1,11 @@
-"""Clients that report to OpenTelemetry: use these classes in place of those of `tiercluster`.
+"""Drop-in replacements for the clients that report to OpenTelemetry.
 
-    from tiercluster.telemetry import Client    # pip install 'tiercluster[opentelemetry]'
+They require the ``opentelemetry`` extra, and use the tracer and meter providers that the
+application has configured.
 
-Each request to the cluster is a span, and counts in the histogram ``db.client.operation.duration``.
-Near cache hits are not recorded. Names follow OpenTelemetry's conventions for databases. No span
-contains a key or a value.
-"""
+Each request to the cluster creates a span and is recorded in the ``db.client.operation.duration``
+histogram. Near cache hits are not recorded. Names follow OpenTelemetry's semantic conventions for
+databases. Spans never contain keys or values."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ _duration = metrics.get_meter("tiercluster", __version__).create_histogram(
 
 
 class Client(client.Client):
-    __doc__ = client.Client.__doc__
+    """A `tiercluster.Client` that creates a span for each request. The API is the same."""
 
     def _carry_out(self, step: Step) -> Any:
         if not isinstance(step, Operation):
@@ -49,7 +49,7 @@ class Client(client.Client):
 
 
 class AsyncClient(async_client.AsyncClient):
-    __doc__ = async_client.AsyncClient.__doc__
+    """A `tiercluster.AsyncClient` that creates a span for each request. The API is the same."""
 
     async def _carry_out(self, step: Step) -> Any:
         if not isinstance(step, Operation):

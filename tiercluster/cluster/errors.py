@@ -6,62 +6,79 @@ from pickle import PicklingError
 
 
 class TierclusterError(Exception):
-    """Base of all errors that client calls raise, except the KeyError of ``incr`` and ``open``."""
+    """The base class of all tiercluster exceptions.
+
+    Calls also raise built-in exceptions: ValueError and TypeError for invalid arguments, and
+    KeyError when `Client.incr`, `Client.decr` or `Client.open` finds no value."""
 
 
 class Unavailable(TierclusterError, ConnectionError):
-    """No member could serve the call: unreachable, shedding load, or without a usable tier. A write
-    that was already sent may or may not have been applied."""
+    """No node could serve the call: nodes are unreachable, overloaded, or have no usable tier.
+
+    A write that was already sent may or may not have been applied."""
 
 
 class NotRemembered(Unavailable):
-    """The client has no room to retry something later. For an invalidation it is raised regardless
-    of ``on_error``; for the release of a lock it is counted."""
+    """An invalidation failed, and the client cannot queue it for a retry.
+
+    The queue is full, or the client is closed. This is raised even with ``on_error="miss"``,
+    because the old value could otherwise reappear unnoticed. For the release of a lock it is only
+    counted, in `Stats`."""
 
 
 class DeadlineExceeded(TierclusterError, TimeoutError):
-    """The call's ``timeout`` ran out; a write may or may not have been applied."""
+    """The call's ``timeout``, or the ``wait`` for a lock, ran out.
+
+    A write may or may not have been applied."""
 
 
 class NoQuorum(TierclusterError):
-    """A decision could not be committed: too few voters reach each other."""
+    """Too few voters can reach each other to commit a change to the tier map.
+
+    Writes raise it only if the cluster is configured to refuse them without a quorum."""
 
 
 class Refused(TierclusterError):
-    """The cluster refused an admin command for safety (the guard); the text says why."""
+    """The cluster refused an administrative command as unsafe. The message says why."""
 
 
 class UnknownRef(TierclusterError):
-    """No such node or tier in the map."""
+    """An administrative command named a node or tier that is not in the tier map."""
 
 
 class InvalidKey(TierclusterError, ValueError):
-    """The key is not a str or bytes of 1 to 1024 bytes."""
+    """The key is not a ``str`` or ``bytes`` of 1 to 1,024 bytes.
+
+    This is raised even with ``on_error="miss"``."""
 
 
 class ValueTooLarge(TierclusterError, ValueError):
-    """The value is larger than the disks of the cluster could hold."""
+    """The value is larger than the cluster's disks can hold.
+
+    This is raised even with ``on_error="miss"``."""
 
 
 class SerializationError(TierclusterError, TypeError):
-    """A value that the serializer cannot write, or stored bytes that it cannot read."""
+    """A value cannot be encoded or decoded, or no cache key can be derived for a function call."""
 
 
 class CannotWrite(SerializationError, PicklingError):
-    """The serializer cannot write the given value. Raised regardless of ``on_error``. Code that was
-    written for a cache that pickles, such as Django's, catches it as a PicklingError."""
+    """The serializer cannot store the value, or cannot store it without changing its type.
+
+    This is raised even with ``on_error="miss"``. It is also a ``pickle.PicklingError``, which is
+    what code written for Django's cache expects."""
 
 
 class Unauthorized(TierclusterError):
-    """The member does not accept this client's key, or the command needs an admin key."""
+    """The node rejected the client's credentials, or the command requires admin credentials."""
 
 
 class LockLost(TierclusterError):
-    """A lock expired inside its ``with`` block: another client may have held it meanwhile."""
+    """A lock expired inside its ``with`` block, so another client may have acquired it."""
 
 
 class ProtocolError(TierclusterError):
-    """A peer sent something that this version does not understand."""
+    """A node sent a message that this version of tiercluster does not understand."""
 
 
 # Mistakes of the caller, and what would be lost in silence.

@@ -1,7 +1,4 @@
-"""A cache for aiocache: ``TierclusterCache("127.0.0.1:7701")``, or by this path in its settings.
-
-A TTL of 0 means "never expires", and a missing counter starts at 0.
-"""
+"""A backend for aiocache."""
 
 from __future__ import annotations
 
@@ -23,8 +20,18 @@ _DECIMAL = re.compile(r"0|-?[1-9][0-9]{0,17}")  # strings that incr accepts as i
 
 
 class TierclusterCache(BaseCache):
-    """``options``: those of aiocache and of `AsyncClient`, ``url`` and ``hmac_key``. The
-    ``namespace``, ``timeout`` and ``serializer`` of `AsyncClient` go into ``client``."""
+    """An aiocache backend.
+
+    A TTL of 0 never expires, and a missing counter starts at 0.
+
+    Args:
+        nodes: Node addresses, or a ``tier://`` URL.
+        client: Arguments for `AsyncClient`. Use it for ``namespace``, ``timeout`` and
+            ``serializer``, which have a different meaning in aiocache.
+        serializer: An aiocache serializer. The default is JSON.
+        **options: aiocache's options, any other argument of `AsyncClient`, ``url`` and
+            ``hmac_key``.
+    """
 
     NAME = "tiercluster"
 

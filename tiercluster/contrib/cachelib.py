@@ -1,7 +1,4 @@
-"""A cache for cachelib: ``TierclusterCache("127.0.0.1:7701")``, also for Flask-Session.
-
-A timeout of 0 means "never expires", and a missing counter starts at 0.
-"""
+"""A backend for cachelib, and for libraries built on it such as Flask-Session."""
 
 from __future__ import annotations
 
@@ -21,9 +18,22 @@ from .settings import client_arguments
 
 
 class TierclusterCache(BaseCache):
-    """``default_timeout``: seconds, 0 means no expiry. ``key_prefix`` is prepended to each key;
-    it may be a function. ``check_connection``: RuntimeError now if the cluster does not answer.
-    ``threshold`` has no effect. ``options`` are arguments of `Client`, ``url`` and ``hmac_key``."""
+    """A cachelib backend.
+
+    A timeout of 0 never expires, and a missing counter starts at 0.
+
+    Args:
+        nodes: Node addresses, or a ``tier://`` URL.
+        default_timeout: The default time to live, in seconds or as a timedelta.
+        key_prefix: A prefix for every key, or a function that returns one.
+        ignore_delete_many_errors: As in cachelib.
+        check_connection: Whether to contact the cluster immediately.
+        threshold: Accepted for compatibility, and ignored.
+        **options: Any argument of `Client`, ``url`` and ``hmac_key``.
+
+    Raises:
+        RuntimeError: ``check_connection`` is set, and the cluster does not answer.
+    """
 
     NAMESPACE = "cachelib"
     # Flask-Caching puts the serializer of its settings here.

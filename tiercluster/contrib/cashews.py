@@ -48,11 +48,16 @@ Members = dict[str, list[float]]
 
 
 class TierclusterBackend(Backend):
-    """``address`` is the URL of a client, ``options``: arguments of `AsyncClient`, ``hmac_key``.
+    """A cashews backend. Importing its module registers the ``tier://`` scheme with cashews.
 
-    With ``suppress`` a failing cluster acts as an empty cache, as in the Redis backend; otherwise
-    CacheBackendInteractionError is raised. It is always raised where an invalidation would be
-    lost."""
+    Args:
+        address: A ``tier://`` URL.
+        suppress: Whether a failing cluster behaves like an empty cache, as in cashews' Redis
+            backend. If False, failures raise ``CacheBackendInteractionError``. That error is always
+            raised if an invalidation would otherwise be lost.
+        serializer: As in cashews.
+        **options: Any argument of `AsyncClient`, and ``hmac_key``.
+    """
 
     def __init__(
         self, address: str, suppress: bool = True, serializer: Any = None, **options: Any

@@ -51,11 +51,20 @@ def _nodes(location: str | Iterable[str]) -> str:
 
 
 class TierclusterCache(BaseCache):
-    """``LOCATION`` names one or more nodes, or is the URL of a client. ``OPTIONS`` are arguments of
-    `Client`, ``url`` and ``hmac_key``. Invalid ones raise TypeError or ValueError.
+    """A Django cache backend.
 
-    ``client`` and ``aclient`` are the `Client` and the `AsyncClient` behind it. They take keys as
-    they are in the cluster, which `make_key` makes."""
+    It implements Django's entire cache API, and its asynchronous methods do not use threads.
+    ``set`` and ``get_or_set`` also accept ``tags``. Additional methods are named as in
+    django-redis.
+
+    In ``CACHES``, set ``LOCATION`` to one or more node addresses or a ``tier://`` URL. ``OPTIONS``
+    takes any argument of `Client`, ``url`` and ``hmac_key``; invalid options raise TypeError or
+    ValueError.
+
+    Attributes:
+        client: The underlying `Client`. It takes full keys, as returned by ``make_key``.
+        aclient: The underlying `AsyncClient`.
+    """
 
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(params)
@@ -132,21 +141,23 @@ class TierclusterCache(BaseCache):
         self.client.delete_many(self._keys(keys, version))
 
     def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """Add to a counter that exists, atomically; ValueError if there is none."""
+        """Atomically add to a counter. Raises ValueError if the counter does not exist."""
         try:
             return self.client.incr(self._key(key, version), delta)
         except KeyError:
             raise _missing(key) from None
 
     def incr_version(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """Move a value to another version, keeping its TTL and tags; ValueError if it is absent."""
+        """Move a value to another version, keeping its TTL and tags.
+
+        Raises ValueError if the key does not exist."""
         old = self.version if version is None else version
         if not run(self.client, move, self._key(key, old), self._key(key, old + delta)):
             raise _missing(key)
         return int(old + delta)
 
     def clear(self) -> None:
-        """Delete the whole namespace regardless of prefix and version, as Django requires."""
+        """Delete the whole namespace, regardless of key prefix and version, as Django requires."""
         self.client.clear()
 
     # --- the same, asynchronously ---------------------------------------------------------------
@@ -229,23 +240,24 @@ class TierclusterCache(BaseCache):
     # --- tags, and the extensions of django-redis -------------------------------------------------
 
     def invalidate_tag(self, tag: str) -> None:
-        """Invalidate what `set` and `get_or_set` stored with this tag, in any version."""
+        """Invalidate every value that was stored with this tag, in all versions."""
         self.client.invalidate_tag(tag)
 
     async def ainvalidate_tag(self, tag: str) -> None:
+        """The asynchronous version of `invalidate_tag`."""
         await self.aclient.invalidate_tag(tag)
 
     def ttl(self, key: Any, version: int | None = None) -> float | None:
-        """Return the seconds left: None if the key never expires, 0 if it is absent."""
+        """Return the seconds until a key expires: None if it never does, 0 if it is missing."""
         left = self.client.ttl(self._key(key, version))
         return 0 if left is None else None if left == inf else left
 
     def persist(self, key: Any, version: int | None = None) -> bool:
-        """Remove the key's expiry; return whether it exists."""
+        """Make a key never expire, and return whether it exists."""
         return self.touch(key, None, version)
 
     def expire(self, key: Any, timeout: float, version: int | None = None) -> bool:
-        """Let the key expire in ``timeout`` seconds; return whether it exists."""
+        """Make a key expire in ``timeout`` seconds, and return whether it exists."""
         return self.touch(key, timeout, version)
 
     def lock(
@@ -255,9 +267,14 @@ class TierclusterCache(BaseCache):
         timeout: float = LOCK_S,
         blocking_timeout: float | None = None,
     ) -> Lock:
-        """Return a lock for a ``with`` block. It expires after ``timeout`` seconds.
+        """Return a cluster-wide lock, for use in a ``with`` block.
 
-        ``blocking_timeout``: seconds to wait for it, None: no limit."""
+        Args:
+            key: The name of the lock.
+            version: The key version, as elsewhere in Django's cache API.
+            timeout: Seconds after which the lock expires.
+            blocking_timeout: Seconds to wait for the lock. None waits indefinitely.
+        """
         return self.client.lock(self._key(key, version), timeout, wait=blocking_timeout)
 
     def alock(
@@ -267,7 +284,7 @@ class TierclusterCache(BaseCache):
         timeout: float = LOCK_S,
         blocking_timeout: float | None = None,
     ) -> AsyncLock:
-        """As `lock`, for ``async with``."""
+        """Like `lock`, for use in an ``async with`` block."""
         return self.aclient.lock(self._key(key, version), timeout, wait=blocking_timeout)
 
     def iter_keys(self, pattern: str, version: int | None = None) -> Iterator[str]:
@@ -278,16 +295,18 @@ class TierclusterCache(BaseCache):
                 yield key
 
     async def aiter_keys(self, pattern: str, version: int | None = None) -> AsyncIterator[str]:
+        """Like `iter_keys`, for use with ``async for``."""
         start, glob = self._start(version), KeyGlob(pattern)
         async for name in self.aclient.scan(start + glob.prefix):
             if glob.matches(key := name.removeprefix(start)):
                 yield key
 
     def delete_pattern(self, pattern: str, version: int | None = None) -> int:
-        """Delete the keys that match a glob pattern; return how many there were."""
+        """Delete the keys that match a glob pattern, and return how many were deleted."""
         return run(self.client, KeyGlob(pattern).delete, self._start(version))
 
     async def adelete_pattern(self, pattern: str, version: int | None = None) -> int:
+        """The asynchronous version of `delete_pattern`."""
         return await run_async(self.aclient, KeyGlob(pattern).delete, self._start(version))
 
     def _start(self, version: int | None) -> str:

@@ -21,14 +21,13 @@ _log = logging.getLogger("tiercluster")
 
 
 class TierclusterBackend(BytesBackend):
-    """The arguments are those of `Client`, and
+    """A dogpile.cache backend, registered under the name ``"tiercluster"``.
 
-    - ``url``: the same as one string
-    - ``hmac_key``: a secret that signs all values
-    - ``distributed_lock``: compute a value once per cluster rather than once per process
-    - ``lock_timeout``: seconds after which that lock expires
-
-    Others are ignored, as by dogpile's own backends, and logged.
+    Args:
+        arguments: Any argument of `Client`, ``url`` and ``hmac_key``, and two more. With
+            ``distributed_lock``, a value is computed once per cluster rather than once per process.
+            ``lock_timeout`` is the number of seconds after which that lock expires; the default is
+            30. Unknown arguments are logged and ignored.
     """
 
     def __init__(self, arguments: Mapping[str, Any]) -> None:

@@ -14,8 +14,17 @@ from .settings import client_arguments
 
 
 class TierclusterCache:
-    """``Depends(cache)`` is the client. ``options`` are arguments of `AsyncClient`, ``url``
-    and ``hmac_key``."""
+    """A FastAPI dependency that provides an `AsyncClient`, and a decorator for endpoints.
+
+    ``Depends(cache)`` injects the client.
+
+    Args:
+        nodes: Node addresses, or a ``tier://`` URL.
+        **options: Any argument of `AsyncClient`, ``url`` and ``hmac_key``.
+
+    Attributes:
+        client: The `AsyncClient`, for use outside of requests.
+    """
 
     def __init__(self, nodes: str | None = None, **options: Any) -> None:
         self._blocking = Client(**client_arguments({"nodes": nodes, **options}, "fastapi", "cbor"))
@@ -26,16 +35,19 @@ class TierclusterCache:
 
     @asynccontextmanager
     async def lifespan(self, app: object) -> AsyncIterator[None]:
-        """For ``FastAPI(lifespan=cache.lifespan)``: closes the connections of the event loop at the
-        end. The next call makes new ones."""
+        """Close the event loop's connections at shutdown: ``FastAPI(lifespan=cache.lifespan)``.
+
+        The cache remains usable, and reconnects on its next call."""
         try:
             yield
         finally:
             connection_of(self.client).leave_loop()
 
     def cached(self, *args: Any, **options: Any) -> Callable[[Callable[..., Any]], Any]:
-        """`Client.cached`, for ``async def`` and ``def``: FastAPI still runs the latter in a
-        thread."""
+        """Return a decorator that caches an endpoint's result. See `Client.cached`.
+
+        It accepts both ``async def`` and ``def`` functions; FastAPI still runs the latter in a
+        thread. Place it below the route decorator."""
 
         def decorate(function: Callable[..., Any]) -> Any:
             is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))

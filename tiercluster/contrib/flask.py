@@ -12,7 +12,9 @@ from . import cachelib
 
 
 class TierclusterCache(cachelib.TierclusterCache, BaseCache):
-    """``CACHE_OPTIONS`` are those of the cache for cachelib."""
+    """A Flask-Caching backend. Set ``CACHE_TYPE`` to the import path of this class.
+
+    ``CACHE_OPTIONS`` takes the arguments of `tiercluster.contrib.cachelib.TierclusterCache`."""
 
     NAMESPACE = "flask"
 

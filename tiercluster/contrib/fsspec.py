@@ -58,14 +58,23 @@ def _forwarded(name: str) -> Callable[..., Any]:
 
 
 class TierclusterFileSystem(ChainedFileSystem):
-    """Reads the files of a target through the cluster. All else goes to the target alone.
+    """An fsspec file system that caches the blocks of another file system in the cluster.
 
-    - ``fs``: the target; or ``target_protocol`` and ``target_options``, as in a chained URL
-    - ``nodes``: addresses, a ``tier://`` URL, or a `Client`
-    - ``options``: the arguments of `Client`, ``url`` and ``hmac_key``
+    It is registered as the ``tiercluster`` protocol, as in ``tiercluster::s3://bucket/key``. Only
+    reads are cached; all other operations go straight to the target. If a file changes after it was
+    opened, reading a block that is not cached raises OSError (``ESTALE``).
 
-    Invalid arguments raise ValueError or TypeError. A read raises OSError (ESTALE) if its file has
-    changed since it was opened, unless the cluster has the old blocks."""
+    Args:
+        fs: The target file system.
+        nodes: Node addresses, a ``tier://`` URL, or a `Client`.
+        target_protocol: The target's protocol, if ``fs`` is not given.
+        target_options: The target's options, if ``fs`` is not given.
+        **options: Any argument of `Client`, ``url`` and ``hmac_key``. ``timeout`` defaults to 10 s.
+
+    Raises:
+        ValueError: An argument has an invalid value.
+        TypeError: An argument is unknown or has the wrong type.
+    """
 
     protocol = "tiercluster"
     cachable = False  # fsspec would keep one for each thread, and take a closed client for a new

@@ -33,14 +33,20 @@ CallId = Sequence[str]  # the function, and the hash of its code and arguments
 
 
 class TierclusterMemory(joblib.Memory):
-    """A `joblib.Memory` that all clients of a cluster share.
+    """A ``joblib.Memory`` that is shared by all clients of a cluster.
 
-    - ``nodes``: addresses, a ``tier://`` URL, or a `Client`
-    - ``lock``: as for `Client.get_or_set`; by default one caller computes and the others wait
-    - ``compress``, ``verbose``: as for `joblib.Memory`
-    - ``options``: the arguments of `Client`, ``url`` and ``hmac_key``
+    Args:
+        nodes: Node addresses, a ``tier://`` URL, or a `Client`.
+        lock: Single flight, as for `Client.get_or_set`. By default one caller computes a result
+            while the others wait.
+        compress: As for ``joblib.Memory``.
+        verbose: As for ``joblib.Memory``.
+        **options: Any argument of `Client`, ``url`` and ``hmac_key``. ``timeout`` defaults to 10 s.
 
-    Invalid arguments raise ValueError or TypeError."""
+    Raises:
+        ValueError: An argument has an invalid value.
+        TypeError: An argument is unknown or has the wrong type.
+    """
 
     def __init__(
         self,
@@ -57,7 +63,7 @@ class TierclusterMemory(joblib.Memory):
         self.location = store.location
 
     def cache(self, func: Callable[..., Any] | None = None, *args: Any, **kwargs: Any) -> Any:
-        """As `joblib.Memory.cache`, but ``mmap_mode`` has no effect."""
+        """Like ``joblib.Memory.cache``, except that ``mmap_mode`` has no effect."""
         cached = super().cache(func, *args, **kwargs)
         if isinstance(cached, memory.MemorizedFunc):
             is_async = isinstance(cached, memory.AsyncMemorizedFunc)
@@ -66,7 +72,7 @@ class TierclusterMemory(joblib.Memory):
         return cached
 
     def reduce_size(self, *args: Any, **kwargs: Any) -> None:
-        """Does nothing: the cluster evicts by itself."""
+        """Do nothing: the cluster evicts entries automatically."""
 
     def __deepcopy__(self, memo: object) -> Self:
         """scikit-learn copies it with each clone of a pipeline, and each copy would connect."""

@@ -36,8 +36,16 @@ class TierclusterStorage(
     base.SlidingWindowCounterSupport,
     base.TimestampedSlidingWindow,
 ):
-    """``uri`` is the URL of a client; ``options`` are arguments of `Client`, which override it,
-    ``hmac_key``, and ``key_prefix``, which is appended to the namespace."""
+    """A storage backend for limits, Flask-Limiter and SlowAPI that supports all strategies.
+
+    Importing its module registers the ``tier://`` scheme with limits.
+
+    Args:
+        uri: A ``tier://`` URL.
+        wrap_exceptions: As in limits.
+        **options: Any argument of `Client`, which overrides the URL; ``hmac_key``; and
+            ``key_prefix``, which is appended to the namespace.
+    """
 
     STORAGE_SCHEME = ["tier"]
 
@@ -91,7 +99,7 @@ class AsyncTierclusterStorage(
     aio.SlidingWindowCounterSupport,
     base.TimestampedSlidingWindow,
 ):
-    """As `TierclusterStorage`, for ``limits.aio``."""
+    """Like `TierclusterStorage`, for ``limits.aio``. Its scheme is ``async+tier://``."""
 
     STORAGE_SCHEME = ["async+tier"]
 

@@ -21,9 +21,18 @@ _ABSENT = object()
 
 
 class TierclusterCache(BaseCache):
-    """``cache_name`` is the namespace, unless one is given. ``ttl_offset``: seconds to keep an
-    expired response; with None, or with ``ttl=False``, forever. ``options``: those of
-    requests-cache and of `Client`, ``url`` and ``hmac_key``; ours may also go into ``client``."""
+    """A requests-cache backend.
+
+    Args:
+        cache_name: The namespace, unless ``namespace`` is given.
+        nodes: Node addresses, or a ``tier://`` URL.
+        client: Arguments for `Client`, as an alternative to ``options``.
+        serializer: A requests-cache serializer. The default is pickle.
+        ttl: Whether expired responses are eventually removed.
+        ttl_offset: Seconds to keep a response after it has expired, for revalidation and
+            ``stale_if_error``. None keeps it indefinitely.
+        **options: requests-cache's options, any argument of `Client`, ``url`` and ``hmac_key``.
+    """
 
     def __init__(
         self,

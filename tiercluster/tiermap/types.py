@@ -684,7 +684,19 @@ class TierMap:
 
 @dataclass(frozen=True, slots=True)
 class Event:
-    """One committed change, as `tiercluster events` prints it. ``ref`` is a tier or a node."""
+    """A committed change of the tier map, as printed by ``tiercluster events``.
+
+    Attributes:
+        version: The version of the tier map that the change produced.
+        time: When it was proposed, in seconds since the epoch, by the proposer's clock. For
+            information only; order events by ``version``.
+        ref: The node or tier that changed, such as ``"n2"`` or ``"n2/cold"``.
+        from_state: The state before the change.
+        to_state: The state after the change.
+        by: Who proposed the change.
+        reason: Why it was proposed.
+        evidence: The observations that support the reason.
+    """
 
     version: Count
     time: WallTime  # the proposer's wall clock, seconds; evidence only

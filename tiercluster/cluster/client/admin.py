@@ -48,10 +48,17 @@ MAX_MEMBERS_TRIED = 5  # for one proposal
 
 
 class Admin:
-    """Sends operator calls to the members. Safe to share between threads.
+    """A blocking client for administrative calls, safe to share between threads.
 
-    ``nodes``: ``"h:p,h:p"`` or an iterable; one reachable member is enough. ``timeout``: seconds
-    for one call. Calls raise Unavailable or DeadlineExceeded if no member answers."""
+    Unless noted otherwise, calls raise `Unavailable` or `DeadlineExceeded` if no node answers.
+
+    Args:
+        nodes: Addresses of one or more nodes, as for `Client`.
+        timeout: Seconds allowed for one call.
+        credentials: A credentials directory created by ``tiercluster keygen``. Calls that change
+            the cluster require admin credentials.
+        keys: An alias for ``credentials``.
+    """
 
     _kept: tuple[float, TierMap] = (-math.inf, TierMap())  # the last map fetched, and when
 
@@ -72,6 +79,7 @@ class Admin:
         self._pool = Pool(parse_nodes(nodes), curve)
 
     def close(self) -> None:
+        """Close all connections."""
         self._pool.close()
 
     def __enter__(self) -> Admin:
@@ -81,7 +89,7 @@ class Admin:
         self.close()
 
     def hello(self) -> TierMap:
-        """Ask any member for the newest tier map."""
+        """Fetch the current tier map from any node."""
         return self._fetch_map()[0]
 
     def _fetch_map(self) -> tuple[TierMap, str]:
@@ -93,8 +101,21 @@ class Admin:
         return newest.router.tier_map, newest.answered_by
 
     def propose(self, command: Command) -> Decided:
-        """Propose a command and return the decision. Raises NoQuorum, Refused (by the guard) or
-        UnknownRef. If a member is unavailable the next one is asked: commands are idempotent."""
+        """Propose a change to the tier map, and wait for the decision.
+
+        Commands are idempotent, so if a node is unavailable the next one is tried.
+
+        Args:
+            command: A command from ``tiercluster.tiermap``.
+
+        Returns:
+            The outcome, with its ``code``, its ``reason`` and the ``version`` of the map.
+
+        Raises:
+            NoQuorum: The change could not be committed.
+            Refused: The change is unsafe.
+            UnknownRef: The command names a node or tier that does not exist.
+        """
         asked = Propose(encode_command(command))
         if isinstance(command, RecoverVoters):  # no other member can do it
             return _decided(self._request(command.node, Kind.PROPOSE, asked))
@@ -114,8 +135,14 @@ class Admin:
         raise error or DeadlineExceeded("no member decided in time")
 
     def status_of(self, address: str) -> NodeStatus | None:
-        """The status report of the member at this address. None if it does not answer, or if the
-        map has no such member."""
+        """Fetch a node's status report.
+
+        Args:
+            address: The node's address, as it appears in the tier map.
+
+        Returns:
+            The report, or None if the node does not answer or is not in the map.
+        """
         try:
             at, tier_map = self._kept
             if time.monotonic() > at + MAP_KEPT_S:
@@ -129,8 +156,18 @@ class Admin:
             return None
 
     def usage_of(self, node: str, query: UsageQuery | TopKeysQuery) -> NodeUsage | None:
-        """A member's figures by namespace; None if it does not answer. Unauthorized if anybody but
-        an operator asks for its keys."""
+        """Fetch a node's usage by namespace, or its hottest and largest keys.
+
+        Args:
+            node: The node's ID.
+            query: Which of the two reports to fetch.
+
+        Returns:
+            The report, or None if the node does not answer.
+
+        Raises:
+            Unauthorized: Keys were requested without admin credentials.
+        """
         kind = Kind.USAGE if isinstance(query, UsageQuery) else Kind.TOP_KEYS
         try:
             return decode_usage(self._request(node, kind, query))
@@ -138,32 +175,72 @@ class Admin:
             return None
 
     def events(self, since: int) -> list[Event]:
-        """Changes committed after version ``since`` that a member still retains, oldest first."""
+        """Return recent changes of the tier map, oldest first.
+
+        Args:
+            since: Return the changes after this map version, as far as a node still retains them.
+        """
         return run(fetch_events(since), self._carry_out)
 
     def fault(
         self, node: str, tier: str, kind: str, ms: float, rate: float, for_ms: float = 0.0
     ) -> None:
-        """Inject a fault into a tier's own I/O path, or end it (``kind`` ""). It ends by itself
-        after ``for_ms``, unless that is 0. Refused unless the node runs with ``--allow-faults``."""
+        """Inject a fault into a tier's I/O, or clear it.
+
+        Args:
+            node: The node's ID.
+            tier: ``"hot"``, ``"warm"`` or ``"cold"``.
+            kind: ``"eio"``, ``"enospc"``, ``"slow"``, ``"corrupt"`` or ``"hang"``; ``""`` clears
+                the fault.
+            ms: For ``"slow"`` and ``"hang"``, the delay in milliseconds.
+            rate: The fraction of operations affected, from 0 to 1.
+            for_ms: Milliseconds until the fault clears itself. With 0 it lasts until it is cleared.
+
+        Raises:
+            Refused: The node was not started with ``--allow-faults``.
+            UnknownRef: The node is not in the tier map.
+        """
         self._check_known(node)
         self._request(node, Kind.FAULT, Fault(tier, kind, float(ms), float(rate), float(for_ms)))
 
     def node_fault(self, node: str, kind: str, for_ms: float = 0.0) -> None:
-        """Kill the node's process, freeze it for ``for_ms``, or cut it off from the other members
-        for that time (partition). ``kind`` "" ends a partition. Refused unless the node runs with
-        ``--allow-faults``."""
+        """Kill a node, freeze it, or partition it from the other nodes.
+
+        Args:
+            node: The node's ID.
+            kind: ``"kill"``, ``"freeze"`` or ``"partition"``; ``""`` ends a partition.
+            for_ms: How long a freeze or partition lasts, in milliseconds.
+
+        Raises:
+            Refused: The node was not started with ``--allow-faults``.
+            UnknownRef: The node is not in the tier map.
+        """
         self._check_known(node)
         self._request(node, Kind.NODE_FAULT, NodeFault(kind, float(for_ms)))
 
     def probe(self, node: str, tier: str) -> dict[str, Any]:
-        """Probe a tier now; return the node's report."""
+        """Probe a tier now, and return the node's report.
+
+        Args:
+            node: The node's ID.
+            tier: ``"hot"``, ``"warm"`` or ``"cold"``.
+
+        Raises:
+            UnknownRef: The node is not in the tier map.
+        """
         self._check_known(node)
         return report_of(self._request(node, Kind.PROBE, Probe(tier)))
 
     def watch(self, version: int, timeout: float) -> TierMap:
-        """Wait up to ``timeout`` seconds for a map newer than ``version``. Return the newest known
-        map in any case."""
+        """Wait for the tier map to change.
+
+        Args:
+            version: Wait for a map newer than this version.
+            timeout: The maximum time to wait, in seconds.
+
+        Returns:
+            The newest known map, even if the wait timed out.
+        """
         until = time.monotonic() + timeout
         tier_map = self.hello()
         if tier_map.version > version:

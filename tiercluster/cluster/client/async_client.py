@@ -54,10 +54,11 @@ _log = logging.getLogger("tiercluster")
 
 
 class AsyncClient(Handle[Loops]):
-    """An asyncio client of the cluster cache, safe to share between the tasks of an event loop.
+    """An asyncio client for a cluster, safe to share between tasks.
 
-    It takes the same arguments as `Client`. Calls made in one turn of the loop are sent
-    together."""
+    It takes the same arguments as `Client` and has the same methods, except for `Client.mapping`.
+    Calls made in the same iteration of the event loop are sent together. Close the client with
+    `aclose`, or use it in an ``async with`` block."""
 
     _followers: tuple[asyncio.Task[None], ...] = ()
 
@@ -65,9 +66,9 @@ class AsyncClient(Handle[Loops]):
         return Loops(options.seeds, curve)
 
     async def aclose(self) -> None:
-        """Close all connections; calls that are still waiting raise Unavailable.
+        """Close all connections. Calls that are still waiting raise `Unavailable`.
 
-        Invalidations that are not confirmed yet (see `stats`) get 2 s more."""
+        Unconfirmed invalidations (see `Stats`) are retried for up to 2 more seconds."""
         followers, self._followers = self._followers, ()
         for task in followers:
             task.cancel()
@@ -75,7 +76,7 @@ class AsyncClient(Handle[Loops]):
         await self._run(self._close())
 
     async def close(self) -> None:
-        """Same as `aclose`."""
+        """An alias for `aclose`."""
         await self.aclose()
 
     async def __aenter__(self) -> Self:
@@ -87,7 +88,7 @@ class AsyncClient(Handle[Loops]):
     # --- reads ----------------------------------------------------------------------------------
 
     async def get(self, key: Key, default: Any = None) -> Any:
-        """Return the value, or ``default`` if there is none. A stored None is returned as None."""
+        """Return the value of a key, or ``default`` if the key does not exist. See `Client.get`."""
         if self._near is not None:
             value = self._near.find(self._api.space.prefix, key)
             if value is not ABSENT:
@@ -95,19 +96,22 @@ class AsyncClient(Handle[Loops]):
         return await self._run_or_miss(self._api.get(key, default), default)
 
     async def gets(self, key: Key) -> Item[Any] | None:
-        """Return the value with its version, remaining TTL and location, or None if absent."""
+        """Return the value of a key with its version, remaining TTL and location.
+
+        See `Client.gets`."""
         return await self._run_or_miss(self._api.gets(key), None)
 
     async def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
-        """Return the values that exist, by key as given. Each owning node gets one message."""
+        """Return the values of several keys, with one request per node. See `Client.get_many`."""
         found: dict[Any, Any] = {}
         return await self._run_or_miss(self._api.get_many(keys, found), found)
 
     async def exists(self, key: Key) -> bool:
+        """Return whether a key exists. See `Client.exists`."""
         return await self._run_or_miss(self._api.exists(key), False)
 
     async def ttl(self, key: Key) -> float | None:
-        """Return the seconds until the key expires: inf if it never does, None if it is absent."""
+        """Return the remaining time to live of a key. See `Client.ttl`."""
         return await self._run_or_miss(self._api.ttl(key), None)
 
     # --- writes ---------------------------------------------------------------------------------
@@ -115,34 +119,27 @@ class AsyncClient(Handle[Loops]):
     async def set(
         self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
     ) -> bool:
-        """Store a value; return whether it was stored.
-
-        ``tags``: up to 32 names; `invalidate_tag` on any of them invalidates the value."""
+        """Store a value, replacing any previous value of the key. See `Client.set`."""
         return await self._run_or_miss(self._api.set(key, value, ttl, tags), False)
 
     async def set_many(self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT) -> list[Any]:
-        """Store all values of ``mapping``; return the keys that were not stored."""
+        """Store several values. The call is not atomic. See `Client.set_many`."""
         return await self._run_or_miss(self._api.set_many(mapping, ttl), list(mapping))
 
     async def delete(self, key: Key, *, version: int | None = None) -> bool:
-        """Delete the key; return whether it was there.
-
-        With ``version``, only that version is deleted."""
+        """Delete a key. See `Client.delete`."""
         return await self._run_or_miss(self._api.delete(key, version), False)
 
     async def delete_many(self, keys: Iterable[Key]) -> int:
-        """Delete the keys; return how many of them existed."""
+        """Delete several keys. See `Client.delete_many`."""
         return await self._run_or_miss(self._api.delete_many(keys), 0)
 
     async def invalidate_tag(self, tag: Key) -> int:
-        """Invalidate all values that were stored with this tag; from now on no read returns them.
-
-        It takes the same time for any number of values. Returns 1; 0 only if the cluster failed and
-        ``on_error`` is "miss"."""
+        """Invalidate every value that was stored with a tag. See `Client.invalidate_tag`."""
         return await self._run_or_miss(self._api.tags.invalidate(tag), 0)
 
     async def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
-        """Set a new time to live; return whether the key exists."""
+        """Set a new time to live for a key, without changing its value. See `Client.touch`."""
         return await self._run_or_miss(self._api.touch(key, ttl), False)
 
     async def open(
@@ -154,42 +151,40 @@ class AsyncClient(Handle[Loops]):
         tags: Iterable[Key] = (),
         size: int = 0,
     ) -> AsyncFile:
-        """Open a value of bytes as a binary file, which takes little memory whatever its size.
+        """Open a ``bytes`` value as a binary file, to stream it in a bounded amount of memory.
 
-        `Client.open` describes the arguments."""
+        Use it as ``async with await cache.open(key) as file``. See `Client.open`."""
         opened = await self._run(open_file(self._api, key, mode, ttl, tags, size))
         return AsyncFile(self._run, opened)
 
     # --- atomic operations: they always raise ---------------------------------------------------
 
     async def add(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
-        """Store the value only if the key is absent; return whether it was stored."""
+        """Atomically store a value only if the key does not exist. See `Client.add`."""
         return await self._run(self._api.stored_once(Mode.ADD, key, value, ttl))
 
     async def replace(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
-        """Store the value only if the key exists; return whether it was stored."""
+        """Atomically store a value only if the key already exists. See `Client.replace`."""
         return await self._run(self._api.stored_once(Mode.REPLACE, key, value, ttl))
 
     async def cas(self, key: Key, value: Any, version: int, ttl: TTL | Default = DEFAULT) -> bool:
-        """Store the value only if the key still has this ``version``; return whether it was stored.
+        """Compare and set: store a value only if the key has not changed since `gets`.
 
-        `gets` returns the current version."""
+        See `Client.cas`."""
         return await self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version))
 
     async def incr(
         self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
     ) -> int:
-        """Add ``delta`` to a counter and return its new value.
-
-        An absent counter starts from ``initial`` and lives for ``ttl``; without ``initial`` it
-        raises KeyError. An existing counter keeps its time to live, which `touch` can extend.
-        SerializationError if the stored value is not an integer."""
+        """Atomically add to a 64-bit counter, and return its new value. See `Client.incr`."""
         return await self._run(self._api.incr(key, delta, initial, ttl))
 
     async def decr(
         self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
     ) -> int:
-        """Subtract ``delta`` from a counter and return its new value; otherwise like `incr`."""
+        """Atomically subtract from a 64-bit counter, and return its new value.
+
+        See `Client.decr`."""
         return await self._run(self._api.incr(key, -delta, initial, ttl))
 
     async def get_or_set(
@@ -201,12 +196,10 @@ class AsyncClient(Handle[Loops]):
         lock: bool | float | None = None,
         tags: Iterable[Key] = (),
     ) -> Any:
-        """Return the value; if there is none, store and return ``default``.
+        """Return the value of a key. On a miss, compute the value, store it and return it.
 
-        If ``default`` is callable, its result is used, awaited if necessary. With ``lock``, only
-        one caller in the cluster computes the value while the others wait: see
-        `Client.get_or_set`. A thread renews the lock, even while the event loop is blocked.
-        ``tags``: see `set`."""
+        ``default`` may also be a coroutine function. A background thread renews the lock, even
+        while the event loop is blocked. See `Client.get_or_set`."""
         return await self._run(get_or_set(self._api, key, default, ttl, lock, tags))
 
     # --- the whole namespace --------------------------------------------------------------------
@@ -214,41 +207,30 @@ class AsyncClient(Handle[Loops]):
     async def scan(
         self, prefix: Key = "", *, match: Key | None = None, limit: int | None = None
     ) -> AsyncIterator[str]:
-        """Iterate over the keys with this prefix, in no particular order.
+        """Iterate over the keys of the namespace, in no particular order.
 
-        ``match``: a glob pattern such as ``"user:*:name"``, with the rules of Redis. The keys are
-        fetched page by page. One that exists throughout is listed once, even while nodes fail,
-        leave or join. One that is added or deleted meanwhile may or may not be."""
+        Use it with ``async for``. See `Client.scan`."""
         scan = scans.KeyScan(self._api, prefix, match, limit)
         while not scan.is_done:
             for key in await self._run(scan.page()):
                 yield key
 
     async def delete_prefix(self, prefix: Key) -> int:
-        """Delete all keys with this prefix; return how many there were.
-
-        They are deleted on all nodes first, and counted in the time that is left. If ``timeout``
-        ends the counting, they are gone all the same, and the number is a lower bound."""
+        """Delete all keys that start with a prefix. See `Client.delete_prefix`."""
         return await self._run_or_miss(scans.delete_prefix(self._api, prefix), 0)
 
     async def delete_pattern(self, pattern: Key) -> int:
-        """Delete all keys that match a glob pattern such as ``"user:*:name"``; return how many.
-
-        It scans, within one ``timeout``. `delete_prefix` (and a pattern with one ``*`` at its end)
-        is much faster."""
+        """Delete all keys that match a glob pattern. See `Client.delete_pattern`."""
         return await self._run_or_miss(scans.delete_pattern(self._api, pattern), 0)
 
     async def clear(self) -> int:
-        """Delete all keys of this namespace; return how many there were."""
+        """Delete all keys of this client's namespace. See `Client.clear`."""
         return await self.delete_prefix("")
 
     # --- locks and cached functions -------------------------------------------------------------
 
     def lock(self, name: Key, ttl: TTL = 30, *, wait: float | None = None) -> AsyncLock:
-        """Return a lock on this name, to be used in an ``async with`` block.
-
-        It expires after ``ttl`` seconds. ``wait``: seconds to wait for the lock; 0: try once, None:
-        no limit. If another client still holds it then, ``async with`` raises DeadlineExceeded."""
+        """Return a cluster-wide lock, for use in an ``async with`` block. See `Client.lock`."""
         return AsyncLock(self._run, LockState(self._api, name, ttl), name, wait)
 
     def cached(
@@ -265,9 +247,9 @@ class AsyncClient(Handle[Loops]):
         stale: float = 0.0,
         early: float = 0.0,
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]:
-        """Decorate a coroutine function so that its results are cached.
+        """Return a decorator that caches a coroutine function's results in the cluster.
 
-        `Client.cached` describes the arguments."""
+        See `Client.cached`."""
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 
@@ -277,42 +259,38 @@ class AsyncClient(Handle[Loops]):
         return decorate
 
     def pipeline(self) -> AsyncPipeline:
-        """Return a pipeline: it collects calls and sends them together with ``execute``."""
+        """Return a pipeline, which queues calls and sends them together."""
         return AsyncPipeline(self._run, self._api)
 
     async def rate_limit(self, name: Key, limit: int, per: TTL, *, cost: int = 1) -> Allowance:
-        """Count a call under this name; the result is true if it is within the limit.
-
-        Within any ``per`` seconds about ``limit`` calls are allowed, each of which counts ``cost``;
-        refused calls do not count. With ``on_error="miss"`` a call is allowed if the cluster
-        fails."""
+        """Count a request against a sliding-window rate limit. See `Client.rate_limit`."""
         return await self._run(rate_limit(self._api, name, limit, per, cost))
 
     # --- the cluster ----------------------------------------------------------------------------
 
     async def ping(self) -> float:
-        """Return the seconds that a round trip to a member takes."""
+        """Return the round-trip time to a node, in seconds."""
         start = time.perf_counter()
         await self._run(cluster.fetch_map())
         return time.perf_counter() - start
 
     async def explain(self, key: Key) -> Placement:
-        """Return where the key lives now, and why."""
+        """Return which nodes and tiers are responsible for a key, and why. See `Client.explain`."""
         return await self._run(cluster.explain(self._api, key))
 
     async def tiers(self) -> list[TierStatus]:
-        """Return the status of every tier of every member."""
+        """Return the status of every tier of every node."""
         return await self._run(cluster.tiers(self._api))
 
     async def stats(self) -> Stats:
-        """Return the counters of this client and of those made from it by `namespaced`."""
+        """Return the counters of this client, including those of its `namespaced` clients."""
         return self._stats()
 
     async def on_event(self, callback: Callable[[Event], object]) -> None:
-        """Call ``callback`` for each new change of the tier map, until this client is closed.
+        """Subscribe to changes of the tier map, such as failovers, until the client is closed.
 
-        Changes arrive in the order in which they were committed. ``callback`` is a function or a
-        coroutine function."""
+        ``callback`` may be a function or a coroutine function. It runs in a task of the event loop.
+        See `Client.on_event`."""
         since = (await self._run(cluster.fetch_map())).version
         task = asyncio.create_task(self._follow(callback, since))
         self._followers = (*self._followers, task)
@@ -391,7 +369,7 @@ class AsyncRunScript(Protocol):
 
 
 class AsyncLock:
-    """A lock that one client in the cluster holds at a time; see `Lock`."""
+    """A cluster-wide lock for ``async with``, returned by `AsyncClient.lock`. See `Lock`."""
 
     def __init__(
         self, run: AsyncRunScript, state: LockState, name: Key, wait: float | None
@@ -403,29 +381,23 @@ class AsyncLock:
 
     @property
     def fence(self) -> int:
-        """The fencing number of the last acquisition or extension; 0 if the lock is not held."""
+        """The fencing token of the last acquisition or extension, or 0 if the lock is not held."""
         return self._state.version
 
     async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Acquire the lock; return whether that succeeded. The arguments are those of
-        `threading.Lock`.
-
-        ``blocking``: False tries once; ``timeout``: seconds to wait; -1: the ``wait`` with which
-        the lock was created."""
+        """Acquire the lock. See `Lock.acquire`."""
         return await self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
 
     async def release(self) -> bool:
-        """Release the lock; return False if it had already expired, or was lost.
-
-        If this raises or is cancelled, the client goes on trying; it may also be called again."""
+        """Release the lock. See `Lock.release`."""
         return await self._run(self._state.release())
 
     async def extend(self, ttl: TTL = None) -> bool:
-        """Hold the lock for ``ttl`` seconds from now (None: the original TTL); False if lost."""
+        """Restart the lock's time to live. See `Lock.extend`."""
         return await self._run(self._state.extend(ttl))
 
     async def locked(self) -> bool:
-        """Return whether any client holds the lock now, or may hold it after a node's crash."""
+        """Return whether any client holds the lock, or may still hold it after a node crash."""
         return await self._run(self._state.locked())
 
     async def __aenter__(self) -> Self:
@@ -442,20 +414,16 @@ class AsyncLock:
 
 
 class AsyncPipeline(PipelineCalls):
-    """Collects calls and sends them together, in as few messages per owner as possible.
+    """A batch of calls, returned by `AsyncClient.pipeline`. See `Pipeline`.
 
-    Only calls on the same key are sure to take effect in order. `execute` sends them; leaving a
-    ``with`` block discards unsent calls. Do not share a pipeline between tasks."""
+    Only `execute` is a coroutine. Do not share a pipeline between tasks."""
 
     def __init__(self, run: AsyncRunScript, api: Api) -> None:
         super().__init__(api)
         self._run = run
 
     async def execute(self, raise_on_error: bool = True) -> list[Any]:
-        """Send the calls and return their results, in order.
-
-        If some calls fail, the rest still run and the first error is then raised. With
-        ``raise_on_error=False`` errors are returned as results. ``timeout`` applies per message."""
+        """Send the queued calls, and empty the pipeline. See `Pipeline.execute`."""
         return await self._run(self._execution(raise_on_error))
 
     async def __aenter__(self) -> Self:

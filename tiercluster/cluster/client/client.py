@@ -41,22 +41,37 @@ P = ParamSpec("P")
 
 
 class Client(Handle[Pool]):
-    """A blocking client of the cluster cache, safe to share between threads and across forks.
+    """A blocking client for a cluster, safe to share between threads and across forks.
 
-    It connects on the first call and finds the right node by itself, also after a failure.
+    The client connects on its first call. It routes each request to the node that owns the key, and
+    retries on another node after a failure. Create one client per program, and close it with
+    `close` or by using it as a context manager.
 
-    - ``nodes``: ``"host:port,host:port"`` or an iterable; one reachable member is enough
-    - ``namespace``: separates these keys from those of other namespaces
-    - ``default_ttl``: seconds or a timedelta, for writes without a ``ttl``; None: they never expire
-    - ``serializer``: "cbor", "json", "pickle", "bytes", or an object with ``dumps`` and ``loads``
-    - ``timeout``: seconds for one call, including all retries
-    - ``on_error``: "raise", or "miss": when the cluster fails, reads return their default and
-      writes False; a delete or overwrite that failed is retried as a delete until it is confirmed
-    - ``near_cache``: how many values to keep in this process; nodes report when they change
-    - ``credentials``: a directory created by ``tiercluster keygen``; ``keys`` is an alias
+    A cache key is a ``str`` or ``bytes`` of 1 to 1,024 bytes; any other key raises `InvalidKey`.
+    Any call that reaches the cluster can raise `Unavailable`, `DeadlineExceeded` or another
+    `TierclusterError`, unless ``on_error`` turns the failure into a miss.
 
-    Invalid arguments raise ValueError or TypeError. Calls raise `TierclusterError`, ``incr`` and
-    ``open`` also KeyError."""
+    Args:
+        nodes: Addresses of one or more nodes, as ``"host:port,host:port"`` or an iterable. One
+            reachable node is enough; the client discovers the others.
+        namespace: Keeps this client's keys separate from those of other namespaces.
+        default_ttl: Time to live for writes that specify none, in seconds or as a timedelta. None
+            never expires.
+        serializer: ``"cbor"``, ``"json"``, ``"pickle"``, ``"bytes"``, or a custom `Serializer`.
+        timeout: Seconds allowed for one call, including all retries. For a value above 8 MiB, the
+            seconds allowed without progress.
+        on_error: What to do when the cluster fails. ``"raise"`` raises the error. With ``"miss"``,
+            reads return their default and writes return False; a failed delete or overwrite is
+            retried in the background, as a delete, until it is confirmed.
+        near_cache: The number of values to keep in this process; 0 turns the near cache off. Nodes
+            notify the client when these values change.
+        credentials: A credentials directory created by ``tiercluster keygen``.
+        keys: An alias for ``credentials``.
+
+    Raises:
+        ValueError: An argument has an invalid value.
+        TypeError: An argument has the wrong type.
+    """
 
     _watcher: EventWatcher | None = None
 
@@ -64,10 +79,10 @@ class Client(Handle[Pool]):
         return Pool(options.seeds, curve)
 
     def close(self) -> None:
-        """Close all connections; later calls raise.
+        """Close all connections. Later calls raise `Unavailable`.
 
-        Calls that are still running in other threads finish first. Invalidations that are not
-        confirmed yet (see `stats`) get 2 s more."""
+        Calls that are still running in other threads finish first. Unconfirmed invalidations (see
+        `Stats`) are retried for up to 2 more seconds."""
         if self._watcher is not None:
             self._watcher.stop()
         self._run(self._close())
@@ -86,7 +101,15 @@ class Client(Handle[Pool]):
     # --- reads ----------------------------------------------------------------------------------
 
     def get(self, key: Key, default: Any = None) -> Any:
-        """Return the value, or ``default`` if there is none. A stored None is returned as None."""
+        """Return the value of a key, or ``default`` if the key does not exist.
+
+        Args:
+            key: The cache key.
+            default: What to return on a miss. A stored None is a hit, and is returned as None.
+
+        Raises:
+            SerializationError: This client cannot decode the stored value.
+        """
         api, near = self._api, self._near
         if near is not None and (value := near.find(api.space.prefix, key)) is not ABSENT:
             return value
@@ -103,19 +126,48 @@ class Client(Handle[Pool]):
             return default
 
     def gets(self, key: Key) -> Item[Any] | None:
-        """Return the value with its version, remaining TTL and location, or None if absent."""
+        """Return the value of a key with its version, remaining TTL and location.
+
+        This call always asks the cluster, even if the client has a near cache.
+
+        Args:
+            key: The cache key.
+
+        Returns:
+            The item, or None on a miss. Pass its version to `cas` or `delete`.
+        """
         return self._run_or_miss(self._api.gets(key), None)
 
     def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
-        """Return the values that exist, by key as given. Each owning node gets one message."""
+        """Return the values of several keys, with one request per node.
+
+        Args:
+            keys: The cache keys.
+
+        Returns:
+            A dict of the keys that exist and their values. If part of the cluster fails and
+            ``on_error`` is ``"miss"``, it holds the values that could be read.
+        """
         found: dict[Any, Any] = {}
         return self._run_or_miss(self._api.get_many(keys, found), found)
 
     def exists(self, key: Key) -> bool:
+        """Return whether a key exists.
+
+        Args:
+            key: The cache key.
+        """
         return self._run_or_miss(self._api.exists(key), False)
 
     def ttl(self, key: Key) -> float | None:
-        """Return the seconds until the key expires: inf if it never does, None if it is absent."""
+        """Return the remaining time to live of a key.
+
+        Args:
+            key: The cache key.
+
+        Returns:
+            The seconds left, ``math.inf`` if the key never expires, or None if it does not exist.
+        """
         return self._run_or_miss(self._api.ttl(key), None)
 
     # --- writes ---------------------------------------------------------------------------------
@@ -123,34 +175,94 @@ class Client(Handle[Pool]):
     def set(
         self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
     ) -> bool:
-        """Store a value; return whether it was stored.
+        """Store a value, replacing any previous value of the key.
 
-        ``tags``: up to 32 names; `invalidate_tag` on any of them invalidates the value."""
+        Args:
+            key: The cache key.
+            value: The value to store. Values above 8 MiB are split into chunks automatically.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``. With 0, the value expires immediately.
+            tags: Up to 32 tags. `invalidate_tag` on any of them invalidates the value.
+
+        Returns:
+            True if the value was stored. False if no tier could take it, or if the cluster failed
+            and ``on_error`` is ``"miss"``.
+
+        Raises:
+            CannotWrite: The serializer cannot store the value.
+            ValueTooLarge: The value is larger than the cluster's disks can hold.
+        """
         return self._run_or_miss(self._api.set(key, value, ttl, tags), False)
 
     def set_many(self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT) -> list[Any]:
-        """Store all values of ``mapping``; return the keys that were not stored."""
+        """Store several values. The call is not atomic.
+
+        Args:
+            mapping: The cache keys and their values.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+
+        Returns:
+            The keys that were **not** stored, so an empty list means success. If the cluster failed
+            and ``on_error`` is ``"miss"``, all keys are returned.
+
+        Raises:
+            CannotWrite: The serializer cannot store one of the values.
+            ValueTooLarge: A value is larger than the cluster's disks can hold.
+        """
         return self._run_or_miss(self._api.set_many(mapping, ttl), list(mapping))
 
     def delete(self, key: Key, *, version: int | None = None) -> bool:
-        """Delete the key; return whether it was there.
+        """Delete a key.
 
-        With ``version``, only that version is deleted."""
+        Args:
+            key: The cache key.
+            version: Delete the key only if it still has this version, as returned by `gets`.
+
+        Returns:
+            True if a value was deleted. False if there was none, or if the cluster failed and
+            ``on_error`` is ``"miss"``; the client then retries the delete in the background.
+        """
         return self._run_or_miss(self._api.delete(key, version), False)
 
     def delete_many(self, keys: Iterable[Key]) -> int:
-        """Delete the keys; return how many of them existed."""
+        """Delete several keys.
+
+        Args:
+            keys: The cache keys.
+
+        Returns:
+            The number of keys that existed, or 0 if the cluster failed and ``on_error`` is
+            ``"miss"``.
+        """
         return self._run_or_miss(self._api.delete_many(keys), 0)
 
     def invalidate_tag(self, tag: Key) -> int:
-        """Invalidate all values that were stored with this tag; from now on no read returns them.
+        """Invalidate every value that was stored with a tag.
 
-        It takes the same time for any number of values. Returns 1; 0 only if the cluster failed and
-        ``on_error`` is "miss"."""
+        Once this call has succeeded, no read returns any of those values. It takes the same time
+        however many there are.
+
+        Args:
+            tag: A tag, as passed to `set`.
+
+        Returns:
+            1 on success, or 0 if the cluster failed and ``on_error`` is ``"miss"``. This is not the
+            number of values.
+        """
         return self._run_or_miss(self._api.tags.invalidate(tag), 0)
 
     def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
-        """Set a new time to live; return whether the key exists."""
+        """Set a new time to live for a key, without changing its value.
+
+        Args:
+            key: The cache key.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+
+        Returns:
+            True if the key exists.
+        """
         return self._run_or_miss(self._api.touch(key, ttl), False)
 
     def open(
@@ -162,47 +274,119 @@ class Client(Handle[Pool]):
         tags: Iterable[Key] = (),
         size: int = 0,
     ) -> io.BufferedIOBase:
-        """Open a value of bytes as a binary file, which takes little memory whatever its size.
+        """Open a ``bytes`` value as a binary file, to stream it in a bounded amount of memory.
 
-        With "rb" it is the value that the key has now, and can seek. KeyError if there is none,
-        SerializationError if it is not bytes. A read raises Unavailable if the value has gone.
+        A file opened with ``"rb"`` is seekable, and reads the value that the key had when it was
+        opened. Reads raise `Unavailable` if that value is no longer available.
 
-        With "wb" the value is stored when the file is closed without an error, with ``ttl`` and
-        ``tags`` as for `set`; until then the key keeps its old one. Failures raise whatever
-        ``on_error`` is. ``size``: the bytes to come, if known, so that ValueTooLarge is raised
-        before any are sent."""
+        A file opened with ``"wb"`` stores its contents when it is closed without an error. Until
+        then the key keeps its old value. Use it in a ``with`` block. Failures of a write are raised
+        even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            mode: ``"rb"`` to read, or ``"wb"`` to write.
+            ttl: When writing, the time to live, as for `set`.
+            tags: When writing, the tags, as for `set`.
+            size: When writing, the expected size in bytes, if known. A value that is too large is
+                then rejected before any data is sent.
+
+        Raises:
+            KeyError: The key to read does not exist.
+            SerializationError: The value to read is not ``bytes``.
+            ValueTooLarge: ``size`` is more than the cluster's disks can hold.
+        """
         return as_file(self._run, self._run(open_file(self._api, key, mode, ttl, tags, size)))
 
     # --- atomic operations: they always raise ---------------------------------------------------
 
     def add(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
-        """Store the value only if the key is absent; return whether it was stored."""
+        """Atomically store a value only if the key does not exist.
+
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+
+        Returns:
+            True if the value was stored, False if the key already exists.
+        """
         return self._run(self._api.stored_once(Mode.ADD, key, value, ttl))
 
     def replace(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
-        """Store the value only if the key exists; return whether it was stored."""
+        """Atomically store a value only if the key already exists.
+
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+
+        Returns:
+            True if the value was stored, False if the key does not exist.
+        """
         return self._run(self._api.stored_once(Mode.REPLACE, key, value, ttl))
 
     def cas(self, key: Key, value: Any, version: int, ttl: TTL | Default = DEFAULT) -> bool:
-        """Store the value only if the key still has this ``version``; return whether it was stored.
+        """Compare and set: store a value only if the key has not changed since `gets`.
 
-        `gets` returns the current version."""
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            version: The version that `gets` returned.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+
+        Returns:
+            True if the value was stored, False if the key has another version or does not exist.
+        """
         return self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version))
 
     def incr(
         self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
     ) -> int:
-        """Add ``delta`` to a counter and return its new value.
+        """Atomically add to a 64-bit counter, and return its new value.
 
-        An absent counter starts from ``initial`` and lives for ``ttl``; without ``initial`` it
-        raises KeyError. An existing counter keeps its time to live, which `touch` can extend.
-        SerializationError if the stored value is not an integer."""
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            delta: The amount to add.
+            initial: The value that a missing counter starts from, before ``delta`` is applied.
+            ttl: The time to live of a new counter, as for `set`. An existing counter keeps its own;
+                use `touch` to change it.
+
+        Raises:
+            KeyError: The counter does not exist and ``initial`` is None.
+            SerializationError: The stored value is not an integer, or would overflow.
+        """
         return self._run(self._api.incr(key, delta, initial, ttl))
 
     def decr(
         self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
     ) -> int:
-        """Subtract ``delta`` from a counter and return its new value; otherwise like `incr`."""
+        """Atomically subtract from a 64-bit counter, and return its new value.
+
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            delta: The amount to subtract.
+            initial: The value that a missing counter starts from, before ``delta`` is applied.
+            ttl: The time to live of a new counter, as for `set`. An existing counter keeps its own;
+                use `touch` to change it.
+
+        Raises:
+            KeyError: The counter does not exist and ``initial`` is None.
+            SerializationError: The stored value is not an integer, or would overflow.
+        """
         return self._run(self._api.incr(key, -delta, initial, ttl))
 
     def get_or_set(
@@ -214,16 +398,21 @@ class Client(Handle[Pool]):
         lock: bool | float | None = None,
         tags: Iterable[Key] = (),
     ) -> Any:
-        """Return the value; if there is none, store and return ``default``.
+        """Return the value of a key. On a miss, compute the value, store it and return it.
 
-        If ``default`` is callable, its result is used. With ``lock``, only one caller in the
-        cluster computes the value, and the others wait for as long as the cluster answers.
-
-        - ``lock=True``: the lock is renewed while the function runs, for up to a day. Another
-          caller takes over 10 s after the last renewal, as when the process has died
-        - ``lock=SECONDS``: another caller takes over after that time, whatever the first one does.
-          With ``on_error="miss"`` nobody waits longer than that plus ``timeout``
-        - ``tags``: see `set`"""
+        Args:
+            key: The cache key.
+            default: The value to store on a miss, or a function without arguments that computes it.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+            lock: Turns on single flight: one caller in the cluster computes the value, and the
+                others wait for as long as the cluster is reachable. With True, the lock is renewed
+                while the function runs, for up to a day; if the process dies, another caller takes
+                over 10 s after the last renewal. With a number of seconds, the lock is not renewed,
+                and another caller takes over after that time. With a number and
+                ``on_error="miss"``, no caller waits longer than that time plus ``timeout``.
+            tags: Tags for the stored value, as for `set`.
+        """
         return self._run(get_or_set(self._api, key, default, ttl, lock, tags))
 
     # --- the whole namespace --------------------------------------------------------------------
@@ -231,40 +420,73 @@ class Client(Handle[Pool]):
     def scan(
         self, prefix: Key = "", *, match: Key | None = None, limit: int | None = None
     ) -> Iterator[str]:
-        """Iterate over the keys with this prefix, in no particular order.
+        """Iterate over the keys of the namespace, in no particular order.
 
-        ``match``: a glob pattern such as ``"user:*:name"``, with the rules of Redis. The keys are
-        fetched page by page. One that exists throughout is listed once, even while nodes fail,
-        leave or join. One that is added or deleted meanwhile may or may not be."""
+        Keys are fetched a page at a time. A key that exists for the whole scan is yielded exactly
+        once, even while nodes fail, leave or join. A key that is added or deleted during the scan
+        may or may not be yielded. Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            prefix: Yield only keys that start with this prefix.
+            match: Yield only keys that match this Redis-style glob pattern, such as
+                ``"user:*:name"``.
+            limit: The maximum number of keys to yield.
+        """
         scan = scans.KeyScan(self._api, prefix, match, limit)
         while not scan.is_done:
             yield from self._run(scan.page())
 
     def delete_prefix(self, prefix: Key) -> int:
-        """Delete all keys with this prefix; return how many there were.
+        """Delete all keys that start with a prefix.
 
-        They are deleted on all nodes first, and counted in the time that is left. If ``timeout``
-        ends the counting, they are gone all the same, and the number is a lower bound."""
+        The keys are deleted on all nodes first, and counted afterwards.
+
+        Args:
+            prefix: The start of the keys to delete.
+
+        Returns:
+            The number of keys deleted. If ``timeout`` cuts the counting short, the keys are still
+            gone and the number is a lower bound.
+        """
         return self._run_or_miss(scans.delete_prefix(self._api, prefix), 0)
 
     def delete_pattern(self, pattern: Key) -> int:
-        """Delete all keys that match a glob pattern such as ``"user:*:name"``; return how many.
+        """Delete all keys that match a glob pattern.
 
-        It scans, within one ``timeout``. `delete_prefix` (and a pattern with one ``*`` at its end)
-        is much faster."""
+        This scans the keys, and must finish within ``timeout``. `delete_prefix` is much faster, as
+        is a pattern whose only wildcard is a trailing ``*``.
+
+        Args:
+            pattern: A Redis-style glob pattern, such as ``"user:*:name"``.
+
+        Returns:
+            The number of keys deleted.
+        """
         return self._run_or_miss(scans.delete_pattern(self._api, pattern), 0)
 
     def clear(self) -> int:
-        """Delete all keys of this namespace; return how many there were."""
+        """Delete all keys of this client's namespace.
+
+        Returns:
+            The number of keys deleted, as for `delete_prefix`.
+        """
         return self.delete_prefix("")
 
     # --- locks and cached functions -------------------------------------------------------------
 
     def lock(self, name: Key, ttl: TTL = 30, *, wait: float | None = None) -> Lock:
-        """Return a lock on this name, to be used in a ``with`` block.
+        """Return a cluster-wide lock, for use in a ``with`` block.
 
-        It expires after ``ttl`` seconds. ``wait``: seconds to wait for the lock; 0: try once, None:
-        no limit. If another client still holds it then, ``with`` raises DeadlineExceeded."""
+        Args:
+            name: The name of the lock. Lock names do not collide with cache keys.
+            ttl: How long the lock is held unless it is released or extended, in seconds or as a
+                timedelta.
+            wait: Seconds to wait for the lock. 0 tries once, and None waits indefinitely. If the
+                wait runs out, entering the block raises `DeadlineExceeded`.
+
+        Raises:
+            ValueError: ``ttl`` is None, infinite, or less than 0.01 s.
+        """
         return Lock(self._run, LockState(self._api, name, ttl), name, wait)
 
     def cached(
@@ -281,22 +503,32 @@ class Client(Handle[Pool]):
         stale: float = 0.0,
         early: float = 0.0,
     ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
-        """Decorate a function so that its results are cached. TypeError for a coroutine function
-        or a generator.
+        """Return a decorator that caches a function's results in the cluster.
 
-        - ``key``: a function that makes the key from the arguments, or a template such as
-          ``"user:{id}"`` or ``"cart:{self.id}"``; None: made from the function's code, what it
-          closes over and the arguments; SerializationError if these cannot be told exactly
-        - ``version``: part of each key; change it when something else changes the results
-        - ``cache_none``: whether to cache the result None
-        - ``unless``: a function of the result; if it returns true, the result is not cached
-        - ``tags``: templates such as ``"user:{id}"``; `invalidate_tag` takes them filled in
-        - ``lock``: as for `get_or_set`
-        - ``jitter``: shorten the TTL by a random fraction of at most this much (0 to 1)
-        - ``stale``: seconds after the TTL in which one caller recomputes the result, while the
-          others get the old one
-        - ``early``: 1 recomputes it shortly before expiry, at a random time that depends on how
-          long it takes (XFetch); 0: never"""
+        Args:
+            ttl: Time to live of each result, as for `set`.
+            key: A template such as ``"user:{id}"`` or ``"cart:{self.id}"``, or a function that
+                builds the cache key from the arguments. By default the key is derived from the
+                function's code, its closure and its arguments.
+            version: Part of every key. Change it when something outside the function changes its
+                results.
+            cache_none: Whether to cache a result of None.
+            unless: A function of the result. If it returns true, the result is not cached.
+            tags: Tag templates, such as ``"user:{id}"``. Pass the formatted tag to
+                `invalidate_tag`.
+            lock: Turns on single flight, as for `get_or_set`.
+            jitter: Shorten each TTL by a random fraction of up to this much (0 to 1), so that
+                results do not all expire at once.
+            stale: Seconds after the TTL during which the old result is still served while one
+                caller recomputes it.
+            early: Recompute a result shortly before it expires, at a random time that depends on
+                how long it took to compute (XFetch). 0 turns this off, 1 is the usual value, and
+                higher values recompute earlier.
+
+        Raises:
+            TypeError: The decorated function is a generator or a coroutine function. For coroutine
+                functions, use `AsyncClient.cached`.
+        """
 
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
@@ -307,48 +539,70 @@ class Client(Handle[Pool]):
         return decorate
 
     def mapping(self, ttl: TTL | Default = None) -> MutableMapping[str, Any]:
-        """Return the namespace as a mapping; its writes expire after ``ttl`` (None: never)."""
+        """Return a dict-like view of the namespace.
+
+        ``len()`` and iteration scan all keys of the namespace.
+
+        Args:
+            ttl: Time to live of the values written through the view, as for `set`, except that by
+                default they never expire.
+        """
         return CacheMapping(self._run, self._api, self.scan, ttl)
 
     def pipeline(self) -> Pipeline:
-        """Return a pipeline: it collects calls and sends them together with ``execute``."""
+        """Return a pipeline, which queues calls and sends them together."""
         return Pipeline(self._run, self._api)
 
     def rate_limit(self, name: Key, limit: int, per: TTL, *, cost: int = 1) -> Allowance:
-        """Count a call under this name; the result is true if it is within the limit.
+        """Count a request against a sliding-window rate limit.
 
-        Within any ``per`` seconds about ``limit`` calls are allowed, each of which counts ``cost``;
-        refused calls do not count. With ``on_error="miss"`` a call is allowed if the cluster
-        fails."""
+        Rejected requests are not counted. If the cluster fails and ``on_error`` is ``"miss"``, the
+        request is allowed.
+
+        Args:
+            name: What is being limited, such as ``"login:ada"``.
+            limit: The approximate number of requests to allow in any window.
+            per: The length of the window, in seconds or as a timedelta.
+            cost: How many requests this one counts as.
+
+        Returns:
+            A result that is true if the request is allowed.
+        """
         return self._run(rate_limit(self._api, name, limit, per, cost))
 
     # --- the cluster ----------------------------------------------------------------------------
 
     def ping(self) -> float:
-        """Return the seconds that a round trip to a member takes."""
+        """Return the round-trip time to a node, in seconds."""
         start = time.perf_counter()
         self._run(cluster.fetch_map())
         return time.perf_counter() - start
 
     def explain(self, key: Key) -> Placement:
-        """Return where the key lives now, and why."""
+        """Return which nodes and tiers are responsible for a key, and why.
+
+        Args:
+            key: The cache key. It does not have to exist.
+        """
         return self._run(cluster.explain(self._api, key))
 
     def tiers(self) -> list[TierStatus]:
-        """Return the status of every tier of every member."""
+        """Return the status of every tier of every node."""
         return self._run(cluster.tiers(self._api))
 
     def on_event(self, callback: Callable[[Event], object]) -> None:
-        """Call ``callback`` for each new change of the tier map, until this client is closed.
+        """Subscribe to changes of the tier map, such as failovers, until the client is closed.
 
-        Changes arrive in the order in which they were committed, in a separate thread."""
+        Args:
+            callback: Called with each new `Event`, in commit order, from a background thread.
+        """
         if self._watcher is None:
             since = self._run(cluster.fetch_map()).version
             self._watcher = EventWatcher(self._connection, since, self._options.timeout)
         self._watcher.add(callback)
 
     def stats(self) -> Stats:
-        """Return the counters of this client and of those made from it by `namespaced`."""
+        """Return the counters of this client, including those of its `namespaced` clients."""
         return self._stats()
 
     # --- running scripts ------------------------------------------------------------------------
@@ -390,12 +644,13 @@ class RunScript(Protocol):
 
 
 class Lock:
-    """A lock that one client in the cluster holds at a time. Create one for each thread.
+    """A cluster-wide lock, returned by `Client.lock`. Create one per thread.
 
-    It expires ``ttl`` seconds after it was acquired or last extended, even if its holder is still
-    working. If that happens inside a ``with`` block, the end of the block raises LockLost.
-    ``fence`` grows with each acquisition and extension: a resource that checks it can reject an
-    earlier holder."""
+    The lock expires ``ttl`` seconds after it was acquired or last extended, even if its holder is
+    still working. If it expires inside a ``with`` block, leaving the block raises `LockLost`.
+
+    `fence` increases with every acquisition and extension, so a resource that checks it can reject
+    writes from an earlier holder. Cluster failures are raised even with ``on_error="miss"``."""
 
     def __init__(self, run: RunScript, state: LockState, name: Key, wait: float | None) -> None:
         self._run, self._state, self._name, self._wait = run, state, name, wait
@@ -405,29 +660,46 @@ class Lock:
 
     @property
     def fence(self) -> int:
-        """The fencing number of the last acquisition or extension; 0 if the lock is not held."""
+        """The fencing token of the last acquisition or extension, or 0 if the lock is not held."""
         return self._state.version
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        """Acquire the lock; return whether that succeeded. The arguments are those of
-        `threading.Lock`.
+        """Acquire the lock. The arguments are those of ``threading.Lock.acquire``.
 
-        ``blocking``: False tries once; ``timeout``: seconds to wait; -1: the ``wait`` with which
-        the lock was created."""
+        Args:
+            blocking: Whether to wait for the lock. False tries once.
+            timeout: Seconds to wait. -1 uses the ``wait`` that the lock was created with.
+
+        Returns:
+            True if the lock was acquired.
+        """
         return self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
 
     def release(self) -> bool:
-        """Release the lock; return False if it had already expired, or was lost.
+        """Release the lock.
 
-        If this raises or is cancelled, the client goes on trying; it may also be called again."""
+        If this call raises or is cancelled, the client keeps trying in the background. It is also
+        safe to call it again.
+
+        Returns:
+            False if the lock was not held, had already expired, or was lost.
+        """
         return self._run(self._state.release())
 
     def extend(self, ttl: TTL = None) -> bool:
-        """Hold the lock for ``ttl`` seconds from now (None: the original TTL); False if lost."""
+        """Restart the lock's time to live.
+
+        Args:
+            ttl: How long to hold the lock from now, in seconds or as a timedelta. None uses the
+                original TTL.
+
+        Returns:
+            False if the lock is no longer held.
+        """
         return self._run(self._state.extend(ttl))
 
     def locked(self) -> bool:
-        """Return whether any client holds the lock now, or may hold it after a node's crash."""
+        """Return whether any client holds the lock, or may still hold it after a node crash."""
         return self._run(self._state.locked())
 
     def __enter__(self) -> Self:
@@ -444,20 +716,31 @@ class Lock:
 
 
 class Pipeline(PipelineCalls):
-    """Collects calls and sends them together, in as few messages per owner as possible.
+    """A batch of calls, returned by `Client.pipeline`.
 
-    Only calls on the same key are sure to take effect in order. `execute` sends them; leaving a
-    ``with`` block discards unsent calls. Not thread-safe."""
+    Each method queues a call and returns the pipeline, so calls can be chained. `execute` sends
+    them in as few requests per node as possible. Leaving a ``with`` block discards calls that were
+    not sent. A pipeline holds at most 100,000 calls.
+
+    A pipeline is not a transaction: only calls on the same key are guaranteed to take effect in
+    order. Do not share a pipeline between threads."""
 
     def __init__(self, run: RunScript, api: Api) -> None:
         super().__init__(api)
         self._run = run
 
     def execute(self, raise_on_error: bool = True) -> list[Any]:
-        """Send the calls and return their results, in order.
+        """Send the queued calls, and empty the pipeline.
 
-        If some calls fail, the rest still run and the first error is then raised. With
-        ``raise_on_error=False`` errors are returned as results. ``timeout`` applies per message."""
+        If some calls fail, the others still run. The client's ``timeout`` applies to each request.
+
+        Args:
+            raise_on_error: Whether to raise the first error once all calls have run. If False, each
+                exception is returned in place of its result.
+
+        Returns:
+            The result of each call, in the order in which the calls were queued.
+        """
         return self._run(self._execution(raise_on_error))
 
     def __enter__(self) -> Self:

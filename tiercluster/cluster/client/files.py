@@ -104,7 +104,11 @@ class Writer(io.BufferedIOBase):
 
 
 class AsyncFile:
-    """A file of `AsyncClient.open`, for ``async with``; `Client.open` describes it."""
+    """A binary file for ``async with``, returned by `AsyncClient.open`. See `Client.open`.
+
+    Attributes:
+        closed: Whether the file has been closed.
+    """
 
     def __init__(self, run: Run, opened: Reading | Writing) -> None:
         self._run, self._opened = run, opened
@@ -112,26 +116,44 @@ class AsyncFile:
         self.closed = False
 
     async def read(self, size: int = -1) -> bytes:
-        """Return the next ``size`` bytes, fewer only at the end; by default all that are left."""
+        """Read and return the next bytes.
+
+        Args:
+            size: The number of bytes to read; fewer are returned only at the end of the file. -1
+                reads everything that is left.
+
+        Raises:
+            Unavailable: The value is no longer available.
+        """
         found: bytes = await self._run(self._reading().read(size))
         return found
 
     def seek(self, offset: int, whence: int = io.SEEK_SET) -> int:
-        """Move to this position of a file that is being read, and return it."""
+        """Move to another position in a file opened for reading, and return that position.
+
+        Args:
+            offset: The position in bytes, relative to ``whence``.
+            whence: ``io.SEEK_SET``, ``io.SEEK_CUR`` or ``io.SEEK_END``.
+        """
         return self._reading().seek(offset, whence)
 
     def tell(self) -> int:
+        """Return the current position, in bytes."""
         return self._opened.position
 
     async def write(self, data: Any) -> int:
-        """Append these bytes, and return how many they are."""
+        """Append data to the file, and return the number of bytes written.
+
+        Args:
+            data: A bytes-like object.
+        """
         if not isinstance(writing := self._open(), Writing):
             raise io.UnsupportedOperation("not writable")
         count: int = await self._run(writing.write(data))
         return count
 
     async def aclose(self) -> None:
-        """Store what was written, unless this is called because of an exception."""
+        """Close the file and store what was written, unless an exception is being handled."""
         await self._end(has_failed=sys.exception() not in (None, self._opened_during))
 
     async def __aenter__(self) -> Self:

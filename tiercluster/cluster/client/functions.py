@@ -89,9 +89,11 @@ class _Cached(StandsFor):
 
 
 class CachedFunction(_Cached, Generic[P, T]):
-    """A function whose results are cached in the cluster.
+    """A function decorated with `Client.cached`.
 
-    Its calls raise SerializationError if no exact key can be made for them."""
+    Call it like the original function, which is available as ``__wrapped__``. It works as a method,
+    and can be pickled. If no exact cache key can be derived from the arguments, a call raises
+    `SerializationError`; pass ``key`` to the decorator in that case."""
 
     def __init__(self, client: Handle[Any], function: Callable[P, T], caching: Caching) -> None:
         if inspect.iscoroutinefunction(function) or isinstance(function, AsyncCachedFunction):
@@ -109,30 +111,39 @@ class CachedFunction(_Cached, Generic[P, T]):
         return self._bound(instance)
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Return the cached result for these arguments, or call the function and cache it."""
         result: T = self._run(self._calls.call(self._first + args, kwargs))
         return result
 
     def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call the function now; its result replaces all that were begun before."""
+        """Call the function now, cache the result, and return it.
+
+        The result replaces that of any call that started earlier, even one that is still
+        running."""
         result: T = self._run(self._calls.refresh(self._first + args, kwargs))
         return result
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Delete the result for these arguments, also one that is still being computed; return
-        whether there was either."""
+        """Delete the cached result for these arguments, even if it is still being computed.
+
+        Returns:
+            True if a result was cached or being computed.
+        """
         return bool(self._run(self._calls.invalidate(self._first + args, kwargs)))
 
     def clear(self) -> None:
-        """`invalidate` for all arguments. If the cluster fails it raises, whatever ``on_error``."""
+        """Invalidate the results for all arguments.
+
+        Cluster failures are raised even with ``on_error="miss"``."""
         self._run(self._calls.clear())
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
-        """Return the key under which the result for these arguments is cached."""
+        """Return the cache key for these arguments, without contacting the cluster."""
         return self._calls.key_for(self._first + args, kwargs)
 
 
 class AsyncCachedFunction(_Cached, Generic[P, T]):
-    """A coroutine function whose results are cached in the cluster; see `CachedFunction`."""
+    """A coroutine function decorated with `AsyncClient.cached`. See `CachedFunction`."""
 
     @overload
     def __get__(self, instance: None, owner: type | None = None) -> Self: ...
@@ -147,23 +158,32 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
         return self._bound(instance)
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Return the cached result for these arguments, or call the function and cache it."""
         result: T = await self._run(self._calls.call(self._first + args, kwargs))
         return result
 
     async def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        """Call the function now; its result replaces all that were begun before."""
+        """Call the function now, cache the result, and return it.
+
+        The result replaces that of any call that started earlier, even one that is still
+        running."""
         result: T = await self._run(self._calls.refresh(self._first + args, kwargs))
         return result
 
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
-        """Delete the result for these arguments, also one that is still being computed; return
-        whether there was either."""
+        """Delete the cached result for these arguments, even if it is still being computed.
+
+        Returns:
+            True if a result was cached or being computed.
+        """
         return bool(await self._run(self._calls.invalidate(self._first + args, kwargs)))
 
     async def clear(self) -> None:
-        """`invalidate` for all arguments. If the cluster fails it raises, whatever ``on_error``."""
+        """Invalidate the results for all arguments.
+
+        Cluster failures are raised even with ``on_error="miss"``."""
         await self._run(self._calls.clear())
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
-        """Return the key under which the result for these arguments is cached."""
+        """Return the cache key for these arguments, without contacting the cluster."""
         return self._calls.key_for(self._first + args, kwargs)

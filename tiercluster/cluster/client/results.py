@@ -10,13 +10,18 @@ T = TypeVar("T")
 
 
 class Item(NamedTuple, Generic[T]):
-    """A value with its metadata.
+    """A value and its metadata, as returned by `Client.gets`.
 
-    - ``ttl``: seconds left; None: it never expires
-    - ``node``: which one answered; ``tier``: where it had the value, "replica" if the tier failed
-      and another node had a copy
-    - ``degraded``: a substitute answered, because the key's preferred node, or the tier that had
-      the value, is out of service"""
+    Attributes:
+        value: The cached value.
+        version: Changes with every write of the key. Pass it to `Client.cas`.
+        ttl: Seconds until the value expires, or None if it never does.
+        tier: Where the value was found: ``"hot"``, ``"warm"`` or ``"cold"``, or ``"replica"`` if
+            the tier had failed and another node supplied the value.
+        node: The ID of the node that answered.
+        degraded: True if the key's preferred node, or the tier that held the value, is out of
+            service and a substitute answered.
+    """
 
     value: T
     version: int
@@ -28,10 +33,13 @@ class Item(NamedTuple, Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class Allowance:
-    """The answer of a rate limit; true if the call is allowed.
+    """The result of `Client.rate_limit`. It is true if the request is allowed.
 
-    - ``remaining``: how many more calls are allowed now
-    - ``retry_after``: seconds until this call would be allowed; 0 if it is"""
+    Attributes:
+        is_allowed: Whether the request is within the limit.
+        remaining: How many more requests would be allowed right now.
+        retry_after: Seconds until this request would be allowed, or 0 if it is.
+    """
 
     is_allowed: bool
     remaining: int
@@ -43,13 +51,19 @@ class Allowance:
 
 @dataclass(frozen=True, slots=True)
 class Placement:
-    """Where a key lives now, and why.
+    """Where a key is stored and why, as returned by `Client.explain`.
 
-    - ``owner``: the owning node; "" if no member serves
-    - ``tiers``: for each tier, the tier that takes its work; absent if there is none
-    - ``skipped``: the nodes and tiers that were passed over, with the reason
-    - ``copies``: the replicas, which hold the same entries as the owner
-    - ``hosts``, ``zones``: those of the owner and the replicas, by node; absent if it has none"""
+    Attributes:
+        owner: The ID of the node that owns the key, or ``""`` if no node is serving.
+        preference: The nodes that can own the key, in order of preference.
+        tiers: For each tier name, the tier that currently does its work, such as ``"n2/cold"``. A
+            tier with no substitute is left out.
+        version: The version of the tier map that this placement is based on.
+        skipped: The nodes and tiers that were passed over, each with the reason.
+        copies: The IDs of the nodes that hold the key's replicas.
+        hosts: The hosts of the owner and the replicas, by node ID, where they are set.
+        zones: The zones of the owner and the replicas, by node ID, where they are set.
+    """
 
     owner: str
     preference: tuple[str, ...]
@@ -63,8 +77,23 @@ class Placement:
 
 @dataclass(frozen=True, slots=True)
 class TierStatus:
-    """One tier, as ``tiercluster tier list`` shows it. Its figures are None if the node did not
-    answer."""
+    """The status of one tier, as returned by `Client.tiers`.
+
+    The counts and sizes are None if the node did not answer.
+
+    Attributes:
+        ref: The node and the tier, such as ``"n2/cold"``.
+        tier: ``"hot"``, ``"warm"`` or ``"cold"``.
+        state: ``"UP"``, ``"DRAINING"``, ``"DRAINED"``, ``"DOWN"`` or ``"RECOVERING"``.
+        generation: Increases whenever the tier returns to service without its previous contents.
+        entries: The number of entries in the tier.
+        bytes: The space in use, in bytes.
+        capacity_bytes: The size of the tier, in bytes.
+        hits: The number of hits in the tier.
+        misses: The number of misses in the tier.
+        reason: Why the tier is in this state.
+        since_version: The version of the tier map in which the tier entered this state.
+    """
 
     ref: str
     tier: str
@@ -81,20 +110,35 @@ class TierStatus:
 
 @dataclass(frozen=True, slots=True)
 class Stats:
-    """This client's counters since it was created.
+    """A client's counters since it was created, as returned by `Client.stats`.
 
-    - ``swallowed``: errors that ``on_error="miss"`` turned into misses, or that the call could do
-      without, by type name
-    - ``errors``: the sum of ``swallowed``
-    - ``retries_denied``: retries not made because their budget, a tenth of the calls, was used up
-    - ``near_hits``: reads answered by the near cache; they are counted nowhere else
-    - ``near_misses``: keys that were not in the near cache and were requested from nodes
-    - ``near_invalidations``: copies dropped because their node reported a change
-    - ``near_resets``: how often all copies of a node were dropped
-    - ``near_audited``: copies that were compared with their node's version
-    - ``near_stale``: audited copies that were outdated; must be 0
-    - ``unconfirmed``: keys, tags, prefixes and patterns whose invalidation failed with
-      ``on_error="miss"`` and is being retried now; other clients may still read the old values"""
+    Attributes:
+        calls: Operations sent to the cluster.
+        hits: Keys that were read from the cluster and found.
+        misses: Keys that were read from the cluster and not found.
+        errors: The total of ``swallowed``.
+        swallowed: Errors that were not raised, by exception name: those that ``on_error="miss"``
+            turned into misses, and those that the call could recover from, such as a result that
+            could not be cached.
+        retries: Requests that were sent again.
+        retries_denied: Retries that were skipped because the retry budget, a tenth of all calls,
+            was used up.
+        rerouted: Requests that were redirected to another node.
+        stale_maps: Replies saying that the client's tier map was out of date.
+        late_answers: Replies that arrived when no call was waiting for them any more.
+        bad_answers: Replies that could not be decoded.
+        connections: Connections that are currently open.
+        map_version: The newest version of the tier map that the client has seen.
+        near_hits: Reads served by the near cache. They are not included in ``calls`` or ``hits``.
+        near_misses: Keys that were not in the near cache and were requested from the cluster.
+        near_entries: Values currently in the near cache.
+        near_invalidations: Near cache entries dropped because their node reported a change.
+        near_resets: Times that all near cache entries from one node were dropped.
+        near_audited: Near cache entries that were checked against their node's version.
+        near_stale: Audited entries that were out of date. This should always be 0.
+        unconfirmed: Keys, tags, prefixes and patterns whose invalidation failed under
+            ``on_error="miss"`` and is being retried. Other clients may still read their old values.
+    """
 
     calls: int
     hits: int

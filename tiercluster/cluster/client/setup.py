@@ -105,17 +105,29 @@ class Handle(StandsFor, Generic[C]):
 
     @classmethod
     def from_url(cls, url: str) -> Self:
-        """Create a client from ``tier://h:p,h:p/namespace?timeout=0.2&on_error=miss``.
+        """Create a client from a URL.
 
-        ValueError says what is wrong with the URL."""
+        Args:
+            url: For example ``tier://a:7701,b:7701/shop?timeout=0.2&on_error=miss``. The path is
+                the namespace, and the query holds any other arguments of `Client`.
+
+        Raises:
+            ValueError: The URL is malformed, or has an unknown or invalid option.
+        """
         return cls(**arguments_of_url(url))
 
     @classmethod
     def from_env(cls) -> Self:
         """Create a client from environment variables.
 
-        They are ``TIERCLUSTER_CLUSTER``, ``_NAMESPACE``, ``_TIMEOUT``, ``_ON_ERROR``,
-        ``_DEFAULT_TTL``, ``_SERIALIZER``, ``_NEAR_CACHE`` and ``_CREDENTIALS``, all optional."""
+        ``TIERCLUSTER_CLUSTER`` sets ``nodes``. ``TIERCLUSTER_NAMESPACE``,
+        ``TIERCLUSTER_DEFAULT_TTL``, ``TIERCLUSTER_SERIALIZER``, ``TIERCLUSTER_TIMEOUT``,
+        ``TIERCLUSTER_ON_ERROR``, ``TIERCLUSTER_NEAR_CACHE`` and ``TIERCLUSTER_CREDENTIALS`` set the
+        arguments of the same names. All are optional.
+
+        Raises:
+            ValueError: A variable has an invalid value.
+        """
         return cls(**arguments_of_environment(os.environ))
 
     def __repr__(self) -> str:
@@ -128,12 +140,18 @@ class Handle(StandsFor, Generic[C]):
 
     @property
     def namespace(self) -> str:
+        """The namespace that this client reads and writes."""
         return self._api.space.name.decode()
 
     def namespaced(self, name: str) -> Self:
-        """Return a client for another namespace that shares the connections of this one.
+        """Return a client for another namespace that shares this client's connections.
 
-        Closing the new client leaves the connections open; closing this one closes them."""
+        Closing the new client leaves the connections open. Closing the original closes them for
+        both.
+
+        Args:
+            name: The namespace. It replaces this client's namespace; namespaces do not nest.
+        """
         other = object.__new__(type(self))
         other._background, other._keeper = self._background, self._keeper
         other._setup(self._options, self._swallowed, encode_namespace(name), self._near)

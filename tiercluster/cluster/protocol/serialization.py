@@ -59,6 +59,7 @@ class Default(Enum):
 
 
 DEFAULT: Final = Default.DEFAULT
+"""The default of ``ttl`` arguments: use the client's ``default_ttl``. None means "never expire"."""
 
 
 def seconds(ttl: TTL) -> float | None:
@@ -105,10 +106,13 @@ RAW_FLAGS: Final = bytes((RAW,))  # for one value
 
 
 class Serializer(Protocol):
-    """The interface of a custom ``serializer``."""
+    """The interface of a custom ``serializer``. A module such as ``msgpack`` satisfies it."""
 
-    def dumps(self, value: Any, /) -> bytes: ...
-    def loads(self, data: bytes, /) -> Any: ...
+    def dumps(self, value: Any, /) -> bytes:
+        """Encode a value."""
+
+    def loads(self, data: bytes, /) -> Any:
+        """Decode what `dumps` returned."""
 
 
 class _InSections(NamedTuple):

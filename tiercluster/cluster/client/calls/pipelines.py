@@ -69,24 +69,29 @@ class PipelineCalls:
         return True
 
     def get(self, key: Key, default: Any = None) -> Self:
+        """Queue a call of `Client.get`."""
         return self._add(Call(Verb.GET, self._api.space.wire(key), default=default))
 
     def set(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> Self:
+        """Queue a call of `Client.set`."""
         return self._store(Verb.SET, key, value, ttl)
 
     def add(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> Self:
+        """Queue a call of `Client.add`."""
         return self._store(Verb.ADD, key, value, ttl)
 
     def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> Self:
+        """Queue a call of `Client.touch`."""
         return self._add(Call(Verb.TOUCH, self._api.space.wire(key), self._api.ttl_of(ttl)))
 
     def delete(self, key: Key) -> Self:
+        """Queue a call of `Client.delete`."""
         return self._add(Call(Verb.DELETE, self._api.space.wire(key)))
 
     def incr(
         self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
     ) -> Self:
-        """Needs a message of its own."""
+        """Queue a call of `Client.incr`. It is sent as a separate request."""
         fields = self._api.incr_fields(key, delta, initial, ttl)
         script = partial(self._api.send_incr, key, fields)
         return self._add(Call(Verb.INCR, fields.key, script=script))
@@ -94,7 +99,7 @@ class PipelineCalls:
     def decr(
         self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
     ) -> Self:
-        """Needs a message of its own."""
+        """Queue a call of `Client.decr`. It is sent as a separate request."""
         return self.incr(key, -delta, initial=initial, ttl=ttl)
 
     def _store(self, verb: Verb, key: Key, value: Any, ttl: TTL | Default) -> Self:
@@ -113,7 +118,7 @@ class PipelineCalls:
         return self
 
     def reset(self) -> None:
-        """Forget the calls that were collected."""
+        """Discard the queued calls."""
         self._calls = []
 
     def _execution(self, raise_on_error: bool) -> Script[list[Any]]:

@@ -22,10 +22,10 @@ def async_local(
     linger: float = LINGER_S,
     **options: Unpack[ClientOptions],
 ) -> AsyncClient:
-    """Return an `AsyncClient` of the node that `tiercluster.local` uses; see there.
+    """Return an `AsyncClient` for a cache on this machine. See `local` for the arguments.
 
-    It returns at once. The node is joined or started by ``async with``, or else by the first call,
-    within its ``timeout``; the event loop runs on meanwhile."""
+    This function returns immediately. The node is started, without blocking the event loop, on
+    entering ``async with``, or else by the first call, within that call's ``timeout``."""
     node = LocalNode.of(directory, linger, hot=hot, warm=warm, cold=cold)
     return AsyncLocalClient(node, **checked(options))
 

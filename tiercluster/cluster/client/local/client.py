@@ -41,24 +41,34 @@ def local(
     linger: float = LINGER_S,
     **options: Unpack[ClientOptions],
 ) -> Client:
-    """Return a client of the node that keeps its cache in ``directory``; start it if none runs.
+    """Return a client for a cache on this machine, starting its node if necessary.
 
-    All processes of this user share the node, and other users cannot reach it. It stops when its
-    last client is gone, and what was stored is there the next time, unless the node was killed.
+    All of the current user's processes that name the same directory share one node; other users
+    cannot access it. The node stops after its last client has gone, and the cache is kept for the
+    next start unless the node was killed. If the node dies, the next call starts a new one.
 
-    - ``directory``: on this machine's disk; None: ``$XDG_CACHE_HOME`` or ``~/.cache``. All files
-      are in its subdirectory ``tiercluster-UID``
-    - ``hot``, ``warm``, ``cold``: sizes of the tiers, in bytes or as in ``"20GiB"``; None: as the
-      last time. At first: 128 MiB of memory each, and a quarter of the free disk, at most 16 GiB.
-      A node that has other clients keeps its sizes, and a warning is logged
-    - ``linger``: seconds that the node waits for another client. With 0, the last client waits in
-      `Client.close`, or at the program's end, until the node has saved the cache and stopped
-    - ``options``: as for `Client`, except ``nodes`` and ``credentials``; ``timeout`` defaults to
-      10 s
+    Tier sizes are given in bytes, or as a string such as ``"20GiB"``. None keeps the size from the
+    last run. If the node already has other clients, it keeps its sizes and a warning is logged.
 
-    ValueError or TypeError for an invalid argument; Unavailable if the directory cannot be used or
-    the node cannot start; DeadlineExceeded if that takes over 120 s; ProtocolError if the node of
-    an incompatible version has clients. If the node dies, the next call starts another."""
+    Args:
+        directory: A directory on a local disk. The default is ``$XDG_CACHE_HOME`` or ``~/.cache``.
+            All files are kept in its subdirectory ``tiercluster-UID``.
+        hot: The size of the memory tier; initially 128 MiB.
+        warm: The size of the compressed memory tier; initially 128 MiB.
+        cold: The size of the disk tier; initially a quarter of the free space, at most 16 GiB.
+        linger: Seconds that the node waits for a new client before it stops. With 0, the last
+            client blocks in `Client.close`, or at exit, until the node has saved the cache and
+            stopped. Use 0 in containers, CI and batch jobs.
+        **options: ``namespace``, ``default_ttl``, ``serializer``, ``timeout``, ``on_error`` and
+            ``near_cache``, as for `Client`. ``timeout`` defaults to 10 s.
+
+    Raises:
+        ValueError: An argument has an invalid value.
+        TypeError: An argument is unknown or has the wrong type.
+        Unavailable: The directory cannot be used, or the node cannot start.
+        DeadlineExceeded: The node did not start within 120 s.
+        ProtocolError: The directory is in use by an incompatible version of tiercluster.
+    """
     node = LocalNode.of(directory, linger, hot=hot, warm=warm, cold=cold)
     client = LocalClient(node, **checked(options))
     run(join_first(client), sleep)
