@@ -1,6 +1,6 @@
 # The site: `./dev docs` shows it at http://127.0.0.1:8000, `./dev docs build` writes it to site/.
 site_name: tiercluster
-site_description: A distributed cache whose disks and nodes may fail
+site_description: A distributed cache for Python that holds large results in memory and on disk
 docs_dir: docs
 strict: true
 validation:
@@ -11,6 +11,7 @@ validation:
 
 theme:
   name: material
+  icon: {logo: material/layers-triple}
   font: false  # no page needs anything from another host
   features:
     - content.code.copy
@@ -30,7 +31,35 @@ theme:
       primary: indigo
       toggle: {icon: material/weather-sunny, name: Light}
 
-plugins: [meta, search]
+extra_css: [theme/extra.css]
+exclude_docs: /theme/*.py
+watch: [tiercluster]
+
+plugins:
+  - meta
+  - search
+  - mkdocstrings:
+      handlers:
+        python:
+          paths: [.]
+          options:
+            extensions: [docs/theme/links.py]
+            docstring_options:
+              returns_multiple_items: false
+              returns_named_value: false
+            docstring_section_style: list
+            filters: ["!^_", "^__call__$"]
+            inherited_members: true
+            line_length: 72
+            members_order: source
+            separate_signature: true
+            show_bases: false
+            show_root_full_path: false
+            show_root_heading: true
+            show_signature_annotations: true
+            show_source: false
+            signature_crossrefs: true
+
 markdown_extensions:
   - tables
   - toc: {permalink: true}
@@ -64,11 +93,23 @@ nav:
           - Run a game day: gameday.md
           - Use etcd instead of Raft: etcd.md
   - Reference:
-      - Command line: cli.md
-      - Configuration: configuration.md
-      - Limits: limits.md
-      - Redis compatibility: redis.md
-      - Benchmarks: benchmarks.md
+      - Python API:
+          - Overview: api.md
+          - Client: api-client.md
+          - AsyncClient: api-async-client.md
+          - Local cache: api-local.md
+          - Cached functions: api-functions.md
+          - Locks, pipelines and files: api-objects.md
+          - Result types: api-results.md
+          - Exceptions: api-errors.md
+          - Integrations: api-integrations.md
+          - Admin: api-admin.md
+      - Cluster:
+          - Command line: cli.md
+          - Configuration: configuration.md
+          - Limits: limits.md
+          - Redis compatibility: redis.md
+          - Benchmarks: benchmarks.md
   - Explanation:
       - Consistency guarantees: consistency.md
       - Reliability: reliability.md

@@ -1,15 +1,22 @@
-"""The documentation as a site and on GitHub: every page is listed, and every link resolves."""
+"""The documentation as a site and on GitHub: its pages, links and API reference."""
 
 from __future__ import annotations
 
+import inspect
+import json
 import re
+from collections.abc import Iterator
+from importlib import import_module
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from tests import ROOT
 from tests.harness.pages import DOCS, FOR_CONTRIBUTORS, USER_PAGES
 from tests.harness.process import python_output
+from tiercluster import Client, Lock, errors, local
+from tiercluster.cluster.client.admin import Admin
 from tiercluster.node.health.findings import Runbook
 
 PAGES = sorted(DOCS.rglob("*.md"))
@@ -17,6 +24,9 @@ DECISIONS = DOCS / "decisions"
 FENCED = re.compile(r"^```.*?^```$", re.DOTALL | re.MULTILINE)
 LINK = re.compile(r"\]\((?!https?://)([^)#\s]*)(?:#([^)\s]*))?\)")
 MAX_WORDS = 500
+BUILD_S = 300.0  # on a busy machine
+PUBLIC_MODULES = ("tiercluster", "tiercluster.errors", "tiercluster.telemetry")
+ADAPTER = re.compile(r"^class (\w*Tiercluster(?!Dict)\w+)", re.MULTILINE)
 
 
 def _prose(page: Path) -> str:
@@ -74,9 +84,99 @@ def test_the_readme_is_short() -> None:
     assert len((ROOT / "README.md").read_text().split()) <= MAX_WORDS
 
 
-def test_the_site_is_built_without_a_warning(tmp_path: Path) -> None:
+@pytest.fixture(scope="module")
+def site(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
+    """The files of the site by path. The build fails at any warning."""
     pytest.importorskip("material")
-    places = ("--config-file", ROOT / "mkdocs.yml", "--site-dir", tmp_path)
-    python_output("-m", "mkdocs", "build", "--quiet", "--strict", *places)
-    pages = [page.read_text() for page in tmp_path.rglob("*.html")]
-    assert not re.findall(r'(?:src|rel="stylesheet" href)="?https?:.*', "".join(pages)), "loaded"
+    directory = tmp_path_factory.mktemp("site")
+    places = ("--config-file", ROOT / "mkdocs.yml", "--site-dir", directory)
+    python_output("-m", "mkdocs", "build", "--quiet", "--strict", *places, timeout_s=BUILD_S)
+    files = [*directory.rglob("*.html"), directory / "search" / "search_index.json"]
+    return {str(file.relative_to(directory)): file.read_text() for file in files}
+
+
+def test_the_site_loads_nothing_from_another_host(site: dict[str, str]) -> None:
+    assert not re.findall(r'(?:src|rel="stylesheet" href)="?https?:.*', "".join(site.values()))
+
+
+def test_the_search_finds_the_user_pages_and_no_others(site: dict[str, str]) -> None:
+    entries = json.loads(site["search/search_index.json"])["docs"]
+    found = {entry["location"].partition("#")[0].rstrip("/") or "README" for entry in entries}
+    assert found == {page.stem for page in USER_PAGES}
+
+
+# --- the API reference ----------------------------------------------------------------------------
+
+
+def _public() -> dict[str, Any]:
+    """The public objects, by the path that the reference gives them."""
+    found: dict[str, Any] = {f"{Admin.__module__}.Admin": Admin}
+    for module in map(import_module, PUBLIC_MODULES):
+        found |= {f"{module.__name__}.{name}": getattr(module, name) for name in module.__all__}
+    return found
+
+
+def _members(kind: Any) -> dict[str, Any]:
+    """The public members that our own classes define."""
+    ours = [one for one in getattr(kind, "__mro__", ()) if one.__module__.startswith("tiercluster")]
+    return {
+        name: member
+        for one in reversed(ours)
+        for name, member in vars(one).items()
+        if not name.startswith("_") or name == "__call__"
+    }
+
+
+def _anchored(site: dict[str, str]) -> set[str]:
+    """What has a section of its own. Without a docstring it has none."""
+    return set(re.findall(r'<h\d id="(tiercluster\.[\w.]+)"', "".join(site.values())))
+
+
+def _described(one: Any) -> set[str]:
+    """The arguments or attributes that a docstring lists."""
+    return set(re.findall(r"^    \**(\w+): ", inspect.getdoc(one) or "", re.MULTILINE))
+
+
+def test_the_reference_has_every_public_name_and_member(site: dict[str, str]) -> None:
+    expected = set(_public()) - {"tiercluster.errors"}
+    for path, one in _public().items():
+        if not path.startswith("tiercluster.telemetry."):  # subclasses that add nothing
+            expected |= {f"{path}.{name}" for name in _members(one).keys() - _described(one)}
+    assert sorted(expected - _anchored(site)) == []
+
+
+def test_the_reference_has_every_adapter(site: dict[str, str]) -> None:
+    adapters = {
+        f"tiercluster.contrib.{module.stem}.{name}"
+        for module in (ROOT / "tiercluster" / "contrib").glob("*.py")
+        for name in ADAPTER.findall(module.read_text())
+    }
+    assert adapters
+    assert sorted(adapters - _anchored(site)) == []
+
+
+@pytest.mark.parametrize("one", [Client, Lock, Admin, local], ids=lambda one: one.__name__)
+def test_every_argument_is_described(one: Any) -> None:
+    """The asyncio classes refer to these."""
+    for call in [one, *(getattr(one, name) for name in _members(one))]:
+        if callable(call) and call is not Lock:  # only `Client.lock` makes one
+            assert inspect.signature(call).parameters.keys() - {"self"} <= _described(call), call
+
+
+def _tree(error: type, start: str = "") -> Iterator[str]:
+    """In any order: each error's line, without the drawing, after the names of its ancestors."""
+    standard = [one.__name__ for one in error.__bases__[1:]]
+    yield start + error.__name__ + "".join(f" ({name})" for name in standard)
+    for child in error.__subclasses__():
+        if child.__module__ == error.__module__:
+            yield from _tree(child, f"{start}{error.__name__}/")
+
+
+def test_every_error_is_exported_and_in_its_place_in_the_tree() -> None:
+    drawn, path = [], []
+    for line in FENCED.findall((DOCS / "api-errors.md").read_text())[0].splitlines()[1:-1]:
+        name = line.lstrip("│├└─ ")
+        path[(len(line) - len(name)) // 4 :] = [name.split()[0]]
+        drawn.append("/".join([*path[:-1], name]))
+    assert sorted(drawn) == sorted(_tree(errors.TierclusterError))
+    assert sorted(errors.__all__) == sorted(line.split("/")[-1].split()[0] for line in drawn)
