@@ -10,9 +10,12 @@ import os
 import re
 import subprocess
 import sys
+import tempfile
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
 from pathlib import Path
 from typing import Any
+
+import pytest
 
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
@@ -62,8 +65,14 @@ def _shell(commands: str, cluster: ClusterUnderTest) -> str:
     return done.stdout
 
 
-def test_the_commands_of_the_readme_work(cluster: ClusterUnderTest) -> None:
-    run("README.md", cluster)["cache"].close()
+def test_the_commands_of_the_readme_work(
+    cluster: ClusterUnderTest, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home:  # its end stops the node
+        monkeypatch.setenv("XDG_CACHE_HOME", home)
+        known = run("README.md", cluster)
+        assert known["report"](2026) == known["report"](2026) == "an expensive report for 2026"
+        known["cache"].close()
 
 
 def test_the_examples_of_the_client_page_are_true(cluster: ClusterUnderTest) -> None:
