@@ -55,7 +55,8 @@ def lose_and_get_back(project: ComposeProject, node: str) -> None:
 def test_a_cluster_in_containers_survives_the_steps_of_its_guide(tmp_path: Path) -> None:
     if reason := missing():
         pytest.skip(reason)
-    begin, restart_in_turn, replace_n3 = told_by("docs/deployment.md")
+    blocks = told_by("docs/deployment.md")
+    begin, restart_in_turn, replace_n3 = (one for one in blocks if "docker compose" in one)
     with ComposeProject(tmp_path) as project:
         project.sh("docker compose build")
         project.sh(begin)

@@ -34,14 +34,18 @@ def promtool(*arguments: str | Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_a_node_exports_every_metric_that_is_queried(tmp_path: Path) -> None:
+def test_a_node_exports_every_metric_that_is_queried_and_the_docs_list_all(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         where = f"http://127.0.0.1:{cluster.ports['n1'].http}/metrics"
         with urllib.request.urlopen(where, timeout=60) as answer:
             told = answer.read().decode()
     asked = " ".join([*re.findall(r"expr: (.*(?:\n {10,}.*)*)", RULES), *QUERIES])
     names = set(re.findall(r"tiercluster_\w+", asked))
-    assert names <= set(re.findall(r"^# TYPE (\w+)", told, re.MULTILINE))
+    exported = set(re.findall(r"^# TYPE (\w+)", told, re.MULTILINE))
+    assert names <= exported
+    pages = "".join((ROOT / "docs" / name).read_text() for name in ("observability.md", "usage.md"))
+    first_cells = "".join(re.findall(r"^\| [^|]+", pages, re.MULTILINE))
+    assert set(re.findall(r"tiercluster_\w+", first_cells)) == exported
     # These counters are not exported before their first event.
     later = {f"refused_{status.name.lower()}" for status in Status} | {"digest_mismatches"}
     kinds = set(re.findall(r'kind="(\w+)"', told)) | later

@@ -24,10 +24,13 @@ ELSEWHERE = {
         "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "integration/test_cluster_members.py::test_a_follower_joins_owns_keys_and_leaves",
     ],
+    "Remove a node": ["integration/test_cluster_members.py::test_a_follower_joins_owns_keys"],
+    "Change the number of shards": [
+        "chaos/test_shards.py::test_a_machine_that_is_the_whole_cluster_changes_its_shards",
+    ],
     "Use many cores and disks": [
         "chaos/test_shards.py::test_one_machine_has_one_door_of_each_kind",
         "chaos/test_shards.py::test_only_the_cold_tiers_on_a_failed_disk_fail_over",
-        "chaos/test_shards.py::test_a_machine_that_is_the_whole_cluster_changes_its_shards",
     ],
     "Spread replicas across hosts and zones": [
         "chaos/test_lost_domain.py::test_six_nodes_in_three_zones_lose_no_value_with_a_zone",
@@ -60,6 +63,7 @@ NOTHING_TO_DO = {
     "Run with Kubernetes",
 }
 ELSEWHERE |= {
+    "Upgrade": ELSEWHERE["Rolling restart"],
     "The cluster is stopped": ELSEWHERE["Stop and start the whole cluster"],
     "Replicas or voters share a host or zone": ELSEWHERE["Spread replicas across hosts and zones"],
     "Run with Docker Compose": ["chaos/test_containers.py::test_a_cluster_in_containers_survives"],
