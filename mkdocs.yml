@@ -82,6 +82,7 @@ nav:
           - Caching functions: caching-functions.md
           - Running without a cluster: local.md
           - Framework integrations: frameworks.md
+          - Testing your code: testing.md
           - Coming from Redis and memcached: coming-from.md
       - Running a cluster:
           - Deploy a cluster: deployment.md

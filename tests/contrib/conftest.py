@@ -8,14 +8,13 @@ from typing import Any
 
 import pytest
 
-from tests.harness.cluster import ClusterUnderTest
 from tiercluster.cluster.client import async_client, client, setup
+from tiercluster.testing import Cluster
 
 
 @pytest.fixture(scope="session")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    with ClusterUnderTest(tmp_path_factory.mktemp("node"), nodes=1) as cluster:
-        yield cluster.addresses
+def nodes(tiercluster_node: Cluster) -> str:
+    return tiercluster_node.addresses
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""A cluster of real `python -m tiercluster start` processes on loopback.
+"""The `Cluster` of `tiercluster.testing`, with more faults and with calls that do not wait.
 
 with ClusterUnderTest(tmp_path) as cluster:
     cluster.kill("n2")
@@ -15,10 +15,9 @@ import subprocess
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
-from types import TracebackType
-from typing import Any, Self
+from typing import Any
 
 from click.testing import CliRunner
 
@@ -27,22 +26,16 @@ from tiercluster.cli.admin.documents import state_of
 from tiercluster.cli.main import cli
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.testing import Cluster
+from tiercluster.testing.nodes import NodePorts
 from tiercluster.tiermap import Member
 
 from .forked import PROGRAM
-from .ports import free_ports
 from .process import PATIENCE_S, NodeProcess, environment
 
 CALM_S = 1.5  # longer than a node that reported another waits before it takes that back
 NOBODY = 3  # the exit code when no member, or no quorum, answers
 SIZES = {"hot": "8MiB", "warm": "8MiB", "cold": "64MiB"}
-
-
-@dataclass(frozen=True, slots=True)
-class NodePorts:
-    client: int
-    raft: int
-    http: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,8 +58,11 @@ class CliResult:
         return [json.loads(line) for line in self.out.splitlines()]
 
 
-class ClusterUnderTest:
+class ClusterUnderTest(Cluster):
     """Nodes n1..nN, all voters. ``sizes`` by tier; ``flags`` and ``env`` go to each."""
+
+    serves_redis = False
+    processes: dict[str, NodeProcess]
 
     def __init__(
         self,
@@ -79,25 +75,18 @@ class ClusterUnderTest:
         env: dict[str, str] | None = None,
         program: Sequence[str] = PROGRAM,
     ) -> None:
-        self.directory = directory
-        self.ids = [f"n{i + 1}" for i in range(nodes)]
-        self.ports = self._choose_ports(self.ids)
-        self._followers: set[str] = set()
-        self.processes: dict[str, NodeProcess] = {}
-        self._sizes = [f"--{tier}={size}" for tier, size in {**SIZES, **sizes}.items()]
-        self._flags = (*(("--allow-faults",) if faults else ()), *flags)
-        self._env = environment(**(env or {}))
+        super().__init__(nodes, directory=directory)
+        limits = [f"--{tier}={size}" for tier, size in {**SIZES, **sizes}.items()]
+        self._flags = (*limits, *(self._flags if faults else ()), *flags)
         self._program = tuple(program)
+        self._env = environment(**(env or {}))
+        self._followers: set[str] = set()
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
-        ports = free_ports(3 * len(nodes))
-        return {node: NodePorts(*ports[3 * i : 3 * i + 3]) for i, node in enumerate(nodes)}
+        chosen = super()._choose_ports(nodes)
+        return chosen if self.serves_redis else {n: replace(chosen[n], redis=0) for n in nodes}
 
     # --- where a node runs: on this host, unless a laboratory says otherwise ----------------------
-
-    def host(self, node: str) -> str:
-        """The address that the node listens on."""
-        return "127.0.0.1"
 
     def launcher(self, node: str) -> list[str]:
         """A prefix of its command that keeps the pid."""
@@ -106,68 +95,25 @@ class ClusterUnderTest:
     def environment(self, node: str) -> dict[str, str]:
         return self._env
 
+    def _joining(self, node: str, voters: Sequence[str]) -> list[str]:
+        first = [n for n in voters if n not in self._followers]
+        if node in self._followers:
+            return [f"--join={self.address(next(n for n in first if self.is_alive(n)))}"]
+        return super()._joining(node, first)
+
+    def _spawn(self, node: str) -> NodeProcess:
+        command = [*self.launcher(node), *self.command(node)]
+        return NodeProcess(command, self.directory / node, self.environment(node))
+
     # --- lifetime -------------------------------------------------------------------------------
 
-    def __enter__(self) -> Self:
-        try:
-            self.start_all()
-        except BaseException:
-            self.close()
-            raise
-        return self
-
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        tb: TracebackType | None,
-    ) -> None:
-        self.close()
-
-    def close(self) -> None:
-        """Kills the remaining nodes; a failing test needs their logs, not a clean stop."""
-        for process in self.processes.values():
-            process.kill()
+    def _start(self) -> None:
+        self.start_all()
 
     def start_all(self) -> None:
+        """Until all are ready, whether or not the cluster is healthy."""
         self.launch(*self.ids)
         self.wait_ready(*self.ids)
-
-    def launch(self, *nodes: str) -> None:
-        """Starts without waiting."""
-        for node in nodes:
-            log = self.directory / node
-            self.data(node).mkdir(parents=True, exist_ok=True)
-            command = [*self.launcher(node), *self.command(node)]
-            self.processes[node] = NodeProcess(command, log, self.environment(node))
-
-    def wait_ready(self, *nodes: str) -> None:
-        for node in nodes:
-            self.processes[node].wait_ready()
-
-    def command(self, node: str) -> list[str]:
-        mine, host = self.ports[node], self.host(node)
-        first = [n for n in self.ports if n not in self._followers]
-        peers = [f"--peer={n}={self.host(n)}:{self.ports[n].raft}" for n in first if n != node]
-        if node in self._followers:
-            peers = [f"--join={self.address(next(n for n in first if self.is_alive(n)))}"]
-        return [
-            *self._program,
-            "start",
-            "--id",
-            node,
-            "--listen",
-            f"{host}:{mine.client}",
-            "--raft",
-            f"{host}:{mine.raft}",
-            "--http",
-            f"{host}:{mine.http}",
-            "--data",
-            str(self.data(node)),
-            *self._sizes,
-            *peers,
-            *self._flags,
-        ]
 
     def join(self, node: str) -> None:
         """Starts one more node, which has no vote yet, and waits until it is ready."""
@@ -210,31 +156,20 @@ class ClusterUnderTest:
 
     # --- inspection -----------------------------------------------------------------------------
 
-    def data(self, node: str) -> Path:
-        return self.directory / "data" / node
-
-    def address(self, node: str) -> str:
-        return f"{self.host(node)}:{self.ports[node].client}"
-
-    @property
-    def addresses(self) -> str:
-        return ",".join(map(self.address, self.ids))
-
-    def admin(self, *nodes: str) -> Admin:
+    def admin(self, *nodes: str, timeout_s: float = 2.0) -> Admin:
         """Asks these members only; all of them by default."""
         chosen = nodes or self.ids
-        return Admin(map(self.address, chosen), keys=self._env.get("TIERCLUSTER_CREDENTIALS"))
+        return Admin(
+            map(self.address, chosen), timeout_s, keys=self._env.get("TIERCLUSTER_CREDENTIALS")
+        )
+
+    def _admin(self, nodes: Sequence[str]) -> Admin:
+        return self.admin(*nodes, timeout_s=PATIENCE_S)
 
     def client(self, *nodes: str, **options: Any) -> Client:
         """Like `admin`, with time-outs long enough for a busy machine."""
         addresses = map(self.address, nodes or self.ids)
         return Client(addresses, **{"timeout": PATIENCE_S, **options})
-
-    def log(self, node: str) -> str:
-        return self.processes[node].err.read_text(errors="replace")
-
-    def is_alive(self, node: str) -> bool:
-        return self.processes[node].is_alive
 
     def cli(self, *arguments: str, at: str | None = None) -> CliResult:
         """One command, against all members or the one named; not from two threads at once."""

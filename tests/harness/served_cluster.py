@@ -12,9 +12,9 @@ import zmq
 
 from tiercluster.cluster.protocol.codec import decode_request, encode_reply
 from tiercluster.cluster.protocol.messages import Reply
+from tiercluster.ports import HIGHEST, LOWEST
 
 from .memory_cluster import MemoryCluster, MemoryNode, joined
-from .ports import HIGHEST, LOWEST
 
 TURN_MS = 10  # at most, until the nodes act on a commit of the test, or on their timers
 REBIND_S = 5.0  # for a port whose socket closes in the background

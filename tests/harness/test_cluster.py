@@ -9,9 +9,11 @@ from pathlib import Path
 
 import pytest
 
+from tiercluster.ports import is_free
+from tiercluster.testing import ClusterError
+
 from .cluster import ClusterUnderTest, wait_until
-from .ports import free_ports, is_free
-from .process import NotReady
+from .ports import free_ports
 
 FAKE = (sys.executable, str(Path(__file__).with_name("fake_start.py")))
 
@@ -68,7 +70,10 @@ def test_stopping_a_node_returns_its_exit_code(tmp_path: Path) -> None:
 
 def test_a_node_that_ends_early_is_reported_with_its_output(tmp_path: Path) -> None:
     broken = (sys.executable, "-c", "import sys; sys.exit('port taken')")
-    with pytest.raises(NotReady, match="port taken"), ClusterUnderTest(tmp_path, program=broken):
+    with (
+        pytest.raises(ClusterError, match="port taken"),
+        ClusterUnderTest(tmp_path, program=broken),
+    ):
         pass
 
 

@@ -98,6 +98,15 @@ def test_a_tier_is_drained_explained_and_restored_through_any_member(
     assert "DRAINED" in why.out
 
 
+def test_every_member_knows_at_once_that_a_test_has_failed_or_healed_a_tier(
+    cluster: ClusterUnderTest,
+) -> None:
+    cluster.fail_tier("n3/hot")
+    assert {cluster.states(at)["n3/hot"] for at in cluster.ids} == {"DOWN"}
+    cluster.heal_tier("n3/hot")
+    assert {cluster.states(at)["n3/hot"] for at in cluster.ids} == {"UP"}
+
+
 @pytest.mark.parametrize(
     ("command", "code"),
     [

@@ -56,12 +56,10 @@ def test_tags_stay_invalidated_when_nodes_die_and_come_back(cluster: ClusterUnde
         assert client.get_many(keys) == {key: key for key in keys}
         for key in keys[::2]:
             assert client.invalidate_tag(f"of {key}") == 1
-        cluster.kill("n2")
-        cluster.wait_state("n2", "DOWN")
+        cluster.kill_node("n2")
+        assert cluster.states("n1")["n2"] == cluster.states("n3")["n2"] == "DOWN"
         assert set(client.get_many(keys)) <= set(keys[1::2])
-        cluster.restart("n2")
-        cluster.wait_state("n2", "UP")
-        cluster.settled()
+        cluster.restart_node("n2")
         found = client.get_many(keys)
         assert set(found) <= set(keys[1::2])
         assert len(found) > 20, "the others have outlived it"

@@ -14,13 +14,13 @@ import pytest
 from tests.cli.conftest import Run
 from tests.harness.cluster import wait_until
 from tiercluster.cli.exit_codes import Stop
-from tiercluster.cli.lab.demo.command import HIGHEST_PORT
 from tiercluster.cli.run import dev
 from tiercluster.cli.run.children import MAX_EVENTS
 from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopRequested, plans
 from tiercluster.cluster.client.options import DEFAULT_PORT
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT
+from tiercluster.ports import HIGHEST
 from tiercluster.tiermap.raft.data_directory import DataDirectory, Marker
 
 # A node as its parent sees it: ready, then running until its input ends or it is told to stop.
@@ -46,7 +46,7 @@ def test_h19_default_ports_are_below_the_range_of_outgoing_connections() -> None
     most = plans(dev.MAX_NODES, DEFAULT_PORT, Path("/d"))
     alone = NodeSettings()
     named = [address for plan in most for address in re.findall(r"127\.0\.0\.1:(\d+)", str(plan))]
-    named += [alone.listen.rpartition(":")[2], alone.raft.rpartition(":")[2], str(HIGHEST_PORT)]
+    named += [alone.listen.rpartition(":")[2], alone.raft.rpartition(":")[2], str(HIGHEST)]
     assert len(named) > 3 * dev.MAX_NODES
     assert max(map(int, named)) < 32768
 

@@ -30,12 +30,12 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import DEFAULT_CLUSTER
 from tiercluster.cli.options import Location
 from tiercluster.node.workers.process import END_OF_INPUT
+from tiercluster.ports import HOST
 from tiercluster.tiermap.raft import JournalError, groups
 
 from .children import Children, Ended, Ready, StopRequested, how_it_ended
 from .config import load_or_stop
 
-HOST = "127.0.0.1"
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
 FEW_VOTERS, MAX_VOTERS = 3, 5
 MAX_SHARDS = 9
@@ -190,6 +190,12 @@ def plans(
     return tuple(
         _plan(i, i in voters, voters, port, data, (*layout.flags(i), *extra)) for i in range(nodes)
     )
+
+
+def port_offsets(nodes: int, has_shards: bool = False) -> list[int]:
+    """All ports that a local cluster may use, relative to its first."""
+    width = nodes * (SHARD_PORTS if has_shards else 1)
+    return [offset + i for offset in OFFSETS for i in range(width)]
 
 
 def _layout(nodes: int, hosts: int | None, zones: int | None) -> Layout:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import random
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -12,14 +11,14 @@ from pathlib import Path
 
 import click
 
-from tiercluster.addresses import port_problem
-from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.lab.picture.saving import picture_flag, save
 from tiercluster.cli.options import json_flag
 from tiercluster.cli.rendering import has_full_screen, print_json
 from tiercluster.cli.run import dev
 from tiercluster.cli.run.dev import NodePlan, Nodes
+from tiercluster.ports import reserved_ports
 
 from .disk import real_disk
 from .play import Play, story
@@ -28,7 +27,6 @@ from .show import REF, Show
 
 # Small memory tiers: most of the trace's 26 MB must live in the cold tiers.
 SIZES = ("--hot", "1MiB", "--warm", "1MiB", "--cold", "64MiB", "--allow-faults")
-LOWEST_PORT, HIGHEST_PORT = 15_000, 32_000  # below the ephemeral range
 READY_S = 90.0  # for a busy machine; usually a second or two
 PICTURE = Path("tiercluster-demo.svg")
 
@@ -76,7 +74,8 @@ def demo(
         if disk is not None:
             stack.callback(disk.close)
         _warn_if_busy(narrator)
-        cluster = dev.plans(3, free_base_port(), directory, SIZES)
+        port = stack.enter_context(reserved_ports(dev.port_offsets(3)))
+        cluster = dev.plans(3, port, directory, SIZES)
         nodes = _start(cluster, stack, narrator)
         if is_played:
             play = Play(cluster, nodes, disk)
@@ -96,15 +95,6 @@ def demo(
     if picture is not None:
         save(picture, [scene])
     ctx.exit(Code.DONE if is_good else Code.FAILED)
-
-
-def free_base_port() -> int:
-    """A base port for a local cluster of three; all ports that the cluster uses are free."""
-    offsets = [o + i for o in dev.OFFSETS for i in range(3)]
-    for base in random.sample(range(LOWEST_PORT, HIGHEST_PORT), 200):
-        if not any(port_problem(f"{dev.HOST}:{base + offset}") for offset in offsets):
-            return base
-    raise Stop(Code.FAILED, "found no free ports for three nodes")
 
 
 def _warn_if_busy(narrator: Narrator) -> None:

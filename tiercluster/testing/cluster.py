@@ -1,0 +1,236 @@
+"""A real cluster for tests, with calls that break it and repair it.
+
+The client library and the health checks take about as long to import as a node takes to start. So
+they are imported only once the nodes have been launched, and the two overlap.
+"""
+
+from __future__ import annotations
+
+import os
+import secrets
+import tempfile
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Self
+
+import tiercluster
+
+from .nodes import Nodes
+from .processes import PATIENCE_S, POLL_S, doomed_group, failure
+
+if TYPE_CHECKING:
+    from tiercluster import AsyncClient, Client
+    from tiercluster.cluster.client.admin import Admin
+
+TIMEOUT_S = 10.0  # of a client's call: a busy CI machine is no reason for a test to fail
+TIERS = ("hot", "warm", "cold")
+
+
+class Cluster(Nodes):
+    """A cluster of real node processes on free loopback ports. Use it as a context manager.
+
+    Entering the block starts the nodes and waits until the cluster is healthy. Leaving it kills
+    them and removes their files, which also happens if this process is killed. The nodes ignore
+    ``TIERCLUSTER_*`` environment variables and need no credentials.
+
+    Args:
+        nodes: The number of nodes. They are named ``n1``, ``n2`` and so on.
+        flags: More arguments for each node's ``tiercluster start``, such as ``["--replicas=3"]``.
+        directory: Where to put the nodes' data and logs, which are then kept. The default is a
+            temporary directory.
+
+    Raises:
+        ClusterError: On entering the block, if a node does not start.
+    """
+
+    def __init__(
+        self,
+        nodes: int = 3,
+        *,
+        flags: Sequence[str] = (),
+        directory: str | os.PathLike[str] | None = None,
+    ) -> None:
+        if nodes < 1:
+            raise ValueError(f"a cluster needs at least one node, not {nodes}")
+        if isinstance(flags, str):
+            raise TypeError(f"flags must be a list, such as {flags.split()}")
+        temporary = Path(tempfile.gettempdir(), f"tiercluster-test-{secrets.token_hex(6)}")
+        super().__init__(Path(directory or temporary).absolute(), nodes, ["--allow-faults", *flags])
+        self._is_temporary = not directory
+        self._failed: set[str] = set()
+        self._cleanup = ExitStack()
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__} at {self.addresses}>"
+
+    # --- lifetime -------------------------------------------------------------------------------
+
+    def __enter__(self) -> Self:
+        try:
+            self._start()
+        except BaseException:
+            self.close()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def _start(self) -> None:
+        if self.processes:
+            raise RuntimeError("a Cluster can be started only once: create another")
+        doomed = doomed_group(self.directory if self._is_temporary else None)
+        self._group = self._cleanup.enter_context(doomed)
+        self.directory.mkdir(0o700, parents=True, exist_ok=not self._is_temporary)
+        self.launch(*self.ids)
+        self._settle(self.ids)
+
+    def close(self) -> None:
+        """Kill the nodes and remove the temporary directory, as leaving the block does."""
+        with self._cleanup:
+            super().close()
+
+    # --- connecting -----------------------------------------------------------------------------
+
+    @property
+    def addresses(self) -> str:
+        """All nodes as ``"HOST:PORT,HOST:PORT"``, for `Client`, ``--cluster`` or ``LOCATION``."""
+        return ",".join(map(self.address, self.ids))
+
+    def address(self, node: str = "n1") -> str:
+        """Return one node's ``HOST:PORT``."""
+        return f"{self.host(node)}:{self.ports[self._known(node)].client}"
+
+    def redis_url(self, node: str = "n1") -> str:
+        """Return the ``redis://`` URL at which a node serves Redis clients."""
+        return f"redis://{self.host(node)}:{self.ports[self._known(node)].redis}"
+
+    def dashboard_url(self, node: str = "n1") -> str:
+        """Return the URL of a node's dashboard. Its metrics are at ``/metrics`` below it."""
+        return f"http://{self.host(node)}:{self.ports[self._known(node)].http}"
+
+    def client(self, **options: Any) -> Client:
+        """Return a new client, which the caller must close.
+
+        Args:
+            **options: Arguments of `Client`. ``timeout`` defaults to 10 seconds.
+        """
+        return tiercluster.Client(self.addresses, **{"timeout": TIMEOUT_S, **options})
+
+    def async_client(self, **options: Any) -> AsyncClient:
+        """Like `client`, but return an `AsyncClient`."""
+        return tiercluster.AsyncClient(self.addresses, **{"timeout": TIMEOUT_S, **options})
+
+    def log(self, node: str = "n1") -> str:
+        """Return everything that a node has logged, as one JSON object per line."""
+        return self.processes[self._known(node)].err.read_text(errors="replace")
+
+    # --- faults ---------------------------------------------------------------------------------
+
+    def fail_tier(self, ref: str) -> None:
+        """Make every operation on a tier fail, and wait until the tier is out of service.
+
+        Args:
+            ref: The node and the tier, such as ``"n2/cold"``.
+
+        Raises:
+            ValueError: If there is no such tier, or its node is not running.
+            ClusterError: If the cluster does not react in time.
+        """
+        self._set_fault(ref, "eio")
+        self._failed.add(ref)
+        self._settle()
+
+    def heal_tier(self, ref: str) -> None:
+        """Undo `fail_tier`, and wait until the tier is back in service.
+
+        If nothing else is broken, this also waits until all replicas are complete. Without a
+        quorum the tier cannot return yet, and this does not wait for it.
+
+        Raises:
+            ValueError: If there is no such tier, or its node is not running.
+            ClusterError: If the cluster does not recover in time.
+        """
+        self._set_fault(ref, "")
+        self._failed.discard(ref)
+        self._settle()
+
+    def kill_node(self, node: str) -> None:
+        """Kill a node with SIGKILL, and wait until the others have taken over its keys.
+
+        If no majority is left, this waits only until the others have noticed that.
+
+        Args:
+            node: The node's name, such as ``"n2"``.
+
+        Raises:
+            ValueError: If there is no such node.
+            ClusterError: If the cluster does not react in time.
+        """
+        self.processes[self._known(node)].kill()
+        self._failed -= {f"{node}/{tier}" for tier in TIERS}  # a fault ends with its process
+        self._settle()
+
+    def restart_node(self, *nodes: str) -> None:
+        """Start killed nodes again at their old addresses, and wait until they serve keys.
+
+        If nothing else is broken, this also waits until all replicas are complete.
+
+        Args:
+            *nodes: The nodes' names. A node cannot start without a quorum, so name enough of them
+                to restore the majority.
+
+        Raises:
+            ValueError: If there is no such node, if it is running, or if these nodes are too few.
+            ClusterError: If a node does not start, or the cluster does not recover in time.
+        """
+        starting, running = sorted(set(map(self._known, nodes))), self._running()
+        if twice := [node for node in starting if node in running]:
+            raise ValueError(f"{twice[0]} is running: call kill_node({twice[0]!r}) first")
+        if 2 * (len(starting) + len(running)) <= len(self.ids):
+            dead = ", ".join(repr(node) for node in self.ids if node not in running)
+            raise ValueError(f"a node cannot start without a quorum: call restart_node({dead})")
+        self.launch(*starting)
+        self._settle(starting)
+
+    def _known(self, node: str) -> str:
+        if node not in self.ports:
+            raise ValueError(f"there is no node {node!r}; the nodes are {', '.join(self.ids)}")
+        return node
+
+    def _running(self) -> list[str]:
+        return [node for node in self.ids if self.is_alive(node)]
+
+    def _admin(self, nodes: Sequence[str]) -> Admin:
+        from tiercluster.cluster.client.admin import Admin  # noqa: PLC0415 - see the top
+
+        return Admin(map(self.address, nodes), TIMEOUT_S)
+
+    def _set_fault(self, ref: str, kind: str) -> None:
+        node, _, tier = ref.partition("/")
+        if tier not in TIERS:
+            raise ValueError(f"{ref!r} is not a tier: write NODE/hot, NODE/warm or NODE/cold")
+        if not self.is_alive(self._known(node)):
+            raise ValueError(f"{node} is not running: call restart_node({node!r}) first")
+        with self._admin([node]) as admin:
+            admin.fault(node, tier, kind, 0.0, 1.0 if kind else 0.0)
+
+    def _settle(self, starting: Sequence[str] = ()) -> None:
+        """Wait until the cluster has reacted to all present faults, and has no other problem."""
+        from .settling import Faults, pending_at  # noqa: PLC0415 - see the top
+
+        self.wait_ready(*starting)
+        running = {node: self.address(node) for node in self._running()}
+        if not running:
+            return
+        faults = Faults.of(set(self.ids) - set(running), self._failed)
+        deadline = time.monotonic() + PATIENCE_S
+        with self._admin(list(running)) as admin:
+            while problems := pending_at(admin, running, faults):
+                crashed = [f"{node} has exited" for node in running if not self.is_alive(node)]
+                if crashed or time.monotonic() > deadline:
+                    problem = f"the cluster did not settle: {'; '.join(crashed or problems)}"
+                    raise failure(problem, [self.processes[node] for node in running])
+                time.sleep(POLL_S)

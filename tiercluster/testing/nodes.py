@@ -1,0 +1,102 @@
+"""The node processes of a test cluster: their ports, their commands, and their start and end."""
+
+from __future__ import annotations
+
+import sys
+import weakref
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from tiercluster.ports import HOST, reserved_ports
+
+from .processes import Process, environment, spawn, wait_ready
+
+# With -P, a module in the user's working directory cannot hide one that the node imports.
+PROGRAM = (sys.executable, "-P", "-m", "tiercluster")
+PORTS_EACH = 4
+
+
+@dataclass(frozen=True, slots=True)
+class NodePorts:
+    """``redis``: 0 for a node that serves no Redis clients."""
+
+    client: int
+    raft: int
+    http: int
+    redis: int = 0
+
+
+class Nodes:
+    """Nodes n1 to nN, all voters, each a `tiercluster start` with ``flags``. Not public: the
+    methods are what our own tests override to run nodes on other hosts, disks and clocks."""
+
+    def __init__(
+        self, directory: Path, count: int, flags: Sequence[str], program: Sequence[str] = PROGRAM
+    ) -> None:
+        self.directory = directory
+        self.ids = [f"n{i + 1}" for i in range(count)]
+        self.processes: dict[str, Process] = {}
+        self._flags, self._program = tuple(flags), tuple(program)
+        self._group: int | None = None  # the process group that the nodes join
+        self._reserved = ExitStack()
+        weakref.finalize(self, self._reserved.close)  # if it is never started
+        self.ports = self._choose_ports(self.ids)
+
+    def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
+        """Every Redis port is equally far from its client port, as Redis Cluster clients need."""
+        first = self._reserved.enter_context(reserved_ports(range(PORTS_EACH * len(nodes))))
+        starts = {node: first + PORTS_EACH * i for i, node in enumerate(nodes)}
+        return {node: NodePorts(*range(at, at + PORTS_EACH)) for node, at in starts.items()}
+
+    def host(self, node: str) -> str:
+        """The address that the node listens on."""
+        return HOST
+
+    def data(self, node: str) -> Path:
+        return self.directory / "data" / node
+
+    def environment(self, node: str) -> dict[str, str]:
+        return environment()
+
+    def command(self, node: str) -> list[str]:
+        mine, host = self.ports[node], self.host(node)
+        return [
+            *(*self._program, "start", "--id", node),
+            *("--listen", f"{host}:{mine.client}"),
+            *("--raft", f"{host}:{mine.raft}"),
+            *("--http", f"{host}:{mine.http}"),
+            *(("--redis", f"{host}:{mine.redis}") if mine.redis else ()),
+            *("--data", str(self.data(node))),
+            *self._joining(node, list(self.ports)),
+            *self._flags,
+        ]
+
+    def _joining(self, node: str, voters: Sequence[str]) -> list[str]:
+        """The flags by which the node finds the others."""
+        return [f"--peer={n}={self.host(n)}:{self.ports[n].raft}" for n in voters if n != node]
+
+    def launch(self, *nodes: str) -> None:
+        """Start these nodes without waiting for them."""
+        for node in nodes:
+            self.data(node).mkdir(parents=True, exist_ok=True)
+            self.processes[node] = self._spawn(node)
+
+    def _spawn(self, node: str) -> Process:
+        command, env = self.command(node), self.environment(node)
+        start = partial(spawn, command, env, process_group=self._group)
+        return Process(self.directory / node, start)
+
+    def wait_ready(self, *nodes: str) -> None:
+        wait_ready([self.processes[node] for node in nodes])
+
+    def is_alive(self, node: str) -> bool:
+        return node in self.processes and self.processes[node].is_alive
+
+    def close(self) -> None:
+        """Kill the nodes, as nobody needs their data, and give up their ports."""
+        for process in self.processes.values():
+            process.kill()
+        self._reserved.close()

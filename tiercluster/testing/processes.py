@@ -1,0 +1,160 @@
+"""Processes that write their output to files, and that do not outlive the tests."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import IO, Any, Protocol
+
+POLL_S = 0.02
+PATIENCE_S = 120.0  # for steps that take a second or two on a quiet machine
+TAIL_LINES = 30
+READY = re.compile("^ready.*\n", re.MULTILINE)
+
+# A process that was just killed may still complete the creation of a file, which makes `rm` fail.
+SWEEP = """
+PATH=/usr/bin:/bin:$PATH
+read _
+kill -s KILL -- "-$1"
+[ -z "$2" ] || rm -rf -- "$2" || { sleep 1; rm -rf -- "$2"; }
+"""
+
+_lifelines: weakref.WeakSet[IO[bytes]] = weakref.WeakSet()
+
+
+class ClusterError(RuntimeError):
+    """A test cluster did not start, or did not reach the expected state within two minutes.
+
+    The message says what was missing and ends with the last lines of the nodes' logs."""
+
+
+class Child(Protocol):
+    """What `Process` needs of `subprocess.Popen`."""
+
+    pid: int
+
+    def poll(self) -> int | None: ...
+    def send_signal(self, sig: int, /) -> None: ...
+    def wait(self, timeout: float, /) -> int: ...
+
+
+class Process:
+    """One run of a program. It appends its stdout to LOG.out and its stderr to LOG.err, the two
+    paths that ``start`` is called with."""
+
+    def __init__(self, log: Path, start: Callable[[Path, Path], Child]) -> None:
+        self.out, self.err = log.with_suffix(".out"), log.with_suffix(".err")
+        self.out.touch()
+        self.err.touch()
+        self._offset = self.out.stat().st_size
+        self._child = start(self.out, self.err)
+
+    @property
+    def pid(self) -> int:
+        return self._child.pid
+
+    @property
+    def code(self) -> int | None:
+        return self._child.poll()
+
+    @property
+    def is_alive(self) -> bool:
+        return self.code is None
+
+    def said(self) -> str:
+        """The stdout of this run."""
+        with self.out.open("rb") as file:
+            file.seek(self._offset)
+            return file.read().decode(errors="replace")
+
+    def tail(self, lines: int = TAIL_LINES) -> str:
+        logged = self.err.read_text(errors="replace").splitlines()[-lines:]
+        return "\n".join([*self.said().splitlines()[-lines:], *logged])
+
+    def send(self, number: signal.Signals) -> None:
+        if self.is_alive:
+            self._child.send_signal(number)
+
+    def wait(self, timeout_s: float = PATIENCE_S) -> int:
+        return self._child.wait(timeout_s)
+
+    def kill(self) -> None:
+        """Send SIGKILL, and wait until the process has ended."""
+        self.send(signal.SIGKILL)
+        self.wait()
+
+
+def wait_ready(processes: Sequence[Process], timeout_s: float = PATIENCE_S) -> None:
+    """Wait until each has printed a line that starts with `ready`; ClusterError if one exits first.
+    All are watched at once: a node may be waiting for the very one that has exited."""
+    deadline = time.monotonic() + timeout_s
+    while late := [one for one in processes if not READY.search(one.said())]:
+        for one in late:
+            if not one.is_alive and not READY.search(one.said()):
+                raise failure(f"{one.out.stem} exited with code {one.code} during startup", [one])
+        if time.monotonic() > deadline:
+            raise failure(f"not ready after {timeout_s:g} s", late)
+        time.sleep(POLL_S)
+
+
+def failure(problem: str, processes: Sequence[Process]) -> ClusterError:
+    logs = (f"--- end of the log of {one.out.stem} ---\n{one.tail()}" for one in processes)
+    return ClusterError("\n".join([problem, *logs]))
+
+
+def spawn(
+    command: Sequence[str], env: Mapping[str, str], out: Path, err: Path, **options: Any
+) -> subprocess.Popen[bytes]:
+    """``options``: of `Popen`."""
+    with out.open("ab") as stdout, err.open("ab") as stderr:
+        return subprocess.Popen(
+            command, stdin=subprocess.DEVNULL, stdout=stdout, stderr=stderr, env=env, **options
+        )
+
+
+def environment(**extra: str) -> dict[str, str]:
+    """This process's environment, without the user's own tiercluster settings and without the
+    socket through which a node would report to the systemd service that runs the tests."""
+    foreign = ("TIERCLUSTER_", "NOTIFY_SOCKET")
+    return {name: text for name, text in os.environ.items() if not name.startswith(foreign)} | extra
+
+
+@contextmanager
+def doomed_group(directory: Path | None) -> Iterator[int]:
+    """Yield the id of a new process group. When the block ends or this process dies, all members of
+    the group are killed and ``directory`` is removed.
+
+        this process --pipe--> the group's leader --pipe--> the sweeper
+
+    Nothing is ever written. The kernel closes our pipe however we die, the leader then exits, and
+    that wakes the sweeper. It has its own session, so it survives both its own signal and one that
+    is sent to our process group."""
+    pipe, nowhere = subprocess.PIPE, subprocess.DEVNULL
+    lead = ["/bin/sh", "-c", "read _"]
+    with subprocess.Popen(lead, stdin=pipe, stdout=pipe, stderr=nowhere, process_group=0) as leader:
+        assert leader.stdin is not None
+        _lifelines.add(leader.stdin)
+        sweep = ["/bin/sh", "-c", SWEEP, "tiercluster-sweeper", str(leader.pid), directory or ""]
+        with subprocess.Popen(
+            sweep, stdin=leader.stdout, stdout=nowhere, stderr=nowhere, start_new_session=True
+        ):
+            try:
+                yield leader.pid
+            finally:
+                leader.kill()
+
+
+def _close_lifelines() -> None:
+    """A forked worker that outlives the tests must not keep their nodes alive."""
+    for lifeline in list(_lifelines):
+        lifeline.close()
+
+
+os.register_at_fork(after_in_child=_close_lifelines)
