@@ -297,3 +297,26 @@ def test_kept_data_keeps_its_voters_on_other_hosts(
     DataDirectory(tmp_path / "n1/raft", marker, fsync=False).close()
     run("dev", "--data", str(tmp_path), "--nodes", "4", "--hosts", "2")
     assert ["--raft" in command for command in commands] == [True, True, True, False]
+
+
+@pytest.mark.parametrize("flags", [(), ("--shards", "2")])
+def test_port_zero_chooses_ports_that_are_free(
+    run: Run, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...]
+) -> None:
+    made: list[dev.NodePlan] = []
+    tried: list[int] = []
+    monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
+    monkeypatch.setattr("tiercluster.ports.is_free", lambda port: not tried.append(port))
+    assert run("dev", "--port", "0", *flags).code == 0
+    used = {int(port) for plan in made for port in re.findall(r"127\.0\.0\.1:(\d+)", str(plan))}
+    assert len(used) == 12
+    assert used <= set(tried)
+
+
+def test_kept_data_is_not_started_on_ports_that_its_voters_do_not_know(
+    run: Run, tmp_path: Path
+) -> None:
+    marker = Marker("default", "n1", peers=(("n2", "h:2"), ("n3", "h:3")))
+    DataDirectory(tmp_path / "n1/raft", marker, fsync=False).close()
+    ran = run("dev", "--data", str(tmp_path), "--port", "0")
+    assert (ran.code, "use the port of its first run" in ran.err) == (2, True)

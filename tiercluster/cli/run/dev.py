@@ -30,7 +30,7 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import DEFAULT_CLUSTER
 from tiercluster.cli.options import Location
 from tiercluster.node.workers.process import END_OF_INPUT
-from tiercluster.ports import HOST
+from tiercluster.ports import HOST, reserved_ports
 from tiercluster.tiermap.raft import JournalError, groups
 
 from .children import Children, Ended, Ready, StopRequested, how_it_ended
@@ -257,10 +257,11 @@ def _plan(
 )
 @click.option(
     "--port",
-    type=click.IntRange(1, 65535 - REDIS_OFFSET - MAX_NODES),
+    type=click.IntRange(0, 65535 - REDIS_OFFSET - MAX_NODES),
     default=7701,
     show_default=True,
-    help="Port of the first node; Raft is at +100, HTTP at +200, Redis at +300.",
+    help="Port of the first node; Raft is at +100, HTTP at +200, Redis at +300. "
+    "0 chooses free ports.",
 )
 @click.option(
     "--data",
@@ -324,6 +325,11 @@ def dev(
     # Report invalid settings once, before any node starts.
     load_or_stop(None, given)
     layout = replace(_layout(nodes, hosts, zones), kept_voters=_kept_voters(data))
+    if not port and layout.kept_voters > 1:  # each voter remembers the others' addresses
+        raise Stop(
+            Code.USAGE, f"the cluster in {data} cannot change ports: use the port of its first run"
+        )
+    port = port or ctx.with_resource(reserved_ports(port_offsets(nodes, shards is not None)))
     extra = ["--allow-faults"] if allow_faults else []
     for name, value in given.items():
         extra += [f"--{name.removesuffix('.size')}", value]
