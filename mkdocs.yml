@@ -75,6 +75,7 @@ not_in_nav: |
 nav:
   - Home: README.md
   - Tutorials:
+      - Cache large results: tutorial-large-results.md
       - Survive a node failure: tutorial.md
   - How-to guides:
       - Using the cache:
@@ -83,6 +84,7 @@ nav:
           - Running without a cluster: local.md
           - Framework integrations: frameworks.md
           - Testing your code: testing.md
+          - Coming from diskcache and joblib: coming-from-diskcache.md
           - Coming from Redis and memcached: coming-from.md
       - Running a cluster:
           - Deploy a cluster: deployment.md

@@ -1,0 +1,83 @@
+"""Runs the examples of the pages that need files, a local node or an interpreter to themselves."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+import redis
+
+from tests import ROOT
+from tests.harness.cluster import ClusterUnderTest
+from tests.harness.process import PATIENCE_S, environment
+from tests.harness.redis_cluster import RedisClusterUnderTest
+
+from .test_docs import BLOCK, ROW, asserting
+
+pytestmark = pytest.mark.slow
+
+PYTHON = re.compile(
+    r"^(<!-- not run: .*?-->\n)?(?:```python|<!-- setup)\n(.*?)^(?:```|-->)",
+    re.DOTALL | re.MULTILINE,
+)
+
+
+def python_of(page: str) -> str:
+    """With the hidden set-up, as one program that asserts what the page says."""
+    return asserting("\n".join(code for is_not_run, code in PYTHON.findall(page) if not is_not_run))
+
+
+def output(directory: Path, *command: str) -> str:
+    env = environment(PATH=f"{Path(sys.executable).parent}:{os.environ['PATH']}")
+    return subprocess.check_output(command, cwd=directory, env=env, text=True)
+
+
+def run_script(directory: Path, code: str) -> None:
+    (directory / "page.py").write_text(code)
+    output(directory, "python", "page.py")
+
+
+def test_the_tutorial_on_large_results_prints_what_it_says(tmp_path: Path) -> None:
+    steps = (ROOT / "docs/tutorial-large-results.md").read_text().partition("\n## 2. ")[2]
+    printed = None
+    for language, block in BLOCK.findall(steps):
+        if language == "python":  # its first line is a comment with the file's name
+            (tmp_path / block.split()[1]).write_text(block)
+        elif language == "sh":
+            printed = output(tmp_path, "bash", "-ec", block)
+        else:
+            assert printed == block
+    assert printed is not None
+
+
+def test_the_calls_of_diskcache_and_ours_return_the_same(tmp_path: Path) -> None:
+    page = (ROOT / "docs/coming-from-diskcache.md").read_text()
+    rows = re.findall(r"^\| `.*", page, re.MULTILINE)
+    assert rows
+    code = python_of(page).replace('local("new-cache"', 'local("new-cache", linger=0')
+    code += "\ndc.clear()\ncache.clear()\n"
+    for row in rows:
+        [(ours, result)], theirs = ROW.findall(row), row.split("`")[1]
+        code += f"assert ({theirs}) == ({ours}) == {result}\n"
+    run_script(tmp_path, code)
+
+
+def test_the_examples_of_the_frameworks_page_run(tmp_path: Path) -> None:
+    code = python_of((ROOT / "docs/frameworks.md").read_text())
+    with ClusterUnderTest(tmp_path, nodes=1) as cluster:
+        code = code.replace("127.0.0.1:7701", cluster.addresses)
+        run_script(tmp_path, code.replace('"timeout": 0.5', f'"timeout": {PATIENCE_S}'))
+
+
+def test_the_commands_of_the_redis_page_store_a_key_and_delete_it(tmp_path: Path) -> None:
+    commands = re.findall(r"^redis-cli (.+)", (ROOT / "docs/redis.md").read_text(), re.MULTILINE)
+    with (
+        RedisClusterUnderTest(tmp_path, nodes=1) as cluster,
+        redis.Redis(port=cluster.redis_port(), socket_timeout=PATIENCE_S) as client,
+    ):
+        assert [client.execute_command(*shlex.split(one)) for one in commands] == [True, 1]
