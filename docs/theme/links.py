@@ -2,12 +2,15 @@
 
 Docstrings write a reference as `Client.get` and a literal as ``default``, so that they also read
 well in an editor. A reference that leads nowhere fails the strict build.
+
+It also shows the value of a default argument in place of the name of a private constant.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import griffe
@@ -25,6 +28,8 @@ class Links(griffe.Extension):
         for one in _objects(pkg):
             if one.docstring is not None:
                 _link(one, public)
+            if one.is_function:
+                _show_defaults(one)
 
 
 def _objects(parent: griffe.Object) -> Iterator[griffe.Object]:
@@ -51,3 +56,12 @@ def _path(name: str, one: griffe.Object, public: dict[str, str]) -> str:
     if owner is not None and owner.is_class and name in owner.all_members:
         return f"{public.get(owner.name, owner.path)}.{name}"
     return public.get(name, f"{one.module.path}.{name}" if name in one.module.members else name)
+
+
+def _show_defaults(function: griffe.Function) -> None:
+    for parameter in function.parameters:
+        name = str(parameter.default)
+        if name.isupper() and name in function.module.members:
+            with suppress(griffe.AliasResolutionError):  # a framework's constant
+                value = function.module[name].value
+                parameter.default = value if isinstance(value, str) else parameter.default

@@ -44,7 +44,8 @@ from tiercluster.units import check_tier_size, exact_size, parse_size
 
 Size = int | str | None
 
-LINGER_S, MAX_LINGER_S = 10.0, 86_400.0
+LINGER_S = 10.0
+MAX_LINGER_S = 86_400.0
 POLL_S = 0.02
 FAILED_S = 2.0  # after a start has failed, callers get its error instead of another start
 MAX_STARTS = 3  # in one call, of nodes that end without a word
