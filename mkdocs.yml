@@ -106,6 +106,7 @@ nav:
           - Result types: api-results.md
           - Exceptions: api-errors.md
           - Integrations: api-integrations.md
+          - Testing: api-testing.md
           - Admin: api-admin.md
       - Cluster:
           - Command line: cli.md

@@ -22,7 +22,7 @@ class Links(griffe.Extension):
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
         public = {
             str(name): f"{module.path}.{name}"
-            for module in (pkg, pkg["errors"])
+            for module in (pkg, pkg["errors"], pkg["testing"])
             for name in module.exports
         }
         for one in _objects(pkg):

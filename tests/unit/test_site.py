@@ -18,6 +18,7 @@ from tests.harness.process import python_output
 from tiercluster import Client, Lock, errors, local
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.node.health.findings import Runbook
+from tiercluster.testing.nodes import Nodes
 
 PAGES = sorted(DOCS.rglob("*.md"))
 DECISIONS = DOCS / "decisions"
@@ -25,7 +26,12 @@ FENCED = re.compile(r"^```.*?^```$", re.DOTALL | re.MULTILINE)
 LINK = re.compile(r"\]\((?!https?://)([^)#\s]*)(?:#([^)\s]*))?\)")
 MAX_WORDS = 500
 BUILD_S = 300.0  # on a busy machine
-PUBLIC_MODULES = ("tiercluster", "tiercluster.errors", "tiercluster.telemetry")
+PUBLIC_MODULES = (
+    "tiercluster",
+    "tiercluster.errors",
+    "tiercluster.telemetry",
+    "tiercluster.testing",
+)
 ADAPTER = re.compile(r"^class (\w*Tiercluster(?!Dict)\w+)", re.MULTILINE)
 
 
@@ -122,6 +128,7 @@ def _members(kind: Any) -> dict[str, Any]:
     return {
         name: member
         for one in reversed(ours)
+        if one is not Nodes  # the machinery of `Cluster`
         for name, member in vars(one).items()
         if not name.startswith("_") or name == "__call__"
     }

@@ -40,14 +40,14 @@ def tiercluster_url(tiercluster_node: Cluster) -> Iterator[str]:
 
 @pytest.fixture
 def tiercluster_client(tiercluster_url: str) -> Iterator[Client]:
-    """A `Client` with an empty namespace, that of `tiercluster_url`."""
+    """A `Client` for the empty namespace of `tiercluster_url`."""
     with tiercluster.Client.from_url(tiercluster_url) as client:
         yield client
 
 
 @pytest.fixture
 def tiercluster_async_client(tiercluster_url: str) -> Iterator[AsyncClient]:
-    """An `AsyncClient` with an empty namespace, that of `tiercluster_url`.
+    """An `AsyncClient` for the empty namespace of `tiercluster_url`.
 
     It works in any event loop, so it needs no particular pytest plugin."""
     import asyncio  # noqa: PLC0415 - see the top
