@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import json
 import os
 import subprocess
 import sys
@@ -63,3 +64,33 @@ def test_a_process_ends_although_nobody_reads_its_log() -> None:
         [sys.executable, "-c", program], stderr=subprocess.PIPE, env=buffered
     ) as process:
         assert process.wait(FOREVER_S) == 0
+
+
+def test_every_line_is_json_whoever_logs_it() -> None:
+    program = """
+import logging, structlog, threading, warnings
+from tiercluster.node.workers.logs import log_to_stderr
+log_to_stderr("n1.2")
+structlog.get_logger().info("own")
+logging.getLogger("library").error("two %s", "\\nlines")
+warnings.warn("old")
+thread = threading.Thread(target=lambda: 1 / 0)
+thread.start(); thread.join()
+type("Dropped", (), {"__del__": lambda _: [][0]})()
+"""
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    own, library, warned, thread, dropped = lines = [*map(json.loads, ran.stderr.splitlines())]
+    assert all(line["shard"] == "n1.2" and line["timestamp"] for line in lines)
+    assert (own["event"], library["event"], library["level"]) == ("own", "two \nlines", "error")
+    assert (library["logger"], warned["logger"]) == ("library", "py.warnings")
+    assert "ZeroDivisionError" in thread["exception"]
+    assert "IndexError" in dropped["exception"]
+
+
+def test_the_traceback_of_the_cold_process_is_a_line_of_json() -> None:
+    program = (
+        "from tiercluster.node.cold.__main__ import log_crash\n"
+        "try: 1 / 0\nexcept Exception: log_crash()"
+    )
+    ran = subprocess.run([sys.executable, "-c", program], capture_output=True, check=True)
+    assert "ZeroDivisionError" in json.loads(ran.stderr)["exception"]

@@ -5,9 +5,11 @@ The first two arguments are socket descriptors. Only `node/workers/cold.py` star
 
 from __future__ import annotations
 
+import json
 import os
 import signal
 import sys
+import traceback
 from socket import socket
 
 from tiercluster.node.heap import keep_free_pages
@@ -31,9 +33,16 @@ def main() -> None:
         code = 0
     finally:
         if code:
-            sys.excepthook(*sys.exc_info())
-            sys.stderr.flush()
+            log_crash()
         os._exit(code)  # do not wait for a thread that is stuck on the disk
+
+
+def log_crash() -> None:
+    """Add the current exception to the node's log, without the cost of importing structlog."""
+    text = traceback.format_exc()
+    line = {"event": "cold_process_crashed", "level": "error", "exception": text}
+    sys.stderr.write(text if sys.stderr.isatty() else f"{json.dumps(line)}\n")
+    sys.stderr.flush()
 
 
 if __name__ == "__main__":

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import TextIO, cast
 
 import structlog
+from structlog.typing import Processor
 
 PATIENCE_S = 0.1  # for a line to be written; after that nobody waits until the stream has caught up
 MAX_WAITING = 10_000  # pieces of text; more are dropped, and the log says how many
@@ -75,15 +76,24 @@ def log_to_stderr(shard: str = "") -> None:
     renderer = (
         structlog.dev.ConsoleRenderer() if is_terminal else structlog.processors.JSONRenderer()
     )
-    structlog.configure(
-        processors=[
-            *([lambda _logger, _level, line: {"shard": shard, **line}] if shard else []),
-            structlog.processors.add_log_level,
-            structlog.processors.TimeStamper(fmt="iso"),
-            structlog.processors.format_exc_info,
-            renderer,
-        ],
-        logger_factory=structlog.PrintLoggerFactory(stream),
-    )
-    form = f"{shard}:{logging.BASIC_FORMAT}" if shard else logging.BASIC_FORMAT
-    logging.basicConfig(stream=stream, level=logging.WARNING, format=form)
+    processors: list[Processor] = [
+        *([lambda _logger, _level, line: {"shard": shard, **line}] if shard else []),
+        structlog.processors.add_log_level,
+        structlog.processors.TimeStamper(fmt="iso"),
+        structlog.processors.format_exc_info,
+    ]
+    # It writes a line and its end at once, so no line of `logging` can get in between.
+    factory = structlog.WriteLoggerFactory(stream)
+    structlog.configure(processors=[*processors, renderer], logger_factory=factory)
+    handler, named = logging.StreamHandler(stream), [structlog.stdlib.add_logger_name, *processors]
+    handler.setFormatter(structlog.stdlib.ProcessorFormatter(renderer, foreign_pre_chain=named))
+    logging.basicConfig(handlers=[handler], level=logging.WARNING)
+    logging.captureWarnings(capture=True)
+    threading.excepthook = sys.unraisablehook = _log_uncaught
+
+
+def _log_uncaught(raised: threading.ExceptHookArgs | sys.UnraisableHookArgs) -> None:
+    """Python would print the traceback as plain text."""
+    if raised.exc_type is not SystemExit:
+        thread = threading.current_thread().name
+        structlog.get_logger().error("uncaught_exception", thread=thread, exc_info=raised.exc_value)
