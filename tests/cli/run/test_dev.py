@@ -6,6 +6,7 @@ import json
 import os
 import re
 import signal
+import subprocess
 import sys
 from pathlib import Path
 
@@ -320,3 +321,38 @@ def test_kept_data_is_not_started_on_ports_that_its_voters_do_not_know(
     DataDirectory(tmp_path / "n1/raft", marker, fsync=False).close()
     ran = run("dev", "--data", str(tmp_path), "--port", "0")
     assert (ran.code, "use the port of its first run" in ran.err) == (2, True)
+
+
+def test_a_node_that_was_started_again_by_hand_stops_with_the_others(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dev, "port_problem", lambda _: "")
+    monkeypatch.setattr(dev, "COMMAND", ("sh", "-c", "echo ready; exec cat"))
+    # As a node does, it runs until it is told to watch its input, and that ends.
+    shim = 'tiercluster() { echo; case "$*" in *--until-eof*) cat; touch saved;; esac; }; '
+    told: list[str] = []
+    pasted: list[subprocess.Popen[bytes]] = []
+
+    def listen(text: str) -> None:
+        told.append(text)
+        if text.startswith("ctrl-c"):
+            os.kill(int(told[0].split("pid=")[1].split()[0]), signal.SIGKILL)
+        if command := text.partition("to start it again: ")[2]:
+            shell = subprocess.Popen(
+                ["sh", "-c", shim + command],
+                cwd=tmp_path,
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+            )
+            pasted.append(shell)
+            assert shell.stdout is not None
+            assert shell.stdout.readline()
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    monkeypatch.setattr(dev, "print_note", listen)
+    try:
+        assert dev.run(plans(1, 7701, tmp_path), is_kept=True) == 0
+        assert (tmp_path / "saved").exists()
+    finally:
+        pasted[0].communicate()
+    assert told[-1] == "n1 was started again by hand; its own log says what it has saved"

@@ -5,11 +5,15 @@ Each reads a pipe from us, and stops when that ends: none outlives us, even if w
 
 from __future__ import annotations
 
+import os
+import shutil
 import subprocess
+import tempfile
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 from tiercluster.node.inbox import Inbox
@@ -76,6 +80,36 @@ class Children:
                 word, _, text = line.decode(errors="replace").strip().partition(" ")
                 self.report(Ready(node) if word == "ready" else Said(node, word, text))
         self.report(Ended(node, process.wait()))
+
+
+class Lifeline:
+    """A named pipe from us, as the input of a node that somebody else starts. Like our children,
+    that node stops when the pipe ends. OSError if it cannot be made."""
+
+    def __init__(self) -> None:
+        self.path = Path(tempfile.mkdtemp(prefix="tiercluster-")) / "dev"
+        os.mkfifo(self.path)
+        reader = os.open(self.path, os.O_RDONLY | os.O_NONBLOCK)  # or the next line would wait
+        self._writer = os.open(self.path, os.O_WRONLY)
+        os.close(reader)
+
+    @property
+    def is_held(self) -> bool:
+        """Whether a process has it as its input."""
+        try:
+            os.close(os.open(self.path, os.O_WRONLY | os.O_NONBLOCK))
+        except OSError:
+            return False
+        return True
+
+    def cut(self) -> None:
+        os.close(self._writer)
+
+    def remove(self, is_over: Callable[[], bool]) -> None:
+        """After `cut`: first wait until its process has ended, or the wait ``is_over``."""
+        while self.is_held and not is_over():
+            time.sleep(AGAIN_S)
+        shutil.rmtree(self.path.parent, ignore_errors=True)
 
 
 def how_it_ended(code: int) -> str:

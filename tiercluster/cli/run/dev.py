@@ -8,6 +8,7 @@ killed.
 from __future__ import annotations
 
 import json
+import math
 import shlex
 import shutil
 import signal
@@ -33,7 +34,7 @@ from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.ports import HOST, reserved_ports
 from tiercluster.tiermap.raft import JournalError, groups
 
-from .children import Children, Ended, Ready, StopRequested, how_it_ended
+from .children import Children, Ended, Lifeline, Ready, StopRequested, how_it_ended
 from .config import load_or_stop
 
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
@@ -44,6 +45,7 @@ READY_S = 60.0
 RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET = 100, 200, 300
 OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET
 STOP_S = 15.0  # for a clean stop of temporary data; then the process is killed
+WATCH_S = 1.0  # between looks at nodes that are not our children
 LOG = "log"
 MAX_LINE_BYTES = 64 * 1024  # a longer line of a log is read in pieces
 UNTIL_EOF = "--until-eof"
@@ -82,10 +84,14 @@ class NodePlan:
 @dataclass(slots=True)
 class Nodes(Children):
     """The running node processes. ``command`` replaces COMMAND if it is given. ``logged_before``:
-    the bytes of each node's log that are from earlier runs."""
+    the bytes of each node's log that are from earlier runs. ``lifelines``: for the nodes that have
+    ended, should the user start them again; ``restarted``: those that were running at the stop."""
 
     command: Sequence[str] = ()
     logged_before: dict[str, int] = field(default_factory=dict)
+    lifelines: dict[str, Lifeline] = field(default_factory=dict)
+    restarted: Sequence[str] = ()
+    is_hurried: bool = False
 
     def start(self, plan: NodePlan) -> int:
         """Start the node's process and return its id; OSError if that fails."""
@@ -113,8 +119,21 @@ class Nodes(Children):
                     raise Stop(Code.FAILED, f"not ready after {timeout_s:g} s: {late}")
         return True
 
+    def restart_command(self, plan: NodePlan) -> str:
+        """The shell command that starts a node again, so that it stops with the others."""
+        try:
+            lifeline = self.lifelines[plan.id] = Lifeline()
+        except OSError:
+            return plan.command
+        return f"{plan.command} {UNTIL_EOF} < {shlex.quote(str(lifeline.path))}"
+
+    def running_again(self) -> list[str]:
+        """The nodes that run by `restart_command`."""
+        return [node for node, lifeline in self.lifelines.items() if lifeline.is_held]
+
     def terminate(self) -> None:
         """End the nodes that are stopping at once."""
+        self.is_hurried = True
         for process in self.running.values():
             process.terminate()
 
@@ -126,8 +145,14 @@ class Nodes(Children):
         for process in self.running.values():
             if process.stdin is not None:
                 process.stdin.close()
+        self.restarted, lifelines, self.lifelines = self.running_again(), self.lifelines, {}
+        for lifeline in lifelines.values():
+            lifeline.cut()
         deadline = None if is_patient else time.monotonic() + STOP_S
-        return [n for n, p in self.running.items() if not _ended_by(p, deadline)]
+        late = [n for n, p in self.running.items() if not _ended_by(p, deadline)]
+        for lifeline in lifelines.values():
+            lifeline.remove(lambda: self.is_hurried or time.monotonic() > (deadline or math.inf))
+        return late
 
 
 def _ended_by(process: subprocess.Popen[bytes], deadline: float | None) -> bool:
@@ -368,7 +393,11 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
 def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     """What the nodes have saved, by their exit codes and their logs."""
     problems, entries, is_counted = [], 0, True
-    for plan in cluster:
+    unknown = [
+        f"{node} was started again by hand; its own log says what it has saved"
+        for node in nodes.restarted
+    ]
+    for plan in [plan for plan in cluster if plan.id not in nodes.restarted]:
         code = nodes.running[plan.id].returncode
         members = _saved(plan, nodes) if code == 0 else {}
         if code == -END_OF_INPUT:
@@ -383,7 +412,9 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
             elif saved["lost"]:
                 problems.append(f"{member} could not save {saved['lost']:,} entries")
     if problems:
-        return [*problems, "values that no other node has saved are lost"]
+        return [*problems, *unknown, "values that no other node has saved are lost"]
+    if unknown:
+        return [f"data is kept in {cluster[0].data.parent}", *unknown]
     count = f": {entries:,} entries, replicas included," if is_counted else ""
     return [f"data is kept{count} in {cluster[0].data.parent}"]
 
@@ -455,8 +486,8 @@ def _check_ports(cluster: Sequence[NodePlan]) -> None:
 
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
     alive, has_failed = {plan.id: plan for plan in cluster}, False
-    while alive:
-        match nodes.events.receive():
+    while alive or nodes.running_again():
+        match nodes.events.receive(None if alive else WATCH_S):
             case Ended(node, code):
                 plan, has_failed = alive.pop(node), code != 0
                 if not has_failed and any(
@@ -466,7 +497,7 @@ def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
                 print_note(
                     f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}"
                 )
-                print_note(f"to start it again: {plan.command}")
+                print_note(f"to start it again: {nodes.restart_command(plan)}")
             case StopRequested():
                 return
     if has_failed:
