@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import difflib
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -22,6 +21,7 @@ from tiercluster.tiermap import Member, NodeState, TierMap
 
 from .exit_codes import Code, Stop
 from .invocation import AdminLike, ClientLike, Invocation
+from .suggestions import correction
 
 CALL_S = 1.5  # per request: "no quorum" must be reported within two seconds
 MAX_CONCURRENT = 32  # STATUS requests: the shards of a silent machine take one timeout
@@ -123,7 +123,7 @@ def read_statuses(admin: AdminLike, members: Iterable[Member]) -> dict[str, Node
 def not_found(what: str, name: str, known: Iterable[str]) -> Stop:
     """The error for a node or tier that is not in the map."""
     names = list(known)
-    close = difflib.get_close_matches(name, names, n=1)
-    hint = f"did you mean {close[0]}? " if close else ""
+    close = correction(name, names)
+    hint = f"did you mean {close}? " if close else ""
     listed = ", ".join(names[:30]) + (", ..." if names[30:] else "") or "none"
     return Stop(Code.NOT_FOUND, f"no {what} {name}: {hint}known: {listed}")

@@ -5,7 +5,6 @@ Nothing else is imported here, so that `tiercluster --help` is fast.
 
 from __future__ import annotations
 
-import difflib
 import importlib
 import os
 import sys
@@ -31,6 +30,7 @@ from .exit_codes import (
 )
 from .invocation import CREDENTIALS_META, Invocation
 from .options import credentials_flag, members
+from .suggestions import correction
 
 
 class LazyCommand(NamedTuple):
@@ -147,9 +147,8 @@ class RootGroup(click.Group):
         return super().resolve_command(ctx, args)
 
     def _suggestion(self, name: str) -> str:
-        close = [OTHER_NAMES[name]] if name in OTHER_NAMES else []
-        close = close or difflib.get_close_matches(name, COMMANDS, n=1)
-        return f" Did you mean {close[0]!r}?" if close else ""
+        close = OTHER_NAMES.get(name) or correction(name, COMMANDS)
+        return f" Did you mean {close!r}?" if close else ""
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):

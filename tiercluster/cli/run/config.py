@@ -7,7 +7,6 @@ everywhere, so a typo never leaves a default in place unnoticed.
 
 from __future__ import annotations
 
-import difflib
 import os
 import re
 import socket
@@ -24,6 +23,7 @@ from tiercluster import addresses
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, json_flag
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cli.suggestions import correction
 from tiercluster.cluster.net.curve_keys import check_directory
 from tiercluster.credentials import VARIABLE_ALIAS, directory_in, one_directory
 from tiercluster.node.settings import OF_A_SHARD, NodeSettings
@@ -341,10 +341,10 @@ def from_env(environ: Mapping[str, str]) -> dict[str, Given]:
 
 def _unknown(what: str, name: str, known: Iterable[str]) -> str:
     names = list(known)
-    close = difflib.get_close_matches(name, names, n=1, cutoff=0.5)
     # `trip_failure` in the wrong table, or in none, also counts as a near miss.
-    close = close or [n for n in names if n.rpartition(".")[2] == name.rpartition(".")[2]]
-    hint = f"did you mean {close[0]}?" if close else "`tiercluster config check` lists them"
+    misplaced = (n for n in names if n.rpartition(".")[2] == name.rpartition(".")[2])
+    close = correction(name, names) or next(misplaced, None)
+    hint = f"did you mean {close}?" if close else "`tiercluster config check` lists them"
     return f"unknown {what} {name}: {hint}"
 
 
