@@ -74,3 +74,9 @@ def test_the_table_has_a_row_for_each_event(run: Run, cluster: StagedCluster) ->
     rows = run("events").out.splitlines()
     assert rows[0].split()[:4] == ["VERSION", "TIME", "REF", "FROM"]
     assert "kind=io_error" in rows[-1]
+
+
+def test_a_node_that_joins_is_not_said_to_have_left(run: Run) -> None:
+    assert "LEFT" not in run("events").out
+    assert run("events").out.splitlines()[1].split()[3:6] == ["n1", "(new)", "UP"]
+    assert run("events", "--json").lines[0]["from"] == "LEFT"

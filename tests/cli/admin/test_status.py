@@ -8,7 +8,7 @@ import pytest
 
 from tests.cli.conftest import Run
 from tests.cli.staged import StagedCluster, stopped
-from tests.harness.memory_cluster import failed
+from tests.harness.memory_cluster import failed, joined
 
 TIER_FIELDS = {
     "ref",
@@ -170,3 +170,11 @@ def test_the_headline_says_whether_there_is_a_quorum(run: Run, cluster: StagedCl
     assert "quorum yes" in run("status").out
     cluster.said = {node: {"quorum": False} for node in ("n1", "n2", "n3")}
     assert "quorum NO" in run("status").out
+
+
+def test_a_healthy_cluster_with_a_follower_gets_a_plain_table_and_no_advice(
+    run: Run, cluster: StagedCluster
+) -> None:
+    cluster.commit(replace(joined("n4"), raft=""))
+    _, blank, headings, *_ = run("status").out.splitlines()
+    assert (blank, " ".join(headings.split())) == ("", "REF STATE ENTRIES SIZE CAPACITY HIT RATIO")

@@ -174,7 +174,7 @@ def test_a_dry_run_shows_what_would_move_and_the_share_of_hits(
 ) -> None:
     cluster.said["n2"] = {"counters": {"remote_hits": 30, "misses": 500}}  # and 30 hits a tier
     assert run("tier", "drain", "n2/warm", "--dry-run").out.splitlines() == [
-        "nothing was done. n2/warm has 10 entries (2.0 KiB); they would go to n2/cold",
+        "dry run: n2/warm has 10 entries (2.0 KiB); they would go to n2/cold",
         "it has answered 25.0% of the hits of n2 since that node started",
     ]
     assert run("tier", "drain", "n2/cold", "--dry-run", "--json").json == {

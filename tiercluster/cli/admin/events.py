@@ -17,7 +17,7 @@ from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.rendering import console, print_json, print_table, styled
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.tiermap import Event, event_to_json
+from tiercluster.tiermap import Event, NodeState, event_to_json
 
 FOLLOW_S = 5.0  # longest wait for a newer map in one request
 RETRY_S = 0.5  # pause before the next request if no member answered
@@ -46,7 +46,7 @@ def event_blocks(found: Iterable[Event]) -> Iterator[Group]:
         heading = [Text(day, style="bold")] if day != last_day else []
         last_day = day
         change = Text.assemble(
-            f"{event.version:>5}  {time_of_day}  {event.ref}  {event.from_state or '-'} -> ",
+            f"{event.version:>5}  {time_of_day}  {event.ref}  {_before(event)} -> ",
             styled(event.to_state),
             f"  by {event.by}",
         )
@@ -56,20 +56,25 @@ def event_blocks(found: Iterable[Event]) -> Iterator[Group]:
         yield Group(*heading, change, *below)
 
 
+def _before(event: Event) -> str:
+    """The map records a join as a change from LEFT, even of a node that was never a member."""
+    return "(new)" if event.from_state == NodeState.LEFT else event.from_state or "-"
+
+
 def _evidence(event: Event) -> str:
     return " ".join(f"{name}={value}" for name, value in event.evidence)
 
 
 def lines_about(event: Event) -> list[str]:
     """An event as plain lines."""
-    change = f"{event.ref}  {event.from_state or '-'} -> {event.to_state}  by {event.by}"
+    change = f"{event.ref}  {_before(event)} -> {event.to_state}  by {event.by}"
     below = [f"       {text}" for text in (event.reason, _evidence(event)) if text]
     return [f"{event.version:>5}  {_clock_time(event.time)}  {change}", *below]
 
 
 def event_row(event: Event) -> tuple[object, ...]:
     """One row of EVENT_COLUMNS, in local time."""
-    named = (event.version, _clock_time(event.time), event.ref, event.from_state or "-")
+    named = (event.version, _clock_time(event.time), event.ref, _before(event))
     return (*named, event.to_state, event.by, event.reason, _evidence(event))
 
 

@@ -24,8 +24,18 @@ from .proposals import find_members, wait_until_none
 # The headline or the table says these.
 SHOWN = (FindingKind.NO_QUORUM, FindingKind.DRAINING, FindingKind.TIER_DRAINED)
 # With one more column they still fit into 80 characters.
-TIER_COLUMNS = ("ref", "state", "#gen", "#entries", "#size", "#of", "#hit ratio")
-MACHINE_COLUMNS = ("machine", "zone", "state", "#up", "#tiers", "#entries", "#size", "#of", "#hits")
+TIER_COLUMNS = ("ref", "state", "#entries", "#size", "#capacity", "#hit ratio")
+MACHINE_COLUMNS = (
+    "machine",
+    "zone",
+    "state",
+    "#up",
+    "#tiers",
+    "#entries",
+    "#size",
+    "#capacity",
+    "#hits",
+)
 MAX_NOTES = 12
 MAX_EXCEPTIONS = 24  # tiers that are listed below the machines
 
@@ -157,5 +167,5 @@ def tier_rows(view: View, members: Sequence[Member]) -> list[tuple[object, ...]]
                     short_size(tier["capacity_bytes"]),
                     hit_ratio(tier["hits"], tier["misses"]),
                 )
-            rows.append((tier["ref"], tier["state"], tier["generation"], *numbers))
+            rows.append((tier["ref"], tier["state"], *numbers))
     return rows

@@ -56,6 +56,9 @@ def tier() -> None:
 def list_(ctx: click.Context, as_json: bool) -> None:
     """List all tiers with their state, its reason, and the map version of the last change.
 
+    A tier starts a new generation when it comes back from an outage, so that it never serves
+    entries from before it.
+
     \b
     Example:
       tiercluster tier list
@@ -65,7 +68,7 @@ def list_(ctx: click.Context, as_json: bool) -> None:
     if as_json:
         print_json(document)
         return
-    columns = ("ref", "state", "#gen", "#since", "#entries", "#size", "#hit ratio", "reason")
+    columns = ("ref", "state", "#generation", "#since", "#entries", "#size", "#hit ratio", "reason")
     print_table(columns, [_row(tier) for tier in document])
 
 
@@ -304,11 +307,11 @@ class Preview:
         refusal = [f"the cluster would refuse it: {self.refused}"] if self.refused else []
         ref, node, share = self.ref, self.ref.node, self.share_of_hits
         if self.status is None:
-            return [f"nothing was done. {node} does not answer: {ref} cannot be counted", *refusal]
+            return [f"dry run: {node} does not answer: {ref} cannot be counted", *refusal]
         held = self.status.tier(ref.tier)
         entries = f"{held.entries:,} entries ({short_size(held.bytes)})"
         return [
-            f"nothing was done. {ref} has {entries}; they would go to {self.goes_to}",
+            f"dry run: {ref} has {entries}; they would go to {self.goes_to}",
             f"{node} has had no hits since it started"
             if share is None
             else f"it has answered {share:.1%} of the hits of {node} since that node started",

@@ -66,7 +66,7 @@ COLUMNS = (
     Column("state", 10, lambda r: r.state, lambda r: r.state, False, False),
     Column("entries", 10, lambda r: f"{r.entries:,}", lambda r: r.entries),
     Column("size", 9, lambda r: short_size(r.bytes), lambda r: r.bytes),
-    Column("of", 9, lambda r: short_size(r.capacity), lambda r: r.capacity),
+    Column("capacity", 9, lambda r: short_size(r.capacity), lambda r: r.capacity),
     Column("hits", 7, lambda r: hit_ratio(r.hits, r.misses), lambda r: r.hit_ratio),
     Column(
         "lookups/s",
