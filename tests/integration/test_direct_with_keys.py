@@ -160,7 +160,7 @@ def test_an_application_may_do_no_more_there_than_its_key_allows(
     with Admin([cluster.addresses], keys=cluster.web) as admin:
 
         def drain() -> None:
-            with pytest.raises(Unauthorized, match="not allowed for client keys"):
+            with pytest.raises(Unauthorized, match="this requires admin credentials, not client"):
                 admin.propose(Drain(id="d", by="web", time=0.0, node="n1", tiers=(Tier.HOT,)))
 
         until_direct(drain, over_zeromq)

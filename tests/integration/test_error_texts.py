@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import inspect
 import logging
 import socket
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 import zmq
 
 from tests.harness.served_cluster import ServedCluster
-from tiercluster import Client, errors
+from tiercluster import AsyncClient, Client, errors
+from tiercluster.cluster import errors as all_errors
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Refusal, Status, Welcome
 from tiercluster.tiermap import TierMap, encode_map
@@ -95,3 +98,21 @@ def test_a_swallowed_error_says_where_the_others_are_counted(
     with caplog.at_level(logging.WARNING), Client(single.address, on_error="miss") as client:
         assert client.get("k") is None
     assert "(returned as a miss; further errors are only counted, see client.stats()" in caplog.text
+
+
+@pytest.mark.parametrize("kind", [Client, AsyncClient])
+def test_a_call_with_wrong_arguments_names_no_internal_class(kind: Any) -> None:
+    client = kind()
+    for one in (client, client.pipeline(), client.lock("a"), client.cached()(len)):
+        for name in [name for name in dir(one) if name[0] != "_"]:
+            if inspect.ismethod(method := getattr(one, name)):
+                owner = method.__qualname__.removeprefix("Async").partition(".")[0]
+                assert owner == type(one).__name__.removeprefix("Async"), name
+    with pytest.raises(TypeError, match=r"^Client\.__init__\(\) got an unexpected keyword"):
+        kind(timout=1)
+
+
+def test_every_error_can_be_imported_from_errors() -> None:
+    defined = inspect.getmembers(all_errors, inspect.isclass)
+    ours = [name for name, kind in defined if issubclass(kind, errors.TierclusterError)]
+    assert ours == errors.__all__

@@ -83,3 +83,8 @@ class ProtocolError(TierclusterError):
 
 # Mistakes of the caller, and what would be lost in silence.
 NEVER_A_MISS = (ValueError, CannotWrite, NotRemembered)
+
+
+def public_name(error: TierclusterError) -> str:
+    """The name of its nearest class in this module: subclasses elsewhere are internal."""
+    return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == __name__)

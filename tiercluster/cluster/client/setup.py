@@ -14,6 +14,7 @@ from typing import Any, Generic, Self, TypeVar
 
 from tiercluster.cluster.client.calls.api import Api, Swallowed
 from tiercluster.cluster.client.calls.fingerprints import StandsFor
+from tiercluster.cluster.client.calls.public_names import shown_as
 from tiercluster.cluster.client.calls.steps import Script
 from tiercluster.cluster.client.near_cache.near_cache import NearCache, NearFigures
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
@@ -35,6 +36,7 @@ C = TypeVar("C", bound=Connection)
 H = TypeVar("H", bound="Handle[Any]")
 
 
+@shown_as("Client")
 class Handle(StandsFor, Generic[C]):
     """The common part of `Client` and `AsyncClient`. `Client` describes the arguments."""
 

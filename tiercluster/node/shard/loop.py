@@ -177,7 +177,8 @@ class ShardLoop:
         event: Event
         if role is not _NODE and role < KINDS[request.kind].role:
             self._core.reports.count("forbidden")
-            why = Refusal(f"{request.kind.name} is not allowed for {role.name.lower()} keys")
+            needed, given = KINDS[request.kind].role.name.lower(), role.name.lower()
+            why = Refusal(f"this requires {needed} credentials, not {given} credentials")
             event = Intercepted(identity, request.rid, request.kind, Status.FORBIDDEN, why)
         elif type(request.fields) is NodeFault:
             answer = faults.inject(request.fields, now)

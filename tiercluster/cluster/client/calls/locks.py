@@ -103,7 +103,8 @@ class LockState:
 
     def enter(self, wait_s: float | None, name: Key) -> Script[None]:
         if not (yield from self.acquire(wait_s)):
-            raise DeadlineExceeded(f"lock {name!r} was held by another client for {wait_s:g} s")
+            held = f"still held after {wait_s:g} s" if wait_s else "held"
+            raise DeadlineExceeded(f"lock {name!r} is {held} by another client")
 
     def leave(self, error: BaseException | None, name: Key) -> Script[None]:
         """End a ``with`` block. LockLost if the lock ended inside it. An ``error`` that the block

@@ -179,3 +179,10 @@ def test_locks_beyond_the_limit_are_not_released_later_and_are_counted(
     memory.run(api.holds.tend())
     assert len(memory.locks) == 1
     assert api.swallowed.counts() == {"NotRemembered": 1}
+
+
+@pytest.mark.parametrize(("wait", "said"), [(0, "is held by"), (2, "is still held after 2 s by")])
+def test_a_lock_that_is_taken_says_how_long_we_waited(memory: Memory, wait: int, said: str) -> None:
+    assert memory.run(LockState(memory.api, "a", 60).acquire(0))
+    with pytest.raises(DeadlineExceeded, match=f"^lock 'a' {said} another client$"):
+        memory.run(LockState(memory.api, "a", 60).enter(wait, "a"))

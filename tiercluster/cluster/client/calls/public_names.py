@@ -1,0 +1,23 @@
+"""The names under which users meet the methods of internal base classes."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from typing import TypeVar
+
+C = TypeVar("C", bound=type)
+
+
+def shown_as(public: str) -> Callable[[C], C]:
+    """Rename the public methods of a base class. Python names a method by the class that defines
+    it, as in "Handle.__init__() got an unexpected keyword argument"."""
+
+    def rename(base: C) -> C:
+        for name, member in vars(base).items():
+            function = getattr(member, "__func__", member)
+            if inspect.isfunction(function) and (name == "__init__" or not name.startswith("_")):
+                function.__qualname__ = f"{public}.{name}"
+        return base
+
+    return rename
