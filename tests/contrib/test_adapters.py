@@ -187,6 +187,27 @@ def test_add_overwrites_an_entry_that_reads_as_a_miss(django_cache: Any) -> None
     assert [cache.get(key) for key in ("a", "b", "unsigned")] == ["new"] * 3
 
 
+def test_every_django_write_takes_tags(django_cache: Any) -> None:
+    cache = django_cache()
+    assert cache.set_many({"a": 1}, tags=["t"]) == []
+    assert asyncio.run(cache.aset_many({"b": 1}, tags=["t"])) == []
+    assert cache.add("c", 1, tags=["t"])
+    assert asyncio.run(cache.aadd("d", 1, tags=["t"]))
+    assert cache.set("e", 1, nx=True, tags=["t"])
+    assert cache.get_many("abcde") == dict.fromkeys("abcde", 1)
+    cache.invalidate_tag("t")
+    assert cache.get_many("abcde") == {}
+
+
+def test_nx_and_keys_work_as_in_django_redis(django_cache: Any) -> None:
+    cache = django_cache()
+    assert [cache.set("k1", 1, nx=True), cache.set("k1", 2, nx=True)] == [True, False]
+    assert asyncio.run(cache.aset("k1", 3, nx=True)) is False
+    assert cache.set("other", 1) is True
+    assert (cache.get("k1"), cache.keys("k*")) == (1, ["k1"])
+    assert asyncio.run(cache.akeys("k*")) == ["k1"]
+
+
 def test_a_django_tag_invalidates_moved_values_and_those_being_computed(django_cache: Any) -> None:
     cache = django_cache()
 

@@ -160,7 +160,7 @@ def test_cached_endpoints_tell_users_apart_in_every_lifespan(nodes: str, namespa
         return Page(user=user, year=year)
 
     @app.get("/sync")
-    @cache.cached(ttl=60)
+    @cache.cached
     def blocking(user: Annotated[str, fastapi.Header()]) -> "Page":
         threads.append(threading.current_thread())
         return Page(user=user, year=2026)

@@ -104,20 +104,36 @@ class TierclusterCache(BaseCache):
         version: int | None = None,
         *,
         tags: Iterable[str] = (),
-    ) -> None:
-        self.client.set(self._key(key, version), value, self._ttl(timeout), tags=tags)
+        nx: bool = False,
+    ) -> bool:
+        """Return whether the value was stored. With ``nx`` this is `add`, as in django-redis."""
+        if nx:
+            return self.add(key, value, timeout, version, tags=tags)
+        return self.client.set(self._key(key, version), value, self._ttl(timeout), tags=tags)
 
     def set_many(
-        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        data: Mapping[Any, Any],
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        tags: Iterable[str] = (),
     ) -> list[Any]:
         names = self._keys(data, version)
         values = {name: data[key] for name, key in names.items()}
-        return [names[name] for name in self.client.set_many(values, self._ttl(timeout))]
+        failed = self.client.set_many(values, self._ttl(timeout), tags=tags)
+        return [names[name] for name in failed]
 
     def add(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        tags: Iterable[str] = (),
     ) -> bool:
-        return run(self.client, add, self._key(key, version), value, self._ttl(timeout))
+        return run(self.client, add, self._key(key, version), value, self._ttl(timeout), tags)
 
     def get_or_set(
         self,
@@ -180,21 +196,36 @@ class TierclusterCache(BaseCache):
         version: int | None = None,
         *,
         tags: Iterable[str] = (),
-    ) -> None:
-        await self.aclient.set(self._key(key, version), value, self._ttl(timeout), tags=tags)
+        nx: bool = False,
+    ) -> bool:
+        if nx:
+            return await self.aadd(key, value, timeout, version, tags=tags)
+        return await self.aclient.set(self._key(key, version), value, self._ttl(timeout), tags=tags)
 
     async def aset_many(
-        self, data: Mapping[Any, Any], timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        data: Mapping[Any, Any],
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        tags: Iterable[str] = (),
     ) -> list[Any]:
         names = self._keys(data, version)
         values = {name: data[key] for name, key in names.items()}
-        return [names[name] for name in await self.aclient.set_many(values, self._ttl(timeout))]
+        failed = await self.aclient.set_many(values, self._ttl(timeout), tags=tags)
+        return [names[name] for name in failed]
 
     async def aadd(
-        self, key: Any, value: Any, timeout: Any = DEFAULT_TIMEOUT, version: int | None = None
+        self,
+        key: Any,
+        value: Any,
+        timeout: Any = DEFAULT_TIMEOUT,
+        version: int | None = None,
+        *,
+        tags: Iterable[str] = (),
     ) -> bool:
         return await run_async(
-            self.aclient, add, self._key(key, version), value, self._ttl(timeout)
+            self.aclient, add, self._key(key, version), value, self._ttl(timeout), tags
         )
 
     async def aget_or_set(
@@ -286,6 +317,14 @@ class TierclusterCache(BaseCache):
     ) -> AsyncLock:
         """Like `lock`, for use in an ``async with`` block."""
         return self.aclient.lock(self._key(key, version), timeout, wait=blocking_timeout)
+
+    def keys(self, pattern: str, version: int | None = None) -> list[str]:
+        """Return a list of the keys that match a glob pattern. See `iter_keys`."""
+        return list(self.iter_keys(pattern, version))
+
+    async def akeys(self, pattern: str, version: int | None = None) -> list[str]:
+        """Like `keys`, as a coroutine."""
+        return [key async for key in self.aiter_keys(pattern, version)]
 
     def iter_keys(self, pattern: str, version: int | None = None) -> Iterator[str]:
         """Iterate over the keys that match a glob pattern such as ``"user:*"``, in any order."""

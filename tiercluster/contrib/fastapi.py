@@ -43,11 +43,14 @@ class TierclusterCache:
         finally:
             connection_of(self.client).leave_loop()
 
-    def cached(self, *args: Any, **options: Any) -> Callable[[Callable[..., Any]], Any]:
+    def cached(self, *args: Any, **options: Any) -> Callable[..., Any]:
         """Return a decorator that caches an endpoint's result. See `Client.cached`.
 
         It accepts both ``async def`` and ``def`` functions; FastAPI still runs the latter in a
         thread. Place it below the route decorator."""
+        if args and callable(args[0]):  # `@cache.cached`, without parentheses
+            cached: Callable[..., Any] = self.cached(**options)(*args)
+            return cached
 
         def decorate(function: Callable[..., Any]) -> Any:
             is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))

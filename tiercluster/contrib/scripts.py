@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.calls.api import NOT_CACHED, Api
+from tiercluster.cluster.client.calls.api import NO_ROOM, NOT_CACHED, Api
 from tiercluster.cluster.client.calls.steps import Make, Pause, Script, with_deadline
 from tiercluster.cluster.client.session.operations import GetOp
 from tiercluster.cluster.client.setup import api_of, runner_of
@@ -100,34 +100,32 @@ def _whole(api: Api, key: str) -> Script[tuple[Any, TTL, Notes] | None]:
 # --- storing without overwriting ------------------------------------------------------------------
 
 
-def add(api: Api, key: str, value: Any, ttl: TTL, notes: Notes = NO_NOTES) -> Script[bool]:
-    """Store a value unless a read would return one; True if it was stored.
-
-    An entry whose tag was invalidated, or that cannot be read, is there for its owner. A plain
-    `add` would fail until it expires, and each read would miss."""
-    return with_deadline(api.end_of_call(), _add(api, key, value, ttl, notes))
+def add(api: Api, key: str, value: Any, ttl: TTL, tags: Iterable[Key] = ()) -> Script[bool]:
+    """`Client.add`, which also takes the place of a value that this client cannot decode.
+    Otherwise each read would miss, and each `add` fail, until that value expires."""
+    until = api.end_of_call()
+    notes = (yield from api.tags.notes(tags, until)) if tags else NO_NOTES
+    if notes is None:
+        raise Unavailable(NO_ROOM)
+    return (yield from with_deadline(until, _add(api, key, value, ttl, notes)))
 
 
 def _add(api: Api, key: str, value: Any, ttl: TTL, notes: Notes) -> Script[bool]:
     if (yield from api.store_once(Mode.ADD, key, value, ttl, 0, notes)):
         return True
-    dead = yield from _dead_version(api, key)
-    return bool(dead and (yield from api.store_once(Mode.CAS, key, value, ttl, dead, notes)))
+    broken = yield from _undecodable_version(api, key)
+    return bool(broken and (yield from api.store_once(Mode.CAS, key, value, ttl, broken, notes)))
 
 
-def _dead_version(api: Api, key: str) -> Script[int]:
-    """The version of an entry that no read returns; 0 for any other."""
+def _undecodable_version(api: Api, key: str) -> Script[int]:
+    """The version of an entry that cannot be decoded; 0 for any other."""
     read = GetOp((api.space.wire(key),), meta=True)
-    yield read
-    found = read.found(0)
-    if found is None:
-        return 0
-    yield from api.unseal(read)
+    yield from api.fetch(read)
     try:
         read.value(api.values, None)
     except SerializationError:
-        return found.version
-    return 0 if read.found(0) else found.version
+        return found.version if (found := read.found(0)) else 0
+    return 0
 
 
 def get_or_add(api: Api, key: str, make: Any, ttl: TTL, tags: Iterable[Key]) -> Script[Any]:
@@ -139,7 +137,9 @@ def get_or_add(api: Api, key: str, make: Any, ttl: TTL, tags: Iterable[Key]) -> 
     notes = yield from api.best_effort(api.tags.notes(tags, api.end_of_call()), None)
     value = (yield Make(make)) if callable(make) else make
     try:
-        if notes is not None and not (yield from add(api, key, value, ttl, notes)):
+        if notes is not None and not (
+            yield from with_deadline(api.end_of_call(), _add(api, key, value, ttl, notes))
+        ):
             found = yield from api.cached(wire)
     except CannotWrite:
         raise

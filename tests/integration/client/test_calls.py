@@ -27,6 +27,49 @@ def test_invalidate_tag_reaches_all_values_with_it(make: Make) -> None:
     assert client.clear() == 3
 
 
+def test_set_many_and_add_take_tags_and_an_invalidated_key_can_be_added_again(client: Any) -> None:
+    assert client.set_many({"a": 1, "b": b"2"}, tags=iter(["x"])) == []
+    assert client.add("c", 3, tags=["x"]) is client.add("d", 4, tags=["y"]) is True
+    assert client.get_many("abcd") == {"a": 1, "b": b"2", "c": 3, "d": 4}
+    client.invalidate_tag("x")
+    assert client.get_many("abcd") == {"d": 4}
+    assert client.add("a", 5) is True
+    adds = client.pipeline().add("a", 6).add("b", 6, 60).add("d", 6).add("e", 6).add("b", 7)
+    assert adds.execute() == [False, True, False, True, False]
+    assert client.get_many("abcde") == {"a": 5, "b": 6, "d": 4, "e": 6}
+    assert 0 < client.ttl("b") <= 60
+
+
+def test_in_tells_whether_a_key_exists(cluster_address: str, namespace: str) -> None:
+    with Client(cluster_address, namespace=namespace, timeout=30) as client:
+        client.set("none", None)
+        assert ("none" in client, "absent" in client) == (True, False)
+    asynchronous: Any = AsyncClient(cluster_address)
+    with pytest.raises(TypeError, match=r"await client\.exists\(key\)"):
+        assert "none" in asynchronous
+
+
+def test_cached_needs_no_parentheses(cluster_address: str, namespace: str) -> None:
+    async def test() -> None:
+        async with AsyncClient(cluster_address, namespace=namespace, timeout=30) as client:
+
+            @client.cached
+            async def triple(x: int) -> int:
+                return 3 * x
+
+            assert await triple(2) == await client.get(triple.key_for(2)) == 6
+
+    asyncio.run(test())
+    with Client(cluster_address, namespace=namespace, default_ttl=60, timeout=30) as client:
+
+        @client.cached
+        def double(x: int) -> int:
+            return 2 * x
+
+        assert double(2) == client.get(double.key_for(2)) == 4
+        assert 0 < (client.ttl(double.key_for(2)) or 0) <= 60
+
+
 def test_a_pattern_finds_and_deletes_the_same_keys_as_in_redis(client: Any) -> None:
     client.set_many(dict.fromkeys(["user:1:name", "user:2:name", "user:1:age", "us*r", "b"], 1))
     client.set(b"user:\xff:name", 1)

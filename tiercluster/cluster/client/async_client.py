@@ -17,7 +17,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import nullcontext
-from typing import Any, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, overload
 
 from tiercluster.cluster.client.calls.api import Api
 from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness
@@ -110,6 +110,9 @@ class AsyncClient(Handle[Loops]):
         """Return whether a key exists. See `Client.exists`."""
         return await self._run_or_miss(self._api.exists(key), False)
 
+    def __contains__(self, key: Never) -> Never:
+        raise TypeError("`in` cannot be awaited: use `await client.exists(key)`")
+
     async def ttl(self, key: Key) -> float | None:
         """Return the remaining time to live of a key. See `Client.ttl`."""
         return await self._run_or_miss(self._api.ttl(key), None)
@@ -122,9 +125,11 @@ class AsyncClient(Handle[Loops]):
         """Store a value, replacing any previous value of the key. See `Client.set`."""
         return await self._run_or_miss(self._api.set(key, value, ttl, tags), False)
 
-    async def set_many(self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT) -> list[Any]:
+    async def set_many(
+        self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> list[Any]:
         """Store several values. The call is not atomic. See `Client.set_many`."""
-        return await self._run_or_miss(self._api.set_many(mapping, ttl), list(mapping))
+        return await self._run_or_miss(self._api.set_many(mapping, ttl, tags), list(mapping))
 
     async def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete a key. See `Client.delete`."""
@@ -159,9 +164,11 @@ class AsyncClient(Handle[Loops]):
 
     # --- atomic operations: they always raise ---------------------------------------------------
 
-    async def add(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
+    async def add(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> bool:
         """Atomically store a value only if the key does not exist. See `Client.add`."""
-        return await self._run(self._api.stored_once(Mode.ADD, key, value, ttl))
+        return await self._run(self._api.add(key, value, ttl, tags))
 
     async def replace(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
         """Atomically store a value only if the key already exists. See `Client.replace`."""
@@ -233,6 +240,9 @@ class AsyncClient(Handle[Loops]):
         """Return a cluster-wide lock, for use in an ``async with`` block. See `Client.lock`."""
         return AsyncLock(self._run, LockState(self._api, name, ttl), name, wait)
 
+    @overload
+    def cached(self, function: Callable[P, Awaitable[T]], /) -> AsyncCachedFunction[P, T]: ...
+    @overload
     def cached(
         self,
         ttl: TTL | Default = DEFAULT,
@@ -246,10 +256,26 @@ class AsyncClient(Handle[Loops]):
         jitter: float = 0.0,
         stale: float = 0.0,
         early: float = 0.0,
-    ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]:
+    ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
+    def cached(
+        self,
+        ttl: TTL | Default | Callable[P, Awaitable[T]] = DEFAULT,
+        key: KeyMaker = None,
+        *,
+        version: Version = None,
+        cache_none: bool = True,
+        unless: Callable[[Any], bool] | None = None,
+        tags: Sequence[str] = (),
+        lock: bool | float | None = None,
+        jitter: float = 0.0,
+        stale: float = 0.0,
+        early: float = 0.0,
+    ) -> Any:
         """Return a decorator that caches a coroutine function's results in the cluster.
 
         See `Client.cached`."""
+        if callable(ttl):  # `@cache.cached`, without parentheses
+            return self.cached()(ttl)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import nullcontext
 from types import TracebackType
-from typing import Any, ParamSpec, Protocol, Self, TypeVar
+from typing import Any, ParamSpec, Protocol, Self, TypeVar, overload
 
 from tiercluster.cluster.client.calls.api import Api
 from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness
@@ -159,6 +159,10 @@ class Client(Handle[Pool]):
         """
         return self._run_or_miss(self._api.exists(key), False)
 
+    def __contains__(self, key: Key) -> bool:
+        """Return whether a key exists: ``key in cache`` is the same as `exists`."""
+        return self.exists(key)
+
     def ttl(self, key: Key) -> float | None:
         """Return the remaining time to live of a key.
 
@@ -194,13 +198,16 @@ class Client(Handle[Pool]):
         """
         return self._run_or_miss(self._api.set(key, value, ttl, tags), False)
 
-    def set_many(self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT) -> list[Any]:
+    def set_many(
+        self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> list[Any]:
         """Store several values. The call is not atomic.
 
         Args:
             mapping: The cache keys and their values.
             ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
                 client's ``default_ttl``.
+            tags: Tags for each of the values, as for `set`.
 
         Returns:
             The keys that were **not** stored, so an empty list means success. If the cluster failed
@@ -210,7 +217,7 @@ class Client(Handle[Pool]):
             CannotWrite: The serializer cannot store one of the values.
             ValueTooLarge: A value is larger than the cluster's disks can hold.
         """
-        return self._run_or_miss(self._api.set_many(mapping, ttl), list(mapping))
+        return self._run_or_miss(self._api.set_many(mapping, ttl, tags), list(mapping))
 
     def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete a key.
@@ -300,7 +307,9 @@ class Client(Handle[Pool]):
 
     # --- atomic operations: they always raise ---------------------------------------------------
 
-    def add(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
+    def add(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> bool:
         """Atomically store a value only if the key does not exist.
 
         Cluster failures are raised even with ``on_error="miss"``.
@@ -310,11 +319,13 @@ class Client(Handle[Pool]):
             value: The value to store.
             ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
                 client's ``default_ttl``.
+            tags: Tags for the value, as for `set`.
 
         Returns:
-            True if the value was stored, False if the key already exists.
+            True if the value was stored, False if the key already exists. A value whose tag was
+            invalidated does not count as existing.
         """
-        return self._run(self._api.stored_once(Mode.ADD, key, value, ttl))
+        return self._run(self._api.add(key, value, ttl, tags))
 
     def replace(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
         """Atomically store a value only if the key already exists.
@@ -489,6 +500,9 @@ class Client(Handle[Pool]):
         """
         return Lock(self._run, LockState(self._api, name, ttl), name, wait)
 
+    @overload
+    def cached(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
+    @overload
     def cached(
         self,
         ttl: TTL | Default = DEFAULT,
@@ -502,8 +516,24 @@ class Client(Handle[Pool]):
         jitter: float = 0.0,
         stale: float = 0.0,
         early: float = 0.0,
-    ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]:
+    ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]: ...
+    def cached(
+        self,
+        ttl: TTL | Default | Callable[P, T] = DEFAULT,
+        key: KeyMaker = None,
+        *,
+        version: Version = None,
+        cache_none: bool = True,
+        unless: Callable[[Any], bool] | None = None,
+        tags: Sequence[str] = (),
+        lock: bool | float | None = None,
+        jitter: float = 0.0,
+        stale: float = 0.0,
+        early: float = 0.0,
+    ) -> Any:
         """Return a decorator that caches a function's results in the cluster.
+
+        ``@cache.cached`` without parentheses is the same as ``@cache.cached()``.
 
         Args:
             ttl: Time to live of each result, as for `set`.
@@ -530,6 +560,8 @@ class Client(Handle[Pool]):
                 functions, use `AsyncClient.cached`.
         """
 
+        if callable(ttl):  # `@cache.cached`, without parentheses
+            return self.cached()(ttl)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 

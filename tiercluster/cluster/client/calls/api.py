@@ -31,6 +31,7 @@ from tiercluster.cluster.errors import (
     SerializationError,
     TierclusterError,
     Unavailable,
+    public_name,
 )
 from tiercluster.cluster.numbers import integer
 from tiercluster.cluster.protocol.chunks import read_manifest
@@ -50,7 +51,6 @@ from tiercluster.cluster.protocol.serialization import (
     Envelope,
     Large,
     Notes,
-    is_manifest,
     seal,
     seconds,
     tag_ids,
@@ -68,6 +68,7 @@ T = TypeVar("T")
 
 QUIET_S = 10.0  # a burst of errors ends after this long without one
 TAG_TRIES = 4  # to read or create an entry's tokens while others invalidate them
+ADD_TRIES = 3  # to add a key while others write and delete it
 READ_TRIES = 4  # to read a large value while others overwrite it
 NOT_CACHED = "the value was returned but not cached"
 NO_ROOM = "no tier could take the value: they are full, failing or too small"
@@ -294,17 +295,25 @@ class Api:
     def _set_tagged(
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
     ) -> Script[bool]:
-        until, wire = self.end_of_call(), self.space.wire(key)
-        try:
-            notes = yield from self.tags.notes(tags, until)
-        except TierclusterError as error:
-            self.unconfirmed.owe(error, (wire,))
-            raise
-        if notes is None:  # as at a node: a value that cannot be stored ends the old one
-            yield from with_deadline(until, self.delete(key, None))
+        until = self.end_of_call()
+        notes = yield from self._notes_to_overwrite((key,), tags, until)
         return notes is not None and (
             yield from with_deadline(until, self.put(key, value, ttl, notes))
         )
+
+    def _notes_to_overwrite(
+        self, keys: Sequence[Key], tags: Iterable[Key], until: float
+    ) -> Script[Notes | None]:
+        """`Tags.notes`. As at a node, a value that cannot be stored ends the old one."""
+        wires = self.space.wires(keys)
+        try:
+            notes = yield from self.tags.notes(tags, until)
+        except TierclusterError as error:
+            self.unconfirmed.owe(error, wires)
+            raise
+        if notes is None:
+            yield from with_deadline(until, self.delete_many(keys))
+        return notes
 
     def put(
         self, key: Key, value: Any, ttl: TTL | Default, notes: Notes, *, is_fill: bool = False
@@ -348,10 +357,31 @@ class Api:
         yield operation
         return operation.versions[0]
 
-    def set_many(self, items: Mapping[Any, Any], ttl: TTL | Default) -> Script[list[Any]]:
+    def set_many(
+        self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key] = ()
+    ) -> Script[list[Any]]:
+        if not tags or not items:
+            return self._put_many(items, ttl, NO_NOTES)
+        return self._set_many_tagged(items, ttl, tags)
+
+    def _set_many_tagged(
+        self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key]
+    ) -> Script[list[Any]]:
+        until = self.end_of_call()
+        notes = yield from self._notes_to_overwrite(tuple(items), tags, until)
+        if notes is None:
+            return list(items)
+        return (yield from with_deadline(until, self._put_many(items, ttl, notes)))
+
+    def _put_many(
+        self, items: Mapping[Any, Any], ttl: TTL | Default, notes: Notes
+    ) -> Script[list[Any]]:
         keys = tuple(items)
         wires = self.space.wires(keys)
         datas, flags = self.values.encode_many(items.values(), wires)
+        if notes is not NO_NOTES:
+            sealed = [seal(data, kind, notes) for data, kind in zip(datas, flags, strict=True)]
+            datas, flags = [data for data, _ in sealed], bytes([kind for _, kind in sealed])
         if ENVELOPE in flags:
             ttl_s = self.ttl_of(ttl)
             stored = yield from self._set_mixed(wires, datas, flags, ttl_s)
@@ -402,20 +432,59 @@ class Api:
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         if isinstance(data, Large):
             return (yield from self.store_large_once(mode, wire, data, ttl_s, expected))
+        if mode is Mode.ADD:
+            return (yield from self.add_entry(wire, ttl_s, flags, data))
         return (yield from _store_if(mode, wire, ttl_s, expected, flags, data))
+
+    def add(
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
+    ) -> Script[bool]:
+        if not tags:
+            return (yield from self.stored_once(Mode.ADD, key, value, ttl))
+        until = self.end_of_call()
+        if (notes := (yield from self.tags.notes(tags, until))) is None:
+            raise Unavailable(NO_ROOM)
+        add = self.store_once(Mode.ADD, key, value, ttl, 0, notes)
+        return bool((yield from with_deadline(until, add)))
+
+    def add_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
+        """Store an entry unless a read would find one. Returns its version, or 0.
+
+        The owner cannot tell that a tag was invalidated, or a chunk lost, so it refuses an ADD. If
+        we left it at that, `get` would miss and `add` fail until the entry expires."""
+        until = self.end_of_call()
+        version = yield from _store_if(Mode.ADD, wire, ttl_s, 0, flags, data)
+        for _ in range(0 if version else ADD_TRIES):
+            dead = yield from with_deadline(until, self._dead_version(wire))
+            if dead is None:
+                break
+            store = _store_if(Mode.CAS if dead else Mode.ADD, wire, ttl_s, dead, flags, data)
+            if version := (yield from with_deadline(until, store)):
+                break
+        return version
+
+    def _dead_version(self, wire: bytes) -> Script[int | None]:
+        """The version of an entry that reads as absent; 0 if there is none, None if it is valid."""
+        peek = PeekOp((wire,))
+        yield peek
+        if peek.flags[0] != ENVELOPE:
+            return None if peek.versions[0] else 0
+        read = GetOp((wire,), meta=True)
+        if (yield from self.head(read)) is not None:
+            return None
+        return found.version if (found := read.found(0)) else 0
 
     def store_large_once(
         self, mode: Mode, wire: bytes, value: Large, ttl_s: float | None, expected: int = 0
     ) -> Script[int]:
         """`store_once` for a large value. It is not sent if an entry is in its way already.
-        An ADD takes the place of a value that lacks a chunk: evictions leave such manifests."""
+        An ADD takes the place of an entry that reads as absent, as in `add_entry`."""
         read = GetOp((wire,), meta=True)
         read.is_transfer = True
         is_there = (yield from self.head(read)) is not None
         found = read.found(0)
-        is_broken = found is not None and not is_there and is_manifest(found.data, found.flags)
         if found is not None and (
-            (mode is Mode.ADD and not is_broken) or (mode is Mode.CAS and found.version != expected)
+            (mode is Mode.ADD and is_there) or (mode is Mode.CAS and found.version != expected)
         ):
             return 0
 
@@ -639,7 +708,7 @@ class Swallowed:
 
     def note(self, error: TierclusterError, consequence: str = "returned as a miss") -> None:
         """``consequence``: the fallback used instead of raising, for the log."""
-        now, name = monotonic(), type(error).__name__
+        now, name = monotonic(), public_name(error)
         with fork_lock():
             self._counts[name] += 1
             is_first = now - self._last.get(name, -QUIET_S) >= QUIET_S

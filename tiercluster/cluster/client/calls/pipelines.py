@@ -18,15 +18,17 @@ from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     GetOp,
     OnceStoreOp,
+    PeekOp,
     StoreOp,
     TouchOp,
 )
 from tiercluster.cluster.errors import SerializationError, TierclusterError, Unavailable
 from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
-from tiercluster.cluster.protocol.serialization import DEFAULT, TTL, Default, Large
+from tiercluster.cluster.protocol.serialization import DEFAULT, ENVELOPE, TTL, Default, Large
 
 from .api import NO_ROOM, Api
+from .public_names import shown_as
 from .steps import Script
 
 MAX_CALLS = 100_000  # in one pipeline
@@ -55,6 +57,7 @@ class Call:
     script: Callable[[], Script[Any]] | None = None
 
 
+@shown_as("Pipeline")
 class PipelineCalls:
     """Collects calls. Invalid arguments raise immediately, cluster failures on execution."""
 
@@ -172,6 +175,8 @@ def _results(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
         return [(yield from _alone(script()))]
     if calls[0].verb is Verb.GET:
         return (yield from _read(api, calls))
+    if calls[0].verb is Verb.ADD:
+        return (yield from _add(api, calls))
     return (yield from _write(api, calls))
 
 
@@ -215,6 +220,25 @@ def _write(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
         Failed(Unavailable(NO_ROOM)) if answer == UNSTORED else bool(answer) or failure or False
         for answer in answers
     ]
+
+
+def _add(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
+    """An add that was refused is repeated alone if its key may read as absent."""
+    results = yield from _write(api, calls)
+    refused = [index for index, result in enumerate(results) if result is False]
+    if not refused:
+        return results
+    peek = PeekOp([calls[index].wire for index in refused])
+    try:
+        yield peek
+    except TierclusterError as error:
+        return [result or Failed(error) for result in results]
+    for index, version, flags in zip(refused, peek.versions, peek.flags, strict=True):
+        if flags == ENVELOPE or not version:
+            call = calls[index]
+            added = yield from _alone(api.add_entry(call.wire, call.ttl_s, call.flags, call.data))
+            results[index] = added if isinstance(added, Failed) else bool(added)
+    return results
 
 
 def _write_of(calls: Sequence[Call]) -> StoreOp | TouchOp | DeleteOp:

@@ -340,6 +340,7 @@ def test_a_value_that_no_disk_takes_ends_the_old_one(make: Make) -> None:
 def test_a_write_that_lost_a_chunk_on_the_way_is_not_acknowledged(three: Three) -> None:
     three.once_before(ChunkStoreOp, lambda: three.remove(three.chunk_keys()[0]), skip=1)
     assert three.set("k", value(1)) is False
+    assert three.api.swallowed.counts() == {"Unavailable": 1}
 
 
 def test_a_missing_chunk_is_a_miss_for_every_read_and_an_add_takes_its_place(three: Three) -> None:
@@ -351,6 +352,19 @@ def test_a_missing_chunk_is_a_miss_for_every_read_and_an_add_takes_its_place(thr
         three.run(files.open_file(three.api, "k", "rb", None, (), 0))
     assert three.run(three.api.stored_once(Mode.ADD, "k", value(2), None)) is True
     assert three.get("k") == value(2)
+
+
+def test_a_small_add_takes_the_place_of_a_value_that_lacks_a_chunk(three: Three) -> None:
+    three.set("k", value(1))
+    assert three.run(three.api.add("k", 1, None)) is False
+    three.remove(three.chunk_keys()[-1])
+    assert three.run(three.api.add("k", 1, None)) is True
+
+
+def test_a_large_add_takes_the_place_of_an_invalidated_value(three: Three) -> None:
+    three.run(three.api.set("k", 1, None, ["t"]))
+    three.run(three.api.tags.invalidate("t"))
+    assert three.run(three.api.add("k", value(1), None)) is True
 
 
 def test_a_reader_finishes_the_value_that_it_began_or_gets_the_newer_one(three: Three) -> None:

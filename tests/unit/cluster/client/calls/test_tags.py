@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from tests.harness.seeds import seeds
 from tiercluster.cluster.client.calls.making import get_or_set
-from tiercluster.cluster.client.session.operations import GetOp, PeekOp
+from tiercluster.cluster.client.session.operations import GetOp, OnceStoreOp, PeekOp
 from tiercluster.cluster.errors import InvalidKey, SerializationError, Unavailable
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.cluster.protocol.serialization import (
@@ -177,3 +177,47 @@ def test_only_a_value_with_tags_is_read_to_know_whether_it_exists(memory: Memory
     assert memory.run(memory.api.ttl("tagged")) == 60
     memory.run(memory.api.tags.invalidate("t"))
     assert memory.run(memory.api.exists("tagged")) is False
+
+
+def test_add_takes_the_place_of_an_invalidated_value_and_of_no_other(memory: Memory) -> None:
+    api = memory.api
+    assert memory.run(api.add("k", "old", None, ["t"])) is True
+    assert memory.run(api.add("k", "other", None)) is False
+    memory.run(api.tags.invalidate("t"))
+    assert memory.run(api.add("k", "new", None)) is True
+    assert memory.run(api.add("k", "other", None)) is False
+    assert memory.run(api.get("k", None)) == "new"
+
+
+@pytest.mark.parametrize("seed", seeds(10, 100))
+def test_exactly_one_of_many_adds_replaces_an_invalidated_value(seed: int) -> None:
+    """Also if the invalidated entry is evicted meanwhile."""
+    chance, memory = random.Random(seed), Memory()
+    api, wire = memory.api, memory.api.space.wire("k")
+    memory.run(api.set("k", "old", None, ["t"]))
+    memory.run(api.tags.invalidate("t"))
+    old = memory.entries[wire]
+    adds = [Going(memory, api.add("k", number, None)) for number in range(3)]
+    while going := [one for one in adds if not one.is_done]:
+        chance.choice(going).step()
+        if chance.random() < 0.1 and memory.entries.get(wire) == old:
+            memory.evict(wire)
+    winners = [number for number, one in enumerate(adds) if one.result]
+    assert winners == [memory.run(api.get("k", None))]
+
+
+def test_an_add_that_fails_does_not_fetch_a_value_without_tags(memory: Memory) -> None:
+    memory.run(memory.api.set("k", "x" * 1000, None))
+    memory.steps.clear()
+    assert memory.run(memory.api.add("k", 1, None)) is False
+    assert [type(step) for step in memory.steps] == [OnceStoreOp, PeekOp]
+
+
+def test_set_many_without_tokens_stores_nothing_and_ends_the_old_values(memory: Memory) -> None:
+    api = memory.api
+    memory.run(api.set("a", "old", None))
+    written = Going(memory, api.set_many({"a": 1, "b": 2}, None, ["x"]))
+    while not written.is_done:
+        written.step()
+        memory.evict(*memory.entries.keys() - api.space.wires("ab"))
+    assert (written.result, memory.entries) == (["a", "b"], {})
