@@ -76,7 +76,7 @@ def _spelled(value: Any) -> str:
         ('lisen = "h:1"', "unknown setting lisen: did you mean listen?"),
         ('[hot]\nsiez = "1MiB"', "unknown setting hot.siez: did you mean hot.size?"),
         ("[detector]\nlease = 1", "unknown setting detector.lease: did you mean detector.lease_s?"),
-        ('[hto]\nsize = "1MiB"', "did you mean"),
+        ('[hto]\nsize = "1MiB"', "unknown setting hto.size: did you mean hot.size?"),
         ('rack = "a"', "unknown setting rack: `tiercluster config check` lists them"),
         ('[cold]\npath = "/a"', "unknown setting cold.path: `tiercluster config check` lists them"),
         ("[detector]\nmode = 1", "detector.mode: `tiercluster config check` lists them"),

@@ -313,7 +313,7 @@ def from_toml(text: str, origin: str) -> dict[str, Given]:
 
 def _flat(document: Mapping[str, Any]) -> Iterable[tuple[str, Any]]:
     for key, value in document.items():
-        if key in _TABLES and isinstance(value, dict):
+        if isinstance(value, dict) and (key in _TABLES or (value and key not in SETTINGS)):
             yield from ((f"{key}.{inner}", v) for inner, v in value.items())
         else:
             yield (f"{key}.size" if key in _SIZES else key), value
