@@ -256,6 +256,7 @@ EVAL "return redis.error_reply()" 0 -> (ERR wrong number or type of arguments)
 EVAL "return redis.status_reply('FINE')" 0 -> FINE
 EVAL "return redis.sha1hex('')" 0 -> 'da39a3ee5e6b4b0d3255bfef95601890afd80709'
 EVAL "redis.log(redis.LOG_DEBUG, 'x') return redis.replicate_commands()" 0 -> 1
+EVAL "redis.setresp('3.9') return redis.call('get', 'none') == nil" 1 none -> 1
 EVAL "redis.setresp(4)" 0 -> (ERR RESP version must be 2 or 3. script: \
 68e72e4d8a428b9f599dce492315f2455a425a82, on @user_script:1.)
 EVAL "error('boom')" 0 -> (ERR user_script:1: boom script: \

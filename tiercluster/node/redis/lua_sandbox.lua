@@ -377,6 +377,8 @@ function redis.log(level, ...) -- the text goes nowhere
 end
 
 function redis.setresp(protocol)
+  spend(size_of(protocol) * READ_NS)
+  protocol = math.modf(tonumber(protocol) or 0)
   if protocol ~= 2 and protocol ~= 3 then error(failure("RESP version must be 2 or 3.")) end
   script_protocol = protocol
 end
