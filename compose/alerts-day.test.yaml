@@ -13,5 +13,5 @@ tests:
         exp_alerts:
           - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
-              summary: n1/cold has been out of service for a day, by an operator
+              summary: n1/cold has been drained for a day
               what_to_do: docs/maintenance.md#planned-disk-maintenance

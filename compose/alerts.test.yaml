@@ -21,7 +21,7 @@ tests:
         exp_alerts:
           - exp_labels: {subject: n2/cold, severity: warning}
             exp_annotations:
-              summary: n2/cold has failed and does not come back by itself
+              summary: n2/cold has failed and has not recovered
               what_to_do: docs/operations.md#a-tier-is-down
       - alertname: TierclusterNodeDown
         eval_time: 14m
@@ -30,7 +30,7 @@ tests:
         exp_alerts:
           - exp_labels: {subject: n3, severity: critical}
             exp_annotations:
-              summary: "n3 is down: one node less may be lost"
+              summary: "n3 is down: the cluster has less redundancy"
               what_to_do: docs/operations.md#a-node-does-not-answer
 
   - name: A start that waits for nodes wakes somebody only if it lasts
@@ -62,7 +62,7 @@ tests:
         exp_alerts:
           - exp_labels: {subject: n2, severity: critical}
             exp_annotations:
-              summary: n2 runs and answers no data requests
+              summary: n2 is running but is not serving data requests
               what_to_do: docs/operations.md#a-node-serves-no-keys
 
   - name: Without a quorum, without metrics, and when maps differ
@@ -84,28 +84,28 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: critical}
             exp_annotations:
-              summary: "a sees no quorum: no failover can be decided"
+              summary: "a sees no quorum: failover is not possible"
               what_to_do: docs/operations.md#no-quorum
       - alertname: TierclusterVoteMissing
         eval_time: 6m
         exp_alerts:
           - exp_labels: {subject: n1, severity: warning}
             exp_annotations:
-              summary: "n1 takes no part in decisions: `tiercluster doctor` says why"
+              summary: "n1 is not voting: run `tiercluster doctor` to find out why"
               what_to_do: docs/operations.md#a-dead-voter
       - alertname: TierclusterNoMetrics
         eval_time: 6m
         exp_alerts:
           - exp_labels: {instance: b, job: tiercluster, severity: warning}
             exp_annotations:
-              summary: b does not answer on its HTTP port
+              summary: b is not responding on its HTTP port
               what_to_do: docs/operations.md#a-node-does-not-answer
       - alertname: TierclusterMembersDisagree
         eval_time: 6m
         exp_alerts:
           - exp_labels: {instance: a, severity: critical}
             exp_annotations:
-              summary: a finds that members disagree, which must never happen
+              summary: a reports that members disagree, which should never happen
               what_to_do: docs/operations.md#members-disagree
 
   - name: What a node turns away, lacks or had to give up
@@ -125,7 +125,7 @@ tests:
         exp_alerts:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
-              summary: a turns work away
+              summary: a is shedding load
               what_to_do: docs/overload.md#what-to-do
       - alertname: TierclusterCopiesMissing
         eval_time: 40m
@@ -134,12 +134,12 @@ tests:
         exp_alerts:
           - exp_labels: {subject: n1, severity: warning}
             exp_annotations:
-              summary: "n1 lacks copies: losing another node may lose entries"
+              summary: "n1 is missing replicas: losing another node may lose entries"
               what_to_do: docs/operations.md#missing-replicas
       - alertname: TierclusterTierRemedied
         eval_time: 20m
         exp_alerts:
           - exp_labels: {subject: n1/cold, severity: warning}
             exp_annotations:
-              summary: n1/cold is shrunk or read-only
+              summary: n1/cold has shrunk or is read-only
               what_to_do: docs/operations.md#disk-full

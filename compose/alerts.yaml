@@ -10,7 +10,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} sees no quorum: no failover can be decided"
+          summary: "{{ $labels.instance }} sees no quorum: failover is not possible"
           what_to_do: docs/operations.md#no-quorum
 
       - alert: TierclusterStopped
@@ -28,7 +28,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.subject }} is down: one node less may be lost"
+          summary: "{{ $labels.subject }} is down: the cluster has less redundancy"
           what_to_do: docs/operations.md#a-node-does-not-answer
 
       - alert: TierclusterNotServing
@@ -37,7 +37,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.subject }} runs and answers no data requests"
+          summary: "{{ $labels.subject }} is running but is not serving data requests"
           what_to_do: docs/operations.md#a-node-serves-no-keys
 
       - alert: TierclusterMembersDisagree
@@ -45,7 +45,7 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }} finds that members disagree, which must never happen"
+          summary: "{{ $labels.instance }} reports that members disagree, which should never happen"
           what_to_do: docs/operations.md#members-disagree
 
       - alert: TierclusterNoMetrics
@@ -54,7 +54,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} does not answer on its HTTP port"
+          summary: "{{ $labels.instance }} is not responding on its HTTP port"
           what_to_do: docs/operations.md#a-node-does-not-answer
 
       - alert: TierclusterVoteMissing
@@ -63,7 +63,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.subject }} takes no part in decisions: `tiercluster doctor` says why"
+          summary: "{{ $labels.subject }} is not voting: run `tiercluster doctor` to find out why"
           what_to_do: docs/operations.md#a-dead-voter
 
       - alert: TierclusterTierDown
@@ -72,7 +72,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.subject }} has failed and does not come back by itself"
+          summary: "{{ $labels.subject }} has failed and has not recovered"
           what_to_do: docs/operations.md#a-tier-is-down
 
       - alert: TierclusterTierRemedied
@@ -81,7 +81,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.subject }} is shrunk or read-only"
+          summary: "{{ $labels.subject }} has shrunk or is read-only"
           what_to_do: docs/operations.md#disk-full
 
       - alert: TierclusterCopiesMissing
@@ -90,7 +90,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.subject }} lacks copies: losing another node may lose entries"
+          summary: "{{ $labels.subject }} is missing replicas: losing another node may lose entries"
           what_to_do: docs/operations.md#missing-replicas
 
       - alert: TierclusterOverload
@@ -99,7 +99,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} turns work away"
+          summary: "{{ $labels.instance }} is shedding load"
           what_to_do: docs/overload.md#what-to-do
 
       - alert: TierclusterDrainForgotten
@@ -108,5 +108,5 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.subject }} has been out of service for a day, by an operator"
+          summary: "{{ $labels.subject }} has been drained for a day"
           what_to_do: docs/maintenance.md#planned-disk-maintenance

@@ -19,17 +19,17 @@ def split(text: str, default_port: int = 0) -> tuple[str, int]:
     """Return the host, without brackets, and the port, which is required if ``default_port`` is 0.
     ValueError says what is wrong."""
     if "@" in text:
-        raise ValueError("an address cannot contain a user or password: write HOST:PORT")
+        raise ValueError("an address cannot contain a user or password: expected HOST:PORT")
     if _is_ipv6(text) or _is_ipv6(text.rpartition(":")[0]):
-        raise ValueError(f"{text!r}: an IPv6 address needs brackets: write [HOST]:PORT")
+        raise ValueError(f"{text!r}: an IPv6 address needs brackets: expected [HOST]:PORT")
     match = _ADDRESS.fullmatch(text)
     port = int(match["port"] or default_port) if match is not None else 0
     if match is None or not (match["port"] or default_port):
-        raise ValueError(f"{text!r} is not an address: write HOST:PORT")
+        raise ValueError(f"{text!r} is not an address: expected HOST:PORT")
     if not 0 < port < 65536:
-        raise ValueError(f"{text!r}: the port must be 1 to 65535: write HOST:PORT")
+        raise ValueError(f"{text!r}: the port must be 1 to 65535: expected HOST:PORT")
     if match["literal"] and not _is_ipv6(match["literal"]):
-        raise ValueError(f"{text!r}: brackets are for IPv6 addresses: write HOST:PORT")
+        raise ValueError(f"{text!r}: brackets are for IPv6 addresses: expected HOST:PORT")
     return match["literal"] or match["name"], port
 
 

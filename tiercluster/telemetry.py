@@ -33,7 +33,7 @@ _tracer = trace.get_tracer("tiercluster", __version__)
 _duration = metrics.get_meter("tiercluster", __version__).create_histogram(
     "db.client.operation.duration",
     unit="s",
-    description="Duration of the requests to the cluster, including all retries",
+    description="Duration of requests to the cluster, including retries",
     explicit_bucket_boundaries_advisory=BUCKETS_S,
 )
 

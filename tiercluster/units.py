@@ -28,7 +28,9 @@ def parse_size(text: str) -> int:
     match = _SIZE.fullmatch(text.strip())
     unit = _BY_LOWER.get((match[2] or "B").lower()) if match else None
     if match is None or unit is None:
-        raise ValueError(f"{text!r} is not a size: write a number and KB, MB, GB, KiB, MiB or GiB")
+        raise ValueError(
+            f"{text!r} is not a size: expected a number and KB, MB, GB, KiB, MiB or GiB"
+        )
     return int(Decimal(match[1]) * unit)
 
 
@@ -50,7 +52,7 @@ def parse_seconds(text: str) -> float:
     except ValueError:
         units = ", ".join(SECONDS)
         raise ValueError(
-            f"{text!r} is not a duration: write a number of seconds, or use {units}"
+            f"{text!r} is not a duration: expected a number of seconds, or use {units}"
         ) from None
 
 

@@ -70,7 +70,7 @@ def serves_again(cluster: ClusterUnderTest, node: str) -> None:
 # --- A node does not answer -----------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("how", "says"), [("kill", "unreachable for"), ("stop", "stopped")])
+@pytest.mark.parametrize(("how", "says"), [("kill", "unreachable from"), ("stop", "stopped")])
 def test_a_node_that_has_ended_is_started_again(
     cluster: ClusterUnderTest, how: str, says: str
 ) -> None:
@@ -169,7 +169,7 @@ def test_copies_wait_for_a_stopped_node_until_it_is_started(cluster: ClusterUnde
     cluster.join("n4")
     is_well(cluster)
     assert cluster.stop("n4") == 0
-    shows(cluster, "doctor", "for a stopped node to come back")
+    shows(cluster, "doctor", "for a stopped node to return")
     order(cluster, "status --wait --timeout 1", code=5)
     cluster.restart("n4")
     has_lost_nothing(cluster)
@@ -328,7 +328,7 @@ def test_a_member_whose_state_differs_is_wiped_and_takes_that_of_the_others(
         cluster.restart("n3")
         order(cluster, "tier restore n1/warm --wait")
         for node in ("n1", "n2"):
-            shows(cluster, "doctor", f"{node} has found")
+            shows(cluster, "doctor", f"{node} found")
             order(cluster, "status --wait")
             assert cluster.stop(node) == 0
             cluster.restart(node)

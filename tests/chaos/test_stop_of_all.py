@@ -95,7 +95,7 @@ def test_the_command_keeps_every_value_and_a_start_says_whom_it_awaits(tmp_path:
         assert [process.wait() for process in cluster.processes.values()] == [0, 0, 0]
         cluster.launch("n3", "n1")
         cluster.wait_ready("n3", "n1")
-        said = "the cluster is starting, and waits for n2"
+        said = "the cluster is starting, waiting for n2"
         wait_until(lambda: said in str(cluster.cli("status")), said)
         with cluster.client(timeout=1.0) as cache, pytest.raises(Unavailable, match=said):
             cache.get("k0")

@@ -266,7 +266,7 @@ def test_a_voter_returns_to_a_cluster_that_was_founded_again(cluster: ClusterUnd
     cluster.wait_ready("n1", "n2")
     cluster.launch("n3")
     assert cluster.processes["n3"].wait() == 1
-    assert "n1, n2 have begun another cluster of this name" in cluster.log("n3")
+    assert "n1, n2 have started another cluster with this name" in cluster.log("n3")
     for path in cluster.data("n3").glob("raft*"):
         shutil.rmtree(path)
     cluster.restart("n3")
@@ -289,5 +289,5 @@ def test_lost_voters_return_after_others_have_taken_their_ids(cluster: ClusterUn
         cluster.processes[f"old-{node}"] = NodeProcess(command, log, cluster.environment(node))
     for node in lost:
         assert cluster.processes[f"old-{node}"].wait() == 1
-        assert f"another {node} runs at" in cluster.log(f"old-{node}")
+        assert f"another {node} is now running at" in cluster.log(f"old-{node}")
     assert read(cluster) == dict.fromkeys(KEYS, "new")

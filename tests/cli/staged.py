@@ -189,7 +189,7 @@ class StagedAdmin:
         if node not in {member.id for member in self._cluster.map.present}:
             raise UnknownRef(f"{node}/{tier}")
         if node in self._cluster.silent:
-            raise Unavailable(f"no answer from {node}")
+            raise Unavailable(f"no response from {node}")
         if f"{node}/{tier}" in self._cluster.broken:
             return {"ok": False, "failure": "io_error", "detail": "EIO", "took_ms": 1.0}
         return dict(self._cluster.probe_answer)

@@ -89,7 +89,7 @@ def test_text_from_stdin_is_stored_as_text(run: Run, client: Client) -> None:
 
 def test_a_miss_exits_1_with_nothing_on_stdout(run: Run) -> None:
     ran = run("get", "nothing")
-    assert (ran.code, ran.out, ran.err) == (1, "", "error: nothing is not there\n")
+    assert (ran.code, ran.out, ran.err) == (1, "", "error: nothing not found\n")
 
 
 def test_a_stored_none_is_no_miss(run: Run, client: Client) -> None:

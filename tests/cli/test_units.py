@@ -66,7 +66,7 @@ def test_times_are_parsed(text: str, seconds: float) -> None:
 
 @pytest.mark.parametrize("text", ["", "m", "10 weeks", "1h30m", "1,5h"])
 def test_an_invalid_time_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match="write a number of seconds"):
+    with pytest.raises(ValueError, match="expected a number of seconds"):
         parse_seconds(text)
 
 

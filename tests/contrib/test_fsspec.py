@@ -99,7 +99,7 @@ def test_a_file_that_changes_while_it_is_open_is_never_mixed(fs: Any, path: str)
     with fs.open(path, cache_type="none") as file:
         assert file.read(BLOCK) == DATA[:BLOCK]
         write(Path(path), DATA[::-1])
-        with pytest.raises(OSError, match="has changed while it was read"):
+        with pytest.raises(OSError, match="changed while it was being read"):
             file.read()
     assert len([*fs.client.scan()]) == 1
 

@@ -170,12 +170,12 @@ def test_with_a_secret_a_strangers_pickle_is_not_loaded(nodes: str, client: Clie
 
 def test_with_on_error_miss_functions_run_without_a_cluster() -> None:
     memory = TierclusterMemory("tier://127.0.0.1:1?timeout=0.05&on_error=miss", verbose=0)
-    with pytest.warns(Warning, match="has not stored"):
+    with pytest.warns(Warning, match="did not store"):
         assert counted(memory)() == 1
 
 
 def test_invalid_options_are_refused_at_once(client: Client) -> None:
-    with pytest.raises(TypeError, match="'hmac_key' cannot be given beside a client"):
+    with pytest.raises(TypeError, match="'hmac_key' cannot be combined with an existing client"):
         TierclusterMemory(client, hmac_key=SECRET)
     with pytest.raises(ValueError, match="lock must be"):
         TierclusterMemory(client, lock=-1)

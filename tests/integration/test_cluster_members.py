@@ -107,7 +107,7 @@ def test_a_follower_joins_owns_keys_and_leaves_for_good(cluster: ClusterUnderTes
     wait_until(lambda: "n4" not in cluster.cli("status").out, "nor in the status")
     refused = start()
     assert refused.wait() == 1
-    assert "`tiercluster node restore n4` lets it join again" in refused.tail(1)
+    assert "`tiercluster node restore n4` to let it rejoin" in refused.tail(1)
     assert cluster.order("node", "restore", "n4").code == 0
     start().wait_ready()
     cluster.wait_state("n4", "UP")

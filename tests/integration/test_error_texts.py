@@ -39,7 +39,7 @@ def with_keys() -> Iterator[str]:
 def test_a_member_that_wants_keys_is_not_taken_for_one_that_is_down(with_keys: str) -> None:
     """An operator who reads only "no member reachable" would restart healthy nodes."""
     text = what_get_raises(with_keys, timeout=10)
-    assert text == f"no member reachable at {with_keys}: it answers, but requires keys"
+    assert text == f"no member reachable at {with_keys}: it responds, but requires credentials"
 
 
 def test_a_member_without_keys_is_not_taken_for_one_that_is_down(
@@ -49,7 +49,7 @@ def test_a_member_without_keys_is_not_taken_for_one_that_is_down(
         make_keys(tmp_path, name)
     with (
         Client(single.address, keys=tmp_path) as client,
-        pytest.raises(errors.Unavailable, match="it answers, but rejects these keys"),
+        pytest.raises(errors.Unavailable, match="it responds, but rejects these credentials"),
     ):
         client.get("k")
 
@@ -58,7 +58,7 @@ def test_a_member_that_is_too_busy_to_greet_is_waited_for() -> None:
     """On a busy host a handshake may take longer than ZeroMQ waits for it; the next may not."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        assert what_get_raises(address, timeout=1) == f"no answer in time from {address}"
+        assert what_get_raises(address, timeout=1) == f"no response in time from {address}"
 
 
 def test_an_address_that_no_name_server_knows_is_named() -> None:
@@ -71,7 +71,7 @@ def test_a_cluster_that_has_not_formed_says_so(single: ServedCluster) -> None:
     node.script(Kind.HELLO, lambda _: (Status.OK, Welcome("n1", "n1-1", nothing), b""))
     node.script(Kind.SUBSCRIBE, lambda _: (Status.OK, MapUpdate(0, nothing), b""))
     text = what_get_raises(single.address)
-    assert text.startswith(f"{single.address} answers, but the cluster has not formed yet")
+    assert text.startswith(f"{single.address} responds, but the cluster has not formed yet")
 
 
 @pytest.mark.parametrize(
@@ -97,7 +97,7 @@ def test_a_swallowed_error_says_where_the_others_are_counted(
     single.close()
     with caplog.at_level(logging.WARNING), Client(single.address, on_error="miss") as client:
         assert client.get("k") is None
-    assert "(returned as a miss; further errors are only counted, see client.stats()" in caplog.text
+    assert "(returned as a miss; further errors are only counted in client.stats()" in caplog.text
 
 
 @pytest.mark.parametrize("kind", [Client, AsyncClient])

@@ -113,7 +113,7 @@ def test_a_killed_node_that_nobody_restarts_is_reported(cluster: ClusterUnderTes
     )
     (kill,) = ran.json["scenarios"]
     assert ran.code == 1
-    assert "nothing has restarted the process that was killed" in kill["problems"][0]
+    assert "nothing restarted the killed process" in kill["problems"][0]
     assert (kill["stale_reads"], kill["linearizable"]) == (0, True)
     assert not cluster.is_alive("n2")
 

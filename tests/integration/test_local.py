@@ -295,7 +295,7 @@ def test_a_directory_that_others_could_have_prepared_is_refused(place: Path) -> 
     home = LocalDirectory(place).path
     home.mkdir()
     home.chmod(0o750)
-    with pytest.raises(Unavailable, match="open to other users"):
+    with pytest.raises(Unavailable, match="accessible to other users"):
         local(place)
     home.chmod(0o700)
     home.symlink_to(home.rename(place / "elsewhere"))
@@ -316,7 +316,7 @@ def test_a_file_and_the_data_of_another_node_are_refused(place: Path) -> None:
     (place / "cold").mkdir()
     with pytest.raises(Unavailable, match="tiercluster start"):
         local(place)
-    with pytest.raises(Unavailable, match="no local node can run"):
+    with pytest.raises(Unavailable, match="cannot run a local node"):
         local(place / "lock")
 
 
@@ -361,7 +361,8 @@ def test_a_node_that_is_of_no_use_and_has_clients_is_named(
 
 
 @pytest.mark.parametrize(
-    ("words", "text", "tries"), [("echo broken >&2", "broken", 1), ("", "saying why", MAX_STARTS)]
+    ("words", "text", "tries"),
+    [("echo broken >&2", "broken", 1), ("", "without an error message", MAX_STARTS)],
 )
 def test_a_node_that_cannot_start_is_not_started_again_and_again(
     place: Path, monkeypatch: pytest.MonkeyPatch, words: str, text: str, tries: int

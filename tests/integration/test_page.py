@@ -76,7 +76,7 @@ def test_the_page_shows_what_is_out_why_and_what_to_do(tmp_path: Path) -> None:
         assert browser.problems == []
         assert all(asked.startswith(address) for asked in browser.asked)
         cluster.kill("n1")
-        browser.wait_for(f"{TEXT}.includes('n1 does not answer')")
+        browser.wait_for(f"{TEXT}.includes('n1 is not responding')")
 
 
 def test_the_page_has_a_row_for_each_machine_which_opens_to_its_shards(

@@ -239,4 +239,4 @@ def test_the_key_of_an_application_reads_and_writes_and_administers_nothing(
         refused = cluster.cli(*command, "--credentials", str(web))
         assert refused.code != 0
         assert "Traceback" not in refused.err
-        assert "give the operator's keys" in refused.err, refused.err
+        assert "pass the operator's credentials" in refused.err, refused.err

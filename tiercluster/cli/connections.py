@@ -76,8 +76,8 @@ def join_local(directory: Path) -> Iterator[tuple[str, Path]]:
     if not LocalDirectory(directory.expanduser()).path.exists():
         raise Stop(
             Code.NOT_FOUND,
-            f"you have no local cache in {directory}: name the directory that tiercluster.local() "
-            f"was given; its default is {default_parent()}",
+            f"no local cache found in {directory}: pass the directory that was given to "
+            f"tiercluster.local() (the default is {default_parent()})",
         )
     node = LocalNode.of(directory)
     run(node.join(time.monotonic() + START_S), sleep)

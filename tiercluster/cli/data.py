@@ -72,7 +72,7 @@ def get(
 def _item(client: ClientLike, key: str) -> ItemLike:
     item = client.gets(key)
     if item is None:
-        raise Stop(Code.FAILED, f"{key} is not there")
+        raise Stop(Code.FAILED, f"{key} not found")
     return item
 
 
@@ -80,7 +80,7 @@ def _stream_out(client: ClientLike, key: str) -> None:
     try:
         file = client.open(key)
     except KeyError:
-        raise Stop(Code.FAILED, f"{key} is not there") from None
+        raise Stop(Code.FAILED, f"{key} not found") from None
     with file:
         size_bytes, _ = file.seek(0, os.SEEK_END), file.seek(0)
         is_shown = size_bytes > MAX_VALUE_BYTES and not sys.stdout.isatty()
@@ -177,7 +177,9 @@ def set_(
         if len(content) > MAX_VALUE_BYTES:
             _stream_in(client, key, content, ttl)
         elif not client.set(key, _text_or_bytes(content), ttl=ttl):
-            raise Stop(Code.FAILED, f"{key} was not stored: no tier of its owner can take it now")
+            raise Stop(
+                Code.FAILED, f"{key} was not stored: no tier on its owner can accept it right now"
+            )
 
 
 def _stream_in(client: ClientLike, key: str, start: bytes, ttl: float | None) -> None:
@@ -213,7 +215,7 @@ def delete(ctx: click.Context, key: str, namespace: str, timeout: float) -> None
     """
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         if not client.delete(key):
-            raise Stop(Code.NOT_FOUND, f"{key} was not there")
+            raise Stop(Code.NOT_FOUND, f"{key} not found")
 
 
 @click.command()
@@ -235,7 +237,7 @@ def ttl(ctx: click.Context, key: str, namespace: str, timeout: float, as_json: b
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         left = client.ttl(key)
     if left is None:
-        raise Stop(Code.NOT_FOUND, f"{key} is not there")
+        raise Stop(Code.NOT_FOUND, f"{key} not found")
     expires = math.isfinite(left)
     if as_json:
         click.echo(json.dumps({"key": key, "ttl": left if expires else None}))

@@ -24,8 +24,8 @@ class Code(IntEnum):
     REFUSED = 6
 
 
-TRY_FAULTS = "to try it: `tiercluster dev --allow-faults`"
-START_OR_NAME = "start a node, or name a member with --cluster HOST:PORT"
+TRY_FAULTS = "to try it, run `tiercluster dev --allow-faults`"
+START_OR_NAME = "start a node, or specify a member with --cluster HOST:PORT"
 INTERRUPTED = 130  # 128 + SIGINT, as shells report it
 
 
@@ -61,18 +61,21 @@ def code_of(error: Exception) -> Code | None:
 def advice_on(error: Exception) -> str:
     """Advice that the error itself cannot give; empty if there is none."""
     text = str(error)
-    if isinstance(error, errors.Unavailable) and "requires keys" in text:
-        return "; give the cluster's keys with --credentials DIR"
-    if isinstance(error, errors.Unavailable) and "rejects these keys" in text:
-        return "; they belong to another cluster, or this one uses no keys: omit --credentials"
+    if isinstance(error, errors.Unavailable) and "requires credentials" in text:
+        return "; pass the cluster's credentials with --credentials DIR"
+    if isinstance(error, errors.Unavailable) and "rejects these credentials" in text:
+        return (
+            "; they belong to another cluster, or this cluster uses none and you should omit "
+            "--credentials"
+        )
     if isinstance(error, errors.Unavailable) and "no member reachable" in text:
         return f"; {START_OR_NAME}"
-    if isinstance(error, errors.DeadlineExceeded) and "no answer in time" in text:
-        return "; is the address right, and its machine up?"
+    if isinstance(error, errors.DeadlineExceeded) and "no response in time" in text:
+        return "; check the address, and that the machine is up"
     if isinstance(error, errors.Refused) and "without --allow-faults" in text:
         return f"; {TRY_FAULTS}"
     if isinstance(error, errors.Unauthorized):
-        return "; give the operator's keys with --credentials DIR"
+        return "; pass the operator's credentials with --credentials DIR"
     return ""
 
 

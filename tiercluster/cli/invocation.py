@@ -160,5 +160,5 @@ def split_list(text: str) -> tuple[str, ...]:
     """Parse and check a comma-separated list of addresses; the port defaults to DEFAULT_PORT."""
     parts = [part.strip() for part in text.split(",") if part.strip()]
     if not parts:
-        raise ValueError("an address is needed: HOST:PORT[,HOST:PORT...]")
+        raise ValueError("expected an address: HOST:PORT[,HOST:PORT...]")
     return tuple(join(*split(part, DEFAULT_PORT)) for part in parts)

@@ -55,7 +55,7 @@ class Location(click.Path):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         if value == "":
-            self.fail("it is empty.", param, ctx)
+            self.fail("must not be empty.", param, ctx)
         return super().convert(value, param, ctx)
 
 
@@ -68,7 +68,7 @@ def size(most: int | None = None) -> Callable[[str], int]:
         except ValueError as error:
             raise click.BadParameter(f"{error}.") from error
         if most is not None and found > most:
-            raise click.BadParameter(f"{text} is more than {exact_size(most)}.")
+            raise click.BadParameter(f"{text} exceeds the maximum of {exact_size(most)}.")
         return found
 
     return read
@@ -92,7 +92,7 @@ def integer(text: str) -> int:
     except ValueError:
         raise click.BadParameter(f"{text!r} is not a whole number.") from None
     if not -(2**63) <= found < 2**63:
-        raise click.BadParameter(f"{text} has more than 64 bits.")
+        raise click.BadParameter(f"{text} does not fit in 64 bits.")
     return found
 
 
@@ -103,7 +103,7 @@ def file_name(text: str) -> str:
             f"{text!r} is not a valid name: use letters, digits, '-', '_' or '.'."
         )
     if len(text.encode()) > MAX_NAME_BYTES:
-        raise click.BadParameter(f"a name has at most {MAX_NAME_BYTES} bytes.")
+        raise click.BadParameter(f"a name must be at most {MAX_NAME_BYTES} bytes long.")
     return text
 
 

@@ -140,13 +140,13 @@ class LocalDirectory:
         """Create what is missing. Unavailable if no local node may use this place."""
         if kind := network_file_system(self.parent):
             raise Unavailable(
-                f"{self.parent} is on a network file system ({kind}), but a local node serves one "
-                "machine: name a directory on this machine's disk, or run a cluster"
+                f"{self.parent} is on a network file system ({kind}), but a local node serves "
+                "only one machine: choose a directory on a local disk, or run a cluster"
             )
         if (self.parent / "lock").exists() and (self.parent / "cold").is_dir():
             raise Unavailable(
-                f"{self.parent} is the --data of `tiercluster start`: reach that node with "
-                "Client('HOST:PORT'), or name another directory"
+                f"{self.parent} is the --data of `tiercluster start`: connect to that node with "
+                "Client('HOST:PORT'), or choose another directory"
             )
         self.parent.mkdir(0o700, parents=True, exist_ok=True)
         self.path.mkdir(0o700, exist_ok=True)
@@ -158,13 +158,13 @@ class LocalDirectory:
         found = self.path.lstat()
         if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
             raise Unavailable(
-                f"{self.path} is a link, or belongs to another user: remove it, or name another "
+                f"{self.path} is a link, or belongs to another user: remove it, or choose another "
                 "directory"
             )
         if found.st_mode & 0o077:
             raise Unavailable(
-                f"{self.path} is open to other users: remove it, or run `chmod -R go= {self.path}` "
-                "if you trust them"
+                f"{self.path} is accessible to other users: remove it, or run `chmod -R go= "
+                f"{self.path}` if you trust them"
             )
 
     def _furnish(self) -> None:

@@ -74,7 +74,7 @@ class TierclusterCache(BaseCache):
             return value
         data = self.serializer.dumps(value)
         if data is None:  # it has logged why
-            raise CannotWrite(f"cachelib's serializer cannot write {type(value).__name__}")
+            raise CannotWrite(f"cachelib's serializer cannot serialize {type(value).__name__}")
         return data
 
     def _loads(self, stored: Any) -> Any:

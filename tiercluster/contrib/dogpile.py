@@ -35,7 +35,7 @@ class TierclusterBackend(BytesBackend):
         self._is_distributed = bool(own.pop("distributed_lock", False))
         self._lock_s = own.pop("lock_timeout", None) or LOCK_S
         if own:  # a misspelt hmac_key must not pass in silence
-            _log.warning("the backend for dogpile ignores these arguments: %s", ", ".join(own))
+            _log.warning("the dogpile backend ignores these arguments: %s", ", ".join(own))
         self._client = Client(**client_arguments(ours, "dogpile", "bytes"))
 
     def has_lock_timeout(self) -> bool:

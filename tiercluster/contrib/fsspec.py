@@ -91,7 +91,9 @@ class TierclusterFileSystem(ChainedFileSystem):
         **options: Any,
     ) -> None:
         if (fs is None) == (target_protocol is None):
-            raise ValueError("name one target: tiercluster::s3://..., or fs=, or target_protocol=")
+            raise ValueError(
+                "specify exactly one target: tiercluster::s3://..., fs= or target_protocol="
+            )
         super().__init__()
         self.fs = fsspec.filesystem(target_protocol, **target_options or {}) if fs is None else fs
         self.sep, self.root_marker = self.fs.sep, self.fs.root_marker
@@ -189,7 +191,7 @@ class TierclusterFileSystem(ChainedFileSystem):
         # 2. We fetch a new block, and store it under the old version.
         # 3. All who have opened the old file read a mix of both.
         if self.version(path) != version:
-            raise OSError(errno.ESTALE, "the file has changed while it was read", path)
+            raise OSError(errno.ESTALE, "the file changed while it was being read", path)
         if len(data) == version.size:  # a web server may ignore the range
             data = data[start:end]
         if len(data) != end - start:

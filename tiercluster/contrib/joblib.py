@@ -162,7 +162,7 @@ class ResultStore:
         try:
             joblib.dump(item, pickled := io.BytesIO(), compress=self._compress)
             if not self._client.set(_key(call_id, OUTPUT), pickled.getvalue()):
-                warnings.warn("the cluster has not stored the result", CacheWarning, stacklevel=2)
+                warnings.warn("the cluster did not store the result", CacheWarning, stacklevel=2)
         except Exception as error:  # noqa: BLE001 - pickle raises anything; the result is returned
             with suppress(TierclusterError):  # or an older one would get the new metadata
                 self.clear_item(call_id)

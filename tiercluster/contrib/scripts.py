@@ -76,7 +76,7 @@ def update(api: Api, key: str, change: Callable[[Draft], T]) -> Script[T]:
         if (yield from api.store_once(mode, key, draft.value, draft.ttl_s, version)):
             return result
         yield Pause(random.random() * min(0.001 * 2**attempt, LONGEST_PAUSE_S))
-    raise Unavailable(f"{key!r} was changed by others in each of {MAX_TRIES} attempts")
+    raise Unavailable(f"{key!r} was modified concurrently in each of {MAX_TRIES} attempts")
 
 
 def move(api: Api, old: str, new: str) -> Script[bool]:

@@ -25,11 +25,11 @@ def client_arguments(
     ``serializer``. ``nodes`` may be a URL too. Empty ``nodes``, ``url`` and ``namespace`` count as
     not given. TypeError for an unknown option, ValueError for an invalid URL or secret."""
     if unknown := sorted(options.keys() - OURS):
-        raise TypeError(f"unknown option {unknown[0]!r}: there are {', '.join(sorted(OURS))}")
+        raise TypeError(f"unknown option {unknown[0]!r}; valid options: {', '.join(sorted(OURS))}")
     given = _without_blanks(options)
     if isinstance(nodes := given.get("nodes"), str) and "://" in nodes:
         if "url" in given:
-            raise ValueError("there are two URLs: leave `url` out, or the one in place of nodes")
+            raise ValueError("got two URLs: pass either `url` or a URL in place of nodes, not both")
         given["url"] = given.pop("nodes")
     from_url = _without_blanks(arguments_of_url(given.pop("url"))) if "url" in given else {}
     arguments = {"namespace": namespace, "serializer": serializer, **from_url, **given}
@@ -46,7 +46,9 @@ def client_for_bytes(
         arguments = client_arguments({"nodes": nodes, **options}, namespace, "bytes")
         return Client(**{"timeout": BULK_TIMEOUT_S, **arguments})
     if options:
-        raise TypeError(f"{min(options)!r} cannot be given beside a client, which has its options")
+        raise TypeError(
+            f"{min(options)!r} cannot be combined with an existing client: set it on the client"
+        )
     return nodes
 
 

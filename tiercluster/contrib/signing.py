@@ -56,7 +56,7 @@ class SignedCodec(ValueCodec):
 
     def __reduce__(self) -> NoReturn:
         raise SerializationError(
-            "a client with hmac_key cannot be pickled, as that would give the secret away: "
+            "a client with hmac_key cannot be pickled, because that would expose the secret: "
             "create it in each process"
         )
 

@@ -22,7 +22,7 @@ from .messages import ShardReport
 
 Answer = tuple[Status, Result, bytes]  # the last is the body
 # For the retry of a transaction whose answer is too long to remember, or was a failure.
-NOT_KEPT: Answer = Status.UNKNOWN_OUTCOME, Refusal("its answer was lost on the way"), b""
+NOT_KEPT: Answer = Status.UNKNOWN_OUTCOME, Refusal("its response was lost"), b""
 
 
 @dataclass(frozen=True, slots=True)

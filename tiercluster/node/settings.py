@@ -56,7 +56,10 @@ class RecoverySettings:
 
     def __post_init__(self) -> None:
         if self.successes < 1:
-            raise ValueError("successes must be at least 1: nothing comes back without a probe")
+            raise ValueError(
+                "successes must be at least 1: a tier returns to service only after a successful "
+                "probe"
+            )
         if self.hold_down_s <= 0 or self.latch_window_s <= 0:
             raise ValueError("hold_down_s and latch_window_s must be above 0")
         if self.routine_probe_s <= 0:
@@ -96,9 +99,11 @@ class SlownessSettings:
         if self.factor <= 1 or self.floor_s <= 0 or self.pace_window_s <= 0:
             raise ValueError("factor must be above 1, floor_s and pace_window_s above 0")
         if self.sustain_s <= self.pace_window_s:
-            raise ValueError("sustain_s must be above pace_window_s, or one hiccup would be enough")
+            raise ValueError(
+                "sustain_s must be above pace_window_s, or a single latency spike would be enough"
+            )
         if self.samples < 1:
-            raise ValueError("samples must be at least 1: a tier that does nothing is not slow")
+            raise ValueError("samples must be at least 1: an idle tier is not slow")
 
 
 @dataclass(frozen=True, slots=True)
@@ -210,10 +215,10 @@ class NodeSettings:
             raise ValueError(f"replicas must be from 1 to {MAX_REPLICAS}")
         if self.map and (self.join or self.peers):
             raise ValueError(
-                "give --map (the map is on etcd), --peer (a voter) or --join (a follower)"
+                "use only one of --map (etcd), --peer (a voter) and --join (a follower)"
             )
         if self.map_secrets and not self.map:
-            raise ValueError("--map-secrets is for a map on etcd: add --map, or leave it out")
+            raise ValueError("--map-secrets requires --map: add --map, or remove it")
         if self.weight <= 0:
             raise ValueError("weight must be above 0")
 

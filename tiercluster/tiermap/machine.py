@@ -424,7 +424,7 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
     if member is None:
         return _join_first(tier_map, command)
     if member.state is NodeState.LEFT:
-        return refused(f"{member.id} was {member.reason or 'removed'} for good")
+        return refused(f"{member.id} was permanently {member.reason or 'removed'}")
     if member.incarnation == command.incarnation:
         return _joined_already(member)
     # A join replaces only the incarnation that its proposer has seen:
@@ -502,7 +502,7 @@ def _unused_replicas(tier_map: TierMap, command: NodeJoined) -> list[str]:
     agreed = tier_map.replicas
     if agreed == command.replicas:
         return []
-    return [f"the cluster's replicas is {agreed}; this node's {command.replicas} is not used"]
+    return [f"the cluster uses replicas = {agreed}; this node's {command.replicas} is ignored"]
 
 
 def _unused_limit(tier_map: TierMap, command: NodeJoined) -> list[str]:
@@ -511,7 +511,7 @@ def _unused_limit(tier_map: TierMap, command: NodeJoined) -> list[str]:
     agreed, offered = f"{tier_map.max_unavailable:g}", f"{command.max_unavailable:g}"
     if agreed == offered:
         return []
-    return [f"the cluster's max_unavailable is {agreed}; this node's {offered} is not used"]
+    return [f"the cluster uses max_unavailable = {agreed}; this node's {offered} is ignored"]
 
 
 def _make_room(tier_map: TierMap) -> TierMap:
@@ -596,7 +596,7 @@ def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
     if isinstance(member, Verdict):
         return member
     if member.state is not NodeState.UP:
-        return noop(f"{member.id} is {member.state} already")
+        return noop(f"{member.id} is already {member.state}")
     after = with_member(tier_map, _gone(member, NodeState.DOWN, STOPPED))
     return node_stopped(_stopped(tier_map), command) if _must_stop_first(after) else done(after)
 
@@ -606,7 +606,7 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
     if member is None:
         return unknown(command.node)
     if member.state is NodeState.LEFT:
-        return noop(f"{member.id} has left already")
+        return noop(f"{member.id} has already left")
     if member.state is NodeState.UP and not command.force:
         return refused(f"{member.id} is UP: stop it first, or force the removal")
     removed = REMOVED_BY_FORCE if member.has_tier else "removed"
@@ -624,7 +624,7 @@ def _is_change_hopeless(tier_map: TierMap) -> bool:
 def _take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
     """Let a member that LEFT join again, as if it were new: its old entries are invalid, and there
     is no incarnation for a join to expect."""
-    reason = brief(f"taken back by {command.by}" if command.by else "taken back")
+    reason = brief(f"readmitted by {command.by}" if command.by else "readmitted")
     tiers = tuple(_emptied(replace(record, admin=AdminState.IN)) for record in member.tiers)
     back = replace(
         member, state=NodeState.DOWN, incarnation="", apart_version=0, reason=reason, tiers=tiers
@@ -662,7 +662,7 @@ def _reported(
     if isinstance(member, Verdict):
         return member
     if member.state is not NodeState.UP:
-        return noop(f"{member.id} is {member.state} already")
+        return noop(f"{member.id} is already {member.state}")
     if refusal is not None or command.by == member.id:
         return refusal or stale(f"{command.by} is not another member that is UP")
     if command.by in (member.lost_by if command.lost else member.unreachable_by):
@@ -757,7 +757,7 @@ def _is_room_for(member: Member, tier_map: TierMap) -> bool:
 
 def _voted_out(member: Member, observers: tuple[str, ...]) -> Member:
     by, others = member.unreachable_by, len(observers) - (member.id in observers)
-    reason = f"unreachable for {len(by)} of its {others} observers ({', '.join(by)})"
+    reason = f"unreachable from {len(by)} of its {others} observers ({', '.join(by)})"
     return _gone(member, NodeState.DOWN, brief(reason))
 
 
@@ -796,7 +796,7 @@ def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
     if isinstance(record, Verdict):
         return record
     if record.health is Health.DOWN:
-        return noop(f"{command.ref} is DOWN already")
+        return noop(f"{command.ref} is already DOWN")
     after = with_record(tier_map, command.ref, _failed(record, command))
     refusal = refusal_of_slow(tier_map, command.ref) if command.is_slow else ""
     refusal = refusal or Guard.of(tier_map).refusal(tier_map, after)
@@ -832,7 +832,7 @@ def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
     if isinstance(record, Verdict):
         return record
     if record.health is Health.RECOVERING:
-        return noop(f"{command.ref} is RECOVERING already")
+        return noop(f"{command.ref} is already RECOVERING")
     if record.health is Health.UP:
         return stale(f"{command.ref} is UP")
     probed = replace(
@@ -849,7 +849,7 @@ def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
     if isinstance(record, Verdict):
         return record
     if record.health is Health.UP and not record.suspect:
-        return noop(f"{command.ref} is UP already")
+        return noop(f"{command.ref} is already UP")
     recovered = replace(
         record,
         health=Health.UP,
@@ -884,10 +884,10 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
             after = with_member(after, draining)
             changed.append(draining)
     if not changed:
-        return noop(f"{_subject(command.node, command.tiers)} drained or draining already")
+        return noop(f"{_subject(command.node, command.tiers)} already drained or draining")
     refusal = "" if command.force else _refusal_of_drain(tier_map, after, changed)
     if refusal:
-        return refused(brief(f"refused by the guard: {refusal}; --force overrules it"))
+        return refused(brief(f"refused by the guard: {refusal}; --force overrides it"))
     return done(after)
 
 
@@ -902,7 +902,9 @@ def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) ->
     reasons = [Guard.of(before).refusal(before, after, is_planned=True)]
     member = next((member for member in changed if member.is_going), None)
     if member is not None and len(before.present) == 1:
-        reasons.append(f"all entries of {member.id} would be lost, as no other node has copies")
+        reasons.append(
+            f"all entries of {member.id} would be lost, because no other node has replicas"
+        )
     return "; ".join(filter(None, reasons))
 
 
@@ -930,7 +932,7 @@ def drained(tier_map: TierMap, command: Drained) -> Verdict:
     if changed != member:
         return done(with_member(tier_map, changed))
     if all(member.tier(tier).admin is AdminState.OUT for tier in command.tiers):
-        return noop(f"{_subject(command.node, command.tiers)} drained already")
+        return noop(f"{_subject(command.node, command.tiers)} already drained")
     return stale(f"{_subject(command.node, command.tiers)} not draining any more")
 
 
@@ -949,7 +951,7 @@ def restore(tier_map: TierMap, command: Restore) -> Verdict:
         return _take_back(tier_map, member, command) if is_whole else _has_left(member.id)
     changed = _with_each_tier(member, command.tiers, lambda record: _restore(record, member))
     if changed == member:
-        return noop(f"{_subject(command.node, command.tiers)} in service or recovering already")
+        return noop(f"{_subject(command.node, command.tiers)} already in service or recovering")
     return done(with_member(tier_map, changed))
 
 
@@ -1062,10 +1064,10 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         serving |= {member.id} if member.serves else set()
     who = command.node + (f" and {len(command.along)} more" if command.along else "")
     if not serving:  # it has nothing that others lack
-        return done(after, f"{who} leaves")
+        return done(after, f"{who} is leaving")
     others = after.serving
     if not others:
-        return stale("nobody else serves")
+        return stale("no other member is serving")
     if any(serving.intersection(m.apart) for m in others):
         return stale(f"writes of {who} do not reach all others")
     newest = max(tier_map.ring_version, *(m.apart_version for m in others))
@@ -1121,7 +1123,9 @@ def copies_together(tier_map: TierMap, command: CopiesTogether) -> Verdict:
     apart = tuple(a for a in member.apart if a != command.by)
     catching_up = tuple(sorted((*member.catching_up, command.by)))
     together = replace(member, apart=apart, catching_up=catching_up)
-    return done(with_member(tier_map, together), f"{member.id} replicates the keys of {command.by}")
+    return done(
+        with_member(tier_map, together), f"{member.id} is replicating the keys of {command.by}"
+    )
 
 
 def _replica_of_proposer(
@@ -1219,13 +1223,13 @@ def node_stopping(tier_map: TierMap, command: NodeStopping) -> Verdict:
     if isinstance(member, Verdict):
         return member
     if member.stopping:
-        return noop(f"{member.id} is stopping already")
+        return noop(f"{member.id} is already stopping")
     return done(with_member(tier_map, replace(member, stopping=True)), f"{member.id} is stopping")
 
 
 def stop_cluster(tier_map: TierMap) -> Verdict:
     if tier_map.stop.ordered and all(m.stopping for m in tier_map.up):
-        return noop("the cluster is stopping already")
+        return noop("the cluster is already stopping")
     after = _stopped(tier_map)
     members = tuple(replace(m, stopping=m.state is NodeState.UP) for m in after.members)
     stop = replace(after.stop, ordered=tier_map.version + 1)
@@ -1340,20 +1344,20 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
     if member is None:
         return unknown(command.node)
     if tier_map.is_on_etcd:
-        return refused("the map is on etcd, and no member votes")
+        return refused("the map is on etcd, so there are no voters")
     if bool(member.raft) == bool(command.raft):
         if tier_map.voter_change.node == member.id:
-            return done(replace(tier_map, voter_change=NO_CHANGE), "the change is called off")
-        return noop(f"{member.id} {'votes' if member.raft else 'has no vote'} already")
+            return done(replace(tier_map, voter_change=NO_CHANGE), "the change was canceled")
+        return noop(f"{member.id} is {'already a voter' if member.raft else 'not a voter'}")
     if command.raft and member.state is not NodeState.UP:
         return refused(f"{member.id} is {member.state}: start it first")
     if (tier_map.voter_change.node, tier_map.voter_change.raft) == (member.id, command.raft):
-        return noop("that change is waiting already")
+        return noop("that change is already pending")
     change = VoterChange(tier_map.version + 1, member.id, command.raft)
     waiting = replace(tier_map, voter_change=change)
     if why := _refusal_of_change(waiting):
         return refused(why)
-    return done(waiting, f"{member.id} is to {'get a' if command.raft else 'lose its'} vote")
+    return done(waiting, f"{member.id} will {'get a' if command.raft else 'lose its'} vote")
 
 
 def _refusal_of_change(waiting: TierMap) -> str:
@@ -1363,7 +1367,7 @@ def _refusal_of_change(waiting: TierMap) -> str:
         return f"there are {MAX_VOTERS} voters, which is the limit"
     node_of, learner = waiting.started_as(), waiting.voter_change.learner
     if twins := [m.id for m in voters if m.id != learner and node_of[m.id] == node_of.get(learner)]:
-        return f"{twins[0]} votes already, and the shards of a node have one vote"
+        return f"{twins[0]} is already a voter, and the shards of a node share one vote"
     if not voters:
         return f"{waiting.voter_change.node} is the only voter: add another one first"
     if 2 * len(down) >= len(voters):
@@ -1380,7 +1384,7 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
         return member
     change, voters = tier_map.voter_change, tier_map.next_voters
     if not change.since or change.since != command.since or member not in voters:
-        return stale("that change of the voters no longer waits")
+        return stale("that change of the voters is no longer pending")
     others = [m for m in voters if m is not member and tier_map.is_ready_to_vote(m)]
     ready = tuple(sorted(m.incarnation for m in others + [member] * command.is_ready))
     if ready == change.ready:
@@ -1409,14 +1413,14 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
     if member is None or member.state is NodeState.LEFT:
         return unknown(command.node)
     if tier_map.is_on_etcd:
-        return refused("the map is on etcd, and no member votes")
+        return refused("the map is on etcd, so there are no voters")
     if not command.raft:
         return refused(f"{member.id} needs a Raft address")
     if tier_map.version != command.known:
         return stale(f"its map has version {tier_map.version}, not {command.known}")
     members = (replace(m, raft=command.raft if m is member else "") for m in tier_map.members)
     alone = replace(tier_map, members=tuple(members))
-    why = brief(f"given up when {command.by} recovered the voters")
+    why = brief(f"abandoned when {command.by} recovered the voters")
     return _leap(alone, tier_map.version, command.id, command.survivors, why)
 
 
@@ -1425,7 +1429,7 @@ def overrule(tier_map: TierMap, command: Overrule) -> Verdict:
         return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
     if command.known > MAX_RIVAL_VERSION:
         return refused(f"no leap goes past version {MAX_RIVAL_VERSION}")
-    why = "emptied, as two parts of the cluster have served without each other"
+    why = "emptied, because two parts of the cluster served independently (split brain)"
     return _leap(tier_map, max(tier_map.version, command.known), command.id, (), why)
 
 
@@ -1538,7 +1542,10 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
     others = [member for member in tier_map.present if member.id not in together]
     for member in others:
         if lack := _lack_of(member, ref.tier):
-            return f"{member.id}/{ref.tier} is {lack}; a slow tier stays unless all others are in"
+            return (
+                f"{member.id}/{ref.tier} is {lack}; a slow tier stays in service unless all "
+                "others are"
+            )
     if len(others) < SLOW_LEAVES:
         return f"fewer than {SLOW_LEAVES} other {ref.tier} tiers would be left"
     return ""
@@ -1547,7 +1554,7 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
 def _lack_of(member: Member, tier: Tier) -> str:
     """Why this tier cannot stand in for a slow one; empty if it can."""
     if not is_available(member, tier):
-        return "out already"
+        return "already out"
     if member.tier(tier).suspect:
         return "failing"
     return "still being filled" if member.filling else ""

@@ -203,7 +203,7 @@ class TierRef:
         """Parse ``n2/cold``; ValueError says what is wrong with any other text."""
         node, slash, tier = text.partition("/")
         if not node or not slash or tier not in {t.value for t in TIERS}:
-            raise ValueError(f"{text!r} is not a tier: write NODE/hot, NODE/warm or NODE/cold")
+            raise ValueError(f"{text!r} is not a tier: expected NODE/hot, NODE/warm or NODE/cold")
         return cls(node, Tier(tier))
 
 
@@ -554,7 +554,7 @@ class TierMap:
         if not any(map(self.is_back, self.members)):
             return "the cluster is stopping" if self.up else "the cluster is stopped"
         names = listed(self.awaited, 5)
-        return "the cluster is starting" + (f", and waits for {names}" if names else "")
+        return "the cluster is starting" + (f", waiting for {names}" if names else "")
 
     @_Kept
     def copies(self) -> int:

@@ -44,7 +44,7 @@ def trouble(cluster: StagedCluster, what: str) -> None:
         case "unreachable":
             cluster.trouble = UNREACHABLE
         case "keys":
-            cluster.trouble = Unauthorized("n1 does not accept this client's key")
+            cluster.trouble = Unauthorized("n1 does not accept this client's credentials")
 
 
 @pytest.mark.parametrize(
@@ -57,11 +57,11 @@ def trouble(cluster: StagedCluster, what: str) -> None:
         ("a node", "", 2, "CRITICAL - n3 is DOWN: "),
         ("a node", "--critical 3", 1, "WARNING - n3 is DOWN: "),
         ("quorum", "", 2, "CRITICAL - there is no quorum"),
-        ("silence", "", 1, "WARNING - n2 does not answer"),
-        ("copies", "", 1, "WARNING - n3 lacks copies of 7 slots, and is copying"),
-        ("differ", "", 2, "CRITICAL - n3 has found 1 times that another"),
+        ("silence", "", 1, "WARNING - n2 is not responding"),
+        ("copies", "", 1, "WARNING - n3 is missing replicas of 7 slots, and is copying them"),
+        ("differ", "", 2, "CRITICAL - n3 found 1 mismatches with another"),
         ("all disks", "", 2, "CRITICAL - n1/cold fails"),
-        ("a vote", "", 1, "WARNING - n3 does not vote"),
+        ("a vote", "", 1, "WARNING - n3 is not voting"),
         ("a frame", "", 2, "CRITICAL - n3 could not apply 2 decisions"),
         ("unreachable", "", 2, "CRITICAL - no member answers"),
         ("keys", "", 3, "UNKNOWN - n1 does not accept"),
@@ -93,7 +93,10 @@ def test_check_ends_within_its_timeout_if_a_call_hangs() -> None:
         where = f"127.0.0.1:{silent.getsockname()[1]}"
         command = [sys.executable, "-m", "tiercluster", "check", "-t", "100ms", "--cluster", where]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, check=False)
-    assert (done.returncode, done.stdout) == (2, "TIERCLUSTER CRITICAL - no answer within 0.1 s\n")
+    assert (done.returncode, done.stdout) == (
+        2,
+        "TIERCLUSTER CRITICAL - no response within 0.1 s\n",
+    )
 
 
 def test_the_figures_count_the_slots_that_lack_copies(run: Run, cluster: StagedCluster) -> None:

@@ -66,20 +66,20 @@ def trouble(cluster: StagedCluster, what: str) -> None:
         ("quorum", "quorum", "fail", "no quorum"),
         ("behind", "map version", "warn", "n3 has version 1"),
         ("digest", "agreement", "fail", "n1, n2 against n3"),
-        ("mismatches", "agreement", "fail", "n2 has found 3"),
+        ("mismatches", "agreement", "fail", "n2 found 3"),
         ("not serving", "node n3", "warn", "no lease"),
         ("node down", "node n3", "fail", "DOWN: stopped"),
-        ("tier down", "tier n3/cold", "fail", "DOWN: I/O errors; it comes back by itself"),
+        ("tier down", "tier n3/cold", "fail", "DOWN: I/O errors; it returns to service"),
         ("latched", "tier n3/cold", "fail", "no longer probed"),
-        ("shrunk", "tier n3/cold", "warn", "UP, but shrunk to 5.0 MiB"),
+        ("shrunk", "tier n3/cold", "warn", "UP, but has shrunk to 5.0 MiB"),
         ("read-only", "tier n3/cold", "warn", "its disk is read-only"),
         ("drained", "tier n3/cold", "warn", "n3/cold is DRAINED"),
-        ("sick voter", "vote of n3", "fail", "does not vote: cannot write raft/journal"),
+        ("sick voter", "vote of n3", "fail", "is not voting: cannot write raft/journal"),
         ("index", "memory of n3", "warn", "needs 5.0 MiB more"),
         ("dropped", "disk of n3", "warn", "1,500 entries"),
-        ("suspect", "tier n3/cold", "fail", "suspect: it fails (I/O errors)"),
-        ("tripped", "tier n3/cold", "fail", "its node does not use it"),
-        ("silent", "node n3", "fail", "does not answer at 127.0.0.1:7703"),
+        ("suspect", "tier n3/cold", "fail", "suspect: it is failing (I/O errors)"),
+        ("tripped", "tier n3/cold", "fail", "its node has stopped using it"),
+        ("silent", "node n3", "fail", "is not responding at 127.0.0.1:7703"),
     ],
 )
 def test_doctor_finds_each_kind_of_problem(
@@ -105,7 +105,7 @@ def test_doctor_prints_the_worst_first_and_links_the_runbook(
     cluster.commit(failed("n3/cold"))
     lines = run("doctor").out.splitlines()
     assert lines[1].startswith("fail")
-    assert "more: docs/operations.md#a-tier-is-down" in lines
+    assert "see also: docs/operations.md#a-tier-is-down" in lines
 
 
 def test_events_from_the_future_mean_that_clocks_differ() -> None:
@@ -161,7 +161,7 @@ def test_doctor_exits_1_if_something_fails_and_says_what_to_do(
     cluster.trouble = UNREACHABLE
     ran = run("doctor", "--config", str(config))
     assert ran.code == 1
-    assert "start a node, or name a member with --cluster HOST:PORT" in ran.out
+    assert "start a node, or specify a member with --cluster HOST:PORT" in ran.out
 
 
 def test_a_port_that_something_else_uses_is_found(run: Run, config: Path, tmp_path: Path) -> None:

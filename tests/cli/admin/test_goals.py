@@ -90,7 +90,7 @@ def begin(cluster: StagedCluster, state: str, has_vote: bool = False) -> None:
         cluster.silent = {"n2"}
     if state == "without a quorum":
         cluster.said = {node: {"quorum": False} for node in NODES}
-        cluster.trouble_of_proposals = NoQuorum("too few voters reach each other")
+        cluster.trouble_of_proposals = NoQuorum("too few voters can reach each other")
 
 
 def n2(cluster: StagedCluster) -> Member:
@@ -215,11 +215,11 @@ def test_a_map_from_before_the_decision_does_not_count(
     cluster.lagging = [before] * 100
     cluster.said = {node: {"version": before.version} for node in NODES}
     ran = run("tier", "restore", REF, "--wait", "--timeout", "3")
-    assert (ran.code, "has no map of version" in ran.err) == (5, True)
+    assert (ran.code, "does not have map version" in ran.err) == (5, True)
     began = clock.now
     ran = run("tier", "drain", REF)
     assert (ran.code, clock.now - began) == (1, proposals.CONFIRM_S)
-    assert ran.err.startswith("error: not confirmed after 5 s: the member that answers")
+    assert ran.err.startswith("error: not confirmed after 5 s: the responding member")
 
 
 @pytest.mark.usefixtures("clock")
@@ -250,4 +250,4 @@ def test_a_restore_that_waits_ends_well_when_the_disk_is_repaired(
     cluster.broken.add(REF)
     cluster.on_watch = cluster.broken.clear
     ran = run("tier", "restore", REF, "--wait")
-    assert (ran.code, ran.err) == (0, "waiting: n2/cold fails its probe: io_error: EIO\n")
+    assert (ran.code, ran.err) == (0, "waiting: n2/cold failed its probe: io_error: EIO\n")

@@ -42,10 +42,10 @@ def test_locate_says_whether_the_key_exists_in_which_tier_and_on_which_replicas(
     run: Run, client: Client
 ) -> None:
     out = run("locate", KEY).out
-    assert out.startswith(f"{KEY} does not exist; n2 would own it, with copies at n3\n")
+    assert out.startswith(f"{KEY} does not exist; n2 would own it; replicas: n3\n")
     assert "STORED IN" in out
     client.set(KEY, "Ada")
-    assert run("locate", KEY).out.startswith(f"{KEY} is in n2/hot; copies: n3\n")
+    assert run("locate", KEY).out.startswith(f"{KEY} is in n2/hot; replicas: n3\n")
 
 
 def test_locate_says_why_a_tier_is_passed_over(run: Run) -> None:

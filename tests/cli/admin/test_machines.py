@@ -79,7 +79,9 @@ def test_the_first_shard_is_not_taken_for_its_machine(cluster: StagedCluster) ->
 
 def test_the_figures_of_one_shard_are_not_given_as_those_of_all(cluster: StagedCluster) -> None:
     cluster.said = {f"n1.{k}": {"counters": {"slots_to_fill": k}} for k in (2, 3)}
-    assert texts(cluster)[0].startswith("n1 (2 of 32 shards: n1.2, n1.3), such as: n1.2 lacks")
+    assert texts(cluster)[0].startswith(
+        "n1 (2 of 32 shards: n1.2, n1.3), for example: n1.2 is missing"
+    )
 
 
 def test_status_limits_its_notes_and_the_tiers_that_it_lists(
@@ -118,7 +120,7 @@ def test_who_drains_one_shard_is_told_not_to_turn_the_machine_off(
 ) -> None:
     ran = run(*line.split())
     assert (ran.code, len(drained(cluster))) == (0, 1)
-    assert "`tiercluster node drain n1` before you turn it off" in ran.err
+    assert "run `tiercluster node drain n1` before you turn it off" in ran.err
 
 
 def test_a_machine_is_removed_only_as_a_whole(run: Run, cluster: StagedCluster) -> None:
@@ -164,5 +166,5 @@ def test_a_command_that_waits_names_only_the_first_reasons(
     cluster.state = of_machines(20, 1).state
     cluster.said = {m.id: {"counters": {"slots_to_fill": 7}} for m in cluster.map.members}
     ran = run("status", "--wait", "--timeout", "0")
-    assert (ran.code, ran.err.count("lacks copies")) == (5, MAX_REASONS)
+    assert (ran.code, ran.err.count("is missing replicas")) == (5, MAX_REASONS)
     assert f"; and {20 - MAX_REASONS} more" in ran.err

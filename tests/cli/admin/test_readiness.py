@@ -17,7 +17,7 @@ from tiercluster.tiermap import Drain, Member, Tier
 
 NOW = ("--wait", "--timeout", "0")
 NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
-COPYING = "lacks copies of 3 slots, and is copying (99% done)"
+COPYING = "is missing replicas of 3 slots, and is copying them (99% done)"
 
 
 def change(cluster: StagedCluster, **changes: Any) -> None:
@@ -39,15 +39,22 @@ def test_nothing_is_awaited_if_all_serve_and_have_their_copies(run: Run) -> None
 @pytest.mark.parametrize(
     ("said", "text"),
     [
-        ({"serving": False, "serving_reason": "lease waiting"}, "serves no keys: lease waiting"),
-        ({"counters": {"slots_to_fill": 1}}, "lacks copies of 1 slot, and is copying (99% done)"),
-        ({"counters": NO_ROOM}, "lacks copies of 3 slots, and has no room until its disk is back"),
+        ({"serving": False, "serving_reason": "lease waiting"}, "not serving keys: lease waiting"),
+        (
+            {"counters": {"slots_to_fill": 1}},
+            "is missing replicas of 1 slot, and is copying them (99% done)",
+        ),
+        (
+            {"counters": NO_ROOM},
+            "is missing replicas of 3 slots, and has no room until its disk is back",
+        ),
         (
             {"counters": {"slots_to_fill": 3, "refill_waits_for_restart": 1}},
-            "lacks copies of 3 slots, and waits up to 90 s for a stopped node to come back",
+            "is missing replicas of 3 slots, and is waiting up to 90 s for a stopped node to "
+            "return",
         ),
         ({"version": 1}, "has version 1 of the map, not 5"),
-        ({"voting": False, "note": "it catches up"}, "does not vote: it catches up"),
+        ({"voting": False, "note": "it catches up"}, "is not voting: it catches up"),
     ],
 )
 def test_unfinished_work_in_a_nodes_status_is_awaited(
@@ -79,7 +86,7 @@ def test_a_voter_that_was_never_started_is_awaited(run: Run, cluster: StagedClus
 def test_nodes_that_are_out_are_awaited(run: Run, cluster: StagedCluster) -> None:
     cluster.silent = {"n3"}
     cluster.commit(stopped("n2"))
-    assert "n2 is DOWN: stopped; n3 does not answer" in run("status", *NOW).err
+    assert "n2 is DOWN: stopped; n3 is not responding" in run("status", *NOW).err
 
 
 def test_a_drained_node_is_awaited_with_advice_to_restore_it(
@@ -88,8 +95,8 @@ def test_a_drained_node_is_awaited_with_advice_to_restore_it(
     run("node", "drain", "n2")
     for tier in ("hot", "warm", "cold"):
         cluster.commit(drained(f"n2/{tier}"))
-    assert "n2 is drained and serves no keys" in run("status", *NOW).err
-    assert "`tiercluster node restore n2` puts it back" in run("doctor").out
+    assert "n2 is drained and is not serving keys" in run("status", *NOW).err
+    assert "run `tiercluster node restore n2` to return it to service" in run("doctor").out
 
 
 def test_status_wait_prints_its_reasons_and_returns_when_the_last_node_is_back(
@@ -186,11 +193,11 @@ def test_a_drain_that_loses_entries_needs_force(run: Run, cluster: StagedCluster
     ran = run("node", "drain", "n2")
     assert ran.code == 6
     assert "all entries of n2 would be lost" in ran.err
-    assert "--force overrules it" in ran.err
+    assert "--force overrides it" in ran.err
     assert run("node", "drain", "n2", "--force").code == 0
 
 
-@pytest.mark.parametrize("error", [UNREACHABLE, DeadlineExceeded("no answer in time")])
+@pytest.mark.parametrize("error", [UNREACHABLE, DeadlineExceeded("no response in time")])
 def test_a_member_that_restarts_during_the_wait_is_asked_again_after_a_pause(
     run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch, error: TierclusterError
 ) -> None:
@@ -212,7 +219,7 @@ def test_a_member_that_restarts_during_the_wait_is_asked_again_after_a_pause(
 @pytest.mark.parametrize(
     ("command", "says"),
     [
-        ("tier restore n2/cold", "n2/cold is UP in the map, which n2 has not confirmed"),
+        ("tier restore n2/cold", "n2/cold is UP in the map, but n2 has not confirmed it"),
         ("tier restore n3/cold", "n3 is DOWN"),
     ],
 )

@@ -32,8 +32,8 @@ def test_status_prints_the_findings_that_the_table_does_not_show(
         "n3": {"quorum": False, "map_age_s": 5},
     }
     lines = run("status").out.splitlines()
-    assert "n1 has found 2 times that another member's state differs" in lines
-    assert "n2 serves no keys: no lease" in lines
+    assert "n1 found 2 mismatches with another member's state" in lines
+    assert "n2 is not serving keys: no lease" in lines
     assert "n3 sees no quorum; its map is 5.0 s old; it answers as before, " in "\n".join(lines)
 
 
@@ -51,9 +51,9 @@ def test_without_a_quorum_status_exits_3_and_counts_only_members_that_answer(
 @pytest.mark.parametrize(
     ("setting", "text"),
     [
-        ("serve", "it still answers, but reads may be stale"),
+        ("serve", "it still serves requests, but reads may be stale"),
         ("read_only", "refuses writes"),
-        ("fence", "it answers nothing"),
+        ("fence", "it refuses all requests"),
     ],
 )
 def test_status_says_what_a_node_without_a_quorum_does(
@@ -68,7 +68,7 @@ def test_status_names_the_nodes_that_answer_before_their_replicas_confirm(
 ) -> None:
     assert "write_ack" not in run("status").out
     cluster.said = {"n2": {"write_ack": "owner"}}
-    assert "write_ack is owner at n2: " in run("status").out
+    assert "write_ack is owner on n2: " in run("status").out
     cluster.state = replace(cluster.state, map=replace(cluster.map, replicas=1))
     assert "write_ack" not in run("status").out, "nobody keeps copies"
 
@@ -85,12 +85,12 @@ def test_status_shows_how_much_a_node_has_yet_to_copy(run: Run, cluster: StagedC
     ]
     cluster.state = replace(cluster.state, map=replace(cluster.map, members=tuple(members)))
     out = run("status").out
-    assert "n1 lacks copies of 100 slots, and is copying (90% done)" in out
-    assert "lacks copies of 100 slots" in run("doctor").out
-    assert "n2 is syncing (33% done) and serves no keys yet" in out
-    assert "n2 serves no keys: " not in out
+    assert "n1 is missing replicas of 100 slots, and is copying them (90% done)" in out
+    assert "is missing replicas of 100 slots" in run("doctor").out
+    assert "n2 is syncing (33% done) and is not serving keys yet" in out
+    assert "n2 is not serving keys: " not in out
     assert "n3 is not replicating the keys of n1 yet" in out
-    assert "n3 has found 2 copies older than the owner's entry; this is a bug" in out
+    assert "n3 found 2 replicas older than the owner's entry; this is a bug" in out
 
 
 def test_status_json_has_the_shape_of_the_contract(run: Run, cluster: StagedCluster) -> None:
@@ -154,7 +154,7 @@ def test_the_table_says_who_does_not_answer(run: Run, cluster: StagedCluster) ->
     cluster.silent = {"n2"}
     ran = run("status")
     assert ran.code == 0
-    assert "n2 does not answer at 127.0.0.1:7702, although it is UP in the map" in ran.out
+    assert "n2 is not responding at 127.0.0.1:7702, although it is UP in the map" in ran.out
     assert "75.0%" in ran.out
 
 

@@ -39,7 +39,7 @@ def test_stop_fails_if_a_node_has_lost_entries(run: Run, cluster: StagedCluster)
     will_save(cluster, n1=0, n2=4, n3=0)
     ran = run("stop")
     assert ran.code == 1
-    assert "not everything was saved by n2" in ran.err
+    assert "not all entries were saved by n2" in ran.err
 
 
 def test_stop_does_not_claim_a_loss_of_a_node_that_has_not_reported(
@@ -51,7 +51,7 @@ def test_stop_does_not_claim_a_loss_of_a_node_that_has_not_reported(
     ran = run("stop")
     assert ran.code == 1
     assert "no report from n3" in ran.err
-    assert "not everything was saved" not in ran.err
+    assert "not all entries were saved" not in ran.err
 
 
 def test_a_stop_that_takes_too_long_names_the_nodes_that_still_save(run: Run) -> None:

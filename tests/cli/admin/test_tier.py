@@ -147,7 +147,7 @@ def test_tiers_of_a_node_that_is_down_cannot_be_restored(
     cluster.commit(stopped("n3"))
     ran = run(*command, *more)
     assert (ran.code, ran.out) == (1, "")
-    assert ran.err == "error: n3 is DOWN: start it, and its tiers come back with it\n"
+    assert ran.err == "error: n3 is DOWN: start it to bring its tiers back\n"
 
 
 def test_why_with_a_star_explains_every_tier(run: Run) -> None:

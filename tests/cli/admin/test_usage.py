@@ -116,7 +116,7 @@ def test_a_node_that_counts_for_too_long_makes_the_figures_partial(used: ServedC
     used["n2"].script(Kind.USAGE, lambda _: (Status.OK, counting, b""))
     said = ran(used, "namespaces", "--timeout", "0", "--json")
     used["n2"].script(Kind.USAGE, None)
-    assert "raise --timeout" in said.json["partial"][-1]
+    assert "increase --timeout" in said.json["partial"][-1]
 
 
 def test_a_node_that_goes_down_meanwhile_leaves_its_entries_to_its_replicas() -> None:

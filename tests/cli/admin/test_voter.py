@@ -32,17 +32,17 @@ def test_a_node_that_does_not_run_gets_no_vote_and_nobody_loses_one(
     cluster.silent = {"n3"}
     ran = run("voter", "replace", "n2", "n3", "--timeout", "0")
     assert (ran.code, ran.out) == (1, "")
-    assert "n3 is UP and does not answer: start it with --join" in ran.err
+    assert "n3 is UP and is not responding: start it with --join" in ran.err
     assert len(cluster.map.voters) == 3
 
 
 def test_without_a_quorum_it_says_who_is_missing(run: Run, cluster: StagedCluster) -> None:
-    cluster.trouble_of_proposals = NoQuorum("too few voters reach each other")
+    cluster.trouble_of_proposals = NoQuorum("too few voters can reach each other")
     cluster.silent = {"n2", "n3"}
     ran = run("voter", "remove", "n3")
     assert ran.code == 3
-    assert "the voters are n1, n2, n3, more than half of them must run" in ran.err
-    assert "no answer from n2, n3" in ran.err
+    assert "the voters are n1, n2, n3, a majority of them must be running" in ran.err
+    assert "no response from n2, n3" in ran.err
 
 
 def test_a_vote_is_not_given_until_the_new_voters_have_a_quorum(
@@ -54,7 +54,7 @@ def test_a_vote_is_not_given_until_the_new_voters_have_a_quorum(
     def lose_the_quorum_with_it(command: Command) -> None:
         apply(command)
         if len(cluster.map.voters) == 3:
-            cluster.trouble_of_proposals = NoQuorum("too few voters reach each other")
+            cluster.trouble_of_proposals = NoQuorum("too few voters can reach each other")
             cluster.said = {node: {"quorum": False} for node in NODES}
 
     monkeypatch.setattr(cluster, "commit", lose_the_quorum_with_it)
@@ -85,7 +85,7 @@ def test_a_dead_node_is_replaced_by_one_command(run: Run, cluster: StagedCluster
     assert "n2 is UP: stop it first" in run("node", "replace", "n2", "n3").err
     run("voter", "remove", "n3")
     cluster.commit(stopped("n2"))
-    assert "n1 has a vote already" in run("node", "replace", "n2", "n1").err
+    assert "n1 is already a voter" in run("node", "replace", "n2", "n1").err
     assert run("node", "replace", "n2", "n3", "--json").json["state"] == "LEFT"
     assert run("node", "replace", "n2", "n3", "--json").json["already"]
     assert [m.id for m in cluster.map.voters] == ["n1", "n3"]
@@ -95,7 +95,7 @@ def test_replacing_a_node_without_a_vote_makes_no_voter(run: Run, cluster: Stage
     for node in ("n2", "n3"):
         run("voter", "remove", node)
     cluster.commit(stopped("n2"))
-    assert "n2 has no vote" in run("node", "replace", "n2", "n3").err
+    assert "n2 is not a voter" in run("node", "replace", "n2", "n3").err
     assert [m.id for m in cluster.map.voters] == ["n1"]
 
 
@@ -107,7 +107,7 @@ def test_a_node_that_cannot_vote_is_not_made_a_voter(
     cluster.said["n3"] = {"voting": False, "note": "cannot listen on n3:7801"}
     ran = run("voter", *words, "--timeout", "0")
     assert (ran.code, ran.out) == (5, "")
-    assert "called off after 0 s: n3 does not vote: cannot listen on n3:7801" in ran.err
+    assert "canceled after 0 s: n3 is not voting: cannot listen on n3:7801" in ran.err
     assert [m.id for m in cluster.map.next_voters] == ["n1", "n2"]
 
 
@@ -121,7 +121,7 @@ def test_a_replacement_that_ends_halfway_says_so_and_can_be_repeated(
     cluster.said["n4"] = {"voting": False}
     ran = run("voter", "replace", "n3", "n4", "--timeout", "0")
     assert ran.code == 5
-    assert "n3 has lost its vote, and the voters are n1, n2" in ran.err
+    assert "n3 is no longer a voter, and the voters are n1, n2" in ran.err
     cluster.said.clear()
     assert run("voter", "replace", "n3", "n4", "--json").json["voters"] == ["n1", "n2", "n4"]
 
@@ -140,7 +140,7 @@ def test_a_replacement_is_not_done_if_the_new_voter_has_fallen_silent_meanwhile(
 
     monkeypatch.setattr(cluster, "commit", apply_and_lose_n4)
     ran = run("voter", "replace", "n3", "n4", "--timeout", "0")
-    assert (ran.code, "n4 does not answer" in ran.err) == (5, True)
+    assert (ran.code, "n4 is not responding" in ran.err) == (5, True)
 
 
 def test_no_vote_is_taken_while_too_few_of_the_others_can_vote(
@@ -149,7 +149,7 @@ def test_no_vote_is_taken_while_too_few_of_the_others_can_vote(
     cluster.said["n2"] = {"voting": False, "note": "its disk is full"}
     ran = run("voter", "remove", "n3", "--timeout", "0")
     assert ran.code == 5
-    assert "n2 does not vote: its disk is full" in ran.err
+    assert "n2 is not voting: its disk is full" in ran.err
     assert len(cluster.map.next_voters) == 3
 
 
@@ -187,7 +187,7 @@ def lost(cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch) -> StagedClust
 def test_a_recovery_warns_and_happens_only_by_force(run: Run, lost: StagedCluster) -> None:
     ran = run("voter", "recover", "n1")
     assert (ran.code, len(lost.map.voters)) == (6, 3)
-    assert "n1 becomes the only voter, and n2, n3 will be given up" in ran.err
+    assert "n1 will become the only voter, and n2, n3 will be abandoned" in ran.err
     assert "add --forget" in ran.err
     assert run("voter", "recover", "n1", "--force", "--json").json["voters"] == ["n1"]
     assert [m.id for m in lost.map.serving] == ["n1"]
@@ -204,7 +204,7 @@ def test_a_recovery_is_not_done_before_a_node_serves(run: Run, lost: StagedClust
     [
         ("n1", {}, 6, "n2 has a quorum"),
         ("n1", {"quorum": False, "version": 99}, 6, "n2 has a newer map than n1"),
-        ("n3", {"quorum": False}, 1, "n3 is UP and does not answer: name one of n1, n2"),
+        ("n3", {"quorum": False}, 1, "n3 is UP and is not responding: choose one of n1, n2"),
     ],
 )
 def test_a_recovery_is_refused_if_the_statuses_contradict_it(
@@ -271,11 +271,11 @@ def test_a_recovery_is_not_done_before_the_new_voter_has_decided_something(
 
     def decide_no_more(command: Command) -> None:
         applies(command)
-        lost.trouble_of_proposals = NoQuorum("too few voters reach each other")
+        lost.trouble_of_proposals = NoQuorum("too few voters can reach each other")
 
     monkeypatch.setattr(lost, "commit", decide_no_more)
     ran = run("voter", "recover", "n1", "--force", "--timeout", "0")
-    assert (ran.code, "have not agreed yet" in ran.err) == (5, True)
+    assert (ran.code, "have not reached agreement yet" in ran.err) == (5, True)
 
 
 def test_node_join_obeys_its_timeout(

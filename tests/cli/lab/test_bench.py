@@ -198,4 +198,4 @@ def test_a_damaged_trace_is_reported(
 ) -> None:
     ran = run("bench", "--trace", str(damaged(tmp_path / "trace.gz", kept, more)))
     assert ran.code == code
-    assert "trace.gz is damaged" in ran.err
+    assert "trace.gz is corrupt" in ran.err

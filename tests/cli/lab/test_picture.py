@@ -54,7 +54,7 @@ def texts(drawn: str) -> list[str]:
 
 def test_a_picture_shows_reads_errors_latency_states_and_moments() -> None:
     drawn = draw([scene(reads=played(failures=3))])
-    assert {"reads per second", "failed reads per second (3 in all)", "latency of reads"} < set(
+    assert {"reads per second", "failed reads per second (3 in total)", "read latency"} < set(
         texts(drawn)
     )
     assert {"first error", "committed +100 ms", "in service +3 s"} < set(texts(drawn))

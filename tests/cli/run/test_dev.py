@@ -124,7 +124,7 @@ def test_a_node_ends_when_our_end_of_its_input_is_closed(nodes: Nodes, tmp_path:
 
 @pytest.mark.parametrize(
     ("code", "lost", "said"),
-    [(0, 0, "data is kept: 7 entries"), (0, 2, "n1 could not save 2"), (1, 0, "has saved nothing")],
+    [(0, 0, "data is kept: 7 entries"), (0, 2, "n1 could not save 2"), (1, 0, "saved nothing")],
 )
 def test_dev_says_that_data_is_kept_only_if_it_is(
     tmp_path: Path, code: int, lost: int, said: str
@@ -143,9 +143,9 @@ def test_dev_says_that_data_is_kept_only_if_it_is(
     [
         ([("saved", 0)], "data is kept: 14 entries"),
         ([("saved", 2)], "n1.1 could not save 2"),
-        ([("saved", 0), ("shard_started", 0), ("shard_died", 0)], "n1.1 has saved nothing"),
+        ([("saved", 0), ("shard_started", 0), ("shard_died", 0)], "n1.1 saved nothing"),
         ([("shard_started", 0)], "data is kept in"),
-        ([("shard_started", 0), ("shard_died", 0), ("shard_started", 0)], "n1.1 has saved nothing"),
+        ([("shard_started", 0), ("shard_died", 0), ("shard_started", 0)], "n1.1 saved nothing"),
         ([("shard_removed", 0), ("saved", 2)], "data is kept: 7 entries"),
     ],
 )
@@ -190,7 +190,7 @@ def test_dev_tells_of_a_loss_however_much_was_logged_after_it(tmp_path: Path) ->
 def test_what_an_earlier_run_has_saved_does_not_count(tmp_path: Path) -> None:
     line = '{"event": "saved", "entries": 7, "lost": 0}'
     assert "data is kept" in said_after(tmp_path, f"echo '{line}' >&2")
-    assert "has saved nothing" in said_after(tmp_path, "true")
+    assert "saved nothing" in said_after(tmp_path, "true")
 
 
 def test_neither_the_end_of_a_node_nor_a_signal_is_lost_among_too_many_lines(
@@ -226,7 +226,7 @@ def test_a_node_that_ends_before_it_is_ready_ends_dev_with_its_last_log_line(
     monkeypatch.setattr(dev, "COMMAND", (sys.executable, "-c", SICK))
     with pytest.raises(Stop) as caught:
         dev.run(plans(1, 7701, tmp_path), is_kept=True)
-    assert caught.value.message == "n1 ended with code 3: no such disk"
+    assert caught.value.message == "n1 exited with code 3: no such disk"
     assert "ready" not in capfd.readouterr().out
 
 
@@ -254,10 +254,10 @@ def test_dev_says_ready_reports_a_death_and_stops_on_sigterm(
     cluster = "127.0.0.1:7701,127.0.0.1:7702"
     assert out == f"ready nodes=n1,n2 cluster={cluster} redis={redis} data={tmp_path}\n"
     assert any(t.startswith("n1 was killed by signal 9; the others keep running") for t in told)
-    assert told[told.index("stopping; a second ctrl-c loses what is not saved") + 1 :] == [
-        "n1 was killed by signal 9, and has saved nothing",
-        "n2 ended with code 0, and has saved nothing",
-        "values that no other node has saved are lost",
+    assert told[told.index("stopping; a second ctrl-c discards unsaved entries") + 1 :] == [
+        "n1 was killed by signal 9 and saved nothing",
+        "n2 exited with code 0 and saved nothing",
+        "values that no other node saved are lost",
     ]
 
 

@@ -107,8 +107,11 @@ def test_rotation_steps_out_of_order_are_refused_in_one_line(run: Run, keys: Pat
         done = run("keygen", "--out", str(keys), "--rotate", step, *more)
         return done.code, done.err
 
-    assert rotate("switch") == (6, "error: there are no next keys: begin with `--rotate start`\n")
-    assert rotate("finish") == (6, "error: there are no old keys to remove\n")
+    assert rotate("switch") == (
+        6,
+        "error: no rotation is in progress: begin with `--rotate start`\n",
+    )
+    assert rotate("finish") == (6, "error: there are no old credentials to remove\n")
     assert rotate("start", "--node", "n9")[0] == 6
     rotate("start")
     rotate("switch")
@@ -125,7 +128,7 @@ def test_every_rotation_step_is_refused_without_keys(run: Run, tmp_path: Path, s
 def test_a_second_start_says_that_it_made_nothing(run: Run, keys: Path) -> None:
     start = ("keygen", "--out", str(keys), "--rotate", "start")
     assert run(*start).err.startswith("now distribute")
-    assert run(*start).err.startswith("the next keys already exist")
+    assert run(*start).err.startswith("the next credentials already exist")
 
 
 def test_new_secrets_are_for_their_owner_only(run: Run, keys: Path) -> None:

@@ -71,8 +71,8 @@ def test_a_shard_keeps_its_disk_when_the_list_is_reordered_and_grows() -> None:
 def test_a_shard_that_changes_its_disk_and_a_disk_without_a_shard_are_reported() -> None:
     before = laid_out(shards=3, cold_dir=["/a", "/b"]).record
     assert list(laid_out(before, cold_dir=["/a", "/c", "/d"]).warnings()) == [
-        "n1.1 has another disk, and begins with an empty cold tier: remove /b/n1.1",
-        "no shard uses /d, as each keeps its disk: raise --shards",
+        "n1.1 now uses another disk and starts with an empty cold tier: remove /b/n1.1",
+        "no shard uses /d, because each keeps its current disk: increase --shards",
     ]
 
 
@@ -91,7 +91,7 @@ def test_a_node_without_shards_needs_no_supervisor_and_leaves_no_record(tmp_path
 def test_a_damaged_record_is_an_error_that_says_what_to_do(tmp_path: Path) -> None:
     (tmp_path / RECORD).parent.mkdir()
     (tmp_path / RECORD).write_text('{"disks": [1]}')
-    with pytest.raises(Stop, match="is damaged: remove it"):
+    with pytest.raises(Stop, match="is corrupt: remove it"):
         open_machine(load(None, {}, {"data": tmp_path}).settings)
 
 
@@ -130,13 +130,16 @@ def test_usable_cores_are_those_of_the_affinity_within_every_quota(
         ({"shards": 0}, "auto or a number from 1 to 100"),
         ({"shards": layout.MAX_SHARDS + 1}, "auto or a number from 1 to 100"),
         ({"shards": 1, "cold_dir": ["/a", "/b"]}, "2 disks need --shards 2 or more"),
-        ({"cold_dir": ["/a", "/a/../a/"]}, "names a directory twice"),
+        ({"cold_dir": ["/a", "/a/../a/"]}, "lists a directory twice"),
         ({"cold_dir": [f"/{i}" for i in range(101)]}, "at most 100 disks"),
-        ({"shards": 65}, "the shards divide --hot, and each needs 1MiB: give 65MiB or more"),
-        ({"shards": 4, "weight": 0.001}, "too small for so many shards"),
+        (
+            {"shards": 65},
+            "--hot is divided among the shards, and each needs 1MiB: use 65MiB or more",
+        ),
+        ({"shards": 4, "weight": 0.001}, "too small for this many shards"),
         ({"shards": 2, "id": "n" * 63}, "shorten --id"),
-        ({"shards": 4, "http": "0.0.0.0:7704"}, "listen takes the ports 7701 to 7704, and http"),
-        ({"shards": 4, "redis": "127.0.0.1:7697"}, "redis takes the ports 7697 to 7701"),
+        ({"shards": 4, "http": "0.0.0.0:7704"}, "listen uses ports 7701 to 7704, but http"),
+        ({"shards": 4, "redis": "127.0.0.1:7697"}, "redis uses ports 7697 to 7701"),
         ({"shards": 4, "listen": "127.0.0.1:65534"}, "choose a lower one"),
     ],
 )
@@ -170,5 +173,5 @@ def test_a_record_is_read_only_up_to_its_limit(tmp_path: Path) -> None:
         (tmp_path / name / RECORD).parent.mkdir(parents=True)
         (tmp_path / name / RECORD).write_text(record.rjust(size))
     assert open_machine(load(None, {}, {"data": tmp_path / "fits"}).settings) is None
-    with pytest.raises(Stop, match="is damaged"):
+    with pytest.raises(Stop, match="is corrupt"):
         open_machine(load(None, {}, {"data": tmp_path / "long"}).settings)

@@ -172,7 +172,7 @@ def test_a_second_node_on_the_same_data_is_refused(
     finally:
         os.close(held)
     assert (ran.code, ran.out) == (1, "")
-    assert "another node runs on" in ran.err
+    assert "another node is using" in ran.err
 
 
 def test_an_unusable_data_directory_is_not_blamed_on_another_node(

@@ -36,7 +36,7 @@ def test_a_value_that_no_tier_stores_is_not_reported_as_a_failed_condition(
             lambda: client.replace("k", 1),
             lambda: client.cas("k", 1, 5),
         ):
-            with pytest.raises(errors.Unavailable, match="no tier could take the value"):
+            with pytest.raises(errors.Unavailable, match="no tier could store the value"):
                 write()
 
 

@@ -107,7 +107,7 @@ def test_the_shared_session_keeps_deadlines_and_ends_when_idle(
         for _ in range(2):
             with pytest.raises((errors.DeadlineExceeded, errors.Unavailable)) as raised:
                 client.get("k")
-            assert "own thread" not in str(raised.value)
+            assert "background thread" not in str(raised.value)
             wait_until(lambda: not connection_of(client).sessions(), "it is closed")
 
 

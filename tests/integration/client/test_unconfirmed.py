@@ -150,7 +150,7 @@ def test_close_gives_up_in_the_end_and_logs_a_warning(
     with refusing(single["n1"]):
         lax.delete("key")
         lax.close()
-    wait_until(lambda: "ended with 1 invalidations" in caplog.text, "it is logged")
+    wait_until(lambda: "was closed with 1 invalidations" in caplog.text, "it is logged")
     with pytest.raises(errors.Unavailable, match="closed"):
         lax.delete("other")
 

@@ -204,7 +204,7 @@ def test_doctor_and_the_metrics_name_the_unknown_commands_that_were_tried(
     for command in ("hset h f v", "hunter2", "SLOWLOG LEN", "MULTI", "HSET h f v", "DISCARD"):
         wire.ask(command)
     said = cluster.cli("doctor", "--json").out
-    assert "tried hashes, which this cache lacks (calls: HSET 2)" in said
+    assert "tried to use hashes, which this cache does not support (calls: HSET 2)" in said
     assert "SLOWLOG 1" in said
     assert "hunter2" not in said.lower()
 
@@ -276,7 +276,7 @@ def test_a_refused_watch_stops_its_own_pipeline_and_no_later_batch(client: redis
     pipeline = client.pipeline(transaction=False)
     for command in ("WATCH a b", "MULTI", "INCR a", "EXEC"):
         pipeline.pipeline_execute_command(*command.split())
-    assert "WATCH before it has failed" in str(pipeline.execute(raise_on_error=False)[-1])
+    assert "preceding WATCH failed" in str(pipeline.execute(raise_on_error=False)[-1])
     with client.pipeline() as guarded, pytest.raises(redis.ResponseError, match="same slot"):
         guarded.watch("a", "b")
     assert client.pipeline().incr("a").execute() == [1]

@@ -49,7 +49,7 @@ def test_an_unconfirmed_write_counts_once_it_has_been_read() -> None:
 def test_a_number_that_nobody_had_begun_to_write_is_invented() -> None:
     (found,) = breaches([write(1, 0, 1), read(2, 2, 3), write(2, 4, 5)])
     assert not found.is_stale
-    assert "nobody had begun to write" in str(found)
+    assert "no client had started to write" in str(found)
 
 
 def test_each_key_is_judged_separately() -> None:

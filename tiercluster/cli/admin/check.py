@@ -116,7 +116,7 @@ def check(ctx: click.Context, warning: int, critical: int, timeout: float) -> No
     try:
         found, figures = answers.get(timeout=timeout)
     except queue.Empty:
-        click.echo(line(CheckResult(PluginLevel.CRITICAL, f"no answer within {timeout:g} s")))
+        click.echo(line(CheckResult(PluginLevel.CRITICAL, f"no response within {timeout:g} s")))
         sys.stdout.flush()
         os._exit(PluginLevel.CRITICAL)  # a hung thread would block a normal exit
     click.echo(line(found, figures))

@@ -80,7 +80,7 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
         rows = [(one.level, one.check, one.text, one.advice) for one in found]
         print_table(("result", "check", "found", "what to do"), rows)
         for page in dict.fromkeys(one.see for one in found if one.see):
-            click.echo(f"more: docs/operations.md#{page}")
+            click.echo(f"see also: docs/operations.md#{page}")
     ctx.exit(Code.FAILED if any(one.level == FAIL for one in found) else Code.DONE)
 
 
@@ -88,7 +88,9 @@ def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
     try:
         settings = load(file, os.environ).settings
     except ConfigError as error:
-        yield from (Diagnosis(FAIL, "configuration", p, "correct it") for p in error.problems)
+        yield from (
+            Diagnosis(FAIL, "configuration", p, "fix the configuration") for p in error.problems
+        )
         settings = None
     else:
         yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
@@ -103,8 +105,10 @@ def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
 def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
     """Check whether a node with these settings could run on this machine."""
     for where in exposed(settings):
-        advice = "`tiercluster keygen --out DIR`, then --credentials DIR"
-        yield Diagnosis(FAIL, "keys", f"{where} is open to the network and has no keys", advice)
+        advice = "run `tiercluster keygen --out DIR`, then pass --credentials DIR"
+        yield Diagnosis(
+            FAIL, "credentials", f"{where} is open to the network and has no credentials", advice
+        )
     yield _data(settings.data)
     if settings.map:
         yield _etcd(settings)
@@ -130,7 +134,7 @@ def _etcd(settings: NodeSettings) -> Diagnosis:
         return Diagnosis(FAIL, "etcd", str(error), advice)
     finally:
         gateway.close()
-    return Diagnosis(OK, "etcd", f"{', '.join(place.endpoints)}: can be read")
+    return Diagnosis(OK, "etcd", f"{', '.join(place.endpoints)}: readable")
 
 
 def _data(directory: Path) -> Diagnosis:
@@ -140,13 +144,15 @@ def _data(directory: Path) -> Diagnosis:
             directory.stat()  # since Python 3.14, `exists` hides all other errors too
         existing = next(p for p in (directory, *directory.absolute().parents) if p.exists())
         if not existing.is_dir():
-            return Diagnosis(FAIL, "data", f"{existing} is not a directory", "give --data DIR")
+            return Diagnosis(
+                FAIL, "data", f"{existing} is not a directory", "pass another --data DIR"
+            )
         with tempfile.TemporaryFile(dir=existing):
             pass
     except OSError as error:
         text = f"cannot write to {existing}: {error.strerror}"
         return Diagnosis(FAIL, "data", text, "give the node's user write access, or change --data")
-    word = "can be written" if existing == directory else "can be made"
+    word = "is writable" if existing == directory else "can be created"
     return Diagnosis(OK, "data", f"{directory} {word}")
 
 
@@ -181,8 +187,8 @@ def _reach_cluster(invocation: Invocation, admin: AdminLike) -> Iterator[Diagnos
     members = {member.address for member in tier_map.members}
     for where in invocation.addresses:
         if where not in members and not _node_at(admin, where):
-            advice = "remove it from --cluster, or look at that machine"
-            yield Diagnosis(WARN, "cluster", f"no answer from {where}", advice)
+            advice = "remove it from --cluster, or check that machine"
+            yield Diagnosis(WARN, "cluster", f"no response from {where}", advice)
     yield Diagnosis(OK, "cluster", f"{tier_map.cluster}, {len(tier_map.present)} members")
     yield from diagnose_cluster(view, events, time.time())
 
@@ -191,9 +197,11 @@ def file_limit(limit: int) -> Diagnosis:
     """Each connection needs two descriptors."""
     text = f"{limit} open files allowed"
     if limit < FEW_FILES:
-        return Diagnosis(FAIL, "file limit", text, f"ulimit -n {ENOUGH_FILES} before `start`")
+        return Diagnosis(FAIL, "file limit", text, f"run `ulimit -n {ENOUGH_FILES}` before `start`")
     if limit < ENOUGH_FILES:
-        return Diagnosis(WARN, "file limit", text, f"ulimit -n {ENOUGH_FILES} for many clients")
+        return Diagnosis(
+            WARN, "file limit", text, f"run `ulimit -n {ENOUGH_FILES}` if you expect many clients"
+        )
     return Diagnosis(OK, "file limit", text)
 
 
@@ -207,7 +215,7 @@ def diagnose_cluster(view: View, events: Iterable[Event], now: float) -> Iterato
         yield Diagnosis(level, check, one.text, one.advice, one.see or "")
     yield from (Diagnosis(OK, check, text) for check, text in well.items())
     if calls := view.unknown_commands.get(TOOLS):
-        text = f"commands of monitoring tools, or typos, were refused (calls: {calls})"
+        text = f"unsupported monitoring commands or typos were rejected (calls: {calls})"
         yield Diagnosis(OK, "Redis tools", text)
     yield _clock(events, now)
 
@@ -219,10 +227,10 @@ def _texts_if_well(view: View) -> dict[str, str]:
     named = {node for one in found if RULES[one.kind].topic == "node {}" for node in one.nodes}
     well = (one for one in machines(view.map) if named.isdisjoint(m.id for m in one.members))
     return {
-        "quorum": f"yes, leader {view.leader or 'not known here'}",
+        "quorum": f"yes, leader {view.leader or 'unknown'}",
         **{f"node {machine.name}": "UP and serving" for machine in well},
-        "map version": f"{view.map.version} everywhere",
-        "agreement": "maps of equal versions are identical, and no copy was found stale",
+        "map version": f"{view.map.version} on all nodes",
+        "agreement": "the tier maps match, and no stale replica was found",
         "tiers": f"all in service on {len(view.statuses.keys() - sick)} nodes",
     }
 
@@ -231,7 +239,7 @@ def _clock(events: Iterable[Event], now: float) -> Diagnosis:
     latest = max(events, key=lambda event: event.time, default=None)
     ahead = latest.time - now if latest else 0.0
     if latest is None or ahead < CLOCK_AHEAD_S:
-        return Diagnosis(OK, "clock", "no event comes from the future")
+        return Diagnosis(OK, "clock", "no event has a timestamp in the future")
     advice = "run NTP on all machines: expiry across restarts and event times rely on it"
     return Diagnosis(
         WARN, "clock", f"{latest.by} is {ahead:.0f} s ahead of this machine", advice, Runbook.CLOCK

@@ -113,11 +113,11 @@ def judge(goal: Goal, view: View) -> Progress:
     #   3. We ask a member that still has version 7, find the tier UP, and would call it restored.
     if view.map.version < goal.version or len(members) < len(goal.nodes):
         return Progress(
-            WAIT, (f"the member that answers has no map of version {goal.version} yet",)
+            WAIT, (f"the responding member does not have map version {goal.version} yet",)
         )
     down = [member.id for member in members if member.state is NodeState.DOWN]
     if goal.restores and down and not goal.is_new:
-        return Progress(FAIL, (f"{down[0]} is DOWN: start it, and its tiers come back with it",))
+        return Progress(FAIL, (f"{down[0]} is DOWN: start it to bring its tiers back",))
     found = findings(view)
     owners = {TierRef(member.id, tier): member for member in members for tier in goal.tiers}
     conditions = {ref: _condition(view, member, ref, found) for ref, member in owners.items()}
@@ -164,7 +164,7 @@ def _describe_all(
         if len(refs) <= len(Tier):
             yield from (_describe(ref, condition, found) for ref in refs)
         else:
-            yield f"{len(refs)} tiers, such as: {_describe(refs[0], condition, found)}"
+            yield f"{len(refs)} tiers, for example: {_describe(refs[0], condition, found)}"
 
 
 def _describe(ref: TierRef, condition: TierCondition, found: list[Finding]) -> str:
@@ -173,7 +173,7 @@ def _describe(ref: TierRef, condition: TierCondition, found: list[Finding]) -> s
             kinds = (FindingKind.TIER_FAILING, FindingKind.TIER_DOWN)
             return next(one.text for one in found if str(ref) in one.subjects and one.kind in kinds)
         case TierCondition.UNCONFIRMED:
-            return f"{ref} is UP in the map, which {ref.node} has not confirmed"
+            return f"{ref} is UP in the map, but {ref.node} has not confirmed it"
         case TierCondition.NODE_DOWN:
             return f"{ref.node} is DOWN"
         case TierCondition.REMOVED:
@@ -245,7 +245,7 @@ VOTE_TABLE: Mapping[VoteCondition, tuple[Step, Step, Step]] = {
 def judge_votes(intents: Mapping[str, VoteIntent], version: int, view: View) -> Progress:
     """``intents``: by node. ``version``: of the map in which the last of them was decided."""
     if view.map.version < version:
-        return Progress(WAIT, (f"the member that answers has no map of version {version} yet",))
+        return Progress(WAIT, (f"the responding member does not have map version {version} yet",))
     votes = {node: _vote(view, node) for node in intents}
     steps = {node: VOTE_TABLE[votes[node][0]][intent] for node, intent in intents.items()}
     step = max(steps.values())
@@ -266,9 +266,9 @@ def _vote(view: View, node: str) -> tuple[VoteCondition, str]:
         condition = VoteCondition.TO_GET if tier_map.voter_change.raft else VoteCondition.TO_LOSE
         return condition, why or "undecided"
     if member is None or not member.votes:
-        return VoteCondition.NONE, f"{node} has no vote"
+        return VoteCondition.NONE, f"{node} is not a voter"
     why = _not_voting(view, node, tier_map.voters_since)
-    return (VoteCondition.UNCONFIRMED, why) if why else (VoteCondition.VOTES, f"{node} votes")
+    return (VoteCondition.UNCONFIRMED, why) if why else (VoteCondition.VOTES, f"{node} is a voter")
 
 
 def _not_voting(view: View, node: str, version: int) -> str:
@@ -277,11 +277,11 @@ def _not_voting(view: View, node: str, version: int) -> str:
     if member is not None and member.state is not NodeState.UP:
         return f"{node} is {member.state}"
     if status is None:
-        return f"{node} does not answer"
+        return f"{node} is not responding"
     if not status.voting:
-        return f"{node} does not vote: {status.note}"
+        return f"{node} is not voting: {status.note}"
     if not status.quorum or status.version < version:
-        return f"{node} does not hear the leader"
+        return f"{node} has no contact with the leader"
     return ""
 
 
@@ -294,5 +294,9 @@ def _not_serving(view: View, version: int) -> str:
         if status is None or status.version < version:
             return f"{member.id} does not have the new map"
         if member.serves and not (status.serving and status.hears_quorum):
-            return f"{member.id} does not serve with a quorum: {status.serving_reason}"
-    return "" if view.map.serving else "no member serves: if one is drained, `node restore` it"
+            return f"{member.id} is not serving with a quorum: {status.serving_reason}"
+    return (
+        ""
+        if view.map.serving
+        else "no member is serving: if one is drained, run `node restore` on it"
+    )

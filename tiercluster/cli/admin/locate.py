@@ -46,15 +46,15 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
         print_table(("held by", "host", "zone"), _domains(placement))
     if placement.skipped:
         click.echo()
-        print_table(("passed over", "because"), sorted(placement.skipped.items()))
+        print_table(("skipped", "reason"), sorted(placement.skipped.items()))
 
 
 def _found(key: str, item: ItemLike | None, placement: Any) -> str:
-    copies = ", ".join(placement.copies) or "nowhere"
+    copies = ", ".join(placement.copies) or "none"
     if item is None:
-        owner = placement.owner or "nobody"
-        return f"{key} does not exist; {owner} would own it, with copies at {copies}"
-    return f"{key} is in {item.node}/{item.tier}; copies: {copies}"
+        owner = placement.owner or "no node"
+        return f"{key} does not exist; {owner} would own it; replicas: {copies}"
+    return f"{key} is in {item.node}/{item.tier}; replicas: {copies}"
 
 
 def _document(key: str, placement: Any) -> dict[str, Any]:
@@ -68,7 +68,7 @@ def _document(key: str, placement: Any) -> dict[str, Any]:
 
 
 def _rows(placement: Any) -> list[tuple[str, str]]:
-    return [(str(tier), placement.tiers.get(str(tier)) or "nowhere") for tier in TIERS]
+    return [(str(tier), placement.tiers.get(str(tier)) or "none") for tier in TIERS]
 
 
 def _domains(placement: Any) -> list[tuple[str, str, str]]:

@@ -133,7 +133,7 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
         target = proposals.whole_node(tier_map, id_)
         down = [m for m in tier_map.members if m.id in target.nodes and m.state is NodeState.DOWN]
         if not force and (voter_id := next((m.id for m in down if m.votes), "")):
-            text = f"{voter_id} has a vote, which would still be counted"
+            text = f"{voter_id} is a voter and would still count toward the quorum"
             raise Stop(Code.REFUSED, f"{text}: first run {new_voter_for(tier_map, voter_id)}")
         if down and not force:
             _check_loses_nothing(read_view(admin), target.nodes)
@@ -158,8 +158,10 @@ def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:
     owners lack."""
     ends_replication = view.map.copies > 1 and len(view.map.present) - len(nodes) < LEAST_FOR_COPIES
     if ends_replication and (lacks := lacks_of_others(view, nodes)):
-        text = f"values may be lost, as two nodes keep no replicas: {'; '.join(lacks)}"
-        raise Stop(Code.REFUSED, f"{text}; try again later, or overrule it with --force")
+        text = (
+            f"values may be lost, because a two-node cluster keeps no replicas: {'; '.join(lacks)}"
+        )
+        raise Stop(Code.REFUSED, f"{text}; try again later, or override with --force")
 
 
 @node.command()
@@ -203,12 +205,13 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
             text = f"{old} is UP: stop it first, or keep it with `voter replace {old} {new}`"
             raise Stop(Code.REFUSED, text)
         if leaves.votes and comes.votes:
-            raise Stop(Code.REFUSED, f"{new} has a vote already: name a node that has none")
+            raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not")
         if not leaves.votes and not comes.votes:
             text = (
-                f"{old} has no vote: `node remove {old}`, and `node join {new}` if it should vote"
+                f"{old} is not a voter: run `node remove {old}`, and `node join {new}` if it "
+                "should vote"
             )
             raise Stop(Code.REFUSED, text)
         voter.pass_vote(admin, old, new, timeout)
-    click.echo(f"{new} votes in place of {old}", err=True)
+    click.echo(f"{new} has replaced {old} as a voter", err=True)
     ctx.invoke(remove, id_=old, force=False, as_json=as_json)

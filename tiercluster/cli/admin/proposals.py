@@ -156,7 +156,7 @@ def achieve(
         if progress.step is Step.FAIL:
             raise Stop(Code.FAILED, listed(progress.reasons, MAX_REASONS, "; "))
         errors = {ref: failure_of(admin.probe(ref.node, str(ref.tier))) for ref in progress.probes}
-        failed = (f"{ref} fails its probe: {why}" for ref, why in errors.items() if why)
+        failed = (f"{ref} failed its probe: {why}" for ref, why in errors.items() if why)
         return (*progress.reasons, *failed)
 
     wanted = "done" if goal.waits else "confirmed"
@@ -257,7 +257,7 @@ def _warn_of_the_rest(tier_map: TierMap, target: Target) -> None:
         rest = [m.id for m in machine.members if m.has_usable and m.id not in target.nodes]
         if rest and any(member.id == target.node for member in machine.members):
             name = machine.name if machine.name != target.name else rest[0]
-            advice = f"`tiercluster node drain {name}` before you turn it off"
+            advice = f"run `tiercluster node drain {name}` before you turn it off"
             text = f"still in service on the same machine: {listed(rest)}; {advice}"
             click.echo(f"warning: {text}", err=True)
 

@@ -89,10 +89,10 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
 
 def _problems(found: list[Outcome]) -> Iterator[str]:
     if lacking := ", ".join(one.id for one in found if one.lost):
-        text = "values that no other node has saved are lost; its log says why"
-        yield f"not everything was saved by {lacking}: {text}"
+        text = "values that no other node saved are lost; see its log for the cause"
+        yield f"not all entries were saved by {lacking}: {text}"
     if silent := ", ".join(one.id for one in found if one.lost is None):
-        text = "it has died, is cut off, or is still saving; the line `saved` in its log tells"
+        text = "it crashed, is unreachable, or is still saving; look for `saved` in its log"
         yield f"no report from {silent}: {text}"
 
 
@@ -101,7 +101,7 @@ def _last_map(admin: AdminLike, tier_map: TierMap, version: int, deadline: float
     while tier_map.version < version or any(m.stopping for m in tier_map.members):
         if time.monotonic() > deadline:
             busy = [m.id for m in tier_map.up if not tier_map.stop.report_of(m)]
-            raise Stop(Code.TIMED_OUT, f"still saving: {', '.join(busy)}; the stop goes on")
+            raise Stop(Code.TIMED_OUT, f"still saving: {', '.join(busy)}; the shutdown continues")
         try:
             newer = admin.watch(tier_map.version, proposals.POLL_S)
         except (Unavailable, DeadlineExceeded):
@@ -119,7 +119,7 @@ def _wait_for_exits(admin: AdminLike) -> None:
         while time.monotonic() < deadline:
             tier_map = admin.hello()
             if not tier_map.is_stopped or any(map(tier_map.is_back, tier_map.members)):
-                print_note("nodes are running again: something has restarted them")
+                print_note("nodes are running again: something restarted them")
                 return
             time.sleep(proposals.POLL_S / 5)
 

@@ -262,7 +262,7 @@ def summary(found: dict[str, Any]) -> list[str]:
 def _print_why(found: dict[str, Any]) -> None:
     click.echo("\n".join(summary(found)))
     if not found["history"]:
-        click.echo("no decision about it is on record")
+        click.echo("no decisions recorded")
         return
     click.echo()
     print_events(found["history"])

@@ -115,7 +115,9 @@ def keys(
       tiercluster keys --big --limit 5 --json | jq -r '.keys[].key'
     """
     if hot == big:
-        raise click.UsageError("give either --hot or --big; `tiercluster scan` lists all keys")
+        raise click.UsageError(
+            "pass either --hot or --big; to list all keys, use `tiercluster scan`"
+        )
     summary = _summary(ctx, TopKeysQuery(recount=big), limit, timeout)
     found = [(namespace_of(k), k[1 + k[0] :], n) for k, n in (summary.hot if hot else summary.big)]
     if as_json:
@@ -142,12 +144,14 @@ def _summary(ctx: click.Context, query: Query, limit: int, timeout_s: float) -> 
             if tier_map.ring_version == ring_version or time.monotonic() >= until:
                 break
     if not reports:
-        raise Stop(Code.UNREACHABLE, "no node has answered; `tiercluster doctor` says why")
+        raise Stop(Code.UNREACHABLE, "no node responded; run `tiercluster doctor` to find out why")
     summary = summarize(tier_map, reports, limit)
     if not query.recount:  # only reads are wanted
         summary = replace(summary, count_gaps=())
     elif any(report.is_counting for report in reports.values()):
-        late = "some nodes are still counting, and show older figures or none: raise --timeout"
+        late = (
+            "some nodes are still counting, so their figures are old or missing: increase --timeout"
+        )
         summary = replace(summary, count_gaps=(*summary.count_gaps, late))
     for gap in summary.gaps:
         print_note(f"partial figures: {gap}")

@@ -25,13 +25,14 @@ Intents = Mapping[str, VoteIntent]
 POLL_S = 0.2
 ANSWER_S = 5.0
 WARNING = (
-    "{node} becomes the only voter, and {lost} will be given up.\n"
-    "Make sure that they are dead, not merely cut off from here: two clusters would serve.\n"
+    "{node} will become the only voter, and {lost} will be abandoned.\n"
+    "Make sure that they are dead and not just unreachable, or two clusters will serve (split "
+    "brain).\n"
     "{cache}"
 )
 KEPT = (
-    "The cache of {kept} is kept. If the others went on serving after they had lost touch with\n"
-    "{kept}, it has old values: add --forget if you cannot rule that out."
+    "The cache of {kept} will be kept. If the others kept serving after they lost contact with\n"
+    "{kept}, it holds stale values: add --forget if you cannot rule that out."
 )
 timeout_flag = click.option(
     "--timeout",
@@ -149,7 +150,7 @@ def recover(
         command = _recovery(admin, tier_map, id_, forget)
         click.echo(_warning(tier_map, command), err=True)
         if not force:
-            raise Stop(Code.REFUSED, "nothing was changed: add --force to do it")
+            raise Stop(Code.REFUSED, "nothing was changed: add --force to proceed")
         version = proposals.propose(admin, command, id_).version
         if why := _achieve(admin, {id_: VoteIntent.RECOVER}, version, timeout):
             raise Stop(Code.TIMED_OUT, why)
@@ -161,13 +162,15 @@ def _recovery(admin: AdminLike, tier_map: TierMap, node: str, forget: bool) -> R
     member = proposals.find_member(tier_map, node)
     statuses = read_statuses(admin, up_members(tier_map))
     if node not in statuses:
-        running = f"name one of {', '.join(statuses)}" if statuses else "no member that is UP does"
-        raise Stop(Code.FAILED, f"{node} is {member.state} and does not answer: {running}")
+        running = (
+            f"choose one of {', '.join(statuses)}" if statuses else "neither is any other member"
+        )
+        raise Stop(Code.FAILED, f"{node} is {member.state} and is not responding: {running}")
     if deciding := [other for other in statuses if statuses[other].hears_quorum]:
         raise Stop(Code.REFUSED, f"{deciding[0]} has a quorum: use `tiercluster voter replace`")
     known = statuses[node].version
     if newer := [other for other in statuses if statuses[other].version > known]:
-        raise Stop(Code.REFUSED, f"{newer[0]} has a newer map than {node}: name that node")
+        raise Stop(Code.REFUSED, f"{newer[0]} has a newer map than {node}: choose that node")
     raft, survivors = statuses[node].raft, () if forget else tuple(statuses)
     envelope = proposals.envelope()
     return RecoverVoters(node=node, raft=raft, known=known, survivors=survivors, **envelope)
@@ -178,8 +181,8 @@ def _warning(tier_map: TierMap, command: RecoverVoters) -> str:
     lost = ", ".join(m.id for m in tier_map.present if m.id not in command.survivors)
     return WARNING.format(
         node=command.node,
-        lost=(lost or "no node") if kept else "all nodes that do not answer",
-        cache=KEPT.format(kept=kept) if kept else "The whole cache is emptied.",
+        lost=(lost or "no node") if kept else "all unresponsive nodes",
+        cache=KEPT.format(kept=kept) if kept else "The whole cache will be emptied.",
     )
 
 
@@ -195,9 +198,11 @@ def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
     try:
         _change(admin, *changes[1], timeout, also=intents)
     except Stop as error:
-        half = f"{new} has got a vote" if changes[0][1] else f"{old} has lost its vote"
+        half = f"{new} is now a voter" if changes[0][1] else f"{old} is no longer a voter"
         voters = ", ".join(m.id for m in admin.hello().voters)
-        rest = f"{half}, and the voters are {voters}: `tiercluster voter replace` does the rest"
+        rest = (
+            f"{half}, and the voters are {voters}: run `tiercluster voter replace` again to finish"
+        )
         raise Stop(error.code, f"{error.message}; {rest}") from error
 
 
@@ -211,7 +216,7 @@ def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> 
         if time.monotonic() >= until:
             break
         time.sleep(POLL_S)
-    text = f"{node} is {member.state} and does not answer: start it with --join, then try again"
+    text = f"{node} is {member.state} and is not responding: start it with --join, then try again"
     raise Stop(Code.FAILED, text)
 
 
@@ -228,7 +233,7 @@ def _change(
     tier_map = admin.hello()
     if tier_map.version < version or tier_map.voter_change.node == node:
         _propose_change(admin, node, before)
-        why = f"the change is called off after {timeout:g} s: {why}"
+        why = f"the change was canceled after {timeout:g} s: {why}"
     raise Stop(Code.TIMED_OUT, why)
 
 
@@ -248,7 +253,7 @@ def _achieve(admin: AdminLike, intents: Intents, version: int, timeout: float) -
             progress = judge_votes(intents, version, read_view(admin))
             why = _undecided(admin) if progress.step is Step.PROBE else "; ".join(progress.reasons)
             if progress.step is Step.FAIL:
-                raise Stop(Code.FAILED, f"somebody has made another change meanwhile: {why}")
+                raise Stop(Code.FAILED, f"another change was made in the meantime: {why}")
         except (Unavailable, DeadlineExceeded) as error:
             why = str(error)
         if not why or time.monotonic() >= until:
@@ -260,7 +265,7 @@ def _undecided(admin: AdminLike) -> str:
     try:
         admin.propose(Barrier(**proposals.envelope()))
     except NoQuorum:
-        return f"the voters were changed and have not agreed yet: {_missing(admin)}"
+        return f"the voters were changed but have not reached agreement yet: {_missing(admin)}"
     return ""
 
 
@@ -270,9 +275,9 @@ def _missing(admin: AdminLike) -> str:
     silent = [m.id for m in voters if admin.status_of(m.address) is None]
     named = f"the voters are {', '.join(m.id for m in voters)}"
     if not silent:
-        return f"{named}, and all of them answer: try again"
+        return f"{named}, and all of them are responding: try again"
     missing = ", ".join(silent)
-    return f"{named}, more than half of them must run, and there is no answer from {missing}"
+    return f"{named}, a majority of them must be running, and there is no response from {missing}"
 
 
 def _print_voters(tier_map: TierMap, as_json: bool, old: str = "") -> None:
@@ -288,7 +293,7 @@ def _print_voters(tier_map: TierMap, as_json: bool, old: str = "") -> None:
 
 def _next_steps(tier_map: TierMap, old: str) -> Iterator[str]:
     if tier_map.recovered_in and tier_map.voters_since == tier_map.recovered_in:
-        yield "start more nodes with --join, then give each a vote: `tiercluster voter add NODE`"
+        yield "start more nodes with --join, then make each a voter: `tiercluster voter add NODE`"
     if len(tier_map.voters) == 2:
         yield "with two voters, losing either one loses the quorum: `tiercluster voter add NODE`"
     if len({m.machine for m in tier_map.present}) > 1:

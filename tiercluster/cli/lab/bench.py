@@ -231,7 +231,7 @@ def _clear(client: ClientLike, space: str) -> None:
     try:
         client.clear()
     except TierclusterError as error:
-        print_note(f"the keys of namespace {space} are still there: {error}")
+        print_note(f"could not remove the keys of namespace {space}: {error}")
 
 
 def _plan(params: dict[str, Any]) -> BenchPlan:
@@ -310,10 +310,9 @@ def _show(document: dict[str, Any]) -> None:
     ratio = document["hit_ratio"]
     click.echo(
         f"{document['operations']} operations in {document['seconds']:.1f} s: "
-        f"{document['operations_per_s']:.0f} a second   "
-        f"hit ratio {'-' if ratio is None else format(ratio, '.2%')}   "
-        f"not stored {document['not_stored']}   errors {document['errors']}   "
-        f"wrong {document['wrong']}"
+        f"{document['operations_per_s']:.0f} per second   hit ratio "
+        f"{'-' if ratio is None else format(ratio, '.2%')}   not stored "
+        f"{document['not_stored']}   errors {document['errors']}   wrong {document['wrong']}"
     )
     rows = [
         (name, *(document[key].values()))
@@ -444,13 +443,13 @@ def trace_keys(file: Path) -> Iterator[str]:
             while line := lines.readline(_LINE_BYTES + 1):
                 if len(line) > _LINE_BYTES:  # a device may be endless
                     raise OSError(
-                        f"{file} is damaged or not a trace: a key exceeds {MAX_KEY_BYTES} bytes"
+                        f"{file} is corrupt or not a trace: a key exceeds {MAX_KEY_BYTES} bytes"
                     )
                 key = line.strip().decode(errors="surrogateescape")
                 if key:
                     yield key
         except (EOFError, zlib.error) as error:
-            raise OSError(f"{file} is damaged: {error}") from error
+            raise OSError(f"{file} is corrupt: {error}") from error
 
 
 def zipf_weights(count: int, skew: float) -> array[float]:

@@ -229,7 +229,7 @@ class Breach:
         what = f"{self.read.key}: a read returned {self.read.out}"
         if self.is_stale:
             return f"{what} though {self.floor} was acknowledged or read before it began"
-        return f"{what}, which nobody had begun to write"
+        return f"{what}, which no client had started to write"
 
 
 def breaches(history: Iterable[HistoryOp]) -> list[Breach]:

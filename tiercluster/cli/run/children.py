@@ -113,4 +113,4 @@ class Lifeline:
 
 
 def how_it_ended(code: int) -> str:
-    return f"was killed by signal {-code}" if code < 0 else f"ended with code {code}"
+    return f"was killed by signal {-code}" if code < 0 else f"exited with code {code}"

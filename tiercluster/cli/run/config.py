@@ -108,7 +108,7 @@ class Effective:
 
 def read_text(value: Any) -> str:
     if not isinstance(value, str):
-        raise ValueError(f"a string is needed, not {value!r}")
+        raise ValueError(f"expected a string, got {value!r}")
     return value
 
 
@@ -119,7 +119,7 @@ def read_number(value: Any) -> float:
         except ValueError:
             raise ValueError(f"{value!r} is not a number") from None
     if isinstance(value, bool) or not isinstance(value, int | float):
-        raise ValueError(f"a number is needed, not {value!r}")
+        raise ValueError(f"expected a number, got {value!r}")
     if not 0 <= value <= sys.float_info.max:  # some integers exceed every float
         raise ValueError(f"{value} is out of range: it must be 0 or more")
     return float(value)
@@ -138,7 +138,7 @@ def read_flag(value: Any) -> bool:
     words = {"true": True, "1": True, "yes": True, "on": True}
     words |= {"false": False, "0": False, "no": False, "off": False}
     if not isinstance(value, str) or value.lower() not in words:
-        raise ValueError(f"true or false is needed, not {value!r}")
+        raise ValueError(f"expected true or false, got {value!r}")
     return words[value.lower()]
 
 
@@ -151,7 +151,7 @@ def read_path(value: Any) -> Path:
     if isinstance(value, Path):
         return value
     if not read_text(value):
-        raise ValueError("a path is needed, not an empty string")
+        raise ValueError("expected a path, got an empty string")
     return Path(value).expanduser()
 
 
@@ -182,7 +182,7 @@ def read_shards(value: Any) -> str:
     """A number, ``auto``, or empty for a node without shards."""
     text = str(value)
     if text not in ("", layout.AUTO, *map(str, range(1, layout.MAX_SHARDS + 1))):
-        raise ValueError(f"auto or a number from 1 to {layout.MAX_SHARDS} is needed, not {value!r}")
+        raise ValueError(f"expected auto or a number from 1 to {layout.MAX_SHARDS}, got {value!r}")
     return text
 
 
@@ -191,7 +191,7 @@ def read_paths(value: Any) -> tuple[Path, ...]:
     if isinstance(value, str):
         value = value.split(",") if value else []
     if not isinstance(value, list | tuple):
-        raise ValueError(f"a list of directories is needed, not {value!r}")
+        raise ValueError(f"expected a list of directories, got {value!r}")
     return tuple(Path(os.path.abspath(read_path(one))) for one in value)
 
 
@@ -206,7 +206,9 @@ def read_host(value: Any) -> str:
     nodes on one machine."""
     text = read_text(value)
     if addresses.is_wildcard(text) or ":" in text:
-        raise ValueError(f"this is the name of the machine; give {text[:80]!r} to --listen")
+        raise ValueError(
+            f"this is the name of the machine, not an address; pass {text[:80]!r} to --listen"
+        )
     return read_domain_name(text)
 
 
@@ -225,14 +227,14 @@ def read_peers(value: Any) -> tuple[tuple[str, str], ...]:
     if isinstance(value, dict):
         return tuple((node, read_address(where)) for node, where in value.items())
     if not isinstance(value, list | tuple):
-        raise ValueError(f"peers are written ID=HOST:RAFTPORT, not {value!r}")
+        raise ValueError(f"expected peers as ID=HOST:RAFTPORT, got {value!r}")
     return tuple(_peer(read_text(part).strip()) for part in value)
 
 
 def _peer(text: str) -> tuple[str, str]:
     node, equals, where = text.partition("=")
     if not node or not equals or not where:
-        raise ValueError(f"{text!r} is not a peer: write ID=HOST:RAFTPORT")
+        raise ValueError(f"{text!r} is not a valid peer: expected ID=HOST:RAFTPORT")
     return node, read_address(where)
 
 
@@ -400,7 +402,9 @@ def combine(given: Mapping[str, Given]) -> Effective:
     values.setdefault("host", machine_name())
     if values.get("map"):
         if values.get("raft"):
-            unused = f"raft ({given['raft'].origin}): with --map there is no Raft: leave it out"
+            unused = (
+                f"raft ({given['raft'].origin}): Raft is not used with --map: remove this setting"
+            )
             raise ConfigError([unused])
         values["raft"] = ""
     elif "listen" in values and "raft" not in values:
@@ -460,13 +464,13 @@ def _conflicts(settings: NodeSettings) -> Iterable[str]:
     if settings.direct and not _is_beside(settings.direct, settings):
         yield (
             f"direct {settings.direct}: clients look for this port on the host of listen "
-            f"{settings.listen}: give both the same host"
+            f"{settings.listen}: use the same host for both"
         )
     if not settings.raft and settings.has_vote:
-        yield "raft: an address is needed: HOST:PORT"
+        yield "raft: expected an address: HOST:PORT"
     ids = [node for node, _ in settings.peers]
     if len(set(ids)) < len(ids):
-        yield "peers name a node twice"
+        yield "peers lists the same node twice"
 
 
 def _is_beside(direct: str, settings: NodeSettings) -> bool:

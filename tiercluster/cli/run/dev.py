@@ -226,10 +226,12 @@ def port_offsets(nodes: int, has_shards: bool = False) -> list[int]:
 def _layout(nodes: int, hosts: int | None, zones: int | None) -> Layout:
     layout = Layout(hosts or (nodes if zones else 0), zones or 0)
     if layout.hosts > nodes:
-        raise Stop(Code.USAGE, f"{hosts} hosts need as many nodes: add --nodes {hosts}")
+        raise Stop(Code.USAGE, f"{hosts} hosts require at least as many nodes: add --nodes {hosts}")
     if layout.zones > layout.hosts:
         flag = "--hosts" if hosts else "--nodes"
-        raise Stop(Code.USAGE, f"{zones} zones need as many hosts: give {flag} {zones} or more")
+        raise Stop(
+            Code.USAGE, f"{zones} zones require at least as many hosts: pass {flag} {zones} or more"
+        )
     return layout
 
 
@@ -342,7 +344,7 @@ def dev(
     given = {name: value for name, value in flags.items() if value is not None}
     if shards is not None:
         if nodes > (most := MAX_NODES // SHARD_PORTS):
-            raise Stop(Code.USAGE, f"with --shards there are ports for {most} nodes at most")
+            raise Stop(Code.USAGE, f"--shards leaves ports for at most {most} nodes")
         given["shards"], hosts = str(shards), hosts or nodes
     elif data is not None and any(data.glob("n*/shards/[1-9]")):
         # They would run until their keys have moved, at the ports of the next nodes.
@@ -380,7 +382,7 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
     finally:
         for number in previous:
             signal.signal(number, lambda *_: nodes.terminate())
-        print_note("stopping; a second ctrl-c loses what is not saved" if is_kept else "stopping")
+        print_note("stopping; a second ctrl-c discards unsaved entries" if is_kept else "stopping")
         for node in nodes.stop_all(is_patient=is_kept):
             print_note(f"{node} did not stop in time and was killed")
         for number, handler in previous.items():
@@ -403,16 +405,16 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
         if code == -END_OF_INPUT:
             members = {plan.id: NOT_OPENED}
         if not members:
-            problems.append(f"{plan.id} {how_it_ended(code)}, and has saved nothing")
+            problems.append(f"{plan.id} {how_it_ended(code)} and saved nothing")
         for member, saved in members.items():
             entries += saved.get("entries", 0)
             is_counted &= saved is not NOT_OPENED
             if not saved:
-                problems.append(f"{member} has saved nothing")
+                problems.append(f"{member} saved nothing")
             elif saved["lost"]:
                 problems.append(f"{member} could not save {saved['lost']:,} entries")
     if problems:
-        return [*problems, *unknown, "values that no other node has saved are lost"]
+        return [*problems, *unknown, "values that no other node saved are lost"]
     if unknown:
         return [f"data is kept in {cluster[0].data.parent}", *unknown]
     count = f": {entries:,} entries, replicas included," if is_counted else ""
@@ -456,11 +458,13 @@ def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool)
     if nodes.wait_until_ready(cluster, READY_S):
         click.echo(_ready_line(cluster))
         sys.stdout.flush()
-        print_note(f"the cluster in a browser: http://{cluster[0].http}/")
+        print_note(f"dashboard: http://{cluster[0].http}/")
         print_note(
-            "data is saved at the end" if is_kept else "data is temporary and removed at the end"
+            "data is saved on exit" if is_kept else "data is temporary and is removed on exit"
         )
-        print_note(f"ctrl-c stops all; in another terminal try {_next_command(cluster[0].listen)}")
+        print_note(
+            f"ctrl-c stops the cluster; in another terminal, try {_next_command(cluster[0].listen)}"
+        )
         _watch(nodes, cluster)
 
 
@@ -481,7 +485,7 @@ def _check_ports(cluster: Sequence[NodePlan]) -> None:
         for where in (plan.listen, plan.http, plan.redis):
             problem = port_problem(where)
             if problem:
-                raise Stop(Code.FAILED, f"{where}: {problem} Another --port may be free")
+                raise Stop(Code.FAILED, f"{where}: {problem} Try another --port")
 
 
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
@@ -497,8 +501,8 @@ def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
                 print_note(
                     f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}"
                 )
-                print_note(f"to start it again: {nodes.restart_command(plan)}")
+                print_note(f"to restart it: {nodes.restart_command(plan)}")
             case StopRequested():
                 return
     if has_failed:
-        raise Stop(Code.FAILED, "no node is left")
+        raise Stop(Code.FAILED, "all nodes have exited")

@@ -29,7 +29,7 @@ START, SWITCH, FINISH = "start", "switch", "finish"
 STEPS = (START, SWITCH, FINISH)
 DEFAULT_NODES = ("n1", "n2", "n3")
 _DONE = {
-    START: "made the next",
+    START: "created the next",
     SWITCH: "switched",
     FINISH: "removed the old",
 }
@@ -134,7 +134,7 @@ def _rotate(
         print_json({"directory": str(out), "step": step, "keys": names})
         return
     if not names:
-        print_note("the next keys already exist")
+        print_note("the next credentials already exist")
     for name in names:
         click.echo(f"{_DONE[step]} {out / name}{PUBLIC}")
     print_note(f"now distribute {out} and send SIGHUP to every node")
@@ -169,10 +169,12 @@ def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
     wanted = list(wanted)
     _refuse_unfinished(out)
     if not wanted:
-        raise OutOfOrder(f"there are no keys in {out} to replace: create them without --rotate")
+        raise OutOfOrder(
+            f"there are no credentials in {out} to rotate: create them without --rotate"
+        )
     for stem in wanted:
         if not _public(stem).exists():
-            raise OutOfOrder(f"there is no {_public(stem)} to replace: create it without --rotate")
+            raise OutOfOrder(f"there is no {_public(stem)} to rotate: create it without --rotate")
     made = [stem for stem in wanted if _make(stem.parent / NEXT / stem.name)]
     server = _public(out / NEXT / SERVER)
     if server.exists():
@@ -196,7 +198,7 @@ def _switch_keys(out: Path) -> list[Path]:
             changed.append(stem)
         _remove(folder / NEXT)
     if not changed:
-        raise OutOfOrder("there are no next keys: begin with `--rotate start`")
+        raise OutOfOrder("no rotation is in progress: begin with `--rotate start`")
     return changed
 
 
@@ -207,7 +209,7 @@ def _finish_rotation(out: Path) -> list[Path]:
         gone += [folder / file.stem for file in _keys(folder / OLD)]
         _remove(folder / OLD)
     if not gone:
-        raise OutOfOrder("there are no old keys to remove")
+        raise OutOfOrder("there are no old credentials to remove")
     return gone
 
 
@@ -215,7 +217,8 @@ def _refuse_unfinished(out: Path) -> None:
     for folder in _folders(out):
         if (folder / OLD).exists():
             raise OutOfOrder(
-                f"{folder / OLD} holds keys of the last rotation: `--rotate finish` first"
+                f"{folder / OLD} holds credentials from the last rotation: run `--rotate finish` "
+                "first"
             )
 
 

@@ -58,10 +58,12 @@ class Layout:
             if (was := self.before.disks.get(number, disk)) != disk:
                 node = self.shards[number].id
                 old = Path(was, node) if was else self.shards[number].data / "cold"
-                yield f"{node} has another disk, and begins with an empty cold tier: remove {old}"
+                yield (
+                    f"{node} now uses another disk and starts with an empty cold tier: remove {old}"
+                )
         used = {self.record.disks[number] for number in range(self.count)}
         for idle in (disk for disk in self.settings.cold_dirs if str(disk) not in used):
-            yield f"no shard uses {idle}, as each keeps its disk: raise --shards"
+            yield f"no shard uses {idle}, because each keeps its current disk: increase --shards"
 
 
 def count_of(settings: NodeSettings) -> int:
@@ -76,7 +78,7 @@ def problems(settings: NodeSettings) -> Iterator[str]:
     """The reasons why these settings cannot be divided."""
     disks, count = settings.cold_dirs, count_of(settings)
     if any(a.is_relative_to(b) or b.is_relative_to(a) for a, b in combinations(disks, 2)):
-        yield "cold_dir names a directory twice, or one inside another"
+        yield "cold_dir lists a directory twice, or one inside another"
     elif len(disks) > MAX_SHARDS:
         yield f"cold_dir: at most {MAX_SHARDS} disks can be used"
     elif count < len(disks):
@@ -128,7 +130,7 @@ def _check_data(settings: NodeSettings, disks: Mapping[int, str]) -> None:
     data = Path(os.path.abspath(settings.data))
     for cold in (Path(disk, _id_of(settings, n)) for n, disk in disks.items() if disk):
         if data.is_relative_to(cold):
-            raise ValueError(f"{cold} is for a cold tier and nothing else: choose another --data")
+            raise ValueError(f"{cold} is reserved for a cold tier: choose another --data")
 
 
 def _placed(settings: NodeSettings, number: int, disk: str) -> NodeSettings:
@@ -165,7 +167,7 @@ def _sized(shard: NodeSettings, on_its_disk: int, used: int, named: int) -> Node
     hot, warm = (_part(shard, tier, parts) for tier in ("hot", "warm"))
     cold = _part(shard, "cold", on_its_disk * named)
     if shard.weight / parts < 2 * MIN_WEIGHT:
-        raise ValueError(f"weight {shard.weight:g} is too small for so many shards")
+        raise ValueError(f"weight {shard.weight:g} is too small for this many shards")
     return replace(shard, hot=hot, warm=warm, cold=cold, weight=shard.weight / parts)
 
 
@@ -173,7 +175,7 @@ def _part(settings: NodeSettings, name: str, parts: int) -> TierSettings:
     tier: TierSettings = getattr(settings, name)
     if tier.capacity_bytes < parts * MiB:
         raise ValueError(
-            f"the shards divide --{name}, and each needs 1MiB: give {parts}MiB or more"
+            f"--{name} is divided among the shards, and each needs 1MiB: use {parts}MiB or more"
         )
     return replace(tier, capacity_bytes=tier.capacity_bytes // parts)
 
@@ -218,6 +220,6 @@ def _check_ports(settings: NodeSettings, count: int) -> None:
         is_same = host == its_host or any(map(addresses.is_wildcard, (host, its_host)))
         if is_same and port < first + size:
             raise ValueError(
-                f"with {count} shards {name} takes the ports {first} to {first + size - 1}, and "
-                f"{other} is at {port}: move --{other} or --{name}"
+                f"with {count} shards, {name} uses ports {first} to {first + size - 1}, but "
+                f"{other} is on port {port}: change --{other} or --{name}"
             )

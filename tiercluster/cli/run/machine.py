@@ -68,7 +68,7 @@ def open_machine(settings: NodeSettings) -> Layout | None:
         if not layout.is_supervised:
             _write_record(settings.data, layout.record)
     except BlockingIOError as error:
-        text = f"another node runs on --data {settings.data}: give this one a directory of its own"
+        text = f"another node is using --data {settings.data}: give this node a separate directory"
         raise Stop(Code.FAILED, text) from error
     except OSError as error:
         raise _unusable(settings.data, error) from error
@@ -95,8 +95,8 @@ def _read_record(data: Path) -> Record:
     except FileNotFoundError:
         return Record({0: BELOW_DATA} if (data / "cold").exists() else {})
     except (ValueError, LookupError, TypeError, AttributeError, ArithmeticError) as error:
-        remedy = "remove it, and start with the --shards and --cold-dir of the first start"
-        raise Stop(Code.FAILED, f"{data / RECORD} is damaged: {remedy}") from error
+        remedy = "remove it, and start with the original --shards and --cold-dir"
+        raise Stop(Code.FAILED, f"{data / RECORD} is corrupt: {remedy}") from error
 
 
 def _write_record(data: Path, record: Record) -> None:
@@ -160,7 +160,7 @@ class Machine:
             self._carry_out(action)
         was_changing, self._is_changing = self._is_changing, self._core.is_changing
         self._view, self._seeds = self._core.view(), self._core.seeds
-        running = f"{len(self._children.running)} of {len(self._view.ports)} shards run"
+        running = f"{len(self._children.running)} of {len(self._view.ports)} shards running"
         self._life = Life(now, f"stopping: {running}" if self._core.is_stopping else running)
         if self._is_changing and not was_changing:
             self._commands.tell(None)

@@ -32,7 +32,7 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
     given = {name: value for name, value in params.items() if value not in (None, ())}
     for name, value in given.items():
         if value == "" and name not in ("http", "redis"):
-            raise click.BadParameter("it is empty.", param_hint=f"--{name.replace('_', '-')}")
+            raise click.BadParameter("must not be empty.", param_hint=f"--{name.replace('_', '-')}")
     return {_SETTING_OF.get(name, name): value for name, value in given.items()}
 
 

@@ -380,7 +380,7 @@ class Supervision:
     def _reminders(self, tier_map: TierMap, left_over: list[_Shard]) -> list[Action]:
         voters = {member.id for member in tier_map.voters}
         remedies = [f"`tiercluster voter remove {s.node}`" for s in left_over if s.node in voters]
-        remedy = ", ".join(remedies) or "`tiercluster status --wait` says what is awaited"
+        remedy = ", ".join(remedies) or "run `tiercluster status --wait` to see what is pending"
         return [log("info", "shards_wait", left_over=[s.node for s in left_over], remedy=remedy)]
 
     def _save(self, record: Record) -> list[Action]:

@@ -132,7 +132,7 @@ class Admin:
                 return _decided(self._request(node, Kind.PROPOSE, asked, left))
             except Unavailable as unavailable:
                 error = unavailable
-        raise error or DeadlineExceeded("no member decided in time")
+        raise error or DeadlineExceeded("no member reached a decision in time")
 
     def status_of(self, address: str) -> NodeStatus | None:
         """Fetch a node's status report.

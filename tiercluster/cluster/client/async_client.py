@@ -385,7 +385,7 @@ async def _deliver(callback: Callable[[Event], object], event: Event) -> None:
     try:
         await _awaited(callback(event))
     except Exception:  # noqa: BLE001 - the user's own error, logged
-        _log.exception("a callback of on_event failed")
+        _log.exception("an on_event callback failed")
 
 
 class AsyncRunScript(Protocol):

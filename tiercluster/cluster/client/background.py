@@ -126,7 +126,7 @@ class LockKeeper:
         try:
             self._thread.start(self._has_work, self._run)
         except RuntimeError as error:  # no more threads, or the interpreter is ending
-            _log.warning("locks are not renewed, and may be lost if a node crashes: %s", error)
+            _log.warning("locks cannot be renewed and may be lost if a node crashes: %s", error)
 
     def _has_work(self) -> bool:
         return bool(self.holds) and not self._has_ended
@@ -201,7 +201,7 @@ class DeleteRetrier(Unconfirmed):
     def _carry_out(self, pool: Pool, step: Step) -> None:
         assert isinstance(step, Operation)
         if not self._is_due():
-            raise Unavailable("no more retries are due")
+            raise Unavailable("no retries are left")
         pool.call(step, min(self._timeout, self._ends_at - time.monotonic()))
 
     def stop_soon(self) -> None:
@@ -221,8 +221,8 @@ class DeleteRetrier(Unconfirmed):
         if self.debts and not self._is_due() and not self._has_warned:
             self._has_warned = True
             _log.warning(
-                "a client has ended with %d invalidations that the cluster has not confirmed: old "
-                "values may remain until they expire",
+                "a client was closed with %d invalidations that the cluster has not confirmed: "
+                "stale values may remain until they expire",
                 len(self.debts),
             )
 
@@ -298,5 +298,5 @@ class EventWatcher:
                 try:
                     callback(event)
                 except Exception:  # noqa: BLE001 - the user's code; logged
-                    _log.exception("a callback of on_event failed")
+                    _log.exception("an on_event callback failed")
         self._since = max([self._since, *(event.version for event in events)])

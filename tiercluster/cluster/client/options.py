@@ -92,7 +92,7 @@ def parse_nodes(nodes: str | Iterable[str]) -> tuple[str, ...]:
 
 def _address(text: str) -> str:
     if not isinstance(text, str):
-        raise ValueError(f"{text!r} is not an address: write HOST:PORT")
+        raise ValueError(f"{text!r} is not an address: expected HOST:PORT")
     return join(*split(text.strip(), DEFAULT_PORT))
 
 
@@ -120,14 +120,16 @@ def arguments_of_url(url: str) -> dict[str, Any]:
     scheme, _, rest = url.partition("://")
     if scheme != SCHEME:
         # The URL is not quoted: if it is another service's, it may contain a password.
-        raise ValueError(f"not a cluster URL: write {SCHEME}://HOST:PORT/NAMESPACE")
+        raise ValueError(f"not a cluster URL: expected {SCHEME}://HOST:PORT/NAMESPACE")
     # urlsplit accepts one IPv6 address, but not a list of them.
     place, _, query = rest.partition("?")
     nodes, _, namespace = place.partition("/")
     arguments: dict[str, Any] = {"nodes": nodes or DEFAULT_NODES, "namespace": unquote(namespace)}
     for name, text in parse_qsl(query, keep_blank_values=True, strict_parsing=False):
         if name not in _PARSERS:
-            raise ValueError(f"unknown option {name!r} in a URL: {', '.join(sorted(_PARSERS))}")
+            raise ValueError(
+                f"unknown option {name!r} in a URL; valid options: {', '.join(sorted(_PARSERS))}"
+            )
         arguments[name] = _parsed(name, text)
     return arguments
 

@@ -52,7 +52,7 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
     folder.mkdir(parents=True, exist_ok=True)
     secret = folder / f"{name}.key_secret"
     if secret.exists():
-        raise FileExistsError(f"{secret} exists; remove it first to make a new key")
+        raise FileExistsError(f"{secret} exists; remove it first to create a new key")
     files = secret, folder / f"{name}.key"
     for file in files:  # not by the umask, which all threads of the process share
         file.touch(0o600)
@@ -72,7 +72,7 @@ def check_directory(directory: str | os.PathLike[str]) -> None:
     it."""
     text = os.fspath(directory)
     if _is_key(text.encode(errors="replace")) and not os.path.exists(text):
-        raise ValueError("expected a directory of keys, but this looks like a key itself")
+        raise ValueError("expected a credentials directory, but this looks like a key")
 
 
 def load_client_keys(directory: str | os.PathLike[str], name: str = CLIENT) -> CurveKeys:

@@ -171,7 +171,7 @@ class Link:
         """Why a reachable peer rejects us; empty if no peer is known to be listening."""
         if self.is_up or not self._keys_in_doubt:
             return ""
-        return "requires keys" if self._keys is None else "rejects these keys"
+        return "requires credentials" if self._keys is None else "rejects these credentials"
 
     # --- keys -----------------------------------------------------------------------------------
 
@@ -285,7 +285,7 @@ class Link:
             self._lost()
             NAMES.endpoints(self.address)  # refresh the name now, in case the member has moved
         elif event == zmq.EVENT_HANDSHAKE_FAILED_AUTH:
-            self.refusal = Unauthorized(f"{self.address} does not accept this client's key")
+            self.refusal = Unauthorized(f"{self.address} does not accept this client's credentials")
             self.failed_at = now
         elif event in OTHER_KEY:
             self.failed_at = now

@@ -37,7 +37,7 @@ def new_context(*, has_many: bool = False) -> Context:
         _check_descriptors()
         context: Context = zmq.Context()
     except (OSError, zmq.ZMQError) as error:
-        raise Unavailable(f"no connection can be made: {error}") from error
+        raise Unavailable(f"cannot open a connection: {error}") from error
     # pyzmq holds sockets by weak references. If context and sockets are collected together, those
     # are dead before the context is finalized: it finds no socket to close, and waits for them
     # forever.

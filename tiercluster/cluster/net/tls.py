@@ -113,7 +113,7 @@ class TlsStream(Stream):
         """Send the messages of TLS itself: those of the handshake, or an alert."""
         self._unsent = bytes(self._unsent) + self._outgoing.read()
         if not self._flush() and len(self._unsent) > MAX_UNSENT_BYTES:
-            raise ConnectionAbortedError("the peer does not read")
+            raise ConnectionAbortedError("the peer is not reading")
 
     def _flush(self) -> bool:
         """True if all is sent."""

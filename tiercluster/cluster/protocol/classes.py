@@ -24,7 +24,7 @@ def name_of(kind: type) -> str:
     """``module:class``. TypeError if `class_named` would not find this class by it."""
     name = f"{module_of(kind)}:{kind.__qualname__}"
     if class_named(name) is not kind:
-        raise TypeError(f"{name} cannot be looked up by name; define it at the top of a module")
+        raise TypeError(f"{name} cannot be looked up by name; define it at module level")
     return name
 
 

@@ -150,7 +150,7 @@ _LONG_INT_HEADS = (b"\xc2\x59", b"\xc3\x59", b"\xc2\x5a", b"\xc3\x5a")  # of 256
 
 
 def _refuse_tag(item: Any, immutable: bool) -> Any:
-    raise ValueError("references, regular expressions and mails are not allowed in a value")
+    raise ValueError("references, regular expressions and MIME messages are not allowed in a value")
 
 
 def _big_int(item: Any, immutable: bool) -> int:
@@ -316,7 +316,7 @@ class ValueCodec:
             data = self._dumps(value)
         except Exception as error:
             raise CannotWrite(
-                f"{self.name} cannot write {type(value).__name__}: {error}"
+                f"{self.name} cannot serialize {type(value).__name__}: {error}"
             ) from error
         if not isinstance(data, bytes) and type(data) is not _InSections:
             raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
@@ -346,7 +346,7 @@ class ValueCodec:
             return reader(data)
         except Exception as error:
             why = error.__cause__ or error  # cbor2 wraps the errors of our own readers
-            raise SerializationError(f"stored bytes cannot be read: {why}") from error
+            raise SerializationError(f"stored bytes cannot be deserialized: {why}") from error
 
     def decode_many(
         self,
@@ -434,7 +434,7 @@ def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
         raise TypeError(f"tags must be a list of tags, not {tags!r}")
     known = tuple(tags)
     if len(known) > MAX_TAGS:
-        raise ValueError(f"an entry has at most {MAX_TAGS} tags, not {len(known)}")
+        raise ValueError(f"an entry can have at most {MAX_TAGS} tags, not {len(known)}")
     for tag in known:
         encode_key(tag)
     return known

@@ -138,9 +138,11 @@ def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
     if not levels:
         raise ValueError(_TOO_DEEP)
     if kind is not list and kind is not dict:
-        raise TypeError(f"JSON has no {kind.__qualname__}; convert it, or use serializer='cbor'")
+        raise TypeError(
+            f"JSON cannot represent {kind.__qualname__}; convert it, or use serializer='cbor'"
+        )
     if kind is dict and not _TEXT.issuperset(map(type, value)):
-        raise TypeError("the keys of JSON are text; convert them, or use serializer='cbor'")
+        raise TypeError("JSON keys must be strings; convert them, or use serializer='cbor'")
     for item in value.values() if kind is dict else value:
         check_json(item, levels - 1)
 
@@ -186,7 +188,7 @@ def _of_clock(kind: Any, text: str, zone: Any = None, fold: int = 0) -> Any:
 
 def _zone_parts(zone: ZoneInfo) -> list[str]:
     if zone.key is None:
-        raise TypeError("a zone that was read from a file has no name; use ZoneInfo(name)")
+        raise TypeError("a time zone loaded from a file has no name; use ZoneInfo(name)")
     return [zone.key]
 
 
@@ -258,7 +260,7 @@ def _shapes_in(library: str) -> Mapping[type, Shape]:
     try:
         shapes: Mapping[type, Shape] = import_module(f"{__package__}.arrays.of_{library}").SHAPES
     except ImportError as error:
-        needs = f"values of {library} need: pip install 'tiercluster[{library}]' ({error})"
+        needs = f"{library} values require: pip install 'tiercluster[{library}]' ({error})"
         raise TypeError(needs) from None
     return shapes
 
@@ -288,8 +290,8 @@ def _shape(kind: type) -> Shape:
     if derives_from(kind, "pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
         return Shape(lambda zone: [zone.utcoffset(None).total_seconds()], _called)
     raise TypeError(
-        f"{kind.__qualname__} would come back as something else; use plain values, a dataclass or "
-        "a pydantic model, or create the client with serializer='pickle'"
+        f"{kind.__qualname__} cannot be serialized without changing its type; use plain values, a "
+        "dataclass or a pydantic model, or create the client with serializer='pickle'"
     )
 
 

@@ -105,7 +105,7 @@ def _check_mount(directory: Path, data: Path) -> None:
     note = data / MOUNTED
     was = data / os.fsdecode(note.read_bytes() or b"cold") if note.exists() else None
     if was is not None and directory.is_relative_to(was) and not is_mounted(str(was)):
-        raise gone(f"its disk is not mounted; to do without one, remove {note}")
+        raise gone(f"its disk is not mounted; to run without one, remove {note}")
     own = (path for path in (directory, *directory.parents) if not data.is_relative_to(path))
     point = next((path for path in own if is_mounted(str(path))), None)
     if point is not None and point != was:

@@ -249,7 +249,7 @@ class ColdStore:
         parent = os.path.dirname(self._path)
         disk = self._path if self._data in ("", parent) else parent
         if not os.path.isdir(disk):
-            raise gone(f"{disk} is not there")
+            raise gone(f"{disk} is missing")
         self._reopen()
 
     def _reopen(self) -> None:

@@ -139,7 +139,7 @@ class AdminRequests:
         if known."""
         answers = self._late_probes(now)
         if quorum_lost_s > QUORUM_PATIENCE_S:
-            why = why or "too few voters reach each other"
+            why = why or "too few voters can reach each other"
             text = f"no quorum for {quorum_lost_s:.1f} s: {why}"
             late = [_refused(token, Status.NO_QUORUM, text) for token in self._commands]
         else:

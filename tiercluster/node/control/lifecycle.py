@@ -67,20 +67,20 @@ LINGER_S = 0.3  # after the last decision of a stop, for all members to learn of
 ORDERED_LINGER_S = 1.0  # and for the operator who waits for it
 SUBJECT = "membership"  # of its proposals
 REMOVED = (
-    "{node} was {why} from this cluster for good: `tiercluster node restore {node}` lets it join "
-    "again, or start it under another --id"
+    "{node} was permanently {why} from this cluster: run `tiercluster node restore {node}` to let "
+    "it rejoin, or start it with another --id"
 )
 NO_DISK = (
-    "{disk} is drained, so this node may have the only copies: `tiercluster tier restore {disk}`, "
-    "or a second signal ends it now and loses them"
+    "{disk} is drained, so this node may hold the only replicas: run `tiercluster tier restore "
+    "{disk}`, or send a second signal to stop now and lose them"
 )
 REPLACED = (
-    "{node} was given up when the voters were recovered, and another {node} runs at {address} now: "
-    "remove {data}/raft* and start this node with --join, under another --id"
+    "{node} was abandoned when the voters were recovered, and another {node} is now running at "
+    "{address}: remove {data}/raft* and start this node with --join and another --id"
 )
 SUPERSEDED = (
-    "{voters} have begun another cluster of this name, without this node's history. If that was "
-    "meant: remove {data}/raft* and start this node again, and it joins them"
+    "{voters} have started another cluster with this name, without this node's history. If that "
+    "was intended, remove {data}/raft* and restart this node to join them"
 )
 
 
@@ -466,7 +466,7 @@ class Lifecycle:
         if self._leave_by is None:
             is_late = now >= self._stop_by
             return (
-                self.shard_stopped("it hangs, and may have saved nothing", now) if is_late else []
+                self.shard_stopped("it is hung, and may have saved nothing", now) if is_late else []
             )
         has_left = self.stage is not JoinStage.JOINED
         if not has_left and now < self._leave_by:

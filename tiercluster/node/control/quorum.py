@@ -248,9 +248,9 @@ class QuorumStatus:
 
     def report(self, map_mismatches: int) -> ConsensusReport:
         """For `status`. ``map_mismatches``: how often another member's map differed."""
-        note = self.sick or (f"follows through {self._join}" if self._join else "")
+        note = self.sick or (f"following through {self._join}" if self._join else "")
         if not note and self.is_left_behind and not self._is_alone:
-            note = "does not hear the leader, follows another member"
+            note = "no contact with the leader, following another member"
         is_voting = not note
         mismatches = map_mismatches + (self.counted.digest_mismatches if self.counted else 0)
         leader, quorum = self._leader_status.leader, self._leader_status.quorum

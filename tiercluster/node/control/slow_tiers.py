@@ -67,7 +67,7 @@ class Slow:
     @property
     def text(self) -> str:
         mine, theirs = self.mine.p95_s * 1000, self.peers_s * 1000
-        return f"p95 of {self.work} {mine:.1f} ms against {theirs:.1f} ms of its peers"
+        return f"p95 of {self.work} {mine:.1f} ms, compared with {theirs:.1f} ms on its peers"
 
     @property
     def evidence(self) -> Evidence:
@@ -183,7 +183,7 @@ class SlowTiers:
         limit_s = self._limits.get(tier)
         if limit_s is None or took_s <= limit_s:
             return ""
-        return f"{SLOW}it took {took_s * 1000:.1f} ms, {limit_s * 1000:.1f} ms are allowed"
+        return f"{SLOW}it took {took_s * 1000:.1f} ms, the limit is {limit_s * 1000:.1f} ms"
 
     # --- who is slow ----------------------------------------------------------------------------
 

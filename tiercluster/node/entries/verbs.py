@@ -80,7 +80,7 @@ _OVERFLOW = Status.BAD_REQUEST, Refusal("the counter would overflow 64 bits"), b
 _NOT_KEPT = Status.RETRY, Refusal("the counter cannot be stored now"), b""
 # Not RETRY: the client would wait for a tier that does not come back within its deadline.
 _NO_TIER = Status.SHED, Refusal("no tier is left to store the counter"), b""
-DISK_BEHIND = Status.RETRY, Refusal("a disk is too far behind its writers"), b""
+DISK_BEHIND = Status.RETRY, Refusal("a disk cannot keep up with the writes"), b""
 _NO_CURSOR = Status.BAD_REQUEST, Refusal("no such cursor"), b""
 _MANY_MARKS = Status.RETRY, Refusal("too many prefix deletes are under way"), b""
 

@@ -41,7 +41,7 @@ TRIM_AFTER_S = 30.0  # as long as a refill waits for a tier that is out
 
 _LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
 _BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
-_WRONG = Failure(FailureKind.CORRUPT, "the probe read back something else")
+_WRONG = Failure(FailureKind.CORRUPT, "the probe read back different data")
 
 PAUSE_S = 0.1  # between the probes of a tier in doubt
 

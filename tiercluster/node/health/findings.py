@@ -129,9 +129,9 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.OTHER_VERSION: Rule(Level.WARNING, "map version", None),
     FindingKind.TIER_RECOVERING: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN),
     FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
-    FindingKind.LACKS_COPIES: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
-    FindingKind.NO_ROOM: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
-    FindingKind.APART: Rule(Level.WARNING, "copies on {}", Runbook.COPIES),
+    FindingKind.LACKS_COPIES: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
+    FindingKind.NO_ROOM: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
+    FindingKind.APART: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.MOVING: Rule(Level.WARNING, "owners", None),
     FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}", Runbook.VOTER),
     FindingKind.INDEX_TOO_LARGE: Rule(
@@ -146,7 +146,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.VOTERS_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
     FindingKind.UNEVEN_DOMAINS: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
-    FindingKind.UNKNOWN_COMMANDS: Rule(Level.NOTE, "Redis programs", None, is_awaited=False),
+    FindingKind.UNKNOWN_COMMANDS: Rule(Level.NOTE, "Redis clients", None, is_awaited=False),
 }
 # They follow from where the nodes were started, and hold for every cluster on one machine.
 OF_LAYOUT = (FindingKind.COPIES_TOGETHER, FindingKind.VOTERS_TOGETHER, FindingKind.UNEVEN_DOMAINS)
@@ -257,7 +257,11 @@ def _merged(machine: Machine, alike: list[Finding]) -> Finding:
     who = f"{subject} ({share}: {which})" if share else f"{subject} (all {count})"
     claims = {one.text.replace(one.subject, "").partition(":")[0] for one in alike}
     is_same = len(claims) == 1
-    text = first.text.replace(first.subject, who, 1) if is_same else f"{who}, such as: {first.text}"
+    text = (
+        first.text.replace(first.subject, who, 1)
+        if is_same
+        else f"{who}, for example: {first.text}"
+    )
     advice = first.advice
     if first.kind is FindingKind.NODE_DRAINED and not share:
         advice = advice.replace(f"restore {first.subject}", f"restore {subject}")
@@ -268,7 +272,7 @@ def _merged(machine: Machine, alike: list[Finding]) -> Finding:
 
 # --- the cluster --------------------------------------------------------------------------------
 
-_NEVER = "must never happen: save the data directories and report it"
+_NEVER = "this should never happen: keep the data directories and report a bug"
 _HOLD_ON = "wait before you stop or drain anything else"
 
 
@@ -277,8 +281,8 @@ def _of_cluster(view: View) -> Iterator[Finding]:
         yield Finding(FindingKind.NO_QUORUM, "", "there is no quorum", _way_to_a_quorum(view))
     if view.map.is_stopped:
         advice = (
-            "start all nodes. Once half of those with data are back, the rest are given up after "
-            "start_wait_s"
+            "start all nodes. Once half of those with data are back, the cluster starts without "
+            "the rest after start_wait_s"
         )
         yield Finding(FindingKind.STOPPED, "", view.map.why_stopped, advice)
     for node in view.absent:
@@ -288,8 +292,8 @@ def _of_cluster(view: View) -> Iterator[Finding]:
     weak = [node for node, status in view.statuses.items() if status.write_ack == "owner"]
     if weak and view.map.copies > 1:
         text = (
-            f"write_ack is owner at {listed(weak)}: recent writes may be lost, and older values "
-            "read, when another node takes over"
+            f"write_ack is owner on {listed(weak)}: after a failover, recent writes may be lost "
+            "and reads may be stale"
         )
         yield Finding(FindingKind.WEAK_WRITES, "", text, "set write_ack to all if that matters")
 
@@ -301,42 +305,50 @@ def _way_to_a_quorum(view: View) -> str:
         advice = f"start {', '.join(silent)}, or fix the network to them"
     else:
         advice = "all voters are running: fix the network between them"
-    return f"{advice}; if most are lost for good, or their --data: `tiercluster voter recover NODE`"
+    return (
+        f"{advice}; if most voters or their --data are permanently lost, run `tiercluster voter "
+        "recover NODE`"
+    )
 
 
 def _of_votes(view: View) -> Iterator[Finding]:
     if (change := view.map.voter_change).since:
         verb, undo = ("get", "remove") if change.raft else ("lose", "add")
-        text = f"{change.node} is to {verb} its vote, once the resulting voters are ready"
-        advice = f"if it persists, `tiercluster voter {undo} {change.node}` calls it off"
+        text = f"{change.node} will {verb} its vote once the resulting voters are ready"
+        advice = f"if this persists, cancel it with `tiercluster voter {undo} {change.node}`"
         yield Finding(FindingKind.VOTERS_CHANGING, change.node, text, advice)
     for member in view.map.members:
         node, status = member.id, view.statuses.get(member.id)
         if member.votes and member.state is NodeState.LEFT:
-            text = f"{node} was removed and is still counted: the cluster is one vote short"
+            text = f"{node} was removed but is still a voter: the cluster is one vote short"
             yield Finding(FindingKind.NO_VOTE, node, text, new_voter_for(view.map, node))
         elif status is None or status.voting:
             continue
         elif member.raft == ON_ETCD:
-            advice = "fix that: until then it learns decisions only from other members"
+            advice = "fix the cause; until then it learns of changes only from other members"
             yield Finding(
                 FindingKind.NO_VOTE, node, f"{node}: {status.note}", advice, Runbook.NO_QUORUM
             )
         elif member.votes:
-            advice = "fix that: until then the cluster is one vote short"
-            yield Finding(FindingKind.NO_VOTE, node, f"{node} does not vote: {status.note}", advice)
+            advice = "fix the cause; until then the cluster is one vote short"
+            yield Finding(FindingKind.NO_VOTE, node, f"{node} is not voting: {status.note}", advice)
 
 
 def _of_domains(tier_map: TierMap) -> Iterator[Finding]:
     if crowded := domains.slots_in_one_domain(tier_map):
         (domain, slots), more = crowded[0], sum(slots for _, slots in crowded[1:])
-        text = f"all copies of {slots:,} slots are {domains.where(domain)}"
-        text += f", and those of {more:,} more each in one other domain" if more else ""
-        advice = "their values are lost with it: run nodes elsewhere, too (--host, --zone)"
+        text = f"all replicas of {slots:,} slots are {domains.where(domain)}"
+        text += (
+            f", and {more:,} more slots are each confined to another failure domain" if more else ""
+        )
+        advice = "losing it loses their values: also run nodes elsewhere (--host, --zone)"
         yield Finding(FindingKind.COPIES_TOGETHER, "", text, advice)
     yield from of_voters_together(tier_map)
     if burden := domains.overloaded(tier_map):
-        text = f"{burden[0]} holds {burden[1]:.1f} times its share of the copies, so it fills first"
+        text = (
+            f"{burden[0]} holds {burden[1]:.1f} times its share of the replicas, so it will fill "
+            "up first"
+        )
         advice = "give the zones, or the hosts, about the same weight"
         yield Finding(FindingKind.UNEVEN_DOMAINS, "", text, advice)
 
@@ -360,12 +372,15 @@ def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
 
 def _of_unknown_commands(view: View) -> Iterator[Finding]:
     advice = (
-        "find the program: it may hide the errors, and cache nothing or keep stale values. "
-        "docs/redis.md says what works"
+        "find the application: it may be hiding the errors and caching nothing, or keeping stale "
+        "values. See docs/redis.md for the supported commands"
     )
     for feature, calls in view.unknown_commands.items():
         if feature != TOOLS:
-            text = f"Redis clients have tried {feature}, which this cache lacks (calls: {calls})"
+            text = (
+                f"Redis clients tried to use {feature}, which this cache does not support (calls: "
+                f"{calls})"
+            )
             yield Finding(FindingKind.UNKNOWN_COMMANDS, "", text, advice)
 
 
@@ -373,14 +388,17 @@ def _of_raft_members(view: View) -> Iterator[Finding]:
     """The map and Raft must agree on who votes, and where."""
     for node, status in view.statuses.items():
         if status.other_voters:
-            text = f"the Raft log of {node} has other voters than its map: {status.other_voters}"
+            text = (
+                f"the voters in the Raft log of {node} differ from those in its map: "
+                f"{status.other_voters}"
+            )
             advice = f"stop {node}, remove its DATA/raft*, and start it again with --join"
             yield Finding(FindingKind.OTHER_VOTERS, node, text, advice)
     for member in view.map.voters:
         status = view.statuses.get(member.id, NodeStatus())
         if status.raft and status.incarnation == member.process and status.raft != member.raft:
-            text = f"{member.id} votes at {status.raft}, but the map says {member.raft}"
-            advice = f"restart {member.id}: it tells its address when it joins"
+            text = f"{member.id} has the Raft address {status.raft}, but the map says {member.raft}"
+            advice = f"restart {member.id}: it announces its address when it joins"
             yield Finding(FindingKind.OTHER_VOTERS, member.id, text, advice)
 
 
@@ -409,7 +427,7 @@ def _of_member(view: View, member: Member) -> Iterator[Finding]:
         )
         return
     if node not in view.statuses and node not in view.unasked:
-        text = f"{node} does not answer at {member.address}, although it is UP in the map"
+        text = f"{node} is not responding at {member.address}, although it is UP in the map"
         yield Finding(FindingKind.SILENT, node, text, _advice_on_silence(view, member))
     yield from _of_role(view, member)
     yield from _of_drains(member)
@@ -420,13 +438,13 @@ def _of_member(view: View, member: Member) -> Iterator[Finding]:
 
 
 def _advice_on_silence(view: View, member: Member) -> str:
-    advice = "check its process, its log and the network between here and there"
+    advice = "check its process, its log and the network path to it"
     if not member.unreachable_by:
         return advice
     observers = view.map.observers
     if 2 * sum(node in view.statuses for node in observers) < len(observers) and view.has_quorum:
         way_out = f"`tiercluster node remove {member.id} --force`"
-        return f"{advice}; too few are left to mark it DOWN, so if it is dead: {way_out}"
+        return f"{advice}; too few nodes are left to mark it DOWN, so if it is dead, run {way_out}"
     return advice
 
 
@@ -434,16 +452,16 @@ def _of_role(view: View, member: Member) -> Iterator[Finding]:
     """Why the map gives this member no keys."""
     node = member.id
     if member.fills:
-        text = f"{node} is syncing{_progress(view, node)} and serves no keys yet"
+        text = f"{node} is syncing{_progress(view, node)} and is not serving keys yet"
         yield Finding(FindingKind.SYNCING, node, text, _HOLD_ON)
     elif not member.has_tier and _is_drained_whole(member):
-        text = f"{node} is drained and serves no keys"
-        advice = f"`tiercluster node restore {node}` puts it back"
+        text = f"{node} is drained and is not serving keys"
+        advice = f"run `tiercluster node restore {node}` to return it to service"
         yield Finding(FindingKind.NODE_DRAINED, node, text, advice)
     elif not member.has_tier:
         why = "it has handed them over" if member.handed_over else "none of its tiers is in service"
-        advice = "wait a moment; if it persists, see what is said of its tiers"
-        yield Finding(FindingKind.NO_TIER, node, f"{node} serves no keys: {why}", advice)
+        advice = "wait a moment; if this persists, check the state of its tiers"
+        yield Finding(FindingKind.NO_TIER, node, f"{node} is not serving keys: {why}", advice)
 
 
 def _is_drained_whole(member: Member) -> bool:
@@ -452,7 +470,7 @@ def _is_drained_whole(member: Member) -> bool:
 
 def _of_drains(member: Member) -> Iterator[Finding]:
     """A node that is drained as a whole is one finding, not three."""
-    patience = "wait until the other nodes are complete"
+    patience = "wait until the other nodes have all their replicas"
     if _is_drained_whole(member):
         if any(record.admin is AdminState.DRAINING for record in member.tiers):
             yield Finding(FindingKind.DRAINING, member.id, f"{member.id} is DRAINING", patience)
@@ -462,7 +480,10 @@ def _of_drains(member: Member) -> Iterator[Finding]:
         if record.admin is AdminState.DRAINING:
             yield Finding(FindingKind.DRAINING, ref, f"{ref} is DRAINING", patience)
         elif record.admin is AdminState.OUT:
-            advice = f"`tiercluster tier restore {ref}` puts it back; `tier why` says who did it"
+            advice = (
+                f"run `tiercluster tier restore {ref}` to return it to service; `tier why` shows "
+                "who drained it"
+            )
             yield Finding(FindingKind.TIER_DRAINED, ref, f"{ref} is DRAINED", advice)
 
 
@@ -476,7 +497,7 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
         yield Finding(FindingKind.LACKS_COPIES, node, f"{node} {refill.text}{progress}", _HOLD_ON)
     if member.apart:
         text = f"{node} is not replicating the keys of {listed(member.apart)} yet"
-        yield Finding(FindingKind.APART, node, text, "it retries by itself within a minute")
+        yield Finding(FindingKind.APART, node, text, "it retries automatically within a minute")
 
 
 def _has_disk(view: View, member: Member) -> bool:
@@ -505,23 +526,23 @@ class _Cause(NamedTuple):
     see: Runbook = Runbook.TIER_DOWN
 
 
-_BUSY_DISK = "see what else uses the disk (`iostat -x 1`)"
+_BUSY_DISK = "check what else is using the disk (`iostat -x 1`)"
 # The meaning of each kind of failure that a node reports.
 _CAUSES = {
-    "io_error": _Cause("I/O errors", "look at `dmesg` and replace the disk if it is broken"),
+    "io_error": _Cause("I/O errors", "check `dmesg`, and replace the disk if it has failed"),
     "no_space": _Cause(
         "its disk is full",
-        "free space below DATA/cold, or give it a smaller size",
+        "free up space in DATA/cold, or reduce --cold",
         Runbook.DISK_FULL,
     ),
     "read_only": _Cause("its disk is read-only", "check `dmesg` and the owner of DATA/cold"),
     "gone": _Cause(
-        "DATA/cold is not there",
-        "mount its disk again, or make the directory and remove DATA/cold.mounted",
+        "DATA/cold is missing",
+        "remount its disk, or create the directory and remove DATA/cold.mounted",
     ),
-    "corrupt": _Cause("it returns wrong data", "replace the disk or memory: it cannot be trusted"),
-    "timeout": _Cause("it answers too late", _BUSY_DISK, Runbook.SLOW_DISK),
-    "dead": _Cause("its process died", "see why in the node's log: cold_process_died"),
+    "corrupt": _Cause("it returns corrupt data", "replace the faulty disk or memory"),
+    "timeout": _Cause("its operations time out", _BUSY_DISK, Runbook.SLOW_DISK),
+    "dead": _Cause("its process died", "search the node's log for cold_process_died"),
     "slow": _Cause("it is much slower than its peers", _BUSY_DISK, Runbook.SLOW_DISK),
 }
 
@@ -532,27 +553,33 @@ def _of_tier(ref: str, record: TierRecord, report: TierReport) -> Iterator[Findi
         case TierState.DRAINED:
             pass
         case TierState.DOWN if report.latched:
-            text = f"{ref} is DOWN: {cause}; it relapsed so often that it is no longer probed"
-            advice = f"{advice}, then `tiercluster tier restore {ref}`"
+            text = f"{ref} is DOWN: {cause}; it failed so often that it is no longer probed"
+            advice = f"{advice}, then run `tiercluster tier restore {ref}`"
             yield Finding(FindingKind.TIER_DOWN, ref, text, advice, see)
         case TierState.DOWN:
-            text = f"{ref} is DOWN: {cause}; it comes back by itself once it works"
+            text = f"{ref} is DOWN: {cause}; it returns to service automatically once it works"
             yield Finding(FindingKind.TIER_DOWN, ref, text, advice, see)
         case TierState.RECOVERING:
             text = f"{ref} is RECOVERING: it is being probed"
             yield Finding(FindingKind.TIER_RECOVERING, ref, text, "wait a few seconds")
         case _ if record.suspect:
-            text = f"{ref} is suspect: it fails ({cause}), but too many are out to mark it DOWN"
+            text = (
+                f"{ref} is suspect: it is failing ({cause}), but too many tiers are out of "
+                "service to mark it DOWN"
+            )
             yield Finding(
-                FindingKind.TIER_FAILING, ref, text, f"{advice}; bring the others back", see
+                FindingKind.TIER_FAILING, ref, text, f"{advice}; bring the other tiers back", see
             )
         case _ if report.is_tripped:
-            text = f"{ref} fails: its node does not use it, although the map says {record.state}"
-            advice = f"`tiercluster tier probe {ref}` shows the error"
+            text = (
+                f"{ref} is failing: its node has stopped using it, although the map says "
+                f"{record.state}"
+            )
+            advice = f"run `tiercluster tier probe {ref}` to see the error"
             yield Finding(FindingKind.TIER_FAILING, ref, text, advice)
         case _ if report.note == "shrunk":
             size = short_size(report.capacity_bytes)
-            text = f"{ref} is UP, but shrunk to {size}: there is no space for more"
+            text = f"{ref} is UP, but has shrunk to {size}: there is no space for more"
             yield Finding(FindingKind.TIER_LIMITED, ref, text, *_CAUSES["no_space"][1:])
         case _ if report.note == "read-only":
             text = f"{ref} is UP, but its disk is read-only"
@@ -563,7 +590,7 @@ def _cause(record: TierRecord) -> _Cause:
     """A breaker's evidence has the kind of failure; a failed probe and slowness begin with it."""
     evidence = dict(record.evidence)
     kind = str(evidence.get("kind") or evidence.get("probe") or record.reason).partition(":")[0]
-    cause = _CAUSES.get(kind, _Cause(record.reason or "no reason given", "look at its log"))
+    cause = _CAUSES.get(kind, _Cause(record.reason or "no reason given", "check its log"))
     detail = evidence.get("detail")
     return cause._replace(text=f"{cause.text}, {detail}") if detail else cause
 
@@ -571,9 +598,9 @@ def _cause(record: TierRecord) -> _Cause:
 # --- a node, by its own word --------------------------------------------------------------------
 
 WHEN_ALONE = {
-    "serve": "it still answers, but reads may be stale (on_quorum_loss is serve)",
+    "serve": "it still serves requests, but reads may be stale (on_quorum_loss is serve)",
     "read_only": "it refuses writes, and reads may be stale (read_only)",
-    "fence": "it answers nothing until the quorum is back (fence)",
+    "fence": "it refuses all requests until quorum is restored (fence)",
 }
 
 
@@ -586,7 +613,10 @@ def _of_status(
         yield Finding(FindingKind.CUT_OFF, node, _cut_off(node, status), advice)
     if status.version != view.map.version and node not in view.unasked:
         text = f"{node} has version {status.version} of the map, not {view.map.version}"
-        advice = "normal for a moment after a change; if it persists, a member is cut off"
+        advice = (
+            "this is normal just after a change; if it persists, a member is partitioned from the "
+            "others"
+        )
         yield Finding(FindingKind.OTHER_VERSION, node, text, advice)
     yield from _of_counts(node, status)
 
@@ -597,43 +627,52 @@ def _of_serving(member: Member | None, node: str, status: NodeStatus) -> Iterato
     is_fenced = status.is_alone and status.on_quorum_loss == "fence"
     if is_fenced or not status.serving:
         why = "it is in a minority (fence)" if is_fenced else status.serving_reason
-        advice = "wait a moment; if it persists, look at its log"
+        advice = "wait a moment; if this persists, check its log"
         yield Finding(
-            FindingKind.NOT_SERVING, node, f"{node} serves no keys{_because(why)}", advice
+            FindingKind.NOT_SERVING, node, f"{node} is not serving keys{_because(why)}", advice
         )
 
 
 def _cut_off(node: str, status: NodeStatus) -> str:
-    parts = [f"{node} {'reaches too few members' if status.hears_quorum else 'sees no quorum'}"]
+    parts = [f"{node} {'can reach too few members' if status.hears_quorum else 'sees no quorum'}"]
     if status.map_age_s:
         parts.append(f"its map is {short_time(status.map_age_s)} old")
     if status.is_alone:
         parts.append(WHEN_ALONE.get(status.on_quorum_loss, "it is in a minority"))
     elif status.serving:
-        parts.append("it answers as before, because it still holds its serving lease")
+        parts.append("it keeps serving, because it still holds its serving lease")
     return "; ".join(parts)
 
 
 def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
     if times := status.digest_mismatches:
-        text = f"{node} has found {times} times that another member's state differs"
+        text = f"{node} found {times} mismatches with another member's state"
         yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
     if frames := status.failed_frames:
         yield Finding(
             FindingKind.DISAGREE, node, f"{node} could not apply {frames} decisions", _NEVER
         )
     if stale := status.count("copies_stale"):
-        text = f"{node} has found {stale} copies older than the owner's entry; this is a bug"
+        text = f"{node} found {stale} replicas older than the owner's entry; this is a bug"
         yield Finding(FindingKind.DISAGREE, node, text, _NEVER)
     if excess := status.count("index_excess_bytes"):
-        text = f"{node} needs {short_size(excess)} more than hot and warm for the index of its disk"
-        yield Finding(FindingKind.INDEX_TOO_LARGE, node, text, "raise --warm, or lower --cold")
+        text = (
+            f"the disk index of {node} needs {short_size(excess)} more memory than hot and warm "
+            "provide"
+        )
+        yield Finding(FindingKind.INDEX_TOO_LARGE, node, text, "increase --warm, or reduce --cold")
     if dropped := status.count("dropped_disk_too_slow"):
-        text = f"the disk of {node} was too slow for {dropped:,} entries since {node} started"
-        advice = "if the number grows: `df` and `iostat -x 1` there"
+        text = (
+            f"{node} has dropped {dropped:,} entries since it started, because its disk was too "
+            "slow"
+        )
+        advice = "if the number grows, check `df` and `iostat -x 1` on that machine"
         yield Finding(FindingKind.DROPPED, node, text, advice)
     if lost := status.count("slots_lost"):
-        text = f"{lost:,} slots have lost their last complete copy since {node} started"
+        text = f"{lost:,} slots have lost their last complete replica since {node} started"
         yield Finding(
-            FindingKind.LOST, node, text, "their keys may miss; `tiercluster events` says why"
+            FindingKind.LOST,
+            node,
+            text,
+            "reads of their keys may miss; see `tiercluster events` for the cause",
         )

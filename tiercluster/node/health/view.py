@@ -17,7 +17,7 @@ _SILENCE = NodeStatus()
 # Why a refill waits, by the end of its counter's name; the first that applies is reported.
 WAITS = {
     "room": "has no room until its disk is back",
-    "restart": "waits up to 90 s for a stopped node to come back",
+    "restart": "is waiting up to 90 s for a stopped node to return",
 }
 
 
@@ -90,7 +90,7 @@ class RefillStatus(NamedTuple):
         if not self.slots:
             return ""
         slots = "1 slot" if self.slots == 1 else f"{self.slots} slots"
-        return f"lacks copies of {slots}, and {WAITS.get(self.waits_for, 'is copying')}"
+        return f"is missing replicas of {slots}, and {WAITS.get(self.waits_for, 'is copying them')}"
 
 
 def node_status(

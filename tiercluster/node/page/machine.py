@@ -18,7 +18,7 @@ def verdict(answers: Answers, is_possible: bool = True) -> tuple[int, bytes]:
     """/healthz or /readyz: 200 if any shard says so, as a sick one must not take the others with
     it. The body has a line for each."""
     lines = (
-        node.encode() + b": " + (answer[1] if answer else b"does not answer\n")
+        node.encode() + b": " + (answer[1] if answer else b"is not responding\n")
         for node, answer in answers.items()
     )
     is_well = is_possible and any(answer and answer[0] == 200 for answer in answers.values())
@@ -49,13 +49,19 @@ def _labelled(line: str, node: str) -> str:
 
 
 def _own(answers: Answers, restarts: Mapping[str, int], refused: int) -> Iterator[str]:
-    yield from _head("shard_up", "gauge", "Whether this shard has answered")
+    yield from _head("shard_up", "gauge", "Whether this shard responded to the scrape")
     for node, answer in answers.items():
         yield f'tiercluster_shard_up{{shard="{node}"}} {int(answer is not None)}'
-    yield from _head("shard_restarts_total", "counter", "How often its process was started again")
+    yield from _head(
+        "shard_restarts_total", "counter", "Number of times the shard's process was restarted"
+    )
     for node in answers:
         yield f'tiercluster_shard_restarts_total{{shard="{node}"}} {restarts.get(node, 0)}'
-    yield from _head("http_clients_refused_total", "counter", "At the limits of this port")
+    yield from _head(
+        "http_clients_refused_total",
+        "counter",
+        "HTTP clients refused because the port was at its limits",
+    )
     yield f"tiercluster_http_clients_refused_total {refused}"
 
 

@@ -38,7 +38,7 @@ class Life:
     def of(cls, view: NodeView, control_at: float, shard_at: float, is_stopping: bool) -> Life:
         """From the control worker's last turn and the shard's last report. The shard reports with
         every heartbeat, but stops first."""
-        state = "serving" if view.serving else f"serves no keys: {view.serving_reason}"
+        state = "serving" if view.serving else f"not serving keys: {view.serving_reason}"
         status = f"{state} (map version {view.map.version})"
         if is_stopping:
             return cls(control_at, f"stopping: {status}")
@@ -97,7 +97,7 @@ def _gauge(name: str, text: str, value: float) -> Metric:
 def _findings(view: NodeView) -> Metric:
     found = GaugeMetricFamily(
         "tiercluster_finding",
-        "1 for each thing that is wrong, as far as this node knows",
+        "1 for each health problem that this node knows of",
         labels=("kind", "subject", "level"),
     )
     for labels in dict.fromkeys((f.kind, f.subject, f.level.name.lower()) for f in view.findings()):
@@ -107,19 +107,25 @@ def _findings(view: NodeView) -> Metric:
 
 def _map_metrics(view: NodeView) -> Iterator[Metric]:
     info = GaugeMetricFamily(
-        "tiercluster_info", "1: the node behind this port", labels=("node", "cluster", "program")
+        "tiercluster_info",
+        "Node ID, cluster and software version, as labels; always 1",
+        labels=("node", "cluster", "program"),
     )
     info.add_metric((view.node, view.map.cluster, __version__), 1)
     yield info
     yield _gauge("map_version", "Version of the tier map this node has applied", view.map.version)
     yield _gauge("quorum", "Whether this node sees a quorum of voters", view.leader_status.quorum)
-    yield _gauge("leader", "Whether this node leads", view.leader_status.leader == view.node)
-    yield _gauge("serving", "Whether this node answers data requests", view.serving)
+    yield _gauge(
+        "leader", "Whether this node is the leader", view.leader_status.leader == view.node
+    )
+    yield _gauge("serving", "Whether this node is serving data requests", view.serving)
 
 
 def _states(view: NodeView) -> Iterator[Metric]:
     state = GaugeMetricFamily(
-        "tiercluster_tier_state", "1 for the state each tier is in", labels=("ref", "state")
+        "tiercluster_tier_state",
+        "1 for the current state of each tier, otherwise 0",
+        labels=("ref", "state"),
     )
     for member, record in ((m, record) for m in view.map.present for record in m.tiers):
         for tier_state in TierState:
@@ -127,7 +133,9 @@ def _states(view: NodeView) -> Iterator[Metric]:
             state.add_metric((ref, str(tier_state)), record.state is tier_state)
     yield state
     nodes = GaugeMetricFamily(
-        "tiercluster_node_state", "1 for the state each node is in", labels=("node", "state")
+        "tiercluster_node_state",
+        "1 for the current state of each node, otherwise 0",
+        labels=("node", "state"),
     )
     for member in view.map.present:
         for node_state in NodeState:
@@ -136,12 +144,12 @@ def _states(view: NodeView) -> Iterator[Metric]:
 
 
 _TIER_GAUGES = (
-    ("entries", "Entries held"),
-    ("bytes", "Bytes held, overhead included"),
-    ("capacity_bytes", "Limit in bytes"),
+    ("entries", "Number of entries in the tier"),
+    ("bytes", "Bytes used by the tier, including overhead"),
+    ("capacity_bytes", "Capacity of the tier in bytes"),
 )
 _TIER_COUNTERS = (
-    ("hits", "Reads answered by this tier"),
+    ("hits", "Reads served by this tier"),
     ("misses", "Reads that missed this tier"),
 )
 
@@ -161,7 +169,7 @@ def _tier_metrics(view: NodeView) -> Iterator[Metric]:
         yield counter
     pace = GaugeMetricFamily(
         "tiercluster_tier_p95_seconds",
-        "95th percentile of the time an operation took in the store, over the last seconds",
+        "Recent 95th percentile latency of the tier's store operations",
         labels=("tier", "work"),
     )
     for tier, paces in zip(TIERS, view.stats.paces, strict=True):
@@ -179,7 +187,9 @@ def _tier_metrics(view: NodeView) -> Iterator[Metric]:
             note.add_metric((str(tier), stats.note), 1)
     yield note
     breaker = GaugeMetricFamily(
-        "tiercluster_breaker", "1 for the state each breaker is in", labels=("tier", "state")
+        "tiercluster_breaker",
+        "1 for the current state of each tier's circuit breaker",
+        labels=("tier", "state"),
     )
     for tier, state in zip(TIERS, view.stats.breakers, strict=True):
         breaker.add_metric((str(tier), state), 1)
@@ -190,18 +200,28 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
     """The label is not `namespace`, which Prometheus sets itself on Kubernetes."""
     for kind, name, field, usages, text in (
         (GaugeMetricFamily, "entries", "entries", usage.held, "Entries that this node owns"),
-        (GaugeMetricFamily, "bytes", "size_bytes", usage.held, "Their keys and values, unpacked"),
+        (
+            GaugeMetricFamily,
+            "bytes",
+            "size_bytes",
+            usage.held,
+            "Uncompressed size of the keys and values that this node owns",
+        ),
         (CounterMetricFamily, "hits", "hits", usage.read, "Reads that found an entry"),
-        (CounterMetricFamily, "misses", "misses", usage.read, "Reads that found none"),
+        (CounterMetricFamily, "misses", "misses", usage.read, "Reads that found no entry"),
     ):
         family = kind(f"tiercluster_namespace_{name}", text, labels=("name",))
         for one in usages:
             family.add_metric((label_of(one.namespace),), getattr(one, field))
         yield family
     largest = max((one.largest_bytes for one in usage.held), default=0)
-    yield _gauge("largest_entry_bytes", "The largest entry, with all its chunks", largest)
+    yield _gauge(
+        "largest_entry_bytes", "Size of the largest entry, including all its chunks", largest
+    )
     hottest = max((one.hottest_per_s for one in usage.read), default=0.0)
-    yield _gauge("hottest_key_reads_per_second", "Of the most read key, lately", hottest)
+    yield _gauge(
+        "hottest_key_reads_per_second", "Recent reads per second of the hottest key", hottest
+    )
 
 
 # Among a shard's counters, but they fall as well as rise.
@@ -211,22 +231,26 @@ _LEVELS |= {f"refill_waits_for_{reason}" for reason in WAITS}
 
 def _levels(counters: dict[str, int]) -> Iterator[Metric]:
     refill = RefillStatus.of(counters)
-    yield _gauge("slots_to_fill", "Slots that lack entries on this node", refill.slots)
+    yield _gauge("slots_to_fill", "Slots that are missing entries on this node", refill.slots)
     waits = GaugeMetricFamily(
-        "tiercluster_refill_waits", "1 for what the copying waits for", labels=("reason",)
+        "tiercluster_refill_waits",
+        "1 for the reason why copying replicas is waiting, otherwise 0",
+        labels=("reason",),
     )
     for reason in WAITS:
         waits.add_metric((reason,), refill.waits_for == reason)
     yield waits
     marks = counters.get("prefix_marks", 0)
     yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)
-    yield _gauge("chunks_held", "Chunks of large values", counters.get("chunks_held", 0))
+    yield _gauge(
+        "chunks_held", "Chunks of large values stored on this node", counters.get("chunks_held", 0)
+    )
 
 
 def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:
     assert view.stats is not None
     events = CounterMetricFamily(
-        "tiercluster_node_events", "What happened on this node, by kind", labels=("kind",)
+        "tiercluster_node_events", "Events on this node, by kind", labels=("kind",)
     )
     for name, value in (*view.stats.counters, *view.counters, *own.items()):
         if name not in _LEVELS and not name.startswith(unknown_commands.COUNTER):
@@ -234,7 +258,7 @@ def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:
     yield events
     unknown = CounterMetricFamily(
         "tiercluster_redis_unknown_commands",
-        "Calls of Redis commands that do not exist here",
+        "Calls of unsupported Redis commands",
         labels=("command",),
     )
     for name, value in unknown_commands.tried([dict(view.stats.counters)]).items():

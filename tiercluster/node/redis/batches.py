@@ -56,7 +56,7 @@ _NOT_WATCHABLE = (
     f"{DISCARDED}WATCH guards only commands on the slot of the watched keys. "
     "Give all keys one hash tag, as in {user1}:a and {user1}:b"
 )
-_UNGUARDED = f"{DISCARDED}the WATCH before it has failed, so nothing would guard it"
+_UNGUARDED = f"{DISCARDED}the preceding WATCH failed, so nothing would guard it"
 
 T = TypeVar("T")
 

@@ -12,7 +12,7 @@ from .state import ClientState, Steps
 SLICE_KEYS, SLICE_BYTES = 256, 2**20  # what a command works on before others may have their turn
 CHECKED_AT_ONCE = 16 * SLICE_KEYS  # arguments; even, so that pairs stay together
 MAX_ANSWER_BYTES = MAX_REQUEST_BYTES
-TOO_LARGE = f"ERR the answer would exceed {MAX_ANSWER_BYTES} bytes: ask for less at a time"
+TOO_LARGE = f"ERR the reply would exceed {MAX_ANSWER_BYTES} bytes: request less at a time"
 PIECE_BYTES = 4096  # smaller pieces of an answer are joined: each costs memory, and time to send
 
 

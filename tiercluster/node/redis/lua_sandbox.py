@@ -32,8 +32,8 @@ _WORD_NS = 300  # for each string that enters or leaves
 _WORD_BYTES = 48
 
 OUT_OF_MEMORY = (
-    f"ERR the script needs more than {MAX_MEMORY_BYTES >> 20} MiB of memory, and has changed "
-    "nothing: let it work on less at a time"
+    f"ERR the script needs more than {MAX_MEMORY_BYTES >> 20} MiB of memory, so nothing was "
+    "changed: process less data at a time"
 )
 
 Call: TypeAlias = Callable[[list[bytes]], Answer]

@@ -56,14 +56,16 @@ _NEED_NO_VALUES = frozenset(
 )
 
 _TOO_LARGE = (
-    f"ERR an atomic step writes at most {MAX_TRANSACTION_BYTES >> 20} MiB, and answers with as "
-    "much at most, so nothing was changed: send several batches, or the commands without MULTI "
+    f"ERR an atomic step writes at most {MAX_TRANSACTION_BYTES >> 20} MiB and returns at most as "
+    "much, so nothing was changed: send several batches, or the commands without MULTI "
     "(redis-py: pipeline(transaction=False))"
 )
 _COMPILED = Status.RETRY, Refusal("the owner is compiling the scripts"), b""
 _NOT_STORED = Transacted(
-    error="OOM no tier could take a value, so the keys that were to change are gone: "
-    "the tiers are full, failing or too small"
+    error=(
+        "OOM no tier could store a value, so the keys being changed were deleted: the tiers are "
+        "full, failing or too small"
+    )
 )
 _LOST = Transacted(
     error="ERR the disk failed before it had one of the values, so that key is gone; "

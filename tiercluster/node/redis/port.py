@@ -338,7 +338,7 @@ class ClusterExecutor:
             if now < call.began + CALL_S:
                 return
             del self._unanswered[call.rid]
-            call.run.error = DeadlineExceeded(f"{self._server.node} has not answered in time")
+            call.run.error = DeadlineExceeded(f"{self._server.node} did not respond in time")
             self.runnable.append(call.run)
 
     # --- CLIENT TRACKING --------------------------------------------------------------------------

@@ -45,7 +45,7 @@ from .view import View
 
 INT64 = range(-(2**63), 2**63)
 OVERFLOW = "ERR increment or decrement would overflow"
-NOT_STORED = "OOM no tier could take the value: they are full, failing or too small"
+NOT_STORED = "OOM no tier could store the value: they are full, failing or too small"
 NO_FLOAT = "ERR value is not a valid float"
 # Redis calculates with the long double of x86.
 LONGEST_FLOAT = 5119

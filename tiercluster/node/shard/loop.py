@@ -45,7 +45,7 @@ REPLY_TURN = 100
 CHORES_S = 0.1
 UNREAD_POLL_S = 0.002  # while reads wait for their client: ZeroMQ does not say when it has read
 _NODE = Role.NODE
-_UNREAD = Refusal("too many reads wait for clients that do not read their answers")
+_UNREAD = Refusal("too many reads are waiting for clients that are not reading their responses")
 
 # Reads one message from a socket, and gives it to the loop. False: no other is waiting there.
 Receive = Callable[[], bool]

@@ -73,7 +73,7 @@ _NOBODY = bytes(CLIENT_ID_BYTES)  # the client id in a peer's request
 _ITSELF = b"\0itself"  # in place of a connection; compared by identity
 _NOT_KNOWN = "the keys have another owner, or their replication was interrupted"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
-_REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a copy of this request was refused"), b"")
+_REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"), b"")
 _GET, _INSPECT = Kind.GET, Kind.INSPECT
 _SERVED = int(SlotState.SERVED)
 
@@ -158,7 +158,9 @@ class Requests:
             fields = request.fields
             if self._sender.is_full(slots, type(fields) is Store and CHUNK in fields.flags):
                 self._reports.count_refused(Status.SHED)
-                self._turn_down(origin, request, Status.SHED, "these keys' replicas lag", now)
+                self._turn_down(
+                    origin, request, Status.SHED, "the replicas of these keys are lagging", now
+                )
                 return
             self.retries.answers.begin(request.client, request.rid, deadline, now)
             origin.deadline, origin.client = deadline, request.client
@@ -370,15 +372,19 @@ class Admission:
 
 
 PASS = Admission(Status.OK, "")
-_LATE = Admission(Status.DEADLINE, "the request came after its deadline")
+_LATE = Admission(Status.DEADLINE, "the request arrived after its deadline")
 _CLOSED = Admission(Status.RETRY, "this node is not serving (starting, stopping, or voted out)")
 _NO_LEASE = Admission(Status.RETRY, "this node has no lease from its peers at the moment")
 _BEHIND = Admission(Status.RETRY, "this node has not applied that map yet")
-_SETTLING = Admission(Status.RETRY, "this node is taking over these keys and awaits its peers")
+_SETTLING = Admission(
+    Status.RETRY, "this node is taking over these keys and is waiting for its peers"
+)
 _STALE = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
 _FENCED = Admission(Status.RETRY, "quorum is lost and on_quorum_loss is fence")
 _READ_ONLY = Admission(Status.READ_ONLY, "quorum is lost and on_quorum_loss is read_only")
-_NO_ROOM = Admission(Status.SHED, "it has as many connections as its limit of open files allows")
+_NO_ROOM = Admission(
+    Status.SHED, "it has reached the number of connections that its open file limit allows"
+)
 
 
 class Gate:

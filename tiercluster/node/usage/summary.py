@@ -76,10 +76,10 @@ def _sums(*lists: Iterable[Usage]) -> dict[bytes | None, Usage]:
 
 def _silence(member: Member, unasked: Container[str]) -> str:
     if member.id in unasked:
-        return "not asked yet, so the entries and reads there are missing"
+        return "not queried yet, so the entries and reads there are missing"
     if member.state is NodeState.UP:
-        return "no answer, so the entries and reads there are missing"
-    return "down, so the reads that were answered there are missing"
+        return "no response, so the entries and reads there are missing"
+    return "down, so the reads served there are missing"
 
 
 def _gap(report: NodeUsage, tier_map: TierMap) -> str:

@@ -40,7 +40,7 @@ class EtcdPlace:
         hosts, _, name = text.removeprefix(SCHEME).partition("/")
         is_name = name.isprintable() and " " not in name and 0 < len(name.encode()) < MAX_NAME_BYTES
         if not text.startswith(SCHEME) or not hosts or not is_name or name.endswith("/"):
-            raise ValueError(f"{text!r} is not a map location: write {SCHEME}HOST:{PORT}/NAME")
+            raise ValueError(f"{text!r} is not a map location: expected {SCHEME}HOST:{PORT}/NAME")
         return cls(tuple(join(*split(host, PORT)) for host in hosts.split(",")), name)
 
 

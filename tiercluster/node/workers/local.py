@@ -65,7 +65,7 @@ def main(parent: str, sizes: str) -> int:
         log.error("local_node_failed", error=str(error))
         return 1
     finally:
-        start.end("it has ended before it was ready; see its log")
+        start.end("it exited before it was ready; see its log")
 
 
 def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> int:
@@ -178,7 +178,7 @@ class _Attendant:
         while not self._is_ready.wait(POLL_S):
             self._look_around()
             if time.monotonic() > until:
-                self._start.end(f"it does not get ready; see {self._directory.log}")
+                self._start.end(f"it did not become ready; see {self._directory.log}")
                 os._exit(1)
         try:
             self._serve()

@@ -278,7 +278,7 @@ def _lock(data: Path) -> int:
     try:
         return lock_directory(data)
     except BlockingIOError as error:
-        text = f"another node runs on --data {data}: give this one a directory of its own"
+        text = f"another node is using --data {data}: give this node a separate directory"
         raise StartError(text) from error
     except OSError as error:
         raise StartError(f"cannot use --data {data}: {error.strerror or error}") from error

@@ -216,7 +216,7 @@ class RaftWorker(Generic[S]):
         with self._lock:
             events = self._driver.on_failure(reason)
         if is_new:
-            log.error("out of voting: %s", reason)
+            log.error("stopped voting: %s", reason)
         self._deliver_all(events)
 
     def _set_aside(self) -> None:

@@ -84,9 +84,9 @@ class DataDirectory:
             )
         if found.admitted and found.voters != mine.voters:
             raise DamagedError(
-                f"{self.path} has promised its votes to {found.voters}, and --peer names "
+                f"{self.path} was created with the voters {found.voters}, but --peer lists "
                 f"{mine.voters}: start it with the same voters as before, and change them while "
-                "they run, with `tiercluster voter`"
+                "they are running, with `tiercluster voter`"
             )
         if found.admitted and names != {"journal", "vote"}:
             raise DamagedError(

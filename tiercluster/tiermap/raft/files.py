@@ -80,7 +80,7 @@ def unseal(path: Path, magic: bytes, data: bytes) -> bytes:
         raise DamagedError(f"{path} is not a file of this kind; {REJOIN}")
     body = data[_SEAL.size :]
     if zlib.crc32(body) != _SEAL.unpack_from(data)[1]:
-        raise DamagedError(f"{path} is damaged (checksum); {REJOIN}")
+        raise DamagedError(f"{path} is corrupt (checksum); {REJOIN}")
     return body
 
 

@@ -361,7 +361,7 @@ def _refuse_if_durable(path: Path, data: bytes, bad: int) -> None:
         record = _record_at(data, at)
         if record is not None and record[0] > bad:
             raise DamagedError(
-                f"{path} is damaged at byte {bad}, in the middle of acknowledged entries; {REJOIN}"
+                f"{path} is corrupt at byte {bad}, in the middle of acknowledged entries; {REJOIN}"
             )
         at = data.find(MAGIC, at + 1)
 

@@ -179,7 +179,10 @@ class Links(Transport):  # type: ignore[misc]
             self._on_other_group(peer, hello.group)
             return
         if hello.voters != self._voters:
-            self._refuse(peer, "it counts other voters; give all the same --peer, or add --join")
+            self._refuse(
+                peer,
+                "it has a different set of voters; give all nodes the same --peer, or add --join",
+            )
             return
         if hello.session < peer.session:
             self._send_hello(peer)  # so that a peer whose clock was set back learns of it

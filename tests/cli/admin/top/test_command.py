@@ -42,7 +42,7 @@ def test_the_stream_goes_on_after_a_moment_in_which_nobody_answers(
     ran = run("top", "--count", "3", "--json")
     assert ran.code == 0
     assert len(ran.lines) == 2
-    assert ran.err.startswith("no member answers: ")
+    assert ran.err.startswith("no member is responding: ")
     cluster.trouble = UNREACHABLE
     assert run("top", "--count", "3", "--json").code == 3
 

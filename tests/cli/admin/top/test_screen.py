@@ -127,7 +127,7 @@ def test_a_drain_from_top_needs_a_yes(keys: str, orders: list[str]) -> None:
 
 
 def test_the_question_says_what_will_happen() -> None:
-    assert "Drain n3/cold? Its 10 entries (2.0 KiB) are moved" in " ".join(pressed("G d").lines)
+    assert "Drain n3/cold? Its 10 entries (2.0 KiB) will be moved" in " ".join(pressed("G d").lines)
 
 
 @pytest.mark.parametrize("size", [(200, 60), (40, 12), (20, 3), (1, 1)])
@@ -172,7 +172,7 @@ def test_tasks_beyond_the_limit_are_refused() -> None:
                 top.action_do("probe")
             return top.message
 
-    assert asyncio.run(drive()).startswith("too much at once")
+    assert asyncio.run(drive()).startswith("too many commands are pending")
 
 
 def test_an_unexpected_error_ends_the_screen_and_is_its_result() -> None:
@@ -189,10 +189,10 @@ def test_tasks_reach_the_cluster_and_report_errors() -> None:
         return found.message or "\n".join(found.page)
 
     assert done("drain", "n2/cold").startswith("n2/cold is being drained")
-    assert done("drain", "n2/cold") == "n2/cold is drained already"
+    assert done("drain", "n2/cold") == "n2/cold is already drained"
     assert "UP -> DRAINING" in done("why", "n2/cold")
-    assert done("restore", "n2/cold").startswith("n2/cold comes back")
-    assert done("probe", "n1/hot") == "n1/hot works: probed in 2.0 ms"
+    assert done("restore", "n2/cold").startswith("n2/cold will return to service")
+    assert done("probe", "n1/hot") == "n1/hot passed its probe in 2.0 ms"
     assert "n9" in done("probe", "n9/hot")
     done("drain", "n1/cold")
     assert done("drain", "n3/cold").startswith("n3/cold: ")  # the guard's reason

@@ -102,7 +102,7 @@ def test_the_story_lists_the_users_actions_and_the_state_changes() -> None:
 def test_play_needs_a_terminal(run: Run) -> None:
     ran = run("demo", "--play")
     assert ran.code == 2
-    assert "needs a terminal" in ran.err
+    assert "requires a terminal" in ran.err
 
 
 def test_a_key_that_is_pressed_twice_at_once_is_carried_out_in_turn(

@@ -96,7 +96,7 @@ def test_a_flawless_demo_is_reported_as_good_with_its_intervals() -> None:
         (replace(GOOD, phases=dict.fromkeys(PHASES, PhaseTally())), "nothing was read"),
         (replace(GOOD, moments=DemoTimes(100.0)), "n2/cold never failed over"),
         (replace(GOOD, clients=3), "a client kept using the tier"),
-        (replace(GOOD, moments=replace(GOOD.moments, enabled=None)), "n2/cold never came back"),
+        (replace(GOOD, moments=replace(GOOD.moments, enabled=None)), "n2/cold never recovered"),
     ],
 )
 def test_the_report_names_each_flaw(findings: DemoReport, problem: str) -> None:

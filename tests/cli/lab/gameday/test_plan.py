@@ -45,7 +45,7 @@ def test_a_node_without_allow_faults_is_refused(run: Run, cluster: StagedCluster
     [
         (lambda cluster: cluster.commit(failed("n3/warm")), "n3/warm is DOWN"),
         (lambda cluster: cluster.commit(stopped("n3")), "n3 is DOWN"),
-        (lambda cluster: cluster.silent.add("n3"), "n3 does not answer"),
+        (lambda cluster: cluster.silent.add("n3"), "n3 is not responding"),
         (lambda cluster: cluster.said.update(WITHOUT_QUORUM), "there is no quorum"),
     ],
 )
@@ -59,7 +59,7 @@ def test_an_unhealthy_cluster_is_refused(
 
 def test_more_than_the_blast_radius_is_refused(run: Run) -> None:
     told = refused(run, "--target", "n1", "--target", "n2")
-    assert "n1, n2 are 2 nodes: the blast radius is 1" in told
+    assert "n1, n2 are 2 nodes, but the blast radius is 1" in told
 
 
 def test_a_loss_beyond_the_guards_limit_is_refused(run: Run) -> None:
@@ -87,7 +87,7 @@ def test_without_a_yes_nothing_is_touched(
 ) -> None:
     ran = run("gameday", stdin=given)
     assert ran.code == 6
-    assert "nothing was touched" in ran.err
+    assert "nothing was changed" in ran.err
     assert cluster.faults == []
 
 
@@ -120,8 +120,8 @@ def test_a_dry_run_prints_the_plan_and_does_nothing(run: Run, cluster: StagedClu
     ran = run("gameday", "--dry-run", "--scenario", "all", "--target", "n2")
     assert (ran.code, ran.err) == (0, "")
     assert "blast radius 1 node of 3" in ran.out
-    assert "touched      n2" in ran.out
-    assert "not touched  n1, n3" in ran.out
+    assert "affected     n2" in ran.out
+    assert "unaffected   n1, n3" in ran.out
     assert all(f"  {name} " in ran.out for name in SCENARIOS)
     assert cluster.faults == []
 

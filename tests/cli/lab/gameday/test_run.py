@@ -112,7 +112,7 @@ def test_a_stale_read_is_found(world: Rehearsal) -> None:
     assert document["stale_reads"] > 0
     assert not document["linearizable"]
     assert any("though" in problem for problem in document["problems"])
-    assert any("NOT GOOD" in line for line in report.lines())
+    assert any("FAILED" in line for line in report.lines())
 
 
 def test_keys_with_several_writers_are_checked_for_linearizability(world: Rehearsal) -> None:
@@ -137,13 +137,13 @@ def test_a_failed_recovery_ends_the_game_day(world: Rehearsal) -> None:
     assert len(report.rounds) == 1
     assert "not everything was UP again within 0.3 s" in report.rounds[0].problems[0]
     assert report.not_played == ["slow"]
-    assert report.lines()[-1] == "not played: slow"
+    assert report.lines()[-1] == "not run: slow"
 
 
 def test_a_killed_node_that_nobody_restarts_is_reported(world: Rehearsal) -> None:
     world.recovers = False
     report = play(world, "kill", target="n2")
-    assert "nothing has restarted the process that was killed" in report.rounds[0].problems[0]
+    assert "nothing restarted the killed process" in report.rounds[0].problems[0]
 
 
 def test_writes_that_fail_are_counted_and_timed(world: Rehearsal) -> None:
@@ -179,9 +179,9 @@ def test_the_command_ends_with_the_verdict(world: Rehearsal, recovers: bool, cod
         cli, ["gameday", *flags], input="y\n", obj=world.session(), prog_name="tiercluster"
     )
     assert done.exit_code == code
-    assert "touched      n2" in done.stdout
-    assert ("All promises held" in done.stdout) is recovers
-    assert ("NOT GOOD" in done.stdout) is not recovers
+    assert "affected     n2" in done.stdout
+    assert ("All guarantees held" in done.stdout) is recovers
+    assert ("FAILED" in done.stdout) is not recovers
 
 
 def write(key: str, call: float, ret: float) -> HistoryOp:

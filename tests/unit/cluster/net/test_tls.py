@@ -63,5 +63,5 @@ def test_a_peer_that_provokes_alerts_and_reads_none_is_hung_up_on(tmp_path: Path
                 peer.sendall(record)
                 stream.receive(None)
 
-        with pytest.raises(ConnectionError, match="does not read"):
+        with pytest.raises(ConnectionError, match="is not reading"):
             flood()

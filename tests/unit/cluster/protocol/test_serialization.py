@@ -82,7 +82,7 @@ def test_bytes_are_stored_as_they_are() -> None:
     ("name", "value"), [("json", b"bytes"), ("bytes", "text"), ("cbor", object()), ("json", {1})]
 )
 def test_a_value_that_the_serializer_cannot_write_is_an_error(name: str, value: Any) -> None:
-    with pytest.raises(SerializationError, match="cannot write"):
+    with pytest.raises(SerializationError, match="cannot serialize"):
         ValueCodec(name).encode(value)
 
 

@@ -113,10 +113,10 @@ def shared_dictionary():
 
 REFUSED = {
     "put it in .attrs": named_frame,
-    "SparseArray would come back": lambda: pandas.Series([0, 1], dtype="Sparse[int]"),
-    "object would come back": lambda: pandas.Series([object()]),
-    "Sub would come back": lambda: type("Sub", (pandas.DataFrame,), {})(),
-    "tzfile would come back": lambda: BERLIN.tz_convert("dateutil/Asia/Tokyo"),
+    "SparseArray cannot be serialized": lambda: pandas.Series([0, 1], dtype="Sparse[int]"),
+    "object cannot be serialized": lambda: pandas.Series([object()]),
+    "Sub cannot be serialized": lambda: type("Sub", (pandas.DataFrame,), {})(),
+    "tzfile cannot be serialized": lambda: BERLIN.tz_convert("dateutil/Asia/Tokyo"),
     "freq to None": lambda: pandas.bdate_range(
         "2026", periods=2, freq="C", holidays=["2026-12-24"]
     ),
@@ -130,7 +130,7 @@ REFUSED = {
     "dictionary_decode": lambda: pyarrow.DictionaryArray.from_arrays([0], words("a")[0].chunk(0)),
     "'a', Object": lambda: polars.Series("a", [object()], dtype=polars.Object),
     "'a', Int128": lambda: polars.Series("a", [1], dtype=polars.Int128),
-    "LazyFrame would come back": polars.LazyFrame,
+    "LazyFrame cannot be serialized": polars.LazyFrame,
 }
 
 
@@ -143,7 +143,7 @@ def test_what_would_not_come_back_is_refused(advice):
 def test_an_early_polars_is_not_asked_to_export_arrays(monkeypatch):
     monkeypatch.setattr(of_polars, "_VERSION", (1, 42, 1))
     CBOR.encode(VALUES["polars frame"].drop("pairs"))
-    with pytest.raises(SerializationError, match="a later polars"):
+    with pytest.raises(SerializationError, match="a newer polars"):
         CBOR.encode(VALUES["polars frame"])
 
 

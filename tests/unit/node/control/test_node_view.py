@@ -21,7 +21,7 @@ def test_a_healthy_node_has_no_findings_without_asking_others() -> None:
 
 def test_a_node_does_not_count_as_serving_before_it_is_ready() -> None:
     (found,) = replace(serving().node.view(), ready=False).findings()
-    assert found.text == "n1 serves no keys: starting"
+    assert found.text == "n1 is not serving keys: starting"
 
 
 def test_a_node_in_a_minority_says_so_with_or_without_a_quorum() -> None:

@@ -111,7 +111,7 @@ def test_a_tier_far_above_its_peers_for_a_while_is_slow(at: int) -> None:
     (slow,) = judge.second(SICK, FAST, FAST, at=at)
     assert (slow.tier, slow.work) == (Tier.COLD, ("reads", "writes")[at])
     assert slow.may_act
-    assert slow.text == f"p95 of {slow.work} 100.0 ms against 2.0 ms of its peers"
+    assert slow.text == f"p95 of {slow.work} 100.0 ms, compared with 2.0 ms on its peers"
     assert dict(slow.evidence)["bar_ms"] == 30.0
 
 
@@ -278,7 +278,7 @@ def test_a_slow_tier_is_taken_out_with_the_figures_and_keeps_its_data() -> None:
     send_latencies(world, SICK, FAST, FAST)
     record = world.tier()
     assert record.health is Health.DOWN
-    assert record.reason == "slow: p95 of reads 100.0 ms against 2.0 ms of its peers"
+    assert record.reason == "slow: p95 of reads 100.0 ms, compared with 2.0 ms on its peers"
     assert dict(record.evidence)["peers"] == 2
     assert len([c for c in world.of(TierFailed) if c.is_slow]) == 1
     (line,) = world.logged("tier_slow")
@@ -322,7 +322,7 @@ def test_a_slow_tier_is_logged_again_when_it_may_be_taken_out() -> None:
     world.commit(join("n4"))
     send_latencies(world, SICK, FAST, FAST)
     assert not world.of(TierFailed)
-    assert "n3/cold is out already" in str(world.logged("tier_slow")[-1]["stays_because"])
+    assert "n3/cold is already out" in str(world.logged("tier_slow")[-1]["stays_because"])
 
 
 def test_a_tripped_tier_is_not_also_proposed_as_slow() -> None:

@@ -239,7 +239,7 @@ def test_a_start_waits_for_a_late_member_and_then_goes_on_without_it() -> None:
     world = World(state=after(stopped(running()), back("n2")), cold=DISK)
     world.others = ["n2"]
     world.run(SETTINGS.start_wait_s - 1.0)
-    assert world.state.map.why_stopped == "the cluster is starting, and waits for n3"
+    assert world.state.map.why_stopped == "the cluster is starting, waiting for n3"
     assert not world.of(StopServing), "it has obeyed an order from before its time"
     world.run(1.5)
     assert [m.id for m in world.state.map.serving if not world.state.map.is_stopped] == ["n1", "n2"]

@@ -160,7 +160,7 @@ def test_a_follower_is_believed_in_place_of_voters_that_were_not_heard() -> None
 @pytest.mark.parametrize(
     ("record", "cause"),
     [
-        ({"reason": "refused by the guard", "evidence": (("kind", "gone"),)}, "is not there"),
+        ({"reason": "refused by the guard", "evidence": (("kind", "gone"),)}, "is missing"),
         ({"evidence": (("probe", "no_space: the deadline is no matter"),)}, "its disk is full"),
         ({"reason": "slow: p95 of reads 100.0 ms"}, "much slower than its peers"),
         ({"reason": "a deadline was missed"}, "a deadline was missed"),

@@ -68,12 +68,12 @@ assert.equal(page.headline(three, 9), "n2 and n3/cold are down, n1/warm is drain
 assert.deepEqual(page.troubles(three, "n1"), [three[2]]);
 assert.equal(
   page.headline([found("lacks_copies", "n1"), found("apart", "n1")], 9),
-  "n1 is short of copies",
+  "n1 is missing replicas",
 );
 const lost = found("no_quorum", "", "critical", "there is no quorum");
 assert.equal(
   page.headline([lost, found("silent", "n1"), found("cut_off", "n2")], 9),
-  "There is no quorum, n1 is not answering",
+  "There is no quorum, n1 is not responding",
 );
 const many = [..."1234567"].map((n) => found("no_vote", `n${n}`, "failure", n));
 assert.equal(page.headline(many, 21), "1, 2, 3, 4, 5, 2 more");

@@ -191,7 +191,7 @@ def test_a_batch_in_a_pipeline_does_not_run_after_a_refused_watch(
     world.queue.data_received(b"WATCH a b\r\n" + between + b"MUL")
     assert "CROSSSLOT" in str(world.answers()[0])
     world.queue.data_received(b"TI\r\nSET a 1\r\nEXEC\r\n")
-    assert "WATCH before it has failed" in str(world.answers()[-1])
+    assert "preceding WATCH failed" in str(world.answers()[-1])
     assert world.batch("INCR a") == [1]
 
 

@@ -48,7 +48,7 @@ def test_every_node_whose_figures_are_missing_is_named_and_another_ring_is_not_c
     assert summary.usages[1] == Usage(b"a", 1, 10, 10, 6, 2)
     assert [gap.partition(", so")[0] for gap in summary.gaps] == [
         "n00: down",
-        "n04, n05, n06, n07, n08, and 87 more: no answer",
+        "n04, n05, n06, n07, n08, and 87 more: no response",
         "n01, n02: not counted yet",
         "n03: some entries are in a failed tier, or still being copied",
     ]

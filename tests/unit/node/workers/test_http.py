@@ -54,7 +54,7 @@ def test_a_node_whose_workers_hang_is_not_alive(scraped: Scraped) -> None:
 
 def test_only_a_serving_node_is_ready(scraped: Scraped) -> None:
     assert scraped.get("/healthz") == (200, "alive\n")
-    assert scraped.get("/readyz") == (503, "n1 serves no keys: starting\n")
+    assert scraped.get("/readyz") == (503, "n1 is not serving keys: starting\n")
     scraped.tell(ServingChanged(True, "lease held", 1))
     assert scraped.get("/readyz")[0] == 503, "it has not caught up yet"
     assert scraped.get("/nothing")[0] == 404

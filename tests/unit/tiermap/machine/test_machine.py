@@ -50,7 +50,7 @@ def test_a_command_without_effect_moves_neither_version_nor_digest() -> None:
     assert twice.map == once.map
     assert twice.events == once.events
     assert outcome_of(twice, "e") == Outcome(
-        "e", OutcomeCode.NOOP, "n1/hot is drained or draining already", 6
+        "e", OutcomeCode.NOOP, "n1/hot is already drained or draining", 6
     )
 
 

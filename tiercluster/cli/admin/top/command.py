@@ -89,7 +89,7 @@ def _refreshes(admin: AdminLike, interval: float, count: int | None) -> Iterator
             view = read_view(admin)
             yield view, ""
         except (Unavailable, DeadlineExceeded) as error:
-            yield view, f"no member answers: {error}"
+            yield view, f"no member is responding: {error}"
 
 
 def _print_frames(admin: AdminLike, interval: float, count: int | None) -> None:

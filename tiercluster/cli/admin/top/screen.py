@@ -47,26 +47,26 @@ HANGUP_POLL_S = 0.25  # between checks whether the terminal is still there
 REASON_FROM = 100  # terminal width from which each row shows its reason
 STATES = STYLES | {SILENT: "bold red"}
 MOVES = (
-    ("up,k", -1, "the tier above"),
-    ("down,j", 1, "the tier below"),
-    ("pageup", -10, "ten tiers up"),
-    ("space,pagedown", 10, "ten tiers down"),
-    ("home,g", -(10**6), "the first tier"),
-    ("end,G", 10**6, "the last tier"),
+    ("up,k", -1, "move up"),
+    ("down,j", 1, "move down"),
+    ("pageup", -10, "move up ten rows"),
+    ("space,pagedown", 10, "move down ten rows"),
+    ("home,g", -(10**6), "go to the first row"),
+    ("end,G", 10**6, "go to the last row"),
 )
 STEPS = {key: step for keys, step, _ in MOVES for key in keys.split(",")}
 # A binding's description appears in the last line of the screen, its tooltip on the help page.
 KEYS = (
     *(Binding(keys, f"move({step})", tooltip=text) for keys, step, text in MOVES),
-    Binding("d", "confirm", "drain", tooltip="take the tier out of service; asks first"),
-    Binding("r", "do('restore')", "restore", tooltip="put it back, through probes"),
-    Binding("p", "do('probe')", "probe", tooltip="write, read and delete an entry there now"),
-    Binding("w,enter", "do('why')", "why", tooltip="the decisions about it; a machine: its tiers"),
+    Binding("d", "confirm", "drain", tooltip="drain the tier (asks for confirmation)"),
+    Binding("r", "do('restore')", "restore", tooltip="restore the tier to service"),
+    Binding("p", "do('probe')", "probe", tooltip="probe the tier now"),
+    Binding("w,enter", "do('why')", "why", tooltip="show a tier's history, or a machine's tiers"),
     Binding("s,right", "sort(1)", "sort", tooltip="sort by the next column"),
     Binding("left", "sort(-1)", tooltip="sort by the previous column"),
     Binding("i", "reverse", tooltip="reverse the sort order"),
     Binding("/", "filter", "filter", tooltip="filter by tier or state"),
-    Binding("?,h,f1", "help", "help", tooltip="this page"),
+    Binding("?,h,f1", "help", "help", tooltip="show this help"),
     Binding("q", "quit", "quit", tooltip="quit (or ctrl-c)"),
 )
 
@@ -157,7 +157,7 @@ class Top(App[Exception]):
     # --- what is shown --------------------------------------------------------------------------
 
     def compose(self) -> ComposeResult:
-        yield Static("asking the cluster ...", id="headline")
+        yield Static("connecting to the cluster ...", id="headline")
         yield Static(id="notes")
         yield self.table
         yield self.page
@@ -188,9 +188,9 @@ class Top(App[Exception]):
                 self.query_one("#keys", Static).update(self._key_line())
             case Mode.FILTER:
                 self._write("prompt", f"filter: {self.table.wanted}_", style="bold")
-                self._write("keys", "enter: keep   esc: clear")
+                self._write("keys", "enter: apply   esc: clear")
             case Mode.CONFIRM:
-                self._write("keys", "y: do it   any other key: no")
+                self._write("keys", "y: confirm   any other key: cancel")
             case Mode.PAGE:
                 self._write("page", *self.page_lines[self.page_top :])
                 self._write("prompt")
@@ -274,7 +274,9 @@ class Top(App[Exception]):
         row = self.table.row
         if row is None or not row.is_machine:
             return row
-        whole = f"; `tiercluster node {task} {row.ref}` takes all" * (task in ("drain", "restore"))
+        whole = f"; `tiercluster node {task} {row.ref}` applies to all of them" * (
+            task in ("drain", "restore")
+        )
         self.message = f"{row.ref} is a machine: enter lists its tiers{whole}"
         return None
 
@@ -300,7 +302,7 @@ class Top(App[Exception]):
             self._redraw()
 
         if self.pending == MAX_TASKS:
-            self.message = "too much at once: wait for the earlier commands"
+            self.message = "too many commands are pending: wait for them to finish"
             return
         self.pending += 1
         self.message = f"{task} {ref} ..."
@@ -314,7 +316,7 @@ class Top(App[Exception]):
             try:
                 view = await asyncio.to_thread(read_view, self.admin)
             except TierclusterError as error:
-                self._write("notes", f"no member answers: {error}", *self.facts())
+                self._write("notes", f"no member is responding: {error}", *self.facts())
             else:
                 now = time.monotonic()
                 rates = lookups_per_s(before, view, now - before_at) if before else {}

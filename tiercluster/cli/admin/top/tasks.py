@@ -33,14 +33,14 @@ def drain(admin: AdminLike, ref: TierRef) -> TaskResult:
     target = proposals.Target(ref.node, (ref.tier,))
     decided, _ = proposals.achieve(admin, proposals.drain_of(target), target, Intent.DRAIN)
     if decided.code == OutcomeCode.NOOP:
-        return TaskResult(f"{ref} is drained already")
+        return TaskResult(f"{ref} is already drained")
     return TaskResult(f"{ref} is being drained (map version {decided.version})")
 
 
 def drain_question(row: Row) -> str:
-    entries = f"{row.entries:,} entries ({short_size(row.bytes)}) are"
-    held = entries if row.is_known else "data is"
-    then = "nothing new is placed there until it is restored"
+    entries = f"{row.entries:,} entries ({short_size(row.bytes)}) will be"
+    held = entries if row.is_known else "data will be"
+    then = "nothing new will be stored there until it is restored"
     return f"Drain {row.ref}? Its {held} moved, and {then}."
 
 
@@ -48,23 +48,23 @@ def restore(admin: AdminLike, ref: TierRef) -> TaskResult:
     target = proposals.Target(ref.node, (ref.tier,))
     decided, _ = proposals.achieve(admin, proposals.restore_of(target), target, Intent.RESTORE)
     if decided.code == OutcomeCode.NOOP:
-        return TaskResult(f"{ref} is in service already")
-    return TaskResult(f"{ref} comes back once probes succeed (map version {decided.version})")
+        return TaskResult(f"{ref} is already in service")
+    return TaskResult(
+        f"{ref} will return to service once its probes succeed (map version {decided.version})"
+    )
 
 
 def probe(admin: AdminLike, ref: TierRef) -> TaskResult:
     found = admin.probe(ref.node, str(ref.tier))
     if why := proposals.failure_of(found):
-        return TaskResult(f"{ref} does not work: {why}")
-    return TaskResult(f"{ref} works: probed in {found.get('took_ms', 0):.1f} ms")
+        return TaskResult(f"{ref} failed its probe: {why}")
+    return TaskResult(f"{ref} passed its probe in {found.get('took_ms', 0):.1f} ms")
 
 
 def why(admin: AdminLike, ref: TierRef) -> TaskResult:
     found = explained(admin.hello(), ref, admin.events(0))
     history = [line for event in reversed(found["history"]) for line in lines_about(event)]
-    return TaskResult(
-        "", (*summary(found), "", *(history or ["no decision about it is on record"]))
-    )
+    return TaskResult("", (*summary(found), "", *(history or ["no decisions recorded"])))
 
 
 TASKS: Mapping[str, Task] = {"drain": drain, "restore": restore, "probe": probe, "why": why}

@@ -59,15 +59,15 @@ def demo(
       tiercluster demo --json
     """
     if is_played and (as_json or not has_full_screen()):
-        raise click.UsageError("--play needs a terminal, and prints no JSON")
+        raise click.UsageError("--play requires a terminal and cannot be combined with --json")
     narrator = Narrator(to_stderr=as_json)
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="tiercluster-")))
         narrator.say(f"all files are in {directory} and will be removed at the end")
         if not inject:
             narrator.say(
-                f"if this machine allows it, {REF} gets a private disk, "
-                "so that it can be broken for real"
+                f"if this machine allows it, {REF} gets a dedicated file system that can really "
+                "be broken"
             )
         # This must come first: the kernel gives user namespaces only to single-threaded processes.
         disk = None if inject else real_disk(directory / REF.node / REF.tier, directory)

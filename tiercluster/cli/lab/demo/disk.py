@@ -41,7 +41,7 @@ class Disk(Protocol):
 class FileSystem:
     """An ext4 file system on a loop device; healing replaces the disk with a new one."""
 
-    how = "its ext4 file system was shut down, as on a disk failure (healed by a new one)"
+    how = "its ext4 file system was shut down, as in a disk failure (a new one will replace it)"
 
     def __init__(self, where: Path, images: Path) -> None:
         self._where, self._images = where, images
@@ -73,7 +73,7 @@ class FileSystem:
 class MemoryDisk:
     """A tmpfs. Breaking unmounts it, healing mounts a new, empty one."""
 
-    how = "its disk (a tmpfs) was unmounted under the running node (healed by a new one)"
+    how = "its disk (a tmpfs) was unmounted while the node was running (a new one will replace it)"
 
     def __init__(self, where: Path) -> None:
         self._where = where
@@ -93,7 +93,7 @@ class MemoryDisk:
 class Injected:
     """For machines that allow no mounts: ``inject`` and ``clear`` call the node's fault hook."""
 
-    how = "I/O errors are injected into the tier's own I/O path"
+    how = "I/O errors are injected into the tier's I/O path"
 
     def __init__(self, inject: Callable[[], None], clear: Callable[[], None]) -> None:
         self.break_, self.heal = inject, clear

@@ -35,7 +35,7 @@ REFRESH_S = 0.5
 MAX_MARKS = 200  # the newest
 KEYS = (
     ("b", "break", "break this tier, or heal it"),
-    ("x", "kill", "kill the process of this node, or start it again"),
+    ("x", "kill", "kill this node's process, or restart it"),
 )
 
 
@@ -88,7 +88,7 @@ class Play:
             self.broken ^= {ref}
             if is_broken:
                 return self._mark(f"{ref} healed")
-            return self._mark(f"{ref} broken", "; its node notices when it next uses it")
+            return self._mark(f"{ref} broken", "; its node will notice on the next access")
 
     def toggle_node(self, _: AdminLike, ref: TierRef) -> TaskResult:
         with self._node_turn:
@@ -115,7 +115,7 @@ class Play:
         rate = (seen.reads - reads) / (now - before) if before else 0.0
         counts = f"{seen.failed_reads} failed, {seen.stale_reads} stale"
         broken = ", ".join(sorted(map(str, self.broken)))
-        traffic = f"{len(self.workers)} clients read {rate:,.0f} a second; {counts} so far"
+        traffic = f"{len(self.workers)} clients, {rate:,.0f} reads per second; {counts} so far"
         return [traffic, *([f"broken by you: {broken}"] if broken else [])]
 
     def _scene(self, observer: Observer) -> Scene:

@@ -13,10 +13,10 @@ from tiercluster.cli.rendering import print_table
 from .traffic import PHASES, REQUEST_S, PhaseTally, total
 
 _LABELS = {
-    "break_to_first_error": "fault to its first error",
-    "first_error_to_commit": "first error to the committed failover",
-    "first_error_to_last_client": "first error to the last client routed around it",
-    "healed_to_enabled": "healed to in service again",
+    "break_to_first_error": "fault to first error",
+    "first_error_to_commit": "first error to committed failover",
+    "first_error_to_last_client": "first error to last client rerouted",
+    "healed_to_enabled": "repair to back in service",
 }
 
 
@@ -77,7 +77,7 @@ class DemoReport:
             (seen.stale_reads > 0, f"{seen.stale_reads} reads were stale"),
             (self.moments.committed is None, f"{self.ref} never failed over"),
             (figures["first_error_to_last_client"] is None, "a client kept using the tier"),
-            (self.moments.enabled is None, f"{self.ref} never came back"),
+            (self.moments.enabled is None, f"{self.ref} never recovered"),
         )
         return [text for wrong, text in checks if wrong]
 
@@ -122,11 +122,11 @@ def print_report(report: DemoReport) -> None:
     print_table(("measured", "#"), _rows(report, document))
     click.echo()
     for problem in report.problems():
-        click.echo(f"NOT GOOD: {problem}")
+        click.echo(f"FAILED: {problem}")
     pace = f"at most {1 / REQUEST_S:.0f} times per second, to leave CPU time for the nodes"
-    click.echo(f"Each client asked {pace};\n`tiercluster bench` measures speed.")
+    click.echo(f"Each client sent requests {pace};\nuse `tiercluster bench` to measure speed.")
     if report.is_good:
-        click.echo("No read failed, none was stale; the tier failed over and came back.")
+        click.echo("No read failed or was stale, and the tier failed over and recovered.")
 
 
 def _phase_row(name: str, phase: dict[str, Any]) -> tuple[object, ...]:

@@ -75,7 +75,7 @@ class Show:
         named = (
             (moments.first_error, "first error"),
             (moments.committed, "committed"),
-            (last, "last client told"),
+            (last, "last client rerouted"),
             (moments.healed, "healed"),
             (moments.enabled, "in service"),
         )
@@ -85,7 +85,7 @@ class Show:
         )
         marks = [Mark(at, text) for at, text in named if at is not None]
         return Scene(
-            f"{REF} fails and comes back",
+            f"{REF} fails over and recovers",
             summary,
             self.reads,
             self.entered,
@@ -98,7 +98,7 @@ class Show:
     def _acts(
         self, admin: Admin, addresses: str, workers: Sequence[DemoClient]
     ) -> tuple[DemoTimes, str]:
-        self.narrator.say(f"{len(workers)} clients play the trace, the cold tiers fill up")
+        self.narrator.say(f"{len(workers)} clients are replaying the trace to fill the cold tiers")
         self._warm_up(workers)
         self._enter("before")
         self.narrator.say(f"measuring the healthy cluster for {STEADY_S:g} s")
@@ -156,7 +156,7 @@ class Show:
     def _heal(self, admin: Admin, moments: DemoTimes, disk: Disk) -> DemoTimes:
         healed = time.monotonic()
         disk.heal()
-        self.narrator.say(f"HEALED: {REF}; its node probes it")
+        self.narrator.say(f"HEALED: {REF}; its node is probing it")
         if moments.committed is None:
             return replace(moments, healed=healed)
         found = _wait_for_record(admin, None, lambda r: r.state is TierState.UP, RETURN_S)

@@ -152,7 +152,7 @@ def _confirm(is_sure: bool) -> None:
     except click.Abort:  # nobody is there to answer
         print_note()
     if not is_sure:
-        raise Stop(Code.REFUSED, "not confirmed, nothing was touched; --yes skips the prompt")
+        raise Stop(Code.REFUSED, "not confirmed, so nothing was changed; --yes skips the prompt")
 
 
 def _play(invocation: Invocation, plan: Plan, timeout_s: float, as_json: bool) -> DayReport:

@@ -51,12 +51,14 @@ SCENARIOS: dict[str, Scenario] = {
     scenario.name: scenario
     for scenario in (
         Scenario("eio", "every operation fails with an I/O error"),
-        Scenario("enospc", "every write finds the disk full", must_fail_over=False),
+        Scenario("enospc", "every write fails with a full disk", must_fail_over=False),
         Scenario("slow", "every operation takes a second", ms=SLOW_MS),
-        Scenario("corrupt", "every read returns a wrong byte"),
+        Scenario("corrupt", "every read returns a corrupt byte"),
         Scenario("hang", "every operation hangs", ms=HANG_MS),
         Scenario("freeze", "its process is stopped, then resumed", of_node=True),
-        Scenario("partition", "cut off from the other members, not from clients", of_node=True),
+        Scenario(
+            "partition", "partitioned from the other members, but not from clients", of_node=True
+        ),
         Scenario(
             "kill", "its process is killed; something must restart it", of_node=True, ends=False
         ),
@@ -147,21 +149,21 @@ class Plan:
         return [
             f"{head}of {count}",
             *steps,
-            f"  touched      {', '.join(self.nodes)}; keys of the namespace {self.namespace}, "
+            f"  affected     {', '.join(self.nodes)}; keys in the namespace {self.namespace}, "
             "which are removed at the end" + self._filling(),
-            f"  not touched  {', '.join(self.others) or 'no other node'}; keys of other namespaces "
-            "(but a full tier evicts)",
+            f"  unaffected   {', '.join(self.others) or 'no other node'}; keys in other "
+            "namespaces (but a full tier evicts)",
         ]
 
     def _line(self, step: Step) -> str:
         scenario, targets = step.scenario, ", ".join(map(str, step.targets))
-        lasts = f", for {self.duration_s:g} s at most" if scenario.ends else ""
+        lasts = f", for at most {self.duration_s:g} s" if scenario.ends else ""
         return f"  {scenario.name:<12} {targets}: {scenario.what}{lasts}"
 
     def _filling(self) -> str:
         written = (f"{short_size(size)} to {node}" for node, size in self.fill)
         listed = ", ".join(written)
-        return f"; first writes {listed}, so that the tier has work" if listed else ""
+        return f"; first writes {listed}, so that the tier is in use" if listed else ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,8 +241,8 @@ def _check_targets(view: View, targets: Iterable[FaultTarget]) -> None:
 def _check_radius(targets: Iterable[FaultTarget], radius: int) -> None:
     nodes = list(dict.fromkeys(target.node for target in targets))
     if len(nodes) > radius:
-        text = f"{', '.join(nodes)} are {len(nodes)} nodes: the blast radius is {radius}"
-        raise Stop(Code.REFUSED, f"{text}; name fewer, or allow it with --blast-radius")
+        text = f"{', '.join(nodes)} are {len(nodes)} nodes, but the blast radius is {radius}"
+        raise Stop(Code.REFUSED, f"{text}; choose fewer, or increase --blast-radius")
 
 
 def _steps(names: Sequence[str], targets: tuple[FaultTarget, ...]) -> tuple[Step, ...]:
@@ -254,7 +256,7 @@ def _steps(names: Sequence[str], targets: tuple[FaultTarget, ...]) -> tuple[Step
     ]
     wrong = next((s.name for s in chosen if s.of_node and of_tiers), None)
     if wrong is not None:
-        raise click.UsageError(f"{wrong} is a fault of a whole node: name it as --target NODE")
+        raise click.UsageError(f"{wrong} applies to a whole node: use --target NODE")
     return tuple(Step(s, targets if s.of_node else tuple(map(_tier_of, targets))) for s in chosen)
 
 
@@ -302,5 +304,5 @@ def _free_above(view: View, target: FaultTarget) -> int:
 
 
 def _too_much(node: str, size: int, limit: int) -> str:
-    text = f"{short_size(size)} must be written to {node} before that tier has work"
-    return f"{text}; --fill allows {short_size(limit)}. Name {node}/hot, or allow more"
+    text = f"{short_size(size)} must be written to {node} before that tier is in use"
+    return f"{text}; --fill allows {short_size(limit)}. Target {node}/hot, or increase --fill"

@@ -70,12 +70,14 @@ class Round:
         try:
             found = check(history)
         except TooConcurrent as error:
-            return f"the calls of keys with several writers cannot be judged: {error}"
+            return f"could not check the calls on keys with several writers: {error}"
         if found is None:
             return ""
         key, ops = found
         calls = "; ".join(_describe(op) for op in ops[:MAX_LISTED])
-        return f"{key}: no order of its calls explains their results ({calls} ...)"
+        return (
+            f"{key}: not linearizable: no order of its calls explains their results ({calls} ...)"
+        )
 
     @property
     def errors(self) -> Counter[str]:
@@ -111,9 +113,9 @@ class Round:
     @cached_property
     def problems(self) -> list[str]:
         """Promises that the cluster broke, or that could not be checked."""
-        found = [f"a client ended early: {text}" for text in self.ended_early]
+        found = [f"a client exited early: {text}" for text in self.ended_early]
         if not any(op.ret != INF for op in self.ops):
-            found.append("nothing was answered at all")
+            found.append("no call succeeded")
         found += [str(breach) for breach in self.breaches[:MAX_LISTED]]
         if self.breaches[MAX_LISTED:]:
             found.append(f"{len(self.breaches) - MAX_LISTED} more reads like these")
@@ -134,8 +136,8 @@ class Round:
     def _not_back(self, targets: str) -> str:
         if not self.step.scenario.ends:
             return (
-                f"{targets} did not come back within {self.timeout_s:g} s: nothing has restarted "
-                "the process that was killed; start it"
+                f"{targets} did not recover within {self.timeout_s:g} s: nothing restarted the "
+                "killed process; start it"
             )
         return f"not everything was UP again within {self.timeout_s:g} s: see `tiercluster status`"
 
@@ -145,7 +147,7 @@ class Round:
 
     @property
     def word(self) -> str:
-        return "held" if self.is_good else "NOT GOOD"
+        return "held" if self.is_good else "FAILED"
 
     def document(self) -> dict[str, Any]:
         reads = [op for op in self.ops if op.f == "r"]
@@ -245,11 +247,11 @@ class DayReport:
         """The lines below the table."""
         found = [line for played in self.rounds for line in _lines(played)]
         if self.not_played:
-            found.append(f"not played: {', '.join(self.not_played)}")
+            found.append(f"not run: {', '.join(self.not_played)}")
         if self.is_good:
             found.append(
-                "All promises held: no read was stale, every answer is explained, "
-                "everything came back."
+                "All guarantees held: no read was stale, every result was consistent, and "
+                "everything recovered."
             )
         return found
 
@@ -292,7 +294,7 @@ def _time(seconds: float | None) -> str:
 
 def _lines(played: Round) -> list[str]:
     name = played.step.scenario.name
-    found = [f"{name}: NOT GOOD: {problem}" for problem in played.problems]
+    found = [f"{name}: FAILED: {problem}" for problem in played.problems]
     for event in played.decisions:
         facts = ", ".join(f"{k} {v}" for k, v in event.evidence)
         found.append(
@@ -340,7 +342,7 @@ def _marks(played: Round) -> list[Mark]:
         (committed, "committed"),
         (
             max(routed, default=None) if len(routed) == len(played.call_logs) else None,
-            "last client told",
+            "last client rerouted",
         ),
         (moments.ended if played.step.scenario.ends else None, "healed"),
         (moments.recovered, "in service"),

@@ -57,7 +57,9 @@ class GameDay:
                 played = self._round(admin, step)
                 yield played
                 if played.moments.recovered is None:
-                    self.narrator.say("the cluster has not recovered: no more faults")
+                    self.narrator.say(
+                        "the cluster has not recovered: skipping the remaining faults"
+                    )
                     return
 
     @contextmanager
@@ -70,7 +72,7 @@ class GameDay:
                 with open_client(self.invocation, self.plan.namespace, FILL_TIMEOUT_S) as client:
                     client.clear()
             except TierclusterError as error:
-                self.narrator.say(f"they could not be removed, and expire by themselves: {error}")
+                self.narrator.say(f"they could not be removed, but will expire: {error}")
 
     def _fill(self, step: Step, tier_map: TierMap) -> list[str]:
         """Write until the target tiers below hot have work, and return keys that they hold. Each
@@ -78,7 +80,7 @@ class GameDay:
         low = [target for target in step.targets if target.tier in (Tier.WARM, Tier.COLD)]
         if not low:
             return []
-        self.narrator.say(f"{step}: giving the tier work")
+        self.narrator.say(f"{step}: filling the tier")
         with open_client(self.invocation, self.plan.namespace, FILL_TIMEOUT_S) as client:
             for target in low:
                 size = dict(self.plan.fill)[target.node] if step is self._first else FILL_MARGIN
@@ -98,7 +100,7 @@ class GameDay:
     def _round(self, admin: AdminLike, step: Step) -> Round:
         seen = admin.hello()
         held = self._fill(step, seen)
-        self.narrator.say(f"{step}: traffic begins")
+        self.narrator.say(f"{step}: starting traffic")
         observer = Observer(self.invocation, seen)
         begun = threading.Event()
         workers = self._workers(step, seen, held, begun)
@@ -255,7 +257,9 @@ def _ended(admin: AdminLike, step: Step, narrator: Narrator) -> Iterator[None]:
             try:
                 _end(admin, step, target)
             except TierclusterError as error:
-                narrator.say(f"{target}: the fault ends by itself ({type(error).__name__})")
+                narrator.say(
+                    f"{target}: the fault will expire automatically ({type(error).__name__})"
+                )
 
 
 def _end(admin: AdminLike, step: Step, target: FaultTarget) -> None:

@@ -88,11 +88,11 @@ def _draw_scene(figure: Figure, scene: Scene, top: float) -> float:
     _flags(panel, scene)
     _rates(panel("reads per second", 90), scene, lambda slot: slot.took.count, PALE_BLUE)
     if failed:
-        title = f"failed reads per second ({failed:,} in all)"
+        title = f"failed reads per second ({failed:,} in total)"
         _rates(panel(title, 30), scene, lambda slot: slot.failed, RED)
     else:
         panel("failed reads: none", 1).set_axis_off()
-    _latency(panel("latency of reads", 72), scene)
+    _latency(panel("read latency", 72), scene)
     _tiers(panel, scene)
     return top
 

@@ -14,7 +14,7 @@ from tiercluster.cli.options import Location
 
 from .scene import Scene
 
-NEEDS_EXTRA = "a picture needs matplotlib: pip install 'tiercluster[picture]'"
+NEEDS_EXTRA = "a picture requires matplotlib: pip install 'tiercluster[picture]'"
 
 
 def _checked(_ctx: click.Context, _param: click.Parameter, path: Path | None) -> Path | None:
@@ -22,7 +22,7 @@ def _checked(_ctx: click.Context, _param: click.Parameter, path: Path | None) ->
     if path is not None and find_spec("matplotlib") is None:
         raise click.UsageError(NEEDS_EXTRA)
     if path is not None and not (path.parent.is_dir() and os.access(path.parent, os.W_OK)):
-        raise click.BadParameter(f"no file can be written in {path.parent}.")
+        raise click.BadParameter(f"cannot write to {path.parent}.")
     return path
 
 
@@ -50,5 +50,5 @@ def save(path: Path, scenes: Sequence[Scene]) -> bool:
     except OSError as error:
         print_note(f"the picture could not be written: {error}")
         return False
-    print_note(f"the picture is in {path}")
+    print_note(f"saved the picture as {path}")
     return True

@@ -71,8 +71,8 @@ TAG_TRIES = 4  # to read or create an entry's tokens while others invalidate the
 ADD_TRIES = 3  # to add a key while others write and delete it
 READ_TRIES = 4  # to read a large value while others overwrite it
 NOT_CACHED = "the value was returned but not cached"
-NO_ROOM = "no tier could take the value: they are full, failing or too small"
-OUTRUN = "the value is overwritten faster than it can be read"
+NO_ROOM = "no tier could store the value: they are full, failing or too small"
+OUTRUN = "the value is being overwritten faster than it can be read"
 PLACES = {
     int(Place.HOT): "hot",
     int(Place.WARM): "warm",
@@ -715,8 +715,8 @@ class Swallowed:
             self._last[name] = now
         if is_first:
             _log.warning(
-                "%s: %s (%s; further errors are only counted, see client.stats(), until none "
-                "occurs for %g s)",
+                "%s: %s (%s; further errors are only counted in client.stats() until none has "
+                "occurred for %g s)",
                 name,
                 error,
                 consequence,

@@ -141,7 +141,7 @@ class CachedCalls:
         self._lock = maker_lock(caching.lock)
         self._keys = FunctionKeys(function, caching.key, caching.tags, caching.version)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise TypeError(f"{self._keys.name} is a generator: let it return a list to cache it")
+            raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
 
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
         return self._keys.key(args, kwargs)
@@ -224,7 +224,7 @@ class CachedCalls:
                 f"{self._keys.name} returns a coroutine: use AsyncClient.cached"
             )
         if not self._keys.is_current(key):
-            why = self._keys.refusal("what it closes over has changed while it ran")
+            why = self._keys.refusal("a variable in its closure changed while it was running")
             self._api.swallowed.note(why, NOT_CACHED)
             return False
         return is_for_key and self._caching.allows(value)

@@ -31,8 +31,8 @@ from .large_values import Download, Upload
 from .steps import Script
 
 MAX_PAUSE_S = 3600.0  # between two writes to a file; so long its chunks outlast its process
-SPOILED = "an earlier write to this file has failed: open it again"
-ADRIFT = "an earlier read of this file has failed, and bytes may have been skipped: seek first"
+SPOILED = "an earlier write to this file failed: open it again"
+ADRIFT = "an earlier read of this file failed, and bytes may have been skipped: seek first"
 
 
 class NotBytes(SerializationError):

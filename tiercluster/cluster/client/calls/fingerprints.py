@@ -120,7 +120,7 @@ class _Description:
         if kind is partial and self._is_rough:
             return ["partial", *self._fixed((value.func, *value.args), value.keywords, levels)]
         if value.__class__ is not kind:  # ``current_user`` holds the same for all users
-            raise TypeError(f"a {kind.__qualname__} only stands in for another object")
+            raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
         if isinstance(value, type):
             return ["class", *_class(value)]
         if name := library_name(kind):
@@ -277,7 +277,7 @@ def _state(value: Any) -> tuple[Any, ...]:
             return (value.__wrapped__,)
     kind: Any = type(value)
     if kind.__eq__ is object.__eq__ and not is_dataclass(kind):
-        raise TypeError(f"an object of {kind.__qualname__} is equal only to itself")
+        raise TypeError(f"{kind.__qualname__} objects are compared by identity")
     base = native_base(kind)
     content = _CONTENTS[base](value) if base in _CONTENTS else _reduced(base, value)
     return (content, attributes(value))

@@ -42,7 +42,7 @@ class FunctionKeys:
         if not (key is None or isinstance(key, str) or callable(key)):
             raise TypeError(f"key must be a template, a function or None, not {key!r}")
         if not (version is None or type(version) in (int, str)):
-            raise TypeError(f"version must be an integer or text, not {version!r}")
+            raise TypeError(f"version must be an integer or a string, not {version!r}")
         named = function if hasattr(function, "__qualname__") else type(function)
         self.name = f"{module_of(named)}.{named.__qualname__}"
         self.prefix = f"{self.name}:{_code_mark(function)}"
@@ -86,7 +86,9 @@ class FunctionKeys:
             arguments = fingerprint(list(bound.arguments.values()))
         except (TypeError, ValueError, LookupError, AttributeError) as error:
             unfit = [name for name, value in bound.arguments.items() if not _has_fingerprint(value)]
-            raise self.refusal(f"its arguments make no key ({error})", unfit) from error
+            raise self.refusal(
+                f"cannot derive a key from its arguments ({error})", unfit
+            ) from error
         return self.head() + arguments + self._suffix
 
     def _bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
@@ -99,7 +101,7 @@ class FunctionKeys:
         try:
             return f"{self.prefix}{fingerprint(self._function, is_called=True)}:"
         except TypeError as error:
-            raise self.refusal(f"what it closes over makes no key ({error})") from error
+            raise self.refusal(f"cannot derive a key from its closure ({error})") from error
 
     def still_makes(self, key: Key, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
         """Whether these arguments make this key now. A key function is not asked twice."""
@@ -124,8 +126,8 @@ class FunctionKeys:
         fields = [f"{{{name}.id}}" if name in unfit else f"{{{name}}}" for name in names]
         example = ":".join((self.name.rpartition(".")[2], *fields))
         return SerializationError(
-            f"{self.name} cannot be cached: {why}; give cached() a key that names all that the "
-            f'result depends on, such as "{example}"'
+            f"{self.name} cannot be cached: {why}; give cached() a key that includes everything "
+            f'the result depends on, such as "{example}"'
         )
 
     def tags(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Key, ...]:

@@ -68,9 +68,9 @@ KEEP_S = 1.0  # between two reminders to keep the value of an open file; also th
 DISK_SHARE = 0.8  # of the disks, the most that one value may take: above it they evict
 LEAST_DISK_CHUNKS = 16  # a smaller disk takes no entry of a chunk's size
 
-NO_DISK = "no disk could take a part of the value: they are failing, drained or too small"
-LOST = "a part of the value was lost or evicted before the rest was stored"
-GIVEN_UP = "the cluster has given the value up: its writer paused for too long, or a node was lost"
+NO_DISK = "no disk could store a chunk of the value: they are failing, drained or too small"
+LOST = "a chunk of the value was lost or evicted before the rest was stored"
+GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
 
 Commit = Callable[[bytes], Script[int]]  # stores a manifest; returns its version, or 0
 
@@ -321,8 +321,9 @@ class _Disks:
         room = self._room(self._count - len(self._sizes))
         if self._sizes and size_bytes > room:
             raise ValueTooLarge(
-                f"a value of {size_bytes / 2**20:.0f} MiB or more, but the disks of this cluster "
-                f"hold at most {room / 2**20:.0f} MiB of one: give its nodes a larger --cold"
+                f"the value is {size_bytes / 2**20:.0f} MiB or more, but this cluster's disks "
+                f"can store at most {room / 2**20:.0f} MiB per value: give its nodes a larger "
+                "--cold"
             )
 
     def _room(self, silent: int) -> float:
@@ -393,5 +394,5 @@ def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:
         return BytesIO(bytes(size_bytes))
     except (MemoryError, OSError):
         raise SerializationError(
-            f"this process has no memory for a value of {size_bytes} bytes"
+            f"this process does not have enough memory for a value of {size_bytes} bytes"
         ) from None

@@ -61,8 +61,8 @@ PAUSE_S = 0.02  # between checks for a value that another client is making
 MAX_PAUSE_S = 0.2
 STORE_AGAIN_S = 0.5  # between a holder's tries to store its value
 LAPSED = (
-    f"a lock could not be renewed for {MAKER_LOCK_S:g} s. If its function keeps other threads from "
-    "running for so long, give it a fixed time: lock=SECONDS"
+    f"a single-flight lock could not be renewed for {MAKER_LOCK_S:g} s. If the function blocks "
+    "other threads for that long, use a fixed duration: lock=SECONDS"
 )
 
 _outer: ContextVar[tuple[Hold, ...]] = ContextVar("holds of the functions we are in", default=())
@@ -306,7 +306,7 @@ class _OneOfMany:
                 yield from with_deadline(end, try_lock(failure, FAILED_S))
             was_ours = yield from with_deadline(end, hold.release())
             if isinstance(hold, RollingHold) and (hold.has_lapsed or not was_ours):
-                self._api.swallowed.note(LockLost(LAPSED), "the value may have been made twice")
+                self._api.swallowed.note(LockLost(LAPSED), "the value may have been computed twice")
 
 
 def try_lock(name: bytes, lock_s: float) -> Script[int]:

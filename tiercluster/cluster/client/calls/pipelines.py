@@ -116,7 +116,7 @@ class PipelineCalls:
 
     def _add(self, call: Call) -> Self:
         if len(self._calls) >= MAX_CALLS:
-            raise ValueError(f"a pipeline has at most {MAX_CALLS} calls: execute() them first")
+            raise ValueError(f"a pipeline can hold at most {MAX_CALLS} calls: execute() them first")
         self._calls.append(call)
         return self
 

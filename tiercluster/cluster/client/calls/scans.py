@@ -33,7 +33,7 @@ from .cluster import fetch_map
 from .steps import Script, with_deadline
 from .unconfirmed import Sweep
 
-_NOBODY = "no member serves in the newest map"
+_NOBODY = "no member is serving in the latest map"
 POSITION_BITS = 24  # a scan's cursor is a slot, then a position in it, the same on every node
 _END = SLOTS << POSITION_BITS
 _TOKEN = re.compile(

@@ -115,10 +115,14 @@ class Unconfirmed:
 
     def _check_room(self, error: TierclusterError, count: int, most: int, what: str) -> None:
         if self.is_closed or count > most:
-            why = "this client is closed" if self.is_closed else f"at most {most} {what} can wait"
+            why = (
+                "this client is closed"
+                if self.is_closed
+                else f"at most {most} {what} can be pending"
+            )
             raise NotRemembered(
-                f"{error}; the old value may remain, and cannot be deleted later ({why}): repeat "
-                "this call when the cluster answers"
+                f"{error}; the old value may remain and cannot be deleted later ({why}): repeat "
+                "this call when the cluster is reachable"
             ) from error
 
     def _note(self, name: Hashable, version: int | None) -> None:

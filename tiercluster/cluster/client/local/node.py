@@ -49,7 +49,7 @@ MAX_LINGER_S = 86_400.0
 POLL_S = 0.02
 FAILED_S = 2.0  # after a start has failed, callers get its error instead of another start
 MAX_STARTS = 3  # in one call, of nodes that end without a word
-SILENT = "it ends without saying why; is the disk full, or the memory?"
+SILENT = "it exited without an error message; check for a full disk or low memory"
 
 # It forks, so that the node is no child of the program: nothing waits for it or kills it as such.
 # It imports this very tiercluster, but the program's own modules cannot hide those of Python.
@@ -89,7 +89,7 @@ class LocalNode(ChangingSeeds):
         if not isinstance(linger, int | float) or not 0 <= linger <= MAX_LINGER_S:
             raise ValueError(f"linger must be from 0 to {MAX_LINGER_S:g} s, not {linger!r}")
         if directory is not None and not os.fspath(directory):
-            raise ValueError("the directory is an empty string: name one, or give None")
+            raise ValueError("the directory is an empty string: pass a path or None")
         given = {tier: _size_bytes(tier, size) for tier, size in sizes.items() if size is not None}
         parent = default_parent() if directory is None else os.path.expanduser(directory)
         return cls(Path(os.path.realpath(parent)), given, float(linger))
@@ -151,8 +151,8 @@ class LocalNode(ChangingSeeds):
             yield from self._pause(until)
         if starts and found[1].began_empty:
             _log.warning(
-                "the local node of %s did not stop cleanly, so its cache is empty (see %s); where "
-                "all processes end with the program, as in a container, use linger=0",
+                "the local node of %s did not stop cleanly, so its cache is empty (see %s); if "
+                "all processes exit with the program, as in a container, use linger=0",
                 self.directory.parent,
                 self.directory.log,
             )
@@ -232,13 +232,14 @@ class LocalNode(ChangingSeeds):
         whose = f"{self.directory.parent} is in use by a local node"
         if serving.protocol != PROTOCOL:
             return ProtocolError(
-                f"{whose} of tiercluster {serving.version} (process {serving.pid}), which this "
-                "version cannot talk to: end the programs that use it, or name another directory"
+                f"{whose} of tiercluster {serving.version} (process {serving.pid}), which is "
+                "incompatible with this version: stop the programs that use it, or choose "
+                "another directory"
             )
         if serving.network and this_network() not in ("", serving.network):
             return Unavailable(
                 f"{whose} on another machine or in another container ({serving.host}): give each "
-                "a directory of its own, or run a cluster"
+                "a separate directory, or run a cluster"
             )
         return None
 
@@ -265,7 +266,7 @@ class LocalNode(ChangingSeeds):
             raise
         except OSError as error:
             raise Unavailable(
-                f"no local node can run in {self.directory.parent}: {error}"
+                f"cannot run a local node in {self.directory.parent}: {error}"
             ) from None
 
 
@@ -290,7 +291,9 @@ def _end_if_unused(directory: LocalDirectory, until: float) -> Script[None]:
 
 def _size_bytes(tier: str, size: int | str) -> int:
     if not isinstance(size, int | float | str) or size in (math.inf, -math.inf):
-        raise TypeError(f"{tier} must be a number of bytes or a text such as '1GiB', not {size!r}")
+        raise TypeError(
+            f"{tier} must be a number of bytes or a string such as '1GiB', not {size!r}"
+        )
     try:
         return check_tier_size(parse_size(size) if isinstance(size, str) else int(size))
     except ValueError as error:
@@ -305,8 +308,8 @@ def _linger_text(seconds: float) -> str:
 @lru_cache(maxsize=16)  # once for each node: workers unpickle a client with every task
 def _warn_of_sizes(parent: Path, pid: int, sizes: str) -> None:
     _log.warning(
-        "the local node of %s has other clients, and keeps %s; other sizes take effect when "
-        "nobody else uses it",
+        "the local node of %s has other clients, so it keeps %s; new sizes take effect once no "
+        "other client is using it",
         parent,
         sizes,
     )

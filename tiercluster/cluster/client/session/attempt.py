@@ -197,7 +197,7 @@ class Attempt:
         """Its slots are with others now, so the caller must ask these."""
         member = router.tier_map.member(self.operation.node or "")
         if member is None or not member.serves:
-            self.fail(Unavailable(f"{self.operation.node} serves no keys any more"))
+            self.fail(Unavailable(f"{self.operation.node} is no longer serving keys"))
 
     def _reroute(self, subcall: Subcall, now: float, router: Router) -> None:
         self.rerouted += 1
@@ -210,7 +210,7 @@ class Attempt:
 
     def _name_prior(self, subcall: Subcall) -> None:
         if not subcall.name_prior(self.operation):
-            self._fail_as_unknown("two nodes that were asked went down")
+            self._fail_as_unknown("two nodes went down during the request")
 
     def _replan(self, subcall: Subcall, why: str, not_before: float) -> None:
         """Plan this part again, as a new request."""
@@ -243,10 +243,10 @@ class Attempt:
             return False
         node = self.target(subcall, router)
         if node is None:
-            what = "no such member" if self.operation.node else "no member serves"
+            what = "no such member" if self.operation.node else "no member is serving"
             if router.tier_map.is_stopped and not self.operation.node:
                 what = f"{router.tier_map.why_stopped}: {what}"
-            self._replan(subcall, f"{what} in the newest map", now + MAX_BACKOFF_S)
+            self._replan(subcall, f"{what} in the latest map", now + MAX_BACKOFF_S)
             return False
         link_epoch = reach(node)
         if link_epoch is None:
@@ -329,7 +329,7 @@ class Attempt:
             case Status.REFUSED:
                 self.fail(Refused(text))
             case Status.NO_QUORUM:
-                self.fail(NoQuorum(text or "too few voters reach each other"))
+                self.fail(NoQuorum(text or "too few voters can reach each other"))
             case Status.READ_ONLY:
                 self.fail(NoQuorum(text or "quorum is lost, so the cluster is read-only"))
             case Status.UNKNOWN_REF:
@@ -394,17 +394,17 @@ class Attempt:
 
     def _timeout_error(self, router: Router | None) -> TierclusterError:
         if router is None:
-            return DeadlineExceeded("no member has answered in time")
+            return DeadlineExceeded("no member responded in time")
         asked = {subcall.node for subcall in self.subcalls if subcall.node is not None}
         why = next((subcall.reason for subcall in self.subcalls if subcall.reason), "")
         refused = why and f"timed out after {self.deadline - self.began:.3g} s: {why}"
         if asked:  # perhaps only a moment ago, after many refusals
-            silent = f"no answer in time from {', '.join(sorted(asked))}"
+            silent = f"no response in time from {', '.join(sorted(asked))}"
             return DeadlineExceeded(f"{refused}; then {silent}" if refused else silent)
         if refused:
             return Unavailable(refused)
         node = self.target(self.subcalls[0], router)
-        return DeadlineExceeded(f"no connection in time to {node}")
+        return DeadlineExceeded(f"could not connect in time to {node}")
 
 
 class Sent(NamedTuple):

@@ -408,17 +408,17 @@ class Members:
         if absent != [ANYBODY]:
             return Unavailable(f"no connection to {', '.join(absent)}, which the map says is up")
         where = ", ".join(self.links)
-        why = next((f": it answers, but {link.objection}" for link in self if link.objection), "")
+        why = next((f": it responds, but {link.objection}" for link in self if link.objection), "")
         return _first_refusal(self) or Unavailable(f"no member reachable at {where}{why}")
 
     def _no_map_error(self) -> TierclusterError:
         answering = [link.address for link in self if link.is_ready]
         if answering:
             return DeadlineExceeded(
-                f"{', '.join(answering)} answers, but the cluster has not formed yet: "
-                "too few voters are up, or etcd is unreachable"
+                f"{', '.join(answering)} responds, but the cluster has not formed yet: too few "
+                "voters are up, or etcd is unreachable"
             )
-        return DeadlineExceeded(f"no answer in time from {', '.join(self.links)}")
+        return DeadlineExceeded(f"no response in time from {', '.join(self.links)}")
 
 
 def _ignore(link: Link) -> None:

@@ -752,7 +752,7 @@ class SharedSession:
         try:
             self._woken, self._waker = os.pipe()
         except OSError as error:
-            raise Unavailable(f"no connection can be made: {error}") from error
+            raise Unavailable(f"cannot open a connection: {error}") from error
         for descriptor in (self._woken, self._waker):
             weakref.finalize(self, os.close, descriptor).atexit = False
             os.set_blocking(descriptor, False)
@@ -777,7 +777,9 @@ class SharedSession:
         try:
             self.submit(call, timeout)
             if not done.acquire(timeout=max(operation.until - time.monotonic(), 0.0) + LATE_S):
-                raise DeadlineExceeded("no answer in time: the client's own thread did not run")
+                raise DeadlineExceeded(
+                    "no response in time: the client's background thread did not run"
+                )
         except BaseException:
             self.withdraw(call)
             raise
@@ -792,7 +794,7 @@ class SharedSession:
         try:
             self.thread.start(lambda: bool(self._inbox), lambda: self._serve(pool))
         except RuntimeError as error:
-            raise Unavailable(f"no connection can be made: {error}") from error
+            raise Unavailable(f"cannot open a connection: {error}") from error
         self._wake()
 
     def withdraw(self, call: SharedCall) -> None:
@@ -827,7 +829,7 @@ class SharedSession:
             self._loop(pool, session)
         finally:
             for attempt in list(self._waiting):  # none, unless this thread has failed
-                attempt.fail(Unavailable("the client's own thread has failed"))
+                attempt.fail(Unavailable("the client's background thread failed"))
                 self._end(session, attempt)
             pool.discard(session)
 

@@ -99,8 +99,8 @@ def _described(dtype: Any) -> str:
     except ValueError:
         pass
     raise TypeError(
-        f"the dtype {dtype!s:.100} would not come back as it is; convert it with astype(), or "
-        "create the client with serializer='pickle'"
+        f"the dtype {dtype!s:.100} cannot be serialized without changing it; convert it with "
+        "astype(), or create the client with serializer='pickle'"
     )
 
 

@@ -28,7 +28,9 @@ _NESTED = (types.is_struct, types.is_large_list, types.is_fixed_size_list)
 
 def _frame_parts(frame: Any) -> list[Any]:
     if _VERSION < SOUND_VERSION and "Array(" in repr(frame.dtypes):
-        raise TypeError("an Array needs a later polars: pip install 'tiercluster[polars]'")
+        raise TypeError(
+            "the Array dtype requires a newer polars: pip install 'tiercluster[polars]'"
+        )
     try:
         table = frame.rechunk().to_arrow()
         is_kept = _frame(frame.clear().to_arrow()).schema == frame.schema
@@ -36,8 +38,8 @@ def _frame_parts(frame: Any) -> list[Any]:
         is_kept = False
     if not is_kept:
         raise TypeError(
-            "Arrow lacks one of its dtypes, such as Object or Int128; convert it with cast(): "
-            f"{frame.schema!s:.200}"
+            "Arrow does not support one of its dtypes, such as Object or Int128; convert it with "
+            f"cast(): {frame.schema!s:.200}"
         )
     return [Stream(table)]
 

@@ -94,7 +94,7 @@ def _in_dictionaries(kinds: Iterable[Any], is_within: bool = False) -> Iterator[
             inner = [kind.field(at).type for at in range(kind.num_fields)]
             yield from _in_dictionaries(inner, is_within)
         elif types.is_dictionary(kind.value_type):
-            raise TypeError("the values of a dictionary are another; call dictionary_decode()")
+            raise TypeError("nested dictionaries are not supported; call dictionary_decode()")
         else:
             yield from _in_dictionaries([kind.value_type], is_within=True)
 

@@ -2,7 +2,7 @@
 
 // The word for each kind of finding (node/health/findings.py) that the headline puts in a list.
 const WORDS = {
-  silent: "not answering",
+  silent: "not responding",
   node_down: "down",
   tier_down: "down",
   tier_failing: "failing",
@@ -11,9 +11,9 @@ const WORDS = {
   no_tier: "not serving",
   syncing: "syncing",
   tier_recovering: "recovering",
-  lacks_copies: "short of copies",
-  no_room: "short of copies",
-  apart: "short of copies",
+  lacks_copies: "missing replicas",
+  no_room: "missing replicas",
+  apart: "missing replicas",
   draining: "draining",
   node_drained: "drained",
   tier_drained: "drained",

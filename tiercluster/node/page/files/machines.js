@@ -21,7 +21,7 @@ export class MachineRow {
     this.isOpen = isOpen;
     this.rows = new Map();
     this.samples = new Map();
-    this.button = h("button", { type: "button", "aria-label": `${name}: its members` }, name);
+    this.button = h("button", { type: "button", "aria-label": `Members of ${name}` }, name);
     this.button.addEventListener("click", () => {
       this.isOpen = !this.isOpen;
       this.showMembers();

@@ -57,9 +57,9 @@ function lose() {
   const { told } = shown;
   const node = told ? told.node : "The node";
   const old = told ? ` Showing the state as of ${clock(told.time)}.` : "";
-  put($("lost"), `${node} does not answer.${old} Trying again.`);
+  put($("lost"), `${node} is not responding.${old} Retrying.`);
   $("lost").hidden = false;
-  document.title = `${node} does not answer`;
+  document.title = `${node} is not responding`;
 }
 
 // --- showing --------------------------------------------------------------------------------
@@ -114,8 +114,8 @@ function showTotals(told) {
   const totals = {
     nodes: `${up} of ${told.nodes.length} up`,
     quorum: told.quorum
-      ? `yes, leader ${told.leader ?? "not known"}`
-      : "no: nothing can be decided",
+      ? `yes, leader ${told.leader ?? "unknown"}`
+      : "no: failover is not possible",
     "map version": String(told.version),
     "lookups/s": count(sum("perSecond")),
     "hits, last min": percent(sum("hits"), sum("lookups")),
@@ -141,10 +141,10 @@ function showEvents(told) {
   );
   $("more").hidden = shown.isAll || all.length <= FEW;
   put($("more"), `Show all ${all.length}`);
-  const forgotten = all.length >= told.max_events ? " Older ones are forgotten." : "";
+  const forgotten = all.length >= told.max_events ? " Older ones have been discarded." : "";
   put(
     $("memory"),
-    all.length ? `The cluster remembers decisions since ${moment(all[0].time)}.${forgotten}` : "",
+    all.length ? `The history goes back to ${moment(all[0].time)}.${forgotten}` : "",
   );
 }
 

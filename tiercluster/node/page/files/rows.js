@@ -200,7 +200,7 @@ class TierRow {
     const { node, tier, told, view } = this.latest;
     if (!this.facts) {
       const keys = told.has_keys
-        ? h("p", { class: "muted" }, "With the operator's keys: --credentials DIR, or TIERCLUSTER_CREDENTIALS.")
+        ? h("p", { class: "muted" }, "Pass the operator's credentials with --credentials DIR.")
         : null;
       this.facts = h("dl", {});
       this.history = h("ol", { class: "events" });

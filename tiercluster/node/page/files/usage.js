@@ -30,7 +30,7 @@ function show(told) {
   const notes = [
     all.length || told.partial.length ? "" : "The cache is empty.",
     told.sampled ? "Entries and sizes are estimated from a sample." : "",
-    told.age_s > OLD_S ? `Counted up to ${duration(told.age_s)} ago.` : "",
+    told.age_s > OLD_S ? `The figures are up to ${duration(told.age_s)} old.` : "",
   ];
   put($("usage-note"), notes.join(" ").trim());
 }

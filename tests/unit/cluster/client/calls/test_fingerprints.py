@@ -167,11 +167,11 @@ def endless() -> list[Any]:
 @pytest.mark.parametrize(
     ("value", "why"),
     [
-        (object(), "only to itself"),
-        (threading.Lock(), "only to itself"),
-        (iter([1]), "only to itself"),
+        (object(), "by identity"),
+        (threading.Lock(), "by identity"),
+        (iter([1]), "by identity"),
         (memoryview(b""), "memoryview"),
-        (type("Local", (), {}), "top of a module"),
+        (type("Local", (), {}), "at module level"),
         (endless(), f"{MAX_DEPTH} levels"),
     ],
     ids=range(6),
@@ -194,5 +194,5 @@ def test_the_key_that_a_refusal_suggests_names_all_arguments() -> None:
 @pytest.mark.parametrize("key", [None, "page:{x}"])
 def test_a_proxy_is_refused_as_it_is_the_same_for_all_users(key: str | None) -> None:
     current_user = pytest.importorskip("werkzeug.local").LocalProxy(lambda: "ada")  # of Flask-Login
-    with pytest.raises(SerializationError, match="stands in for"):
+    with pytest.raises(SerializationError, match="only a proxy for"):
         FunctionKeys(times(1), key, (), None).key((current_user,), {})

@@ -95,7 +95,7 @@ class SlowToCount(Members):
             return super().carry_out(step)
         assert isinstance(step.fields, DeletePrefix)
         if len(self.asked) == self.answers:
-            return DeadlineExceeded("no answer in time")
+            return DeadlineExceeded("no response in time")
         self.asked.append(f"{step.node}@{step.fields.cursor}")
         step.result, step.router = Count(1, 7), self.newest
         return None

@@ -161,7 +161,7 @@ def test_the_reason_is_told_even_if_a_retry_is_under_way_at_the_deadline() -> No
     assert world.step(0.1)
     world.step(1.0)
     assert isinstance(world.attempt.error, DeadlineExceeded)
-    assert str(world.attempt.error).endswith(f"settling; then no answer in time from {node}")
+    assert str(world.attempt.error).endswith(f"settling; then no response in time from {node}")
 
 
 def test_a_call_is_unavailable_if_no_member_serves() -> None:
@@ -170,7 +170,7 @@ def test_a_call_is_unavailable_if_no_member_serves() -> None:
     assert world.step() == []
     world.step(1.0)
     assert isinstance(world.attempt.error, Unavailable)
-    assert "no member serves" in str(world.attempt.error)
+    assert "no member is serving" in str(world.attempt.error)
 
 
 def test_an_answer_of_another_length_is_a_protocol_error() -> None:

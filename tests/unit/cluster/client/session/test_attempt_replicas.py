@@ -181,7 +181,7 @@ def test_a_clear_does_not_wait_for_a_node_that_has_stopped_serving() -> None:
     assert not world.attempt.is_done, "that map is older than the caller's"
     world.router = Router(copied("n1", version=11))
     assert world.step(0.5) == []
-    assert "n1 serves no keys" in str(world.attempt.error)
+    assert "n1 is no longer serving keys" in str(world.attempt.error)
 
 
 def test_an_unknown_outcome_fails_an_incr_and_retries_a_set() -> None:
