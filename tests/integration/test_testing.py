@@ -116,7 +116,7 @@ def test_a_node_that_cannot_start_is_reported_with_its_log_and_leaves_nothing() 
 def test_a_call_that_cannot_work_says_what_to_do(tiercluster_node: Cluster) -> None:
     with pytest.raises(ValueError, match="no node 'n2'; the nodes are n1"):
         tiercluster_node.kill_node("n2")
-    with pytest.raises(ValueError, match="write NODE/hot, NODE/warm or NODE/cold"):
+    with pytest.raises(ValueError, match="expected NODE/hot, NODE/warm or NODE/cold"):
         tiercluster_node.fail_tier("n1")
     with pytest.raises(ValueError, match=r"call kill_node\('n1'\) first"):
         tiercluster_node.restart_node("n1")

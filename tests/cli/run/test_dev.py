@@ -337,7 +337,7 @@ def test_a_node_that_was_started_again_by_hand_stops_with_the_others(
         told.append(text)
         if text.startswith("ctrl-c"):
             os.kill(int(told[0].split("pid=")[1].split()[0]), signal.SIGKILL)
-        if command := text.partition("to start it again: ")[2]:
+        if command := text.partition("to restart it: ")[2]:
             shell = subprocess.Popen(
                 ["sh", "-c", shim + command],
                 cwd=tmp_path,
