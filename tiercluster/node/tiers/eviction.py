@@ -51,10 +51,9 @@ class Ghosts:
         """Remember a key, keeping about ``most`` keys in total."""
         self._reach = int(min(most, MOST_GHOSTS))
         if 2 * self._reach > len(self._table):
-            before, self._table = self._table, array("Q", bytes(16 * len(self._table)))
-            for word in before:
-                if word:
-                    self._put(word)
+            # Rehashing would take up to a second. This puts each ghost into both sets that it may
+            # belong to now. In the wrong one it is never found, and ages until it is replaced.
+            self._table *= 2
         elif len(self._table) > max(16 * self._reach, LEAST_GHOSTS):
             del self._table[len(self._table) // 2 :]  # the others keep their places
         self._now += 1

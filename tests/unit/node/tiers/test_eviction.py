@@ -5,6 +5,7 @@ from __future__ import annotations
 import random
 import tracemalloc
 from functools import lru_cache
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given, settings
@@ -110,6 +111,19 @@ def test_ghosts_and_rows_are_no_more_than_the_entries() -> None:
             evict(policy)
     assert policy._ghosts[0].count <= 100 * GHOST_SHARE  # noqa: SLF001 - only memory shows it
     assert len(policy.keys) <= 100 + MORE_ROWS
+
+
+def test_ghosts_survive_the_growth_of_their_table_which_rehashes_none(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    ghosts, keys = Ghosts(), [b"%d" % number for number in range(100)]
+    for key in keys:
+        ghosts.remember(key, 500)
+    monkeypatch.setattr(Ghosts, "_put", put := Mock())
+    ghosts.remember(b"one more", 1000)
+    assert put.call_count == 1
+    assert all(map(ghosts.pop, keys))
+    assert not any(map(ghosts.pop, keys))
 
 
 def test_the_ghosts_of_many_entries_shrink_when_few_are_left() -> None:
