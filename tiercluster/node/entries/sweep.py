@@ -28,6 +28,7 @@ ROWS_PER_S = 125_000  # of the index; about 2 % of the time
 PART_ROWS, DEAD_ROWS = 25, 10  # the cost of query at a part and of removing a row, in rows
 
 STEP_ROWS = 2000  # released in one turn
+PURGED_KEYS = 256  # in a page, of which one turn may have several
 AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be read
 
 
@@ -170,7 +171,7 @@ class Purge:
             return
         self._is_reading = True
         prefix = job.marks[0].prefix if len(job.marks) == 1 else namespace
-        listing = Listing(prefix, job.slots, job.position)
+        listing = Listing(prefix, job.slots, job.position, enough=PURGED_KEYS, most=PURGED_KEYS)
         self._walk.read(listing, partial(self._remove, namespace, listing), now)
 
     def _release(self, parts: list[Part], now: float) -> int:

@@ -6,6 +6,7 @@ garbage collector nothing to track. `Directory` finds the row of a key.
 
 from __future__ import annotations
 
+import gc
 from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable
@@ -27,7 +28,7 @@ _TOO_LARGE = Failure(FailureKind.TOO_LARGE)
 
 CROWDED_KEYS = 8192  # in a slot; a walk hashes up to so many for a page
 PART_KEYS = 1024  # a larger part is split
-DEALT_KEYS = 2000  # in one step
+DEALT_KEYS = 1000  # hashed in one step, also for splits: parts fill up at about the same time
 KEPT_S = 30.0  # the parts, after their last use
 
 
@@ -138,10 +139,14 @@ class CrowdedRows(dict[bytes, int]):
     def __init__(self, rows: dict[bytes, int], word_of: Callable[[bytes], int]) -> None:
         super().__init__(rows)
         self._word_of = word_of
-        self._parts: list[set[bytes]] = []  # none while no walk is here
+        # None while no walk is here. Unlike sets, the garbage collector skips dicts of bytes.
+        self._parts: list[dict[bytes, None]] = []
         self._firsts: list[int] = []  # the word at which each part begins
         self._undealt: list[bytes] = []
         self._is_used, self._kept_until = False, 0.0
+        # A young collection would walk all keys, however many they are by then. This makes the dict
+        # old while it is small, once for each slot.
+        gc.collect(1)
 
     def __setitem__(self, key: bytes, row: int) -> None:
         super().__setitem__(key, row)
@@ -150,7 +155,7 @@ class CrowdedRows(dict[bytes, int]):
 
     def pop(self, key: bytes, *default: Any) -> Any:
         if self._parts:
-            self._parts[self._index(self._word_of(key))].discard(key)
+            self._parts[self._index(self._word_of(key))].pop(key, None)
         return super().pop(key, *default)
 
     def part(self, words: range) -> tuple[Collection[bytes], range]:
@@ -158,11 +163,11 @@ class CrowdedRows(dict[bytes, int]):
         while the parts are being made: ask again."""
         self._is_used = True
         if not self._parts:
-            self._parts, self._firsts, self._undealt = [set()], [0], list(self)
+            self._parts, self._firsts, self._undealt = [{}], [0], list(self)
         if self._undealt:
-            for key in filter(self.__contains__, self._undealt[-DEALT_KEYS:]):
-                self._deal(key)
-            del self._undealt[-DEALT_KEYS:]
+            hashed = 0
+            while self._undealt and hashed < DEALT_KEYS:
+                hashed += self._deal(key) if (key := self._undealt.pop()) in self else 1
             return (), words[:0]
         at = self._index(words.start)
         stop = min([words.stop, *self._firsts[at + 1 : at + 2]])
@@ -177,16 +182,19 @@ class CrowdedRows(dict[bytes, int]):
     def _index(self, word: int) -> int:
         return bisect_right(self._firsts, word) - 1
 
-    def _deal(self, key: bytes) -> None:
+    def _deal(self, key: bytes) -> int:
+        """Return how many keys it has hashed."""
         at = self._index(self._word_of(key))
         part = self._parts[at]
-        part.add(key)
-        if len(part) > PART_KEYS:
-            words = dict(zip(part, map(self._word_of, part), strict=True))
-            middle = sorted(words.values())[len(words) // 2]
-            if lower := {key for key, word in words.items() if word < middle}:
-                self._parts[at : at + 1] = lower, part - lower
-                self._firsts.insert(at + 1, middle)
+        part[key] = None
+        if len(part) <= PART_KEYS:
+            return 1
+        words = dict(zip(part, map(self._word_of, part), strict=True))
+        middle = sorted(words.values())[len(words) // 2]
+        if lower := {key: None for key, word in words.items() if word < middle}:
+            self._parts[at : at + 1] = lower, {key: None for key in part if key not in lower}
+            self._firsts.insert(at + 1, middle)
+        return len(words)
 
 
 def tidy_crowded(
