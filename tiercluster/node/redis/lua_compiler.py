@@ -14,10 +14,14 @@ from __future__ import annotations
 
 import hashlib
 import struct
+from array import array
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
+from io import BytesIO
 from itertools import accumulate
+from operator import add, mul
 
 from lupa.lua51 import LuaRuntime
 
@@ -26,6 +30,9 @@ from .resp import CommandError
 # Lua's compiler takes quadratic time for some programs. At this size none can have the SETLIST
 # that is followed by a number in place of an instruction, either.
 MAX_SCRIPT_BYTES = 16 * 1024
+# Tolls take time for each instruction, of which `a<a<a` has five for two bytes. Ordinary code of
+# the longest size compiles to a fifth of this.
+MAX_BYTECODE_BYTES = 160 * 1024
 # Lua 5.1 writes beyond its stack if a function with `...` lacks many arguments (CVE-2014-5461).
 MAX_PARAMETERS_BEFORE_DOTS = 2
 MAX_CACHED_BYTES = 16 * 2**20  # of sources and bytecode
@@ -95,6 +102,7 @@ def compile_us(source: bytes) -> int:
     return _START_US + int(_BYTE_US * min(len(source), MAX_SCRIPT_BYTES))
 
 
+@lru_cache(1)  # a node that is asked and owns the keys would compile it twice in one turn
 def compile_script(source: bytes) -> Script:
     """CommandError if it is too long, or no Lua."""
     if len(source) > MAX_SCRIPT_BYTES:
@@ -105,9 +113,12 @@ def compile_script(source: bytes) -> Script:
     may_write = _shebang(source)
     # Lua takes what begins with an escape character for bytecode.
     text = (b" " if may_write is None else b"--") + source
-    dump = _Dump(bytecode(text, b"@user_script"))
-    code = b"".join([dump.take(_HEADER_BYTES), *_function(dump)])
-    return Script(source, sha1_of(source), code, may_write)
+    plain = bytecode(text, b"@user_script")
+    if len(plain) > MAX_BYTECODE_BYTES:
+        raise _not_compiled(f"it has more than {MAX_BYTECODE_BYTES} bytes of bytecode: shorten it")
+    dump = _Dump(plain)
+    _function(dump, code := bytearray(dump.take(_HEADER_BYTES)))
+    return Script(source, sha1_of(source), bytes(code), may_write)
 
 
 def bytecode(text: bytes, name: bytes) -> bytes:
@@ -151,7 +162,7 @@ def _bad_shebang(text: str, word: bytes) -> CommandError:
 # --- the dump of a function -----------------------------------------------------------------------
 
 _HEADER_BYTES = 12
-_INT, _SIZE = struct.Struct("i"), struct.Struct("N")
+_INT, _SIZE = struct.Struct("I"), struct.Struct("N")  # an instruction is an int, too
 _STRING = 4
 _CONSTANT_BYTES = {0: 0, 1: 1, 3: 8}  # of nil, a boolean and a number
 
@@ -160,18 +171,14 @@ class _Dump:
     """Reads from the beginning to the end."""
 
     def __init__(self, data: bytes) -> None:
-        self._data, self._at = data, 0
-
-    def take(self, size: int) -> bytes:
-        self._at += size
-        return self._data[self._at - size : self._at]
+        self.take = BytesIO(data).read
 
     def number(self) -> int:
-        return int(_INT.unpack(self.take(_INT.size))[0])
+        number: int = _INT.unpack(self.take(_INT.size))[0]
+        return number
 
-    def words(self) -> tuple[int, ...]:
-        count = self.number()
-        return struct.unpack(f"{count}I", self.take(4 * count))
+    def words(self) -> array[int]:
+        return array("I", self.take(_INT.size * self.number()))
 
     def string(self) -> bytes:
         """With its length before it."""
@@ -184,35 +191,33 @@ class _Dump:
         return kind + (self.string() if kind[0] == _STRING else self.take(_CONSTANT_BYTES[kind[0]]))
 
 
-def _words(words: Sequence[int]) -> bytes:
-    return struct.pack(f"i{len(words)}I", len(words), *words)
-
-
-def _function(dump: _Dump) -> Iterator[bytes]:
-    """The next function of the dump and those within it, with tolls."""
-    yield dump.string() + dump.take(2 * _INT.size)  # its source, and its first and last line
+def _function(dump: _Dump, out: bytearray) -> None:
+    """Append the next function of the dump and those within it, with tolls. A script may have a
+    thousand functions or 40,000 instructions, and must be compiled within a turn."""
+    out += dump.string() + dump.take(2 * _INT.size)  # its source, and its first and last line
     upvalues, parameters, has_dots, registers = dump.take(4)
     if has_dots and parameters > MAX_PARAMETERS_BEFORE_DOTS:
         raise _not_compiled(f"at most {MAX_PARAMETERS_BEFORE_DOTS} parameters may precede '...'")
-    yield bytes((upvalues, parameters, has_dots, registers + 1))
+    out += bytes((upvalues, parameters, has_dots, registers + 1))
     code = dump.words()
     constants = [dump.constant() for _ in range(dump.number())]
     tolls = _tolls(code, constants, spare=registers)
-    starts = list(accumulate([len(toll) + 1 for toll in tolls], initial=0))
-    yield _words(
-        [new for at, old in enumerate(code) for new in (*tolls[at], _moved(old, at, starts))]
-    )
-    yield _INT.pack(len(constants) + len(_TOLL_NAMES)) + b"".join([*constants, *_TOLL_NAMES])
-    yield _INT.pack(count := dump.number())
+    counts = [len(toll) // _INT.size + 1 for toll in tolls]  # what each instruction becomes
+    starts = [0, *accumulate(counts)]
+    _move(code, starts)
+    out += _INT.pack(starts[-1]) + b"".join(map(add, tolls, map(_INT.pack, code)))
+    out += _INT.pack(len(constants) + len(_TOLL_NAMES)) + b"".join(constants + _TOLL_NAMES)
+    out += _INT.pack(count := dump.number())
     for _ in range(count):
-        yield b"".join(_function(dump))
-    lines = zip(dump.words(), tolls, strict=True)
-    yield _words([line for line, toll in lines for _ in range(len(toll) + 1)])
-    yield _INT.pack(count := dump.number())
+        _function(dump, out)
+    lines = map(_INT.pack, dump.words())
+    out += _INT.pack(starts[-1]) + b"".join(map(mul, lines, counts))
+    out += _INT.pack(count := dump.number())
     for _ in range(count):  # the locals, and where each begins and ends
-        yield dump.string() + _INT.pack(starts[dump.number()]) + _INT.pack(starts[dump.number()])
-    yield _INT.pack(count := dump.number())
-    yield from [dump.string() for _ in range(count)]  # the names of the upvalues
+        out += dump.string() + _INT.pack(starts[dump.number()]) + _INT.pack(starts[dump.number()])
+    out += _INT.pack(count := dump.number())
+    for _ in range(count):  # the names of the upvalues
+        out += dump.string()
 
 
 # --- instructions ---------------------------------------------------------------------------------
@@ -237,19 +242,23 @@ _MAKES_A_PASS = _CALLS | {_GETTABLE, _NEWTABLE, _SELF, _LEN, _TFORLOOP, _CLOSURE
 _MAY_BE_OPEN = _CALLS | {_RETURN, _SETLIST}  # if B is 0, it takes all that its predecessor gave
 
 
-def _tolls(code: Sequence[int], constants: Sequence[bytes], spare: int) -> list[list[int]]:
+def _tolls(code: Sequence[int], constants: Sequence[bytes], spare: int) -> list[bytes]:
     """The instructions to put before each one. ``spare``: a register that is not in use."""
-    tolls: list[list[int]] = [[] for _ in code]
-    first = len(constants)
-    for at, instruction in enumerate(code):
-        if instruction & 63 not in _MAY_BE_OPEN or instruction >> 23:
-            before = tolls[at]  # else that of its predecessor: nothing may come between them
+    known, opens = dict.fromkeys(code, b""), set()  # a long function repeats its instructions
+    for instruction in known:
         for toll, operand in _owed(instruction):
+            pay = _SETGLOBAL | len(constants) + toll << 14
             if operand < _IS_CONSTANT:
-                before.append(_SETGLOBAL | operand << 6 | first + toll << 14)
+                known[instruction] += _INT.pack(pay | operand << 6)
             elif toll == _STORE or constants[operand - _IS_CONSTANT][0] == _STRING:
-                before.append(_LOADK | spare << 6 | operand - _IS_CONSTANT << 14)
-                before.append(_SETGLOBAL | spare << 6 | first + toll << 14)
+                load = _LOADK | spare << 6 | operand - _IS_CONSTANT << 14
+                known[instruction] += _INT.pack(load) + _INT.pack(pay | spare << 6)
+        if instruction & 63 in _MAY_BE_OPEN and not instruction >> 23:
+            opens.add(instruction)
+    tolls = [known[instruction] for instruction in code]
+    for at in reversed(range(len(code))) if opens else ():
+        if code[at] in opens:  # nothing may come between it and its predecessor
+            tolls[at - 1], tolls[at] = tolls[at - 1] + tolls[at], b""
     return tolls
 
 
@@ -272,13 +281,13 @@ def _owed(instruction: int) -> list[tuple[int, int]]:
     return [(_PASS, a)] if operation in _MAKES_A_PASS else []
 
 
-def _moved(instruction: int, at: int, starts: Sequence[int]) -> int:
-    """An instruction in its new place. ``starts``: where each one's tolls begin."""
-    operation = instruction & 63
-    if operation == _TAILCALL:  # it would take the script's line out of an error of redis.call
-        return instruction - _TAILCALL + _CALL
-    if operation not in _JUMPS:
-        return instruction
+def _move(code: array[int], starts: Sequence[int]) -> None:
+    """Fit the instructions to their new places. ``starts``: where each one's tolls begin."""
     zero = 2**17 - 1  # Bx of a jump to the next instruction
-    target = at + 1 + (instruction >> 14) - zero
-    return instruction & 2**14 - 1 | starts[target] - starts[at + 1] + zero << 14
+    for after, instruction in enumerate(code, 1):
+        operation = instruction & 63
+        if operation in _JUMPS:
+            distance = starts[after + (instruction >> 14) - zero] - starts[after]
+            code[after - 1] = instruction & 2**14 - 1 | distance + zero << 14
+        elif operation == _TAILCALL:  # it would take the line out of an error of redis.call
+            code[after - 1] += _CALL - _TAILCALL

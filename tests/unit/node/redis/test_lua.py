@@ -107,11 +107,12 @@ def test_a_long_error_is_cut() -> None:
     ("source", "text"),
     [
         (b" " * (MAX_SCRIPT_BYTES + 1), "pass data in ARGV"),
+        (b"return a" + b"<a" * 8000, "bytes of bytecode"),
         (b"return " + b"(" * 5000, "too many syntax levels"),
         (b"local function f(a, b, c, ...) end", "at most 2 parameters"),
         (LuaRuntime(encoding=None).execute("return string.dump(function() end)"), "unexpected"),
     ],
-    ids=["long", "deep", "parameters before dots", "bytecode"],
+    ids=["long", "dense", "deep", "parameters before dots", "bytecode"],
 )
 def test_what_lua_cannot_take_safely_is_not_compiled(source: bytes, text: str) -> None:
     with pytest.raises(CommandError, match=text):
