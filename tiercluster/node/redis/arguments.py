@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -64,7 +64,7 @@ class SetOptions(NamedTuple):
 
     expiry: bytes
     time: bytes
-    words: frozenset[bytes]
+    words: Set[bytes]
 
     def ttl(self, command: str, wall: float) -> float | None:
         """As from `lifetime`; None if no time was given."""
@@ -74,21 +74,21 @@ class SetOptions(NamedTuple):
 
 def options(given: Sequence[bytes], known: Sequence[bytes], lasting: bytes) -> SetOptions:
     """Parse the options of SET and GETEX. ``lasting``: KEEPTTL or PERSIST. One may be repeated."""
-    expiries: dict[bytes, bytes] = {}
+    expiry = time = b""
     words: set[bytes] = set()
     rest = iter(given)
     for word in map(bytes.upper, rest):
         if word in known:
             words.add(word)
+        elif expiry and word != expiry:
+            raise CommandError(SYNTAX)
         elif word == lasting:
-            expiries[word] = b""
-        elif word in TIMES and (time := next(rest, None)) is not None:
-            expiries[word] = time
+            expiry = word
+        elif word in TIMES and (after := next(rest, None)) is not None:
+            expiry, time = word, after
         else:
             raise CommandError(SYNTAX)
-    if len(expiries) > 1:
-        raise CommandError(SYNTAX)
-    return SetOptions(*next(iter(expiries.items()), (b"", b"")), frozenset(words))
+    return SetOptions(expiry, time, words)
 
 
 # --- glob patterns --------------------------------------------------------------------------------

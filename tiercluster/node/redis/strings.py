@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.routing import slots_of
 from tiercluster.cluster.protocol.serialization import RAW
 
 from .arguments import SYNTAX, TIMES, SetOptions, integer, lifetime, options
-from .changes import change
+from .changes import at_owner, change
 from .long_work import SLICE_BYTES, LongAnswer, check_all, slices
 from .resp import OK, Answer, CommandError
 from .state import ClientState, CommandSteps, Steps
@@ -174,38 +174,38 @@ def getrange(client: ClientState, args: list[bytes]) -> CommandSteps:
 # --- the SET family -----------------------------------------------------------------------------
 
 
-def set_(client: ClientState, args: list[bytes]) -> CommandSteps:
-    key, value = checked_key(client.prefix, args[0]), args[1]
-    return _set(key, value, None) if len(args) == 2 else _set_with_options(client, key, value, args)
-
-
-def _set_with_options(
-    client: ClientState, key: bytes, value: bytes, args: list[bytes]
-) -> CommandSteps:
+def set_(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
+    key, value, view = checked_key(client.prefix, args[0]), args[1], client.view
+    if len(args) == 2 and view is None:
+        return _set(key, value, None)
     given = options(args[2:], (b"NX", b"XX", b"GET"), b"KEEPTTL")
-    if {b"NX", b"XX"} <= given.words:
+    if b"NX" in given.words and b"XX" in given.words:
         raise CommandError(SYNTAX)
     ttl = given.ttl("set", client.server.wall)
+    if view is not None:
+        return _set_in_view(view, key, value, given, ttl)
     if b"GET" in given.words or given.expiry == b"KEEPTTL":
-        apply = partial(_set_after_reading, value, given, ttl)
-        return (yield from change(client, [b"SET", *args], apply))
-    if not given.words:
-        return (yield from _set(key, value, ttl))
-    mode = Mode.ADD if b"NX" in given.words else Mode.REPLACE
-    return OK if (yield from _set_if(mode, key, value, ttl)) else None
+        return at_owner(client, [b"SET", *args], args[:1])
+    return _set_nx_or_xx(key, value, given, ttl) if given.words else _set(key, value, ttl)
 
 
-def _set_after_reading(
-    value: bytes, given: SetOptions, ttl: float | None, view: View, key: bytes
+def _set_in_view(
+    view: View, key: bytes, value: bytes, given: SetOptions, ttl: float | None
 ) -> Answer:
-    """SET with GET or KEEPTTL, which depend on the current entry."""
-    before = view.text(key) if b"GET" in given.words else None
-    is_allowed = (b"XX" if view.entry(key) is None else b"NX") not in given.words
+    """Only the options look at the current entry, which may be on disk."""
+    words = given.words
+    before = view.text(key) if b"GET" in words else None
+    is_allowed = not words or (b"XX" if view.entry(key) is None else b"NX") not in words
     if is_allowed and given.expiry == b"KEEPTTL":
         view.rewrite(key, value)
     elif is_allowed:
         view.write(key, value, view.expiry(ttl))
-    return OK if is_allowed and b"GET" not in given.words else before
+    return OK if is_allowed and b"GET" not in words else before
+
+
+def _set_nx_or_xx(key: bytes, value: bytes, given: SetOptions, ttl: float | None) -> CommandSteps:
+    mode = Mode.ADD if b"NX" in given.words else Mode.REPLACE
+    return OK if (yield from _set_if(mode, key, value, ttl)) else None
 
 
 def _set_if(mode: Mode, key: bytes, value: bytes, ttl: float | None) -> Steps[bool]:
@@ -264,7 +264,7 @@ def _set_for(client: ClientState, args: list[bytes], unit: bytes, command: str) 
     return (yield from _set(checked_key(client.prefix, args[0]), args[2], ttl))
 
 
-def getset(client: ClientState, args: list[bytes]) -> CommandSteps:
+def getset(client: ClientState, args: list[bytes]) -> Answer | CommandSteps:
     return set_(client, [*args, b"GET"])
 
 
