@@ -76,6 +76,11 @@ class RedisWorld:
         self.queue.resume()
         self._read()
 
+    def continue_deferred(self) -> None:
+        """Unless the steps of the turn are limited."""
+        while self.deferred and self.steps_left == math.inf:
+            self.queue.continue_run(self.deferred.pop(0))
+
     def _read(self) -> None:
         while self._unread and self.queue.wants_input:
             self.queue.data_received(self._unread.popleft())
@@ -93,8 +98,7 @@ class RedisWorld:
 
     def play(self, command: str | list[str]) -> object:
         self.send(command)
-        while self.deferred and self.steps_left == math.inf:
-            self.queue.continue_run(self.deferred.pop(0))
+        self.continue_deferred()
         (answer,) = self.answers()
         return answer
 

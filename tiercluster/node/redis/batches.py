@@ -14,7 +14,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from itertools import repeat
+from itertools import accumulate, repeat
 from types import GeneratorType
 from typing import TypeVar, cast
 
@@ -300,7 +300,7 @@ class _Batch:
         outcome = yield from transaction.run(self._client)
         for part, answer in zip(parts, outcome.answers, strict=False):
             if part.terms:
-                yield from self._keep_each(part.terms, _answers_of_terms(part, answer))
+                yield from self._keep_each(part.terms, _answers_of_terms(part, part.terms, answer))
             else:
                 self._keep(part, answer)
         return not outcome.is_aborted
@@ -312,7 +312,8 @@ class _Batch:
                 failure := (yield from _tried(self._transact(transaction, parts))), bytes
             ):
                 for part in parts:
-                    yield from self._keep_each(part.terms or [part], repeat(failure))
+                    failed = part.terms or [part]
+                    yield from self._keep_each(failed, repeat(failure, len(failed)))
         return None
 
     def _run_here(self, part: _Part) -> Steps[None]:
@@ -325,7 +326,7 @@ class _Batch:
         self._keep(part, (yield from _tried(steps())))
 
     def _keep_each(self, parts: list[_Part], answers: Iterator[bytes]) -> Steps[None]:
-        for count, (part, answer) in enumerate(zip(parts, answers, strict=False), 1):
+        for count, (part, answer) in enumerate(zip(parts, answers, strict=True), 1):
             self._keep(part, answer)
             if not count % STEP:
                 yield None
@@ -414,14 +415,13 @@ def _delta_of(part: _Part) -> int | None:
     return sign * amount if sign and amount is not None and sign * amount in INT64 else None
 
 
-def _answers_of_terms(added_up: _Part, answer: bytes) -> Iterator[bytes]:
+def _answers_of_terms(added_up: _Part, terms: list[_Part], answer: bytes) -> Iterator[bytes]:
     """If the sum has failed, that is the answer of each."""
     if not answer.startswith(b":"):
-        yield from repeat(answer)
-    counter = int(answer[1:]) - int(added_up.request[2])
-    for part in added_up.terms or ():
-        counter += _delta_of(part) or 0
-        yield encode(counter)
+        return repeat(answer, len(terms))
+    before = int(answer[1:]) - int(added_up.request[2])
+    totals = accumulate(_delta_of(part) or 0 for part in terms)
+    return (encode(before + total) for total in totals)
 
 
 # --- commands with many keys ----------------------------------------------------------------------

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 import pytest
 
 from tests.unit.node.redis_world import RedisWorld
@@ -122,6 +124,15 @@ def test_a_read_that_is_too_large_for_one_moment_is_not_repeated(
 # --- batches --------------------------------------------------------------------------------------
 
 
+def begin_slow_batch(world: RedisWorld, commands: list[str], steps: float = math.inf) -> None:
+    """EXEC goes on until its operations wait, or it has taken so many steps."""
+    for command in ("MULTI", *commands):
+        world.play(command)
+    world.is_slow, world.steps_left = True, steps
+    world.send("EXEC")
+    world.continue_deferred()
+
+
 def test_the_commands_of_each_key_are_one_request(world: RedisWorld) -> None:
     answers = world.batch("MSET a 1 b 2", "EXPIRE a 9", "PING", "EXPIRE b 9", "MGET b none a")
     assert answers == ["OK", 1, "PONG", 1, ["2", None, "1"]]
@@ -130,16 +141,11 @@ def test_the_commands_of_each_key_are_one_request(world: RedisWorld) -> None:
 
 
 def test_the_slots_of_a_batch_wait_side_by_side(world: RedisWorld) -> None:
-    for command in ("MULTI", *[f"INCR k{number}" for number in range(200)]):
-        world.play(command)
-    world.is_slow = True
-    world.send("EXEC")
-    while world.deferred:
-        world.queue.continue_run(world.deferred.pop())
+    begin_slow_batch(world, [f"INCR k{number}" for number in range(200)])
     assert len(world.waiting) == batches.MAX_UNDER_WAY
     while world.waiting:
         world.finish()
-    world.queue.continue_run(world.deferred.pop())
+    world.continue_deferred()
     assert (world.answers(), world.queue.held_bytes) == ([[1] * 200], 0)
 
 
@@ -209,10 +215,7 @@ def test_increments_whose_sum_overflows_the_counter_all_fail(
 
 @pytest.mark.parametrize("command", ["EVAL ( 1 k", "EVALSHA none 1 k", "DBSIZE"])
 def test_a_batch_is_planned_over_many_turns(world: RedisWorld, command: str) -> None:
-    for line in ("MULTI", *[command] * 50):
-        world.play(line)
-    world.is_slow, world.steps_left = True, 20
-    world.send("EXEC")
+    begin_slow_batch(world, [command] * 50, steps=20)
     assert (len(world.deferred), world.waiting, world.answers()) == (1, [], [])
 
 
@@ -221,12 +224,7 @@ def test_few_large_transactions_of_a_batch_are_under_way_at_once(
 ) -> None:
     monkeypatch.setattr(batches, "MAX_UNDER_WAY_BYTES", 3500)
     sha = world.play(["SCRIPT", "LOAD", "return 1".ljust(1000)])
-    for command in ("MULTI", *[f"EVALSHA {sha} 1 k{number}" for number in range(9)]):
-        world.play(command)
-    world.is_slow = True
-    world.send("EXEC")
-    while world.deferred:
-        world.queue.continue_run(world.deferred.pop())
+    begin_slow_batch(world, [f"EVALSHA {sha} 1 k{number}" for number in range(9)])
     assert len(world.waiting) == 3
 
 
