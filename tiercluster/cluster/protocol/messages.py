@@ -953,7 +953,9 @@ class Request:
 
     ``prior``: the id of an earlier request for this SET, or other write of one key, which a node
     may have applied. It is sent in place of ``retry``, together with ``began_ms``: when the first
-    such request was sent, on the receiver's clock, or earlier."""
+    such request was sent, on the receiver's clock, or earlier.
+
+    ``words`` is never sent: the body of a `Transact`, if the node has unpacked it already."""
 
     kind: Kind
     rid: int
@@ -965,6 +967,7 @@ class Request:
     body: bytes = b""
     prior: int = 0
     began_ms: int = 0
+    words: Sequence[bytes] | None = None
 
 
 @message

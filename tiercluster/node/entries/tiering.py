@@ -43,7 +43,8 @@ from .store import EntryStore, Found
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
 FULL_LEAVING_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
-MOST_DEMOTED = 500  # between two ticks, about 10 ms; then writers wait for the next
+MOST_DEMOTED = 250  # between two ticks; then writers wait for the next
+DEMOTION_US = 50  # the estimated work of one
 DEMOTED_BYTES = 8192  # of a value count as one more entry
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
@@ -84,7 +85,6 @@ class Tiering:
         self._lacks_chunks_until = 0.0  # 0 unless one has come lately, while the disk is out
         self._expects_disk_until = 0.0  # 0 unless it may return with its entries
         self._may_demote = MOST_DEMOTED
-        self._is_pausing = self._has_paused = False  # at the next tick; at the last
         self._chunks_leaving = deque[tuple[int, int]]()  # the block and the size of each
         self._chunk_bytes = 0  # their sum
 
@@ -117,15 +117,12 @@ class Tiering:
         self._index_beyond = left - self._index_in_hot
         self._index_in_hot += min(hot.spare_bytes, int(hot.capacity * HOT_SPARE_SHARE))
 
-    def pause(self) -> None:
-        """Leave the turn to a long request: demote nothing now or at the next tick. Never at two
-        ticks in a row."""
-        if not self._has_paused:
-            self._may_demote, self._is_pausing = 0, True
+    def spend(self, work_us: int) -> None:
+        """Count a request's own work against the demotions that are allowed until the next tick."""
+        self._may_demote = max(self._may_demote - work_us // DEMOTION_US, 0)
 
     def tick(self, now: float) -> None:
-        self._has_paused, self._is_pausing = self._is_pausing, False
-        self._may_demote = 0 if self._has_paused else MOST_DEMOTED
+        self._may_demote = MOST_DEMOTED
         self.rebalance(now)
 
     def rebalance(self, now: float) -> None:

@@ -66,6 +66,7 @@ from .watches import Watches
 NOT_STORED = 0  # in place of a version
 LAST = -1  # in place of the next cursor
 ROOM_EACH = 128  # keys of one STORE between two checks of the tiers' limits
+STORED_US = 15  # the estimated work for each key
 MOST_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
 INT64 = range(-(2**63), 2**63)
 COUNTER_FLAGS = 0  # used by integers only (cluster/protocol/serialization.py)
@@ -346,6 +347,8 @@ class Verbs:
         that found no place."""
         replication, places, is_full = self._replication, [], False
         name = name_of(origin, now) if replication.is_on else None
+        if len(batch.keys) > ROOM_EACH:
+            self._tiering.spend(STORED_US * len(batch.keys))
         for part in batch.split(ROOM_EACH) if batch.keys else ():
             places += self._put(part, name, now)
             is_full = self._tiering.make_room(now)

@@ -119,7 +119,7 @@ class Transaction:
         """CommandError if the owner has given it up as a whole."""
         fields = Transact(tuple(self.keys), tuple(self._counts), client.protocol, self._stamps)
         kind = TransactOp if self._is_write else ReadingTransactOp
-        operation = kind(fields, pack_words(self._words), tuple(self._read_keys))
+        operation = kind(fields, self._words, tuple(self._read_keys))
         yield operation
         result = operation.result
         if result.error:
@@ -137,9 +137,11 @@ class TransactOp(Operation):
     result = Transacted()
     answers: Sequence[bytes] = ()
 
-    def __init__(self, fields: Transact, body: bytes, read_keys: Sequence[bytes]) -> None:
+    def __init__(
+        self, fields: Transact, words: Sequence[bytes], read_keys: Sequence[bytes]
+    ) -> None:
         self.keys, self.read_keys = fields.keys[:1], read_keys
-        self._fields, self._body = fields, body
+        self._fields, self.words, self._body = fields, words, pack_words(words)
 
     def total_size(self) -> int:
         return len(self._body)
@@ -185,9 +187,8 @@ def unpack_words(body: bytes) -> list[bytes]:
     return values_of(body, (start, *sizes))[1:]
 
 
-def commands_in(fields: Transact, body: bytes) -> list[Request]:
-    """Each begins with the prefix of its database. WireError if the body does not fit."""
-    words = unpack_words(body)
+def commands_in(fields: Transact, words: Sequence[bytes]) -> list[Request]:
+    """Each begins with the prefix of its database. WireError if the words do not fit."""
     if len(words) != sum(fields.counts) or min(fields.counts, default=2) < 2:
         raise WireError("a transaction's commands do not match its words")
     rest = iter(words)

@@ -11,8 +11,10 @@ Entries are looked at only when a command needs them: a plain SET does not wait 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from functools import partial
+from types import GeneratorType
+from typing import cast
 
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.protocol.keys import DATABASES, is_internal
@@ -37,7 +39,7 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import GONE
 from tiercluster.node.wall_clock import WallClock
 
-from .changes import commands_in, pack_words
+from .changes import commands_in, pack_words, unpack_words
 from .resp import Answer, CommandError, encode, redis_error
 from .scripts import compile_ahead
 from .state import ClientState, ServerState
@@ -105,7 +107,8 @@ class Transactions:
         args = request.fields
         assert isinstance(args, Transact)
         try:
-            commands = _checked_commands(args, slots, request.body)
+            words = request.words or unpack_words(request.body)
+            commands = _checked_commands(args, slots, words)
         except WireError as error:
             return Status.BAD_REQUEST, Refusal(str(error)), b""
         if origin.kind is Kind.TRANSACT and self._verbs.is_disk_behind(slots[:1]):
@@ -200,8 +203,7 @@ class Transactions:
     def _commit(
         self, view: View, slot: int, answer: effects.Answer, origin: Origin, now: float
     ) -> effects.Answer | None:
-        if view.work_left_us < MAX_WORK_US // 2:
-            self._tiering.pause()
+        self._tiering.spend(MAX_WORK_US - view.work_left_us)
         read = {key: found for key, found in view.stored.items() if key in view.read_keys}
         self._verbs.note_reads(read, slot, now)
         if origin.kind is Kind.TRANSACT_READ:
@@ -211,8 +213,10 @@ class Transactions:
         return self._verbs.commit(view.changes, absent, slot, answer, failures, origin, now)
 
 
-def _checked_commands(args: Transact, slots: Sequence[int], body: bytes) -> list[list[bytes]]:
-    commands = commands_in(args, body)
+def _checked_commands(
+    args: Transact, slots: Sequence[int], words: Sequence[bytes]
+) -> list[list[bytes]]:
+    commands = commands_in(args, words)
     if len(set(slots)) != 1 or any(map(is_internal, args.keys)):
         raise WireError("a transaction has keys of one slot, and none of the cache's own")
     if not {command[0] for command in commands}.issubset(DATABASES):
@@ -270,8 +274,8 @@ def _answer(client: ClientState, view: View, request: list[bytes], is_in_script:
         for key in command.keys(request):
             view.check_declared(client.prefix + key)
     outcome = command.run(client, request[1:])
-    if not isinstance(outcome, Generator):
-        return outcome
+    if not isinstance(outcome, GeneratorType):
+        return cast(Answer, outcome)
     try:
         while True:
             if (operation := next(outcome)) is not None:

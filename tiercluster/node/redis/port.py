@@ -43,6 +43,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.backpressure import TimeSlice
 from tiercluster.tiermap import TierMap
 
+from .changes import TransactOp
 from .command_queue import CommandQueue, Run
 from .resp import Push
 from .state import ClientState, ServerState
@@ -234,16 +235,24 @@ class ClusterExecutor:
         self._last_rid = rid = self._last_rid + 1
         call = self._unanswered[rid] = _LocalCall(rid, run, operation, part, now)
         is_copied = operation.is_write and router.tier_map.may_have_copies
-        self._request(kind, rid, fields, body, now, CALL_S if is_copied else LOCAL_S)
+        words = operation.words if isinstance(operation, TransactOp) else None
+        self._request(kind, rid, fields, body, now, CALL_S if is_copied else LOCAL_S, words)
         call.is_late = call.reply is None
         return not call.is_late and self._finish(call)
 
     def _request(
-        self, kind: Kind, rid: int, fields: Fields, body: bytes, now: float, timeout_s: float
+        self,
+        kind: Kind,
+        rid: int,
+        fields: Fields,
+        body: bytes,
+        now: float,
+        timeout_s: float,
+        words: Sequence[bytes] | None = None,
     ) -> None:
         version, deadline_ms = self._server.router.version, int((now + timeout_s) * 1000)
         request = Request(
-            kind, rid, version, deadline_ms, self._session.client, False, fields, body
+            kind, rid, version, deadline_ms, self._session.client, False, fields, body, words=words
         )
         self._serve(IDENTITY, request, now)
 

@@ -4,19 +4,25 @@ Sixteen requests of 2,000 keys take a second. A ping behind them would get this 
 And a read of thirty bytes can have an answer of megabytes, which must not be built while earlier
 ones are still here. To the protocol the delay looks like a slow network: deadline, lease and
 owner are checked afterwards.
+
+A transaction cannot be cut into steps, but its body can be unpacked beforehand. For a large one
+that is a turn's work, so it always waits here.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from dataclasses import replace
 
-from tiercluster.cluster.protocol.messages import Kind, Request, Transact
+from tiercluster.cluster.protocol.messages import Kind, Request, Transact, WireError
+from tiercluster.node.redis.changes import unpack_words
 
 from .requests import DATA, WHOLE_NODE, keys_of
 
 TURN_S = 0.01  # after this much of a turn, bulk requests wait
 BULK_KEYS, BULK_BYTES = 64, 2**18  # a request with more is a bulk request
+PACKED_BYTES = 2**20  # a transaction with more is unpacked in one turn, and run in the next
 MOST_BYTES = 256 * 2**20  # of bulk requests; above it, a new one is served at once
 MOST_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
 KEY_BYTES, REQUEST_BYTES = 100, 500  # memory overhead of a decoded key, and of a request
@@ -71,16 +77,22 @@ class Backlog:
         until = self._clock() + TURN_S
         free = [identity for identity in self.held if not self._is_clogged(identity)]
         while (self.waiting or free) and self._clock() < until:
-            if self.waiting:
-                self._serve_oldest()
+            if self.waiting and not self._serve_oldest():
+                return
             if free and self._serve_held(identity := free.pop(0)):
                 free.append(identity)
 
-    def _serve_oldest(self) -> None:
-        (identity, _, _), request = self.waiting.popitem(last=False)
+    def _serve_oldest(self) -> bool:
+        """False if it was only unpacked."""
+        name, request = next(iter(self.waiting.items()))
+        if needs_unpacking(request):
+            self.waiting[name] = _unpacked(request)
+            return False
+        del self.waiting[name]
         self._size_bytes -= _size_of(request)
-        if not self.holds(identity, request):
-            self._serve(identity, request, self._clock())
+        if not self.holds(name[0], request):
+            self._serve(name[0], request, self._clock())
+        return True
 
     def _serve_held(self, identity: bytes) -> bool:
         """Serve a connection's oldest read, and move it to the end; True if it may have more."""
@@ -93,6 +105,18 @@ class Backlog:
             self.held[identity] = reads
         self._serve(identity, request, self._clock())
         return bool(reads)
+
+
+def needs_unpacking(request: Request) -> bool:
+    is_large = len(request.body) > PACKED_BYTES
+    return is_large and type(request.fields) is Transact and request.words is None
+
+
+def _unpacked(request: Request) -> Request:
+    try:
+        return replace(request, words=unpack_words(request.body))
+    except WireError:  # the core will refuse it
+        return replace(request, words=())
 
 
 def _is_bulk(request: Request) -> bool:

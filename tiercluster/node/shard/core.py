@@ -125,7 +125,7 @@ class ShardCore:
             self._request(event.identity, event.request, now, event.has_room)
         elif type(event) is events.TurnEnded:
             if now >= self.due or self.has_work:
-                self._end_turn(now, event.is_answered)
+                self._end_turn(now, event)
         elif type(event) is events.TurnBegan:
             self.engine.wall.adjust(event.wall, now - event.age_s, now)
         else:
@@ -168,17 +168,18 @@ class ShardCore:
             self._sender.stalled(now)
             self.engine.locks.table.held_up(now - gap_s, now)
 
-    def _end_turn(self, now: float, is_answered: bool) -> None:
+    def _end_turn(self, now: float, turn: events.TurnEnded) -> None:
         """Answers may let background work continue; requests alone leave little to do."""
         self.has_work = False
-        if now >= self.due or (is_answered and self._is_working):
+        is_due = now >= self.due or (turn.is_answered and self._is_working)
+        if is_due and not turn.is_long:
             self._tick(now)
         else:
             self._flush(now)
         self._is_working = self.engine.is_working
         is_busy = self._is_working or self._sender.is_busy
         self.due = self._ticked_at + TICK_S if is_busy else self._pulse.due
-        if self._is_working and self.engine.is_ready(now):
+        if (is_due and turn.is_long) or (self._is_working and self.engine.is_ready(now)):
             self.due = now
 
     def _tick(self, now: float) -> None:

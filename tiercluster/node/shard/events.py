@@ -28,9 +28,11 @@ class TurnBegan:
 
 @dataclass(slots=True)
 class TurnEnded:
-    """A turn of the loop ends. ``is_answered``: answers arrived in it, not only requests."""
+    """A turn of the loop ends. ``is_answered``: answers arrived in it, not only requests.
+    ``is_long``: it has taken so long that the timers should wait for the next."""
 
     is_answered: bool
+    is_long: bool = False
 
 
 @dataclass(slots=True)

@@ -8,7 +8,9 @@
     6. the core's timers, and what it has gathered to send
 
 Replies come before requests because they end work, and requests begin more. Each step has a budget,
-so that no client holds up the pings by which this node keeps its serving lease.
+so that no client holds up the pings by which this node keeps its serving lease. For the same
+reason a turn longer than TURN_S leaves the timers and their background work to the next one,
+in which bulk requests wait.
 
 Pure; `node/workers/shard.py` has the thread and the sockets, and the simulated worlds run the same
 turns.
@@ -36,7 +38,7 @@ from tiercluster.node.cold_messages import ColdAnswer
 from tiercluster.node.messages import ShardOrder
 from tiercluster.node.node_faults import NodeFaults
 
-from .backlog import TURN_S, Backlog
+from .backlog import TURN_S, Backlog, needs_unpacking
 from .core import ShardCore
 from .events import Event, Intercepted, PeerReplied, Requested, Started, TurnBegan, TurnEnded
 
@@ -87,6 +89,7 @@ class ShardLoop:
         self._backlog = Backlog(self.serve, clock, shell.is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._is_behind = False  # the client port ran out of time in the last turn
+        self._owes_tick = False  # the last turn was long, and the core's timers are due
         self._chores_at = 0.0
 
     def start(self) -> None:
@@ -108,7 +111,8 @@ class ShardLoop:
         # 1. Twenty connections each send a script that runs for long. Then a ping arrives.
         # 2. A turn serves the first script, as it has time. After that it has none to read more.
         # 3. So does every later turn, and the ping waits for all twenty.
-        self._bulk_until = 0.0 if backlog.waiting or self._is_behind else now + TURN_S
+        has_no_time = backlog.waiting or self._is_behind or self._owes_tick
+        self._bulk_until = 0.0 if has_no_time else now + TURN_S
         if self._unread.size_bytes:
             self._unread.recount(now)
         # The chores have their own timer: on a saturated shard the core's falls due in the middle
@@ -121,11 +125,13 @@ class ShardLoop:
             clients, REQUEST_TURN, self._clock() + TURN_S
         )
         self._shell.serve_tcp(now)
-        if backlog.waiting or backlog.held:
+        if (backlog.waiting or backlog.held) and not self._owes_tick:
             backlog.serve_some()
-        now = self._clock()
+        began, now = now, self._clock()
+        is_long = now - began > TURN_S and not self._owes_tick
         if core.has_work or now >= core.due:
-            self._step(TurnEnded(has_messages or bool(peers)), now)
+            self._step(TurnEnded(has_messages or bool(peers), is_long), now)
+        self._owes_tick = is_long and now >= core.due
 
     def _begin_turn(self, now: float) -> None:
         self._tell_time(now)
@@ -186,18 +192,19 @@ class ShardLoop:
         elif now < faults.cut_off_until and KINDS[request.kind].role is _NODE:
             return  # a game day's partition loses what only members send
         else:
-            may_wait = now >= self._bulk_until or self._unread.size_bytes or backlog.held
-            if may_wait and has_room and self._defer(identity, request, now):
+            is_late = now >= self._bulk_until or needs_unpacking(request)
+            may_wait = is_late or self._unread.size_bytes or backlog.held
+            if may_wait and has_room and self._defer(identity, request, is_late):
                 return
             event = Requested(identity, request, has_room)
         self._step(event, now)
 
-    def _defer(self, identity: bytes, request: Request, now: float) -> bool:
+    def _defer(self, identity: bytes, request: Request, is_late: bool) -> bool:
         """Whether the backlog has taken the request."""
         backlog = self._backlog
         if (self._unread.size_bytes or backlog.held) and backlog.holds(identity, request):
             return True
-        return now >= self._bulk_until and backlog.takes(identity, request)
+        return is_late and backlog.takes(identity, request)
 
     def serve(self, identity: bytes, request: Request, now: float) -> None:
         """Give the core a request of the backlog or of the Redis port."""

@@ -233,17 +233,19 @@ def test_one_request_promotes_few_entries_and_the_next_one_more(
     assert promoted == [0, 2, 4, 5]
 
 
-def test_long_requests_put_off_demotions_but_not_at_two_ticks_in_a_row() -> None:
+def test_a_long_request_leaves_its_demotions_to_the_next_tick() -> None:
     world, has_demoted = World(is_alone=True), []
     fill(world, 50)
-    for number in range(50, 54):
+    for number, work_us in ((50, 40), (51, 20_000)):
+        world.shard.tick(world.now)
         before, value = counter(world, "demoted"), noise(number)
         request = Request(Kind.STORE, number, 1, 0, CLIENT, False, put(key(number), value), value)
-        world.shard.tiering.pause()
+        world.shard.tiering.spend(work_us)
         handle(world.shard, request, Origin(b"me", number, Kind.STORE), world.now)
-        world.shard.tick(world.now)
         has_demoted.append(counter(world, "demoted") > before)
-    assert has_demoted == [False, True, False, True]
+    world.shard.tick(world.now)
+    assert has_demoted == [True, False]
+    assert counter(world, "demoted") > before
 
 
 def test_a_disk_that_was_lent_room_returns_to_its_size_and_keeps_what_is_alive() -> None:

@@ -64,6 +64,18 @@ def test_only_a_new_ring_is_confirmed_to_the_peers_at_once(
     assert [c.args[3] for c in send.call_args_list if c.args[1] is Kind.PEER_PING] == pinged
 
 
+def test_the_timers_that_are_due_after_a_long_turn_run_in_the_next() -> None:
+    world, pinged = CoreWorld(), []
+    world.flush()
+    world.now += 1
+    for is_long in (True, False):
+        assert world.core.due <= world.now
+        with mock.patch.object(world, "send_peer") as send:
+            world.step(TurnEnded(False, is_long))
+        pinged.append(send.called)
+    assert pinged == [False, True]
+
+
 def test_a_copy_that_arrives_after_its_retry_was_refused_is_not_applied() -> None:
     """The first copy hangs in a connection that the client has given up. Its retry comes by a new
     one while the node has no lease and is refused, so the client stores under a new id and

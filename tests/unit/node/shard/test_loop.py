@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
@@ -22,7 +23,8 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.backpressure import RECEIPT_BYTES, UnreadAnswers
 from tiercluster.node.messages import ShardOrder, StopServing
 from tiercluster.node.node_faults import NodeFaults
-from tiercluster.node.shard.backlog import BULK_KEYS, TURN_S
+from tiercluster.node.redis.changes import pack_words
+from tiercluster.node.shard.backlog import BULK_KEYS, PACKED_BYTES, TURN_S
 from tiercluster.node.shard.events import (
     Event,
     Intercepted,
@@ -135,6 +137,26 @@ def test_a_ping_does_not_wait_for_all_the_long_scripts_before_it(world: World) -
     assert world.turn() == [Requested]
     world.turn()
     assert [event.request.rid for event in world.events if type(event) is Requested] == [11, 2]
+
+
+def test_long_requests_and_due_timers_take_turns(world: World) -> None:
+    world.step_s, world.core.due = 2 * TURN_S, 0.0
+    world.requests += [request(Kind.TRANSACT, Transact((b"k",), (), 2), rid) for rid in (1, 2)]
+    turns = [(Requested in world.turn(), world.events[-1]) for _ in range(3)]
+    long, short = (True, TurnEnded(False, is_long=True)), (False, TurnEnded(False))
+    assert turns == [long, short, long]
+
+
+@pytest.mark.parametrize("words", [[bytes(PACKED_BYTES)], ()], ids=["valid", "malformed"])
+def test_a_large_transaction_is_unpacked_in_a_turn_of_its_own(
+    world: World, words: list[bytes]
+) -> None:
+    body = pack_words(words) if words else b"x" * 2 * PACKED_BYTES
+    large = replace(request(Kind.TRANSACT, Transact((b"k",), (1,), 2)), body=body)
+    world.requests.append(large)
+    assert (world.turn(), world.loop.pause_s(math.inf)) == ([], 0)
+    world.turn()
+    assert world.events == [Requested(b"c", replace(large, words=words))]
 
 
 def test_a_read_waits_until_its_client_has_read_earlier_answers(world: World) -> None:
