@@ -1,9 +1,64 @@
-"""The pages of the documentation."""
+"""The pages of the documentation, and their blocks of code.
+
+`tests/integration/test_docs.py` runs a block unless a comment on the line above it says otherwise:
+
+    <!-- tested by: tests/FILE.py::test_NAME -->    that test runs it, or carries out its procedure
+    <!-- not run: REASON -->                        see `tests/unit/test_examples.py`
+    <!-- sample -->                                 output that is only an illustration
+
+`<!-- page tested by: ... -->` says the first of a whole page. Python between the lines `<!-- setup`
+and `-->` is run, but not shown.
+"""
 
 from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from pathlib import Path
 
 from tests import ROOT
 
 DOCS = ROOT / "docs"
 FOR_CONTRIBUTORS = {DOCS / "protocol.md", DOCS / "simulation.md"}
 USER_PAGES = sorted({*DOCS.glob("*.md")} - FOR_CONTRIBUTORS)
+WITH_EXAMPLES = [ROOT / "README.md", *USER_PAGES]
+
+_BLOCK = re.compile(
+    r"^(?:<!-- (?P<note>tested by|not run|sample)(?:: (?P<detail>[^\n]+))? -->\n)?"
+    r"(?:```(?P<language>[^\n]*)|<!-- setup)\n(?P<code>.*?)^(?(language)```|-->)$",
+    re.DOTALL | re.MULTILINE,
+)
+_PAGE_NOTE = re.compile(r"^<!-- page (tested by|not run): (.+) -->$", re.MULTILINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Block:
+    """``line``: of the opening fence. ``opens_section``: the first one below its heading."""
+
+    page: Path
+    line: int
+    language: str
+    code: str
+    note: str
+    detail: str
+    opens_section: bool
+
+    def __str__(self) -> str:
+        return f"{self.page.relative_to(ROOT)}:{self.line}"
+
+    @property
+    def is_run(self) -> bool:
+        return self.language in ("python", "sh") and not self.note
+
+
+def blocks_of(page: Path) -> list[Block]:
+    text, blocks, end = page.read_text(), [], 0
+    of_page = next(iter(_PAGE_NOTE.findall(text)), ("", ""))
+    for found in _BLOCK.finditer(text):
+        note, detail = (found["note"], found["detail"] or "") if found["note"] else of_page
+        language = "python" if found["language"] is None else found["language"]
+        line = text.count("\n", 0, found.start("code"))
+        opens_section = "\n#" in text[end : found.start()]
+        blocks.append(Block(page, line, language, found["code"], note, detail, opens_section))
+        end = found.end()
+    return blocks

@@ -1,7 +1,7 @@
 """Runs the examples of the user pages, in order, on a real cluster.
 
 `# ->` is what a line of Python gives; a `text` block is what the commands before it print, where
-`...` stands for anything.
+`...` stands for anything. `tests/harness/pages.py` says how a block is left to another test.
 """
 
 from __future__ import annotations
@@ -10,42 +10,76 @@ import os
 import re
 import subprocess
 import sys
-import tempfile
+from collections.abc import Iterator
 from doctest import ELLIPSIS, NORMALIZE_WHITESPACE, OutputChecker
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+import tiercluster
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.pages import WITH_EXAMPLES, Block, blocks_of
 from tests.harness.process import PATIENCE_S, environment
 
 BLOCK = re.compile(r"^```(python|sh|text)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 ROW = re.compile(r"^\| .*? \| `(.+?)`(?: \(.*\))? \| `(.+)` \|$", re.MULTILINE)
-# Steps that are already done: the program is installed and its cluster runs.
+# Steps that are already done (the program is installed and its cluster runs), and those that are
+# tests themselves.
 DONE = re.compile(
-    r"^(python3 -m venv|\. venv/|pip install|tiercluster dev|\./dev) ?.*$", re.MULTILINE
+    r"^(python3 -m venv|\. venv/|pip install|tiercluster dev|\./dev (demo|test)) ?.*$", re.MULTILINE
 )
+PAGES = [
+    str(page.relative_to(ROOT))
+    for page in WITH_EXAMPLES
+    if any(block.is_run for block in blocks_of(page))
+]
+HARMLESS = ["docs/client.md", "docs/caching-functions.md"]
+README, MIGRATION, TUTORIAL = "README.md", "docs/coming-from.md", "docs/tutorial.md"
+
+_opened: list[tiercluster.Client] = []
+
+
+@pytest.fixture(autouse=True)
+def _leave_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """No file, no open client, and no local node."""
+    monkeypatch.chdir(tmp_path)
+    for name in ("HOME", "XDG_CACHE_HOME"):
+        monkeypatch.setenv(name, str(tmp_path))
+    monkeypatch.setattr(tiercluster, "local", partial(tiercluster.local, linger=0))
+    yield
+    while _opened:
+        _opened.pop().close()
 
 
 def run(page: str, cluster: ClusterUnderTest) -> dict[str, Any]:
     """Returns the names that the examples in Python have defined."""
-    text, known, said = (ROOT / page).read_text(), {"__name__": "page"}, ""
-    for found in BLOCK.finditer(text):
-        match found.groups():
-            case ("python", code):
-                before = text.count("\n", 0, found.start(2))  # so that errors name the page's line
-                code = asserting(code).replace("127.0.0.1:7701", cluster.address("n1"))
-                exec(compile("\n" * before + code, page, "exec"), known)  # noqa: S102
-            case ("sh", commands):
-                said = _shell(commands, cluster)
-            case (_, expected):
-                is_said = OutputChecker().check_output(
-                    expected, said, ELLIPSIS | NORMALIZE_WHITESPACE
-                )
-                assert is_said, f"{page} promises\n{expected}\nand this was printed:\n{said}"
+    known: dict[str, Any] = {"__name__": "page"}
+    said = None
+    for block in blocks_of(ROOT / page):
+        if block.opens_section or block.note:
+            said = None
+        if block.is_run and block.language == "python":
+            _python(block, known, cluster)
+        elif block.is_run:
+            said = _shell(block.code, cluster)
+        elif block.language == "text" and said is not None:
+            is_said = OutputChecker().check_output(
+                block.code, said, ELLIPSIS | NORMALIZE_WHITESPACE
+            )
+            assert is_said, f"{block} promises\n{block.code}\nand this was printed:\n{said}"
     return known
+
+
+def _python(block: Block, known: dict[str, Any], cluster: ClusterUnderTest) -> None:
+    code = re.sub(r"(127\.0\.0\.1|10\.0\.0\.\d):7701", cluster.address("n1"), asserting(block.code))
+    before = "\n" * block.line  # so that errors name the page's line
+    try:
+        exec(compile(before + code, block.page, "exec"), known)  # noqa: S102
+    finally:
+        _opened.extend(one for one in known.values() if isinstance(one, tiercluster.Client))
 
 
 def asserting(code: str) -> str:
@@ -65,36 +99,37 @@ def _shell(commands: str, cluster: ClusterUnderTest) -> str:
     return done.stdout
 
 
-def test_the_commands_of_the_readme_work(
-    cluster: ClusterUnderTest, monkeypatch: pytest.MonkeyPatch
+def test_the_commands_of_the_readme_work(cluster: ClusterUnderTest) -> None:
+    report = run(README, cluster)["report"]
+    assert report(2026) == report(2026) == "an expensive report for 2026"
+
+
+@pytest.mark.parametrize("page", HARMLESS)
+def test_the_examples_of_a_page_are_true(page: str, cluster: ClusterUnderTest) -> None:
+    run(page, cluster)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("page", sorted({*PAGES} - {*HARMLESS, README, MIGRATION, TUTORIAL}))
+def test_the_examples_of_any_other_page_are_true_on_a_new_cluster(
+    page: str, tmp_path: Path
 ) -> None:
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as home:  # its end stops the node
-        monkeypatch.setenv("XDG_CACHE_HOME", home)
-        known = run("README.md", cluster)
-        assert known["report"](2026) == known["report"](2026) == "an expensive report for 2026"
-        known["cache"].close()
-
-
-def test_the_examples_of_the_client_page_are_true(cluster: ClusterUnderTest) -> None:
-    known = run("docs/client.md", cluster)
-    known["cache"].close()
-    known["optional"].close()
-    run("docs/caching-functions.md", cluster)["cache"].close()
+    with ClusterUnderTest(tmp_path) as cluster:
+        cluster.settled()
+        run(page, cluster)
 
 
 def test_each_call_of_the_migration_page_returns_what_the_page_says(
     cluster: ClusterUnderTest,
 ) -> None:
-    page = "docs/coming-from.md"
-    text, known = (ROOT / page).read_text(), run(page, cluster)
+    text, known = (ROOT / MIGRATION).read_text(), run(MIGRATION, cluster)
     rows = list(ROW.finditer(text))
     assert len(rows) == len(re.findall(r"^\| `", text, re.MULTILINE)), "a row that is not run"
     for row in rows:
         given, expected = (eval(code, known) for code in row.groups())  # noqa: S307
         assert given == expected, row[0]
-    known["cache"].close()
 
 
 def test_the_tutorial_ends_as_it_says(cluster: ClusterUnderTest) -> None:
     """The last one here: it kills a node."""
-    run("docs/tutorial.md", cluster)["cache"].close()
+    run(TUTORIAL, cluster)

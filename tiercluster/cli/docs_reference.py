@@ -16,6 +16,7 @@ WIDTH = 100
 _HEAD = """# Command line
 
 <!-- Generated: python -m tiercluster.cli.docs_reference > docs/cli.md -->
+<!-- page not run: examples of --help -->
 
 This page has the same text as `tiercluster COMMAND --help`.
 
