@@ -152,6 +152,10 @@ def test_the_reference_has_every_public_name_and_member(site: dict[str, str]) ->
     assert sorted(expected - _anchored(site)) == []
 
 
+def test_the_reference_has_no_private_name(site: dict[str, str]) -> None:
+    assert [path for path in _anchored(site) if re.search(r"\._[^_]", path)] == []
+
+
 def test_the_reference_has_every_adapter(site: dict[str, str]) -> None:
     adapters = {
         f"tiercluster.contrib.{module.stem}.{name}"
