@@ -29,7 +29,7 @@ def reserved_ports(offsets: Collection[int]) -> Iterator[int]:
             if all(_claim(base + offset, claims) for offset in offsets):
                 yield base
                 return
-    raise OSError(errno.EADDRINUSE, f"found no free ports between {LOWEST} and {HIGHEST}")
+    raise OSError(errno.EADDRINUSE, f"no free ports between {LOWEST} and {HIGHEST}")
 
 
 def is_free(port: int) -> bool:

@@ -211,7 +211,7 @@ class Cluster(Nodes):
     def _set_fault(self, ref: str, kind: str) -> None:
         node, _, tier = ref.partition("/")
         if tier not in TIERS:
-            raise ValueError(f"{ref!r} is not a tier: write NODE/hot, NODE/warm or NODE/cold")
+            raise ValueError(f"{ref!r} is not a tier: expected NODE/hot, NODE/warm or NODE/cold")
         if not self.is_alive(self._known(node)):
             raise ValueError(f"{node} is not running: call restart_node({node!r}) first")
         with self._admin([node]) as admin:

@@ -182,14 +182,14 @@ def test_a_dry_run_shows_what_would_move_and_the_share_of_hits(
         "refused": None,
         "entries": 10,
         "bytes": 2048,
-        "goes_to": "other nodes, which have copies",
+        "goes_to": "other nodes, which have replicas",
         "share_of_hits": 0.25,
     }
 
 
 def test_a_dry_run_invents_no_figures(run: Run, cluster: StagedCluster) -> None:
     cluster.said["n1"], cluster.silent = {"tiers": []}, {"n2"}
-    for ref, said in (("n1/hot", "n1 has had no hits"), ("n2/hot", "n2 does not answer")):
+    for ref, said in (("n1/hot", "n1 has had no hits"), ("n2/hot", "n2 is not responding")):
         assert said in run("tier", "drain", ref, "--dry-run").out
         assert run("tier", "drain", ref, "--dry-run", "--json").json["share_of_hits"] is None
 

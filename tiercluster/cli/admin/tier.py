@@ -307,7 +307,7 @@ class Preview:
         refusal = [f"the cluster would refuse it: {self.refused}"] if self.refused else []
         ref, node, share = self.ref, self.ref.node, self.share_of_hits
         if self.status is None:
-            return [f"dry run: {node} does not answer: {ref} cannot be counted", *refusal]
+            return [f"dry run: {node} is not responding: {ref} cannot be counted", *refusal]
         held = self.status.tier(ref.tier)
         entries = f"{held.entries:,} entries ({short_size(held.bytes)})"
         return [
@@ -331,4 +331,4 @@ def _goes_to(view: View, member: Member, drained: Tier) -> str:
     for tier in TIERS[TIERS.index(drained) + 1 :]:
         if member.tier(tier).is_usable:
             return f"{member.id}/{tier}"
-    return "other nodes, which have copies" if view.map.copies > 1 else "nowhere: they are lost"
+    return "other nodes, which have replicas" if view.map.copies > 1 else "nowhere: they are lost"
