@@ -162,6 +162,13 @@ def test_scan_prints_the_keys_with_a_prefix(run: Run, client: Client) -> None:
     assert run("scan", "a:", "--limit", "2", "--json").lines == listed[:2]
 
 
+def test_a_scan_that_finds_nothing_points_to_the_other_namespaces(run: Run, client: Client) -> None:
+    ran = run("scan")
+    assert (ran.code, ran.out, "`tiercluster namespaces`" in ran.err) == (0, "", True)
+    client.set("a", 1)
+    assert run("scan").err == ""
+
+
 def test_ping_says_how_long_it_took(
     run: Run, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.cluster.protocol.serialization import ValueCodec
 
 from .connections import open_client
-from .exit_codes import Code, Stop
+from .exit_codes import Code, Stop, print_note
 from .invocation import ClientLike, ItemLike, invocation_of
 from .options import deadline_flag, integer, json_flag, lifetime, namespace_flag, reach_cluster
 
@@ -309,8 +309,11 @@ def scan(
       tiercluster scan --json | jq -r .
     """
     with open_client(invocation_of(ctx), namespace, timeout) as client:
+        key = None
         for key in client.scan(prefix, limit=limit):
             click.echo(json.dumps(key) if as_json else os.fsencode(key))
+    if key is None and not namespace:
+        print_note("no keys found; `tiercluster namespaces` lists the choices for --namespace")
 
 
 @click.command()

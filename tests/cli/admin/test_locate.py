@@ -10,6 +10,7 @@ import pytest
 from tests.cli.conftest import Run
 from tests.harness.joins import joined
 from tests.harness.memory_cluster import failed
+from tests.harness.process import PATIENCE_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 
@@ -62,3 +63,13 @@ def test_locate_names_the_hosts_and_zones_of_the_holders(run: Run, served: Serve
     rows = [line.split() for line in run("locate", KEY).out.splitlines()]
     assert ["n2", "-", "-"] in rows
     assert ["n3", "h3", "z3"] in rows
+
+
+def test_locate_shows_the_size_of_a_value_that_it_cannot_decode(
+    run: Run, served: ServedCluster
+) -> None:
+    with Client(served.address, serializer="pickle", timeout=PATIENCE_S) as pickling:
+        pickling.set(KEY, ["x" * 2048], tags=["users"])
+        assert run("locate", KEY).out.splitlines()[1] == "size: 2.0 KiB"
+        pickling.invalidate_tag("users")
+    assert run("locate", KEY).out.startswith(f"{KEY} does not exist")

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 import click
 
 from tiercluster.cli.connections import open_client
-from tiercluster.cli.invocation import ItemLike, invocation_of
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import deadline_flag, json_flag, namespace_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.cluster.client.calls.api import Description
+from tiercluster.cluster.client.setup import Handle, api_of, runner_of
 from tiercluster.tiermap import TIERS
+from tiercluster.units import short_size
 
 
 @click.command()
@@ -24,7 +27,7 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     """Show whether KEY exists, where it is stored, and which nodes and tiers were skipped.
 
     The placement is computed from the hash ring and the tier map, so this also works for keys that
-    do not exist. If the key exists, its value is read. --json prints only the placement.
+    do not exist. An existing key is read, and its size shown. --json prints only the placement.
 
     \b
     Example:
@@ -33,11 +36,14 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
     """
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         placement = client.explain(key)
-        item = None if as_json else client.gets(key)
+        item = None if as_json else _describe(cast("Handle[Any]", client), key)
     if as_json:
         print_json(_document(key, placement))
         return
     click.echo(_found(key, item, placement))
+    if item is not None:
+        chunks = ", in chunks on the disks of the cluster" if item.is_large else ""
+        click.echo(f"size: {short_size(item.size_bytes)}{chunks}")
     click.echo(f"preference: {', '.join(placement.preference)} (map version {placement.version})")
     click.echo()
     print_table(("tier", "stored in"), _rows(placement))
@@ -49,7 +55,13 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
         print_table(("skipped", "reason"), sorted(placement.skipped.items()))
 
 
-def _found(key: str, item: ItemLike | None, placement: Any) -> str:
+def _describe(client: Handle[Any], key: str) -> Description | None:
+    """Not `gets`: the value may be a pickle or a class that only the application can decode."""
+    found: Description | None = runner_of(client)(api_of(client).describe(key))
+    return found
+
+
+def _found(key: str, item: Description | None, placement: Any) -> str:
     copies = ", ".join(placement.copies) or "none"
     if item is None:
         owner = placement.owner or "no node"

@@ -8,7 +8,7 @@ import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from time import monotonic
-from typing import Any, TypeVar, cast
+from typing import Any, NamedTuple, TypeVar, cast
 
 from tiercluster.cluster.client.near_cache.copies import ABSENT, FOREVER
 from tiercluster.cluster.client.near_cache.near_cache import NearCache
@@ -81,6 +81,15 @@ PLACES = {
 }
 
 _log = logging.getLogger("tiercluster")
+
+
+class Description(NamedTuple):
+    """Where a value was found, and its serialized size. ``is_large``: it is in chunks."""
+
+    node: str
+    tier: str
+    size_bytes: int
+    is_large: bool
 
 
 class Api:
@@ -221,11 +230,18 @@ class Api:
             return None
         return self._item(found, wire, operation.router)
 
+    def describe(self, key: Key) -> Script[Description | None]:
+        """Neither decodes the value nor downloads a large one. None if it is absent."""
+        read = GetOp((self.space.wire(key),), meta=True)
+        entry = yield from self.head(read)
+        if entry is None or (found := read.found(0)) is None:
+            return None
+        is_large = entry.flags == MANIFEST
+        size_bytes = read_manifest(entry.data).size_bytes if is_large else len(entry.data)
+        return Description(found.node, _place_of(found), size_bytes, is_large)
+
     def _item(self, found: Fetched, wire: bytes, router: Router | None) -> Item[Any]:
-        place = PLACES.get(found.place)
-        if place is None:
-            raise ProtocolError(f"a value was found in an unknown place: {found.place}")
-        degraded = found.place == Place.REMOTE
+        place, degraded = _place_of(found), found.place == Place.REMOTE
         if router is not None:
             degraded = degraded or router.ring.preference(slot_of(wire))[:1] != (found.node,)
         value = self.values.decode(found.data, found.flags, wire)
@@ -611,6 +627,12 @@ def _store_if(
     if operation.versions[0] == UNSTORED:
         raise Unavailable(NO_ROOM)
     return operation.versions[0]
+
+
+def _place_of(found: Fetched) -> str:
+    if found.place not in PLACES:
+        raise ProtocolError(f"a value was found in an unknown place: {found.place}")
+    return PLACES[found.place]
 
 
 def _version(version: int | None) -> int | None:

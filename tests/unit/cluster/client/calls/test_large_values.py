@@ -354,6 +354,12 @@ def test_a_missing_chunk_is_a_miss_for_every_read_and_an_add_takes_its_place(thr
     assert three.get("k") == value(2)
 
 
+def test_the_size_of_a_large_value_is_that_of_its_chunks(three: Three) -> None:
+    three.set("k", value(1))
+    stored = three.run(three.api.describe("k"))
+    assert (stored.size_bytes, stored.is_large) == (len(value(1)), True)
+
+
 def test_a_small_add_takes_the_place_of_a_value_that_lacks_a_chunk(three: Three) -> None:
     three.set("k", value(1))
     assert three.run(three.api.add("k", 1, None)) is False
