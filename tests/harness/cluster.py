@@ -163,6 +163,10 @@ class ClusterUnderTest(Cluster):
             map(self.address, chosen), timeout_s, keys=self._env.get("TIERCLUSTER_CREDENTIALS")
         )
 
+    def _known(self, node: str) -> str:
+        """Tests add processes of their own to ``processes``, under any name."""
+        return node
+
     def _admin(self, nodes: Sequence[str]) -> Admin:
         return self.admin(*nodes, timeout_s=PATIENCE_S)
 

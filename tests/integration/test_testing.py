@@ -43,7 +43,7 @@ def project(directory: Path, tests: str, conftest: str = "") -> dict[str, str]:
 
 def passed(directory: Path, env: dict[str, str], *arguments: str) -> int:
     done = subprocess.run(
-        [*PYTEST, *arguments],
+        [*PYTEST, "--basetemp=pytests", *arguments],
         cwd=directory,
         env=env,
         capture_output=True,
