@@ -52,6 +52,7 @@ plugins:
             inherited_members: true
             line_length: 72
             members_order: source
+            overloads_only: true
             separate_signature: true
             show_bases: false
             show_root_full_path: false

@@ -152,7 +152,7 @@ class Client(Handle[Pool]):
         return self._run_or_miss(self._api.get_many(keys, found), found)
 
     def exists(self, key: Key) -> bool:
-        """Return whether a key exists.
+        """Return whether a key exists. ``key in cache`` does the same.
 
         Args:
             key: The cache key.
