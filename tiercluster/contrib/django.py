@@ -54,8 +54,8 @@ class TierclusterCache(BaseCache):
     """A Django cache backend.
 
     It implements Django's entire cache API, and its asynchronous methods do not use threads.
-    ``set`` and ``get_or_set`` also accept ``tags``. Additional methods are named as in
-    django-redis.
+    ``set``, ``set_many``, ``add`` and ``get_or_set`` also accept ``tags``. Additional methods are
+    named as in django-redis.
 
     In ``CACHES``, set ``LOCATION`` to one or more node addresses or a ``tier://`` URL. ``OPTIONS``
     takes any argument of `Client`, ``url`` and ``hmac_key``; invalid options raise TypeError or
