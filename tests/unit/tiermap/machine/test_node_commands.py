@@ -270,7 +270,7 @@ def test_a_member_that_was_removed_joins_again_only_when_taken_back_and_then_afr
     refused = apply(removed, joined()).outcomes[-1]
     assert (refused.code, refused.reason) == (
         OutcomeCode.REFUSED,
-        "n1 was removed by op for good",
+        "n1 was permanently removed by op",
     )
     back = apply(removed, COMMANDS["taken_back"])
     late = apply(back, joined(id="d"))
