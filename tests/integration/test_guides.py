@@ -14,6 +14,7 @@ import redis
 
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.pages import blocks_of
 from tests.harness.process import PATIENCE_S, environment
 from tests.harness.redis_cluster import RedisClusterUnderTest
 
@@ -21,15 +22,11 @@ from .test_docs import BLOCK, ROW, asserting
 
 pytestmark = pytest.mark.slow
 
-PYTHON = re.compile(
-    r"^(<!-- not run: .*?-->\n)?(?:```python|<!-- setup)\n(.*?)^(?:```|-->)",
-    re.DOTALL | re.MULTILINE,
-)
 
-
-def python_of(page: str) -> str:
+def python_of(page: Path) -> str:
     """With the hidden set-up, as one program that asserts what the page says."""
-    return asserting("\n".join(code for is_not_run, code in PYTHON.findall(page) if not is_not_run))
+    blocks = [one for one in blocks_of(page) if one.language == "python" and one.note != "not run"]
+    return asserting("\n".join(block.code for block in blocks))
 
 
 def output(directory: Path, *command: str) -> str:
@@ -56,8 +53,8 @@ def test_the_tutorial_on_large_results_prints_what_it_says(tmp_path: Path) -> No
 
 
 def test_the_calls_of_diskcache_and_ours_return_the_same(tmp_path: Path) -> None:
-    page = (ROOT / "docs/coming-from-diskcache.md").read_text()
-    rows = re.findall(r"^\| `.*", page, re.MULTILINE)
+    page = ROOT / "docs/coming-from-diskcache.md"
+    rows = re.findall(r"^\| `.*", page.read_text(), re.MULTILINE)
     assert rows
     code = python_of(page).replace('local("new-cache"', 'local("new-cache", linger=0')
     code += "\ndc.clear()\ncache.clear()\n"
@@ -68,7 +65,7 @@ def test_the_calls_of_diskcache_and_ours_return_the_same(tmp_path: Path) -> None
 
 
 def test_the_examples_of_the_frameworks_page_run(tmp_path: Path) -> None:
-    code = python_of((ROOT / "docs/frameworks.md").read_text())
+    code = python_of(ROOT / "docs/frameworks.md")
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         code = code.replace("127.0.0.1:7701", cluster.addresses)
         run_script(tmp_path, code.replace('"timeout": 0.5', f'"timeout": {PATIENCE_S}'))
