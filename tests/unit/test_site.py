@@ -92,11 +92,11 @@ def test_the_readme_is_short() -> None:
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory: pytest.TempPathFactory) -> dict[str, str]:
-    """The files of the site by path. The build fails at any warning."""
+    """The files of the site by path. The build fails at any warning, unless it is `--quiet`."""
     pytest.importorskip("material")
     directory = tmp_path_factory.mktemp("site")
     places = ("--config-file", ROOT / "mkdocs.yml", "--site-dir", directory)
-    python_output("-m", "mkdocs", "build", "--quiet", "--strict", *places, timeout_s=BUILD_S)
+    python_output("-m", "mkdocs", "build", "--strict", *places, timeout_s=BUILD_S)
     files = [*directory.rglob("*.html"), directory / "search" / "search_index.json"]
     return {str(file.relative_to(directory)): file.read_text() for file in files}
 

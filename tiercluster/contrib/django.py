@@ -106,7 +106,7 @@ class TierclusterCache(BaseCache):
         tags: Iterable[str] = (),
         nx: bool = False,
     ) -> bool:
-        """Return whether the value was stored. With ``nx`` this is `add`, as in django-redis."""
+        """Return whether the value was stored. ``nx`` makes this ``add``, as in django-redis."""
         if nx:
             return self.add(key, value, timeout, version, tags=tags)
         return self.client.set(self._key(key, version), value, self._ttl(timeout), tags=tags)
