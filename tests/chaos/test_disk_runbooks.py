@@ -201,7 +201,7 @@ def test_a_drain_waits_for_the_disk_of_another_node(
         site.is_down("io_error")
         stuck = site.order("tier", "drain", "n3/cold", "--wait", "--timeout", "3")
         assert (stuck.code, site.states()["n3/cold"]) == (5, "DRAINING")
-        assert "n2 lacks copies" in stuck.err
+        assert "n2 is missing replicas" in stuck.err
         if is_called_off:
             site.do("tier", "restore", "n3/cold", *WAIT)
         site.do("tier", "drain", REF, *WAIT)

@@ -96,5 +96,5 @@ def test_members_take_turns_to_tell_their_usage(monkeypatch: pytest.MonkeyPatch)
     seen = replace(view(), map=others)
     shown = http.StatusPage(lambda: seen, Counted("n1", None))
     first, second = (" ".join(json.loads(shown.usage())["partial"]) for _ in range(2))
-    assert "m3: not asked yet" in first
+    assert "m3: not queried yet" in first
     assert "m3" not in second
