@@ -70,6 +70,29 @@ def test_cached_needs_no_parentheses(cluster_address: str, namespace: str) -> No
         assert 0 < (client.ttl(double.key_for(2)) or 0) <= 60
 
 
+def test_cached_keeps_the_options_that_are_given_beside_the_function(
+    cluster_address: str, namespace: str
+) -> None:
+    prices = [4, 3, 2, 1]
+
+    async def fetch() -> int:
+        return prices.pop()
+
+    async def test() -> None:
+        async with AsyncClient(cluster_address, namespace=namespace, timeout=30) as client:
+            price = client.cached(fetch, key="fetched", tags=["prices"])
+            assert [await price(), await price()] == [1, 1]
+            await client.invalidate_tag("prices")
+            assert await price() == 2
+
+    asyncio.run(test())
+    with Client(cluster_address, namespace=namespace, timeout=30) as client:
+        price = client.cached(lambda: prices.pop(), key="price", tags=["prices"])
+        assert price() == client.get("price") == 3
+        client.invalidate_tag("prices")
+        assert price() == 4
+
+
 def test_a_pattern_finds_and_deletes_the_same_keys_as_in_redis(client: Any) -> None:
     client.set_many(dict.fromkeys(["user:1:name", "user:2:name", "user:1:age", "us*r", "b"], 1))
     client.set(b"user:\xff:name", 1)

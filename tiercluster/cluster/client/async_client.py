@@ -274,15 +274,15 @@ class AsyncClient(Handle[Loops]):
         """Return a decorator that caches a coroutine function's results in the cluster.
 
         See `Client.cached`."""
-        if callable(ttl):  # `@cache.cached`, without parentheses
-            return self.cached()(ttl)
+        # Without parentheses, the function comes in place of the TTL.
+        bare, ttl = (ttl, DEFAULT) if callable(ttl) else (None, ttl)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 
         def decorate(function: Callable[P, Awaitable[T]]) -> AsyncCachedFunction[P, T]:
             return AsyncCachedFunction(self, function, caching)
 
-        return decorate
+        return decorate if bare is None else decorate(bare)
 
     def pipeline(self) -> AsyncPipeline:
         """Return a pipeline, which queues calls and sends them together."""

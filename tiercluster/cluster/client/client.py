@@ -560,15 +560,15 @@ class Client(Handle[Pool]):
                 functions, use `AsyncClient.cached`.
         """
 
-        if callable(ttl):  # `@cache.cached`, without parentheses
-            return self.cached()(ttl)
+        # Without parentheses, the function comes in place of the TTL.
+        bare, ttl = (ttl, DEFAULT) if callable(ttl) else (None, ttl)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 
         def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
             return CachedFunction(self, function, caching)
 
-        return decorate
+        return decorate if bare is None else decorate(bare)
 
     def mapping(self, ttl: TTL | Default = None) -> MutableMapping[str, Any]:
         """Return a dict-like view of the namespace.
