@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from itertools import permutations
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tiercluster import Client
-from tiercluster.cli.run import start
+from tiercluster.cli.run import dev, start
 from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.cluster.client.setup import connection_of
 from tiercluster.cluster.net.curve_keys import make_keys
+from tiercluster.contrib.settings import client_arguments
 
 from .conftest import Run
 
@@ -68,6 +70,27 @@ def test_two_different_directories_are_an_error(
         assert f"TIERCLUSTER_CREDENTIALS and TIERCLUSTER_KEYS {DIFFERENT}" in ran.err
     with pytest.raises(ValueError, match=DIFFERENT):
         Client.from_env()
+
+
+@pytest.mark.parametrize("name", ["credentials", "keys"])
+def test_an_option_that_is_none_does_not_drop_the_credentials_of_a_url(name: str) -> None:
+    arguments = client_arguments({"url": f"tier://a:1?{name}=ours", name: None}, "shop")
+    assert arguments[name] == "ours"
+
+
+def test_dev_gives_its_nodes_the_credentials_of_the_flag(
+    run: Run, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    made: list[dev.NodePlan] = []
+    monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
+    assert run("--credentials", "ours", "dev", "--nodes", "1").code == 0
+    assert f"--credentials {Path.cwd() / 'ours'}" in " ".join(made[0].arguments)
+
+
+def test_an_empty_variable_does_not_hide_the_other() -> None:
+    for names in permutations(["TIERCLUSTER_CREDENTIALS", "TIERCLUSTER_KEYS"]):
+        environ = dict(zip(names, ["ours", ""], strict=True))
+        assert load(None, environ).settings.credentials == Path("ours")
 
 
 def test_help_shows_only_the_new_name(run: Run) -> None:

@@ -23,7 +23,8 @@ def client_arguments(
 
     An option counts before the URL, and the URL before the adapter's ``namespace`` and
     ``serializer``. ``nodes`` may be a URL too. Empty ``nodes``, ``url`` and ``namespace`` count as
-    not given. TypeError for an unknown option, ValueError for an invalid URL or secret."""
+    not given, and so do ``credentials`` that are None. TypeError for an unknown option, ValueError
+    for an invalid URL or secret."""
     if unknown := sorted(options.keys() - OURS):
         raise TypeError(f"unknown option {unknown[0]!r}; valid options: {', '.join(sorted(OURS))}")
     given = _without_blanks(options)
@@ -65,4 +66,5 @@ def without(options: Mapping[str, Any], *names: str) -> dict[str, Any]:
 
 def _without_blanks(options: Mapping[str, Any]) -> dict[str, Any]:
     blank = [name for name in ("nodes", "url", "namespace") if options.get(name) in (None, "")]
+    blank += [name for name in ("credentials", "keys") if options.get(name) is None]
     return without(options, *blank)

@@ -25,7 +25,7 @@ from tiercluster.cli.options import Location, json_flag
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.suggestions import correction
 from tiercluster.cluster.net.curve_keys import check_directory
-from tiercluster.credentials import VARIABLE_ALIAS, directory_in, one_directory
+from tiercluster.credentials import VARIABLE, VARIABLE_ALIAS, directory_in, one_directory
 from tiercluster.node.settings import OF_A_SHARD, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.tiermap import check_domain_name
@@ -326,7 +326,9 @@ def from_env(environ: Mapping[str, str]) -> dict[str, Given]:
     given: dict[str, Given] = {}
     problems: list[str] = []
     try:
-        directory_in(environ)
+        if directory_in(environ):  # then an empty one of its two variables counts as unset
+            names = VARIABLE, VARIABLE_ALIAS
+            environ = {name: text for name, text in environ.items() if text or name not in names}
     except ValueError as error:
         problems.append(str(error))
     for name, value in sorted(environ.items()):

@@ -28,7 +28,7 @@ import click
 
 from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop, print_note
-from tiercluster.cli.invocation import DEFAULT_CLUSTER
+from tiercluster.cli.invocation import DEFAULT_CLUSTER, invocation_of
 from tiercluster.cli.options import Location
 from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.ports import HOST, reserved_ports
@@ -342,6 +342,8 @@ def dev(
     """
     flags = {"hot.size": hot, "warm.size": warm, "cold.size": cold, "replicas": replicas}
     given = {name: value for name, value in flags.items() if value is not None}
+    if (credentials := invocation_of(ctx).credentials) is not None:
+        given["credentials"] = str(credentials.expanduser().absolute())
     if shards is not None:
         if nodes > (most := MAX_NODES // SHARD_PORTS):
             raise Stop(Code.USAGE, f"--shards leaves ports for at most {most} nodes")
