@@ -110,6 +110,34 @@ def test_a_django_lock_has_one_holder(django_cache: Any) -> None:
     assert cache.lock("import", blocking_timeout=0).acquire()
 
 
+def test_the_tuning_arguments_of_django_redis_are_accepted(django_cache: Any) -> None:
+    cache = django_cache()
+    with cache.lock("import", timeout=50, sleep=0.1):
+        cache.set("a", 1)
+    assert list(cache.iter_keys("*", itersize=100)) == ["a"]
+    assert cache.delete_pattern("*", itersize=100) == 1
+
+
+def test_ignore_key_check_creates_a_counter_that_never_expires(django_cache: Any) -> None:
+    cache = django_cache(OPTIONS={"default_ttl": 50})
+    assert cache.incr("visits", 2, ignore_key_check=True) == 2
+    assert cache.incr("visits", ignore_key_check=True) == 3
+    assert asyncio.run(cache.aincr("likes", ignore_key_check=True)) == 1
+    assert (cache.ttl("visits"), cache.ttl("likes")) == (None, None)
+
+
+def test_ignore_exceptions_points_to_its_replacement(django_cache: Any) -> None:
+    with pytest.raises(TypeError, match='"on_error": "miss"'):
+        django_cache(OPTIONS={"IGNORE_EXCEPTIONS": True})
+
+
+def test_incrementing_a_tagged_number_blames_the_tags(django_cache: Any) -> None:
+    cache = django_cache()
+    cache.set("visits", 1, tags=["user:7"])
+    with pytest.raises(SerializationError, match="was stored with tags"):
+        cache.incr("visits")
+
+
 def test_the_asynchronous_methods_see_the_same_cache(django_cache: Any) -> None:
     cache = django_cache()
 

@@ -69,6 +69,10 @@ class TierclusterCache(BaseCache):
     def __init__(self, location: str | Iterable[str], params: dict[str, Any]) -> None:
         super().__init__(params)
         options = {"nodes": _nodes(location), **without(params.get("OPTIONS", {}), *NO_EFFECT)}
+        if "IGNORE_EXCEPTIONS" in options:
+            raise TypeError(
+                'IGNORE_EXCEPTIONS is an option of django-redis: use "on_error": "miss" instead'
+            )
         with fork_lock():  # or two threads make a client each, and miss each other's writes
             self.client, self.aclient = _clients(_hashable(options))
 
@@ -156,10 +160,21 @@ class TierclusterCache(BaseCache):
     def delete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         self.client.delete_many(self._keys(keys, version))
 
-    def incr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
-        """Atomically add to a counter. Raises ValueError if the counter does not exist."""
+    def incr(
+        self,
+        key: Any,
+        delta: int = 1,
+        version: int | None = None,
+        *,
+        ignore_key_check: bool = False,
+    ) -> int:
+        """Atomically add to a counter. Raises ValueError if the counter does not exist.
+
+        With ``ignore_key_check``, a missing counter starts from 0 and never expires, as in
+        django-redis."""
+        initial = 0 if ignore_key_check else None
         try:
-            return self.client.incr(self._key(key, version), delta)
+            return self.client.incr(self._key(key, version), delta, initial=initial, ttl=None)
         except KeyError:
             raise _missing(key) from None
 
@@ -251,9 +266,17 @@ class TierclusterCache(BaseCache):
     async def adelete_many(self, keys: Iterable[Any], version: int | None = None) -> None:
         await self.aclient.delete_many(self._keys(keys, version))
 
-    async def aincr(self, key: Any, delta: int = 1, version: int | None = None) -> int:
+    async def aincr(
+        self,
+        key: Any,
+        delta: int = 1,
+        version: int | None = None,
+        *,
+        ignore_key_check: bool = False,
+    ) -> int:
+        name, initial = self._key(key, version), 0 if ignore_key_check else None
         try:
-            return await self.aclient.incr(self._key(key, version), delta)
+            return await self.aclient.incr(name, delta, initial=initial, ttl=None)
         except KeyError:
             raise _missing(key) from None
 
@@ -297,6 +320,8 @@ class TierclusterCache(BaseCache):
         version: int | None = None,
         timeout: float = LOCK_S,
         blocking_timeout: float | None = None,
+        *,
+        sleep: float | None = None,
     ) -> Lock:
         """Return a cluster-wide lock, for use in a ``with`` block.
 
@@ -305,6 +330,7 @@ class TierclusterCache(BaseCache):
             version: The key version, as elsewhere in Django's cache API.
             timeout: Seconds after which the lock expires.
             blocking_timeout: Seconds to wait for the lock. None waits indefinitely.
+            sleep: Ignored. It is accepted for compatibility with django-redis.
         """
         return self.client.lock(self._key(key, version), timeout, wait=blocking_timeout)
 
@@ -326,8 +352,12 @@ class TierclusterCache(BaseCache):
         """Like `keys`, as a coroutine."""
         return [key async for key in self.aiter_keys(pattern, version)]
 
-    def iter_keys(self, pattern: str, version: int | None = None) -> Iterator[str]:
-        """Iterate over the keys that match a glob pattern such as ``"user:*"``, in any order."""
+    def iter_keys(
+        self, pattern: str, version: int | None = None, *, itersize: int | None = None
+    ) -> Iterator[str]:
+        """Iterate over the keys that match a glob pattern such as ``"user:*"``, in any order.
+
+        ``itersize`` is ignored. It is accepted for compatibility with django-redis."""
         start, glob = self._start(version), KeyGlob(pattern)
         for name in self.client.scan(start + glob.prefix):
             if glob.matches(key := name.removeprefix(start)):
@@ -340,8 +370,12 @@ class TierclusterCache(BaseCache):
             if glob.matches(key := name.removeprefix(start)):
                 yield key
 
-    def delete_pattern(self, pattern: str, version: int | None = None) -> int:
-        """Delete the keys that match a glob pattern, and return how many were deleted."""
+    def delete_pattern(
+        self, pattern: str, version: int | None = None, *, itersize: int | None = None
+    ) -> int:
+        """Delete the keys that match a glob pattern, and return how many were deleted.
+
+        ``itersize`` is ignored. It is accepted for compatibility with django-redis."""
         return run(self.client, KeyGlob(pattern).delete, self._start(version))
 
     async def adelete_pattern(self, pattern: str, version: int | None = None) -> int:

@@ -376,7 +376,7 @@ class Client(Handle[Pool]):
 
         Raises:
             KeyError: The counter does not exist and ``initial`` is None.
-            SerializationError: The stored value is not an integer, or would overflow.
+            SerializationError: The value is not an integer, has tags, or would overflow.
         """
         return self._run(self._api.incr(key, delta, initial, ttl))
 
@@ -396,7 +396,7 @@ class Client(Handle[Pool]):
 
         Raises:
             KeyError: The counter does not exist and ``initial`` is None.
-            SerializationError: The stored value is not an integer, or would overflow.
+            SerializationError: The value is not an integer, has tags, or would overflow.
         """
         return self._run(self._api.incr(key, -delta, initial, ttl))
 

@@ -553,7 +553,9 @@ class Api:
         counter = operation.counter
         assert counter is not None
         if not counter.integer and (counter.found or initial is not None):
-            raise SerializationError(f"the value of {key!r} is not an integer, or would overflow")
+            raise SerializationError(
+                f"the value of {key!r} is not an integer, was stored with tags, or would overflow"
+            )
         if not counter.found and initial is None:
             raise KeyError(key)
         return counter.value
