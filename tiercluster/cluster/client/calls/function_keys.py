@@ -85,9 +85,8 @@ class FunctionKeys:
                 return self.template.filled(bound.args, bound.arguments, self._suffix)
             arguments = fingerprint(list(bound.arguments.values()))
         except (TypeError, ValueError, LookupError, AttributeError) as error:
-            unfit = [name for name, value in bound.arguments.items() if not _has_fingerprint(value)]
             raise self.refusal(
-                f"cannot derive a key from its arguments ({error})", unfit
+                f"cannot derive a key from its arguments ({error})", bound.arguments
             ) from error
         return self.head() + arguments + self._suffix
 
@@ -120,10 +119,10 @@ class FunctionKeys:
     def pattern(self, template: KeyTemplate) -> re.Pattern[str]:
         return re.compile(template.pattern() + re.escape(self._suffix))
 
-    def refusal(self, why: str, unfit: Sequence[str] = ()) -> SerializationError:
-        """``unfit``: the arguments that have no fingerprint."""
+    def refusal(self, why: str, arguments: Mapping[str, Any] | None = None) -> SerializationError:
+        """An error that suggests a key template for a call with these ``arguments``."""
         names = self._inner_signature.parameters
-        fields = [f"{{{name}.id}}" if name in unfit else f"{{{name}}}" for name in names]
+        fields = [_suggested_field(name, (arguments or {}).get(name)) for name in names]
         example = ":".join((self.name.rpartition(".")[2], *fields))
         return SerializationError(
             f"{self.name} cannot be cached: {why}; give cached() a key that includes everything "
@@ -140,6 +139,12 @@ class FunctionKeys:
 
     def _with_own(self, tags: Sequence[Key]) -> tuple[Key, ...]:
         return tuple(tags) if self.own_tag is None else (*tags, self.own_tag)
+
+
+def _suggested_field(name: str, value: Any) -> str:
+    if _has_fingerprint(value):
+        return f"{{{name}}}"
+    return f"{{{name}.id}}" if "id" in dir(value) else f"{{{name}.<attribute>}}"
 
 
 def _has_fingerprint(value: Any) -> bool:

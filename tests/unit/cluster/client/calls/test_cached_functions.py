@@ -211,7 +211,13 @@ def test_the_error_for_a_method_of_an_object_without_a_fingerprint_gives_advice(
 ) -> None:
     def find(self: object, user: int) -> None: ...
 
+    class Shop:
+        def __init__(self) -> None:
+            self.id, self.connection = 7, object()
+
     with pytest.raises(SerializationError, match=r'such as "find:\{self\.id\}:\{user\}"'):
+        keys(memory, find).key_for((Shop(), 1), {})
+    with pytest.raises(SerializationError, match=r'such as "find:\{self\.<attribute>\}:\{user\}"'):
         keys(memory, find).key_for((object(), 1), {})
 
 

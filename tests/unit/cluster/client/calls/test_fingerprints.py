@@ -185,7 +185,8 @@ def test_a_value_without_a_fingerprint_is_refused_with_advice(value: Any, why: s
 def test_the_key_that_a_refusal_suggests_names_all_arguments() -> None:
     def price(self: object, item: str, *, size: int = 1) -> None: ...
 
-    with pytest.raises(SerializationError, match=re.escape('"price:{self.id}:{item}:{size}"')):
+    suggested = '"price:{self.<attribute>}:{item}:{size}"'
+    with pytest.raises(SerializationError, match=re.escape(suggested)):
         FunctionKeys(price, None, (), None).key((object(), "tea"), {})
     with pytest.raises(SerializationError, match=re.escape(':{x}"')):
         FunctionKeys(times(object()), None, (), None).key((1,), {})
