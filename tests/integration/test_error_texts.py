@@ -58,7 +58,10 @@ def test_a_member_that_is_too_busy_to_greet_is_waited_for() -> None:
     """On a busy host a handshake may take longer than ZeroMQ waits for it; the next may not."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        assert what_get_raises(address, timeout=1) == f"no response in time from {address}"
+        assert what_get_raises(address, timeout=1) == (
+            f"no response in time from {address}: the node may be busy or unreachable, or this "
+            "may be its Redis or HTTP port instead of its client port"
+        )
 
 
 def test_an_address_that_no_name_server_knows_is_named() -> None:

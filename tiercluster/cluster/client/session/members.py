@@ -418,7 +418,10 @@ class Members:
                 f"{', '.join(answering)} responds, but the cluster has not formed yet: too few "
                 "voters are up, or etcd is unreachable"
             )
-        return DeadlineExceeded(f"no response in time from {', '.join(self.links)}")
+        return DeadlineExceeded(
+            f"no response in time from {', '.join(self.links)}: the node may be busy or "
+            "unreachable, or this may be its Redis or HTTP port instead of its client port"
+        )
 
 
 def _ignore(link: Link) -> None:
