@@ -16,7 +16,8 @@ from fastapi import Depends, FastAPI
 from tiercluster import AsyncClient
 from tiercluster.contrib.fastapi import TierclusterCache
 
-CACHE_URL = os.environ.get("CACHE_URL", "tier://127.0.0.1:7701/?timeout=0.5")
+# Reports work without the cluster, only slower: hence on_error=miss. Counters still raise.
+CACHE_URL = os.environ.get("CACHE_URL", "tier://127.0.0.1:7701/?timeout=0.5&on_error=miss")
 
 cache = TierclusterCache(url=CACHE_URL)
 app = FastAPI(lifespan=cache.lifespan)

@@ -111,6 +111,17 @@ def test_the_fastapi_example_makes_a_report_once(website: Website) -> None:
     assert website.ask("/report/2026") != report
 
 
+def test_the_fastapi_example_makes_reports_without_the_cluster(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    pytest.importorskip("fastapi")
+    monkeypatch.delenv("CACHE_URL", raising=False)
+    source = (ROOT / "examples/fastapi_app.py").read_text()
+    example: dict[str, Any] = {"__name__": "fastapi_app"}
+    exec(source.replace(":7701", ":1").replace("sleep(0.5)", "sleep(0)"), example)  # noqa: S102
+    assert asyncio.run(_get(example["app"], "/report/2026"))[0] == 200
+
+
 # --- cached endpoints -----------------------------------------------------------------------------
 
 
