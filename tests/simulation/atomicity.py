@@ -202,7 +202,8 @@ class Atomicity:
         """What the node would answer if it became the owner. It may hold the first attempt of a
         step that is aborted later, and if its map is old, also afterwards."""
         for tag in tags if node.core is not None else ():
-            found = {key: internals.visible(node, key) for key in tag.trio}
+            kept = [key for key in tag.trio if not internals.is_torn(node, key)]
+            found = {key: internals.visible(node, key) for key in kept}
             values = {key: entry.value for key, entry in found.items() if entry}
             who = f"the entries of {node.name}"
             for step in self._judge_values(tag, values, who):

@@ -52,6 +52,11 @@ def is_checking(node: SimNode) -> bool:
     return node.core is not None and bool(_engine(node).store.packed.unchecked)
 
 
+def owned_count(node: SimNode) -> int:
+    """How many slots it owns."""
+    return len(_engine(node).sender.owned.replicas) if node.core else 0
+
+
 def unchecked(node: SimNode) -> int:
     """How many unchecked entries take room in its index."""
     index = _engine(node).store.packed.index
@@ -84,6 +89,12 @@ def visible(node: SimNode, key: bytes) -> Found | None:
     if record is None or record.key != key or store.is_cleared(key, slot, record.version):
         return None
     return Found(record.version, record.flags, expires, record.value, place, address)
+
+
+def is_torn(node: SimNode, key: bytes) -> bool:
+    """Whether the node forgets this key as soon as its slot has another owner."""
+    tail = _engine(node).sender.tail
+    return tail.is_orphan(key) and slot_of(key) in tail.slots_left_torn(lambda slot: "")
 
 
 def keys_in(block: bytes) -> list[bytes]:

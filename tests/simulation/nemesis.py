@@ -148,8 +148,26 @@ class Nemesis:
             self._heal_after(lambda node=node: None if node.is_up else node.start())
 
     def _lopsided(self) -> None:
-        """A node's last changes reach all its replicas but one, and then it dies."""
+        self._die_unheard(*self._loop.random.sample(self._nodes, 2))
+
+    def _lopsided_twice(self) -> None:
+        """The replica that lacks the changes dies, too, just after it has taken over."""
         node, other = self._loop.random.sample(self._nodes, 2)
+        self._die_unheard(node, other)
+        slots = internals.owned_count(other)
+
+        def die() -> None:
+            if self._is_on and other.is_up:
+                other.crash()
+                self._start_later(other, self._loop.uniform(1.5, 3.0))
+
+        self._once(
+            lambda: internals.owned_count(other) > slots,
+            lambda: self._loop.after(self._loop.uniform(0.0, 0.2), die),
+        )
+
+    def _die_unheard(self, node: SimNode, other: SimNode) -> None:
+        """A node's last changes reach all its replicas but one, and then it dies."""
         heal = self._cut_now([(node.name, other.name)])
 
         def die() -> None:

@@ -144,16 +144,16 @@ TRANSACTION_BUGS = {
         wrapped(Gate, "_without_lease", _reads_without_lease), 0, STALE, "pause", every_s=1.5
     ),
     "a refill overwrites orphans one by one": _bug(
-        set_to(Tail, "slots_torn_by", lambda self, ops: set()),
-        8,
+        set_to(Tail, "tear", lambda self, source, ops: None),
+        2,
         WHOLE,
-        "lopsided",
-        every_s=2.0,
+        "lopsided_twice",
+        every_s=3.0,
         replicas=3,
     ),
     "a replica keeps the first attempt of an aborted EXEC": _bug(
         set_to(Verbs, "send_again", lambda self, entries, slot: None),
-        5,
+        54,
         VOID,
         "lopsided",
         every_s=2.0,

@@ -461,6 +461,7 @@ class Completeness:
         self.postponed: dict[int, float] = {}
         self.fillable: dict[int, int] = {}
         self._written_off: set[int] = set()
+        self.never_complete: set[int] = set()  # since this node began to keep them
         self.ticket = 0
 
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
@@ -508,6 +509,7 @@ class Completeness:
                 self.incomplete.remove(slot)
                 self.postponed.pop(slot, None)
                 self._written_off.discard(slot)
+                self.never_complete.discard(slot)
                 for losses in self._losses.values():
                     losses.pop(slot, None)
             if ticket is None or min(newest, self.fillable.get(slot, 0)) <= ticket:

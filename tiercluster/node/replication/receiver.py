@@ -15,7 +15,7 @@ that refill, which may `check` them:
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from itertools import repeat
 
@@ -137,11 +137,22 @@ class ReplicationReceiver:
         if self._tail:
             self._tail.pop({slot for slot, was in enumerate(before) if was != self._floors[slot]})
 
+    def forget_torn(self) -> None:
+        """Give up the orphans of transactions that an owner, who has gone, has partly replaced."""
+        # 1. A transaction writes x and y. It reaches us but not the other replica, who takes over.
+        # 2. It writes x, or its refill brings us the earlier x. It dies before its y arrives.
+        # 3. We take over, and would answer with its x and the y of the transaction.
+        if slots := self._tail.slots_left_torn(self._source_of_slot()):
+            self._forget_orphans(slots)
+
+    def _source_of_slot(self) -> Callable[[int], str]:
+        sources = {member.id: member.incarnation for member in self._view.map.members}
+        return lambda slot: sources.get(self._replica_state.owner_of(slot), "")
+
     def use_owners(self, now: float) -> None:
         """Have the slots refilled in which this node may be ahead of a new owner."""
         state = self._replica_state
-        sources = {member.id: member.incarnation for member in self._view.map.members}
-        slots = self._tail.orphan(lambda slot: sources.get(state.owner_of(slot), ""))
+        slots = self._tail.orphan(self._source_of_slot())
         if slots:
             state.doubt(slots, now)
             self._store.set_floors(state.floors, state.era)
@@ -250,16 +261,10 @@ class ReplicationReceiver:
         self._tiering.make_room(now)
 
     def _add_to_tail(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
-        # The orphans of a transaction go together:
-        # 1. A transaction writes x and y. It reaches us but not the other replica, who takes over.
-        # 2. It writes x, or its refill brings us the earlier x. It dies before its y arrives.
-        # 3. We take over, and would answer with its x and the y of the transaction.
-        # If it has the transaction, its tail brings both keys at once, or else its refill does.
-        torn = self._tail.slots_torn_by(ops) if self._store.completeness.incomplete else ()
+        if self._store.completeness.incomplete:
+            self._tail.tear(message.incarnation, ops)
         self._tail.add(message.incarnation, message.position, ops, clear)
         self._tail.settle(message.incarnation, message.settled)
-        if torn:
-            self._forget_orphans(torn)
 
     def _forget_orphans(self, slots: set[int]) -> None:
         for op in self._tail.pop_orphans(slots):

@@ -7,7 +7,8 @@ removes such a key from the answers (`ReplicationSender.watch`), and the owner a
 A replica may also have an orphan (`tail`): an earlier owner's write that this owner never saw. To
 pass it on to a reader would let the older value return with the owner's disk, or from another
 replica. So the replica marks it, with the place ORPHAN, and the owner writes it as its own.
-One that may be a part of a transaction is a miss instead, because the owner has none of the rest.
+One that may be a part of a transaction counts as a miss, because the owner has earlier values of
+the other keys. Not so for an owner that is new to the slot, which must get everything that way.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import Gathering
 from tiercluster.node.entries.walk import END, Listing, Walk, position_of
 from tiercluster.node.peer_requests import PeerRequests
-from tiercluster.node.tiers.entry import NEVER, ORPHAN, REMOTE
+from tiercluster.node.tiers.entry import NEVER, ORPHAN, PARTIAL, REMOTE
 
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
@@ -99,8 +100,9 @@ class ReplicaReads:
             for key, one in zip(asked, found, strict=True):
                 if one is None or key not in entries:
                     continue
-                if isinstance(one, Found) and one.place == ORPHAN:
-                    self._adopt(key, one, now)
+                if isinstance(one, Found) and one.place in (ORPHAN, PARTIAL):
+                    if one.place == ORPHAN or self._state.was_never_complete(slot_of(key)):
+                        self._adopt(key, one, now)
                 elif not isinstance(entries[key], Found):
                     entries[key] = one._replace(place=REMOTE) if isinstance(one, Found) else one
             waiting -= 1
@@ -232,14 +234,12 @@ class ReplicaAnswers:
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if not self._may_answer(slots, request.map_version):
                 return _NO_REPLICA
-            for index, slot in enumerate(slots) if in_doubt else ():
-                if orphans[index] and slot in in_doubt:
-                    outcomes[index] = None
             sizes = [MISS if one is None else LEFT_OUT for one in outcomes]
             gathering = Gathering(True, sizes, [0] * count, [b""] * count)
             for index, one in enumerate(outcomes):
                 if isinstance(one, Found) and orphans[index]:
-                    gathering.fill(index, one._replace(place=ORPHAN))
+                    place = PARTIAL if slots[index] in in_doubt else ORPHAN
+                    gathering.fill(index, one._replace(place=place))
                 elif isinstance(one, Found):
                     gathering.fill(index, one._replace(value=b"") if asked.heads else one)
             return gathering.answer(now, MAX_VALUE_BYTES)

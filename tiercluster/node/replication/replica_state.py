@@ -238,6 +238,11 @@ class ReplicaState:
             self._completeness.complete((slot,))
         else:
             self._completeness.lose((slot,))
+            self._completeness.never_complete.add(slot)
+
+    def was_never_complete(self, slot: int) -> bool:
+        """Whether this node has lacked entries of the slot ever since it began to keep it."""
+        return slot in self._completeness.never_complete
 
     def note_time(self, now: float) -> None:
         """Note when a new era began (monotonic seconds); call this after a change."""

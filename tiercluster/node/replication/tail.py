@@ -14,9 +14,10 @@ If w has reached only C, nobody was told of it. But C is no longer what its owne
 such *orphans* as a loss, the refill overwrites them, and it forgets the keys that are left over.
 If B cannot read its own copy until then, and gets an orphan from C, it writes it (`replica_reads`).
 
-The orphans of a transaction must not be seen beside what B has, so C forgets them together as soon
-as B changes their slot, and does not give them to B. A slot is marked by the last answer to a
-transaction in it, which is settled, sent on and orphaned like any change.
+The orphans of a transaction must not be served beside what B has. Once B changes their slot it is
+*torn*, and if B goes before the refill has ended, C forgets them together. Not sooner: B may be new
+to the slot, and C may have the only copy. A slot is marked by the last answer to a transaction in
+it, which is settled, sent on and orphaned like any change.
 """
 
 from __future__ import annotations
@@ -52,6 +53,7 @@ class Tail:
         # Changes by key, answers by slot. No part: an orphan.
         self._ops: dict[bytes | int, tuple[Op, _Part | None]] = {}
         self._parts = defaultdict[str, deque[_Part]](deque)  # by source, oldest first
+        self._torn: dict[int, str] = {}  # by slot: the source that has changed it
 
     def __bool__(self) -> bool:
         return bool(self._ops or self._parts)
@@ -134,15 +136,20 @@ class Tail:
         return key in self._ops and self._ops[key][1] is None
 
     def slots_in_doubt(self, slots: Iterable[int]) -> set[int]:
-        """Those of these slots that have several orphans, which may be of one transaction."""
+        """Those of these slots whose orphans may be of one transaction, and all torn ones."""
         marked = set(filter(self.is_orphan, slots))
         orphans = (op for op, part in self._ops.values() if not part) if marked else ()
         counts = Counter(op.slot for op in orphans if op.kind != _ANSWER)
-        return {slot for slot in marked if counts[slot] > 1}
+        return {slot for slot in marked if counts[slot] > 1} | self._torn.keys()
 
-    def slots_torn_by(self, ops: Iterable[Op]) -> set[int]:
-        """The slots in doubt in which these changes of a new owner do more than repeat ours."""
-        return self.slots_in_doubt(op.slot for op in ops if not self._has(op))
+    def tear(self, source: str, ops: Iterable[Op]) -> None:
+        """Note the slots in doubt in which a new owner's changes do more than repeat ours."""
+        slots = {op.slot for op in ops if not self._has(op)}
+        self._torn |= dict.fromkeys(slots & self.slots_in_doubt(slots), source)
+
+    def slots_left_torn(self, source_of: Callable[[int], str]) -> set[int]:
+        """The torn slots whose owner has gone."""
+        return {slot for slot, source in self._torn.items() if source != source_of(slot)}
 
     def _has(self, op: Op) -> bool:
         return op.kind == _PUT and op.key in self._ops and self._ops[op.key][0][:4] == op[:4]
@@ -152,5 +159,6 @@ class Tail:
 
     def pop_orphans(self, slots: Container[int]) -> list[Op]:
         """Remove and return the orphans in these slots."""
+        self._torn = {slot: source for slot, source in self._torn.items() if slot not in slots}
         keys = [key for key, (op, part) in self._ops.items() if not part and op.slot in slots]
         return [op for op, _ in map(self._ops.pop, keys) if op.kind != _ANSWER]

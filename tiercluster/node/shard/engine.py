@@ -181,6 +181,7 @@ class ShardEngine:
             )
         self.sender.use_map(tier_map, incarnation, replica_state.table, now)
         self.receiver.use_floors()
+        self.receiver.forget_torn()
         self.sender.send_tail()
         self.receiver.use_owners(now)
         self.receiver.release_unchecked(now)

@@ -116,9 +116,10 @@ def dies_and_nobody_refills(cluster: Cluster) -> None:
     cluster.change("n1", state=NodeState.DOWN)
 
 
+@pytest.mark.parametrize("goes_on", [False, True])
 @pytest.mark.parametrize("first", ["SET {} both", "DEL {}"])
 def test_a_refill_that_is_cut_short_leaves_no_half_of_a_transaction(
-    first: str, monkeypatch: pytest.MonkeyPatch
+    first: str, goes_on: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "MESSAGE_OPS", 1)
     cluster, pair, earlier = with_pair()
@@ -129,10 +130,13 @@ def test_a_refill_that_is_cut_short_leaves_no_half_of_a_transaction(
     cluster.change("n1", state=NodeState.DOWN)
     cluster.settle()
     assert entry(cluster, "n3", pair[0]) == (earlier[pair[0]], NEVER)
-    assert entry(cluster, "n3", pair[1]) is None
-    cluster.release()
-    cluster.settle()
-    assert cluster.lacking(earlier) == []
+    if goes_on:
+        cluster.release()
+        cluster.settle()
+        assert cluster.lacking(earlier) == []
+    else:
+        dies(cluster, "n2")
+        assert entry(cluster, "n3", pair[1]) is None
 
 
 @pytest.mark.parametrize("changes", ["set", "delete", "touch"])
@@ -146,7 +150,20 @@ def test_a_replica_keeps_a_transaction_beside_a_later_write_only_if_its_new_owne
     transact(cluster, pair, first)
     dies_and_nobody_refills(cluster)
     change(cluster, pair[0], changes, at="n2")
+    assert entry(cluster, "n3", pair[1]) == (b"both", NEVER)  # it may be the only copy
+    dies(cluster, "n2")
     assert entry(cluster, "n3", pair[1]) == (None if lacks == "n2" else (b"both", NEVER))
+
+
+def test_an_owner_that_is_new_to_a_slot_gets_the_last_transaction_from_its_replica() -> None:
+    cluster, pair, _ = with_pair()
+    transact(cluster, pair)
+    shard = cluster["n2"].shard
+    shard.replica_state.missed_writes("n1", cluster.now)
+    shard.store.set_floors(shard.replica_state.floors, shard.replica_state.era)
+    dies_and_nobody_refills(cluster)
+    change(cluster, pair[0], "set", at="n2")
+    assert cluster.ask("n2", Get(tuple(pair)))[2] == b"new" + b"both"
 
 
 @pytest.mark.parametrize("is_transaction", [True, False])
