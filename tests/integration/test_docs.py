@@ -74,7 +74,11 @@ def run(page: str, cluster: ClusterUnderTest) -> dict[str, Any]:
 
 
 def _python(block: Block, known: dict[str, Any], cluster: ClusterUnderTest) -> None:
-    code = re.sub(r"(127\.0\.0\.1|10\.0\.0\.\d):7701", cluster.address("n1"), asserting(block.code))
+    code = re.sub(
+        r"(?:127\.0\.0\.1|10\.0\.0\.\d):770([123])",
+        lambda found: cluster.address(f"n{found[1]}"),
+        asserting(block.code),
+    )
     before = "\n" * block.line  # so that errors name the page's line
     try:
         exec(compile(before + code, block.page, "exec"), known)  # noqa: S102

@@ -42,6 +42,13 @@ def test_a_member_that_wants_keys_is_not_taken_for_one_that_is_down(with_keys: s
     assert text == f"no member reachable at {with_keys}: it responds, but requires credentials"
 
 
+def test_a_client_with_one_dead_address_is_told_to_list_several() -> None:
+    assert what_get_raises("127.0.0.1:9", timeout=10) == (
+        "no member reachable at 127.0.0.1:9 (list several addresses, in case one node is down)"
+    )
+    assert "list several" not in what_get_raises("127.0.0.1:9,127.0.0.1:10", timeout=10)
+
+
 def test_a_member_without_keys_is_not_taken_for_one_that_is_down(
     single: ServedCluster, tmp_path: Path
 ) -> None:

@@ -15,6 +15,7 @@ from operator import attrgetter
 
 import zmq
 
+from tiercluster.cluster.client.options import ChangingSeeds
 from tiercluster.cluster.errors import (
     DeadlineExceeded,
     ProtocolError,
@@ -409,7 +410,14 @@ class Members:
             return Unavailable(f"no connection to {', '.join(absent)}, which the map says is up")
         where = ", ".join(self.links)
         why = next((f": it responds, but {link.objection}" for link in self if link.objection), "")
+        if not why and self._has_only_one_address():
+            why = " (list several addresses, in case one node is down)"
         return _first_refusal(self) or Unavailable(f"no member reachable at {where}{why}")
+
+    def _has_only_one_address(self) -> bool:
+        """Whether the user gave one address, and no map has named others."""
+        is_given = not isinstance(self._seeds, ChangingSeeds)
+        return is_given and self.feed.router is None and len(self._addresses()) == 1
 
     def _no_map_error(self) -> TierclusterError:
         answering = [link.address for link in self if link.is_ready]
