@@ -18,7 +18,7 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import is_dataclass
-from datetime import date, time, timedelta
+from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
 from functools import cache, lru_cache, partial
@@ -52,6 +52,8 @@ from tiercluster.cluster.protocol.shapes import library_name, library_shape
 MAX_DEPTH: Final = 100
 MAX_CODES: Final = 4096  # code objects whose reading is remembered
 _LEAVES = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
+# Tables hold these by the million. Their constructor's arguments are all of their state.
+_CELLS = frozenset((date, datetime, time, timedelta, Decimal))
 _CONSTANTS = (
     *_LEAVES,
     *(tuple, frozenset, Enum, Decimal, PurePath, date, time, timedelta, re.Pattern),
@@ -108,6 +110,8 @@ class _Description:
         levels -= 1
         if kind is tuple or kind is list:
             return [kind.__name__, *self._each(value, levels)]
+        if kind in _CELLS:
+            return [kind.__name__, *self._each(value.__reduce_ex__(4)[1], levels)]
         if kind is dict:
             return ["dict", self._each(value, levels), self._each(value.values(), levels)]
         if kind is set or kind is frozenset:

@@ -8,6 +8,9 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from datetime import date, datetime, timedelta, timezone
+from datetime import time as time_of_day
+from decimal import Decimal
 from enum import IntEnum
 from importlib.machinery import SourceFileLoader
 from types import SimpleNamespace
@@ -84,6 +87,16 @@ class LastOnly(dict[str, list[int]]):
         return [(name, values[-1]) for name, values in super().items()]
 
 
+class Holiday(date):
+    name: str
+
+
+def holiday(name: str) -> Holiday:
+    day = Holiday(2026, 1, 1)
+    day.name = name
+    return day
+
+
 MAKERS: dict[str, Callable[[int], Any]] = {
     "closure": times,
     "closure of a closure": lambda n: times(times(n)),
@@ -124,6 +137,14 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "deque": lambda n: deque([n]),
     "its limit": lambda n: deque(maxlen=n),
     "range": range,
+    "date": lambda n: date(2026, 1, n),
+    "date or midnight": lambda n: (date, datetime)[n - 1](2026, 1, 1),
+    "subclass of date": lambda n: holiday(f"{n}"),
+    "fold": lambda n: datetime.min.replace(fold=n - 1),
+    "fold of a time": lambda n: time_of_day(fold=n - 1),
+    "zone": lambda n: datetime(2026, 1, 1, n, tzinfo=timezone(timedelta(hours=n))),
+    "duration": lambda n: timedelta(microseconds=n),
+    "trailing zeros": lambda n: Decimal("1." + "0" * n),
     "pattern": lambda n: re.compile("a" * n),
     "namespace": lambda n: SimpleNamespace(n=n),
 }
@@ -133,6 +154,12 @@ MAKERS: dict[str, Callable[[int], Any]] = {
 def test_different_values_have_different_fingerprints(what: str) -> None:
     make = MAKERS[what]
     assert fingerprint(make(1)) == fingerprint(make(1)) != fingerprint(make(2))
+
+
+def test_dates_and_decimals_are_not_inspected_as_objects(monkeypatch: pytest.MonkeyPatch) -> None:
+    """That takes many times longer, for every row of a column."""
+    monkeypatch.delattr("tiercluster.cluster.client.calls.fingerprints._state")
+    assert fingerprint([date.min, datetime.min, time_of_day.min, timedelta.min, Decimal(1)])
 
 
 def test_lines_and_the_variables_of_a_script_do_not_count() -> None:
