@@ -134,6 +134,7 @@ class CachedFunction(_Cached, Generic[P, T]):
     def clear(self) -> None:
         """Invalidate the results for all arguments.
 
+        With the default key, results stored before the function was edited are not removed.
         Cluster failures are raised even with ``on_error="miss"``."""
         self._run(self._calls.clear())
 
@@ -181,6 +182,7 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
     async def clear(self) -> None:
         """Invalidate the results for all arguments.
 
+        With the default key, results stored before the function was edited are not removed.
         Cluster failures are raised even with ``on_error="miss"``."""
         await self._run(self._calls.clear())
 
