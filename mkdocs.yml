@@ -92,7 +92,7 @@ nav:
           - Maintain a cluster: maintenance.md
           - Observability: observability.md
           - Dashboard: dashboard.md
-          - Find large and hot keys: usage.md
+          - Check space usage and hot keys: usage.md
           - Troubleshooting: operations.md
           - Run a game day: gameday.md
           - Use etcd instead of Raft: etcd.md
