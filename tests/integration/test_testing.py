@@ -68,9 +68,27 @@ def test_the_examples_of_the_testing_page_pass(
     tmp_path: Path, arguments: tuple[str, ...], count: int
 ) -> None:
     page = (ROOT / "docs/testing.md").read_text()
-    code = "\n\n".join(re.findall(r"^```python\n(.*?)^```", page, re.DOTALL | re.MULTILINE))
+    code = "\n\n".join(
+        re.findall(r"^```python\n(?!# \w+\.py)(.*?)^```", page, re.DOTALL | re.MULTILINE)
+    )
     (tmp_path / "prometheus_client.py").write_text("raise ImportError('not for the nodes')")
     assert passed(tmp_path, project(tmp_path, code, DJANGO), *arguments) == count
+
+
+@SLOW
+@pytest.mark.parametrize("made_by", ["local", "Client"])
+def test_a_cached_function_of_a_module_leaves_the_real_cache_alone(
+    tmp_path: Path, made_by: str
+) -> None:
+    page = (ROOT / "docs/testing.md").read_text()
+    section = page.partition("## Test a cached function")[2].partition("\n## ")[0]
+    module, conftest, tests, for_client = re.findall(r"```python\n(.*?)```", section, re.DOTALL)
+    if made_by == "Client":
+        [line] = re.findall(r"`(cache = .*?)`", section)
+        module, conftest = re.sub(r"cache = .*", line, module), for_client
+    (tmp_path / "pipeline.py").write_text(module)
+    assert passed(tmp_path, project(tmp_path, tests, conftest)) == 2
+    assert not (tmp_path / "pipeline-cache").exists()
 
 
 UNRELATED = """
