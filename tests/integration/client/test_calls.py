@@ -49,6 +49,11 @@ def test_in_tells_whether_a_key_exists(cluster_address: str, namespace: str) -> 
         assert "none" in asynchronous
 
 
+def test_a_function_given_as_the_ttl_is_not_taken_for_the_one_to_cache() -> None:
+    with Client("127.0.0.1:1") as client, pytest.raises(TypeError, match="a TTL must be a number"):
+        client.cached(ttl=lambda result: 60)(lambda x: x)
+
+
 def test_cached_needs_no_parentheses(cluster_address: str, namespace: str) -> None:
     async def test() -> None:
         async with AsyncClient(cluster_address, namespace=namespace, timeout=30) as client:

@@ -245,6 +245,7 @@ class AsyncClient(Handle[Loops]):
     @overload
     def cached(
         self,
+        /,
         ttl: TTL | Default = DEFAULT,
         key: KeyMaker = None,
         *,
@@ -259,9 +260,11 @@ class AsyncClient(Handle[Loops]):
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
     def cached(
         self,
-        ttl: TTL | Default | Callable[P, Awaitable[T]] = DEFAULT,
+        first: TTL | Default | Callable[P, Awaitable[T]] = DEFAULT,
+        /,
         key: KeyMaker = None,
         *,
+        ttl: TTL | Default = DEFAULT,
         version: Version = None,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
@@ -275,7 +278,7 @@ class AsyncClient(Handle[Loops]):
 
         See `Client.cached`."""
         # Without parentheses, the function comes in place of the TTL.
-        bare, ttl = (ttl, DEFAULT) if callable(ttl) else (None, ttl)
+        bare, ttl = (first, ttl) if callable(first) else (None, ttl if first is DEFAULT else first)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 

@@ -505,6 +505,7 @@ class Client(Handle[Pool]):
     @overload
     def cached(
         self,
+        /,
         ttl: TTL | Default = DEFAULT,
         key: KeyMaker = None,
         *,
@@ -519,9 +520,11 @@ class Client(Handle[Pool]):
     ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]: ...
     def cached(
         self,
-        ttl: TTL | Default | Callable[P, T] = DEFAULT,
+        first: TTL | Default | Callable[P, T] = DEFAULT,
+        /,
         key: KeyMaker = None,
         *,
+        ttl: TTL | Default = DEFAULT,
         version: Version = None,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
@@ -561,7 +564,7 @@ class Client(Handle[Pool]):
         """
 
         # Without parentheses, the function comes in place of the TTL.
-        bare, ttl = (ttl, DEFAULT) if callable(ttl) else (None, ttl)
+        bare, ttl = (first, ttl) if callable(first) else (None, ttl if first is DEFAULT else first)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 
