@@ -81,7 +81,8 @@ def test_a_cluster_that_has_not_formed_says_so(single: ServedCluster) -> None:
     node.script(Kind.HELLO, lambda _: (Status.OK, Welcome("n1", "n1-1", nothing), b""))
     node.script(Kind.SUBSCRIBE, lambda _: (Status.OK, MapUpdate(0, nothing), b""))
     text = what_get_raises(single.address)
-    assert text.startswith(f"{single.address} responds, but the cluster has not formed yet")
+    assert text.startswith(f"reached {single.address}, but the cluster has not formed yet")
+    assert "etcd" not in text
 
 
 @pytest.mark.parametrize(

@@ -108,6 +108,26 @@ def test_doctor_prints_the_worst_first_and_links_the_runbook(
     assert "see also: docs/operations.md#a-tier-is-down" in lines
 
 
+def test_a_finished_drain_links_no_runbook(run: Run, cluster: StagedCluster) -> None:
+    trouble(cluster, "drained")
+    assert "a-drain-does-not-finish" not in run("doctor").out
+
+
+def test_default_settings_are_checked_only_if_no_cluster_responds(
+    run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def checks() -> set[str]:
+        return {line["check"] for line in run("doctor", "--json").json}
+
+    assert checks().isdisjoint({"data", "port listen"})
+    assert "pass --config FILE" in run("doctor").out
+    with monkeypatch.context() as patch:
+        patch.setenv("TIERCLUSTER_ID", "n2")
+        assert checks() >= {"data", "port listen"}
+    cluster.trouble = UNREACHABLE
+    assert checks() >= {"data", "port listen"}
+
+
 def test_events_from_the_future_mean_that_clocks_differ() -> None:
     cluster = StagedCluster()
     latest = max(event.time for event in cluster.state.events)

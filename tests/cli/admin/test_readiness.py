@@ -39,7 +39,10 @@ def test_nothing_is_awaited_if_all_serve_and_have_their_copies(run: Run) -> None
 @pytest.mark.parametrize(
     ("said", "text"),
     [
-        ({"serving": False, "serving_reason": "lease waiting"}, "not serving keys: lease waiting"),
+        (
+            {"serving": False, "serving_reason": "lease waiting"},
+            "is not serving keys: lease waiting",
+        ),
         (
             {"counters": {"slots_to_fill": 1}},
             "is missing replicas of 1 slot, and is copying them (99% done)",
@@ -53,7 +56,8 @@ def test_nothing_is_awaited_if_all_serve_and_have_their_copies(run: Run) -> None
             "is missing replicas of 3 slots, and is waiting up to 90 s for a stopped node to "
             "return",
         ),
-        ({"version": 1}, "has version 1 of the map, not 5"),
+        ({"version": 1}, "has version 1 of the map and has not caught up with version 5"),
+        ({"version": 6}, "already has version 6 of the map, while this report uses version 5"),
         ({"voting": False, "note": "it catches up"}, "is not voting: it catches up"),
     ],
 )
@@ -168,7 +172,7 @@ def test_a_removal_that_ends_replication_waits_for_complete_owners(
     ran = run("node", "remove", "n2")
     assert (ran.code, f"n3 {COPYING}" in ran.err, "--force" in ran.err) == (6, True, True)
     assert run("node", "remove", "n2", "--force").code == 0
-    assert run("node", "remove", "n2").out.startswith("n2 is already LEFT")
+    assert run("node", "remove", "n2").out.startswith("n2 was already removed (state LEFT, ")
 
 
 def test_a_removal_that_leaves_three_nodes_does_not_wait(run: Run, cluster: StagedCluster) -> None:
@@ -238,4 +242,4 @@ def test_a_restore_names_its_own_tier_and_not_another_that_fails(
 ) -> None:
     cluster.commit(failed("n1/warm"))
     cluster.said = {"n2": {"tiers": [{"tier": "cold", "breaker": "open"}]}}
-    assert "after 0 s: n2/cold fails" in run("tier", "restore", "n2/cold", *NOW).err
+    assert "after 0 s: n2/cold is failing" in run("tier", "restore", "n2/cold", *NOW).err

@@ -97,8 +97,8 @@ def test_node_drain_drains_all_tiers_of_the_node(run: Run, cluster: StagedCluste
 def test_a_node_that_is_down_can_be_removed_and_only_once(run: Run, cluster: StagedCluster) -> None:
     cluster.commit(stopped("n2"))
     assert run("voter", "remove", "n2").code == 0
-    assert run("node", "remove", "n2").out.startswith("n2 is LEFT")
-    assert run("node", "remove", "n2").out.startswith("n2 is already LEFT")
+    assert run("node", "remove", "n2").out.startswith("n2 was removed (state LEFT, ")
+    assert run("node", "remove", "n2").out.startswith("n2 was already removed (state LEFT, ")
     assert "n2/hot" not in run("tier", "list").out
 
 

@@ -64,7 +64,10 @@ def test_a_vote_is_not_given_until_the_new_voters_have_a_quorum(
 
 def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: StagedCluster) -> None:
     cluster.commit(stopped("n3"))
-    what_to_do = "`tiercluster voter replace n3 NODE`, or `voter remove n3`"
+    what_to_do = (
+        "add a node and run `tiercluster node replace n3 NODE`, "
+        "or give up the vote with `voter remove n3`"
+    )
     assert what_to_do in run("doctor").out
     ran = run("node", "remove", "n3")
     assert ran.code == 6
@@ -74,6 +77,16 @@ def test_no_voter_is_removed_before_its_vote_is_taken(run: Run, cluster: StagedC
     assert (found["vote of n3"]["level"], found["vote of n3"]["advice"]) == ("fail", what_to_do)
     assert run("voter", "remove", "n3").code == 0
     assert "vote of n3" not in run("doctor").out
+
+
+def test_a_voter_that_was_removed_by_force_can_be_replaced(
+    run: Run, cluster: StagedCluster
+) -> None:
+    run("voter", "remove", "n3")
+    cluster.commit(stopped("n2"))
+    assert run("node", "remove", "n2", "--force").code == 0
+    assert run("node", "replace", "n2", "n3").code == 0
+    assert [voter.id for voter in cluster.map.voters] == ["n1", "n3"]
 
 
 def test_a_node_joins_the_voters(run: Run, cluster: StagedCluster) -> None:

@@ -26,6 +26,20 @@ def test_a_node_finds_its_own_keys_and_those_of_the_others(keys: Path) -> None:
     assert "secret" not in repr(found.server)
 
 
+def test_a_node_needs_only_two_of_the_secrets(keys: Path) -> None:
+    before = load_node_keys(keys, "n2")
+    needed = {keys / "cluster.key_secret", keys / "nodes" / "n2.key_secret"}
+    for secret in set(keys.rglob("*.key_secret")) - needed:
+        secret.unlink()
+    assert load_node_keys(keys, "n2") == before
+
+
+def test_every_secret_that_is_created_is_listed(run: Run, tmp_path: Path) -> None:
+    out = tmp_path / "keys"
+    listed = run("keygen", "--out", str(out), "--client", "web").out.split()
+    assert {str(file) for file in out.rglob("*.key_secret")} <= set(listed)
+
+
 def test_an_application_gets_a_directory_that_is_complete(keys: Path) -> None:
     web, operator = load_client_keys(keys / "clients" / "web"), load_client_keys(keys)
     node = load_node_keys(keys, "n1")

@@ -68,6 +68,9 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     Each check is reported as fail, warn or ok, with a suggested fix. Exits with 1 if any check
     fails.
 
+    To check a node's settings, data directory and ports, run this on its machine with --config, or
+    with its environment variables. If no cluster responds, the default settings are checked.
+
     \b
     Example:
       tiercluster doctor
@@ -85,21 +88,32 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
 
 
 def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
-    try:
-        settings = load(file, os.environ).settings
-    except ConfigError as error:
-        yield from (
-            Diagnosis(FAIL, "configuration", p, "fix the configuration") for p in error.problems
-        )
-        settings = None
-    else:
-        yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
     raise_limit()  # as a node does
-    yield file_limit(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
     with open_admin(invocation) as admin:
-        if settings is not None:
-            yield from diagnose_host(settings, admin)
-        yield from _reach_cluster(invocation, admin)
+        of_cluster = list(_reach_cluster(invocation, admin))
+        responds = any((one.check, one.level) == ("cluster", OK) for one in of_cluster)
+        yield from _diagnose_settings(file, admin, cluster_responds=responds)
+    yield file_limit(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
+    yield from of_cluster
+
+
+def _diagnose_settings(
+    file: Path | None, admin: AdminLike, *, cluster_responds: bool
+) -> Iterator[Diagnosis]:
+    """The defaults say nothing about a running cluster, but may explain why none has started."""
+    try:
+        effective = load(file, os.environ)
+    except ConfigError as error:
+        for problem in error.problems:
+            yield Diagnosis(FAIL, "configuration", problem, "fix the configuration")
+        return
+    given = {name for name, origin in effective.origins.items() if origin != "default"}
+    describes_node = file or given - {"credentials"}  # operators set that variable, too
+    if cluster_responds and not describes_node:
+        yield Diagnosis(OK, "configuration", "not checked: on a node, pass --config FILE")
+        return
+    yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
+    yield from diagnose_host(effective.settings, admin)
 
 
 def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
@@ -195,7 +209,7 @@ def _reach_cluster(invocation: Invocation, admin: AdminLike) -> Iterator[Diagnos
 
 def file_limit(limit: int) -> Diagnosis:
     """Each connection needs two descriptors."""
-    text = f"{limit} open files allowed"
+    text = f"{limit} open files allowed on this machine"
     if limit < FEW_FILES:
         return Diagnosis(FAIL, "file limit", text, f"run `ulimit -n {ENOUGH_FILES}` before `start`")
     if limit < ENOUGH_FILES:

@@ -126,7 +126,7 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
 
     \b
     Example:
-      tiercluster node remove n3           # after `voter replace n3 n4`, if it had a vote
+      tiercluster node remove n3           # for a dead voter, use `node replace`
     """
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
@@ -134,7 +134,7 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
         down = [m for m in tier_map.members if m.id in target.nodes and m.state is NodeState.DOWN]
         if not force and (voter_id := next((m.id for m in down if m.votes), "")):
             text = f"{voter_id} is a voter and would still count toward the quorum"
-            raise Stop(Code.REFUSED, f"{text}: first run {new_voter_for(tier_map, voter_id)}")
+            raise Stop(Code.REFUSED, f"{text}: {new_voter_for(tier_map, voter_id)}")
         if down and not force:
             _check_loses_nothing(read_view(admin), target.nodes)
         command = RemoveNode(
@@ -149,7 +149,7 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
         return
     word = "already " if already else ""
     members = f" ({listed(target.nodes)})" if target.nodes != (id_,) else ""
-    click.echo(f"{id_}{members} is {word}{state} (map version {decided.version})")
+    click.echo(f"{id_}{members} was {word}removed (state {state}, map version {decided.version})")
 
 
 def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:

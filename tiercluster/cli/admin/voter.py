@@ -54,7 +54,7 @@ def voter() -> None:
     \b
     Example:
       tiercluster voter add n4
-      tiercluster voter replace n3 n4      # n3 is dead
+      tiercluster voter replace n3 n4      # n3 stays a member
     """
 
 

@@ -23,7 +23,7 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, file_name, json_flag
 from tiercluster.cli.rendering import print_json
 from tiercluster.cluster.net.curve_keys import CLIENT, NEXT, OLD, SERVER, make_keys
-from tiercluster.node.security import CLIENTS, NODES, PUBLIC
+from tiercluster.node.security import CLIENTS, NODES, PUBLIC, SECRET
 
 START, SWITCH, FINISH = "start", "switch", "finish"
 STEPS = (START, SWITCH, FINISH)
@@ -76,8 +76,9 @@ def keygen(
 ) -> None:
     """Create credentials (CURVE key pairs) for nodes, clients and the operator.
 
-    Existing credentials are kept, so you can add more to the same directory. DIR itself is for
-    nodes and the operator, and grants full access. DIR/clients/NAME is self-contained and lets one
+    Existing credentials are kept, so you can add more to the same directory. DIR itself is for the
+    operator, and grants full access. A node needs its public files, but only two of the secrets:
+    `cluster.key_secret` and its own in DIR/nodes. DIR/clients/NAME is self-contained and lets one
     application read and write.
 
     To rotate credentials without downtime, run three steps: --rotate start creates new key pairs
@@ -114,7 +115,7 @@ def keygen(
         return
     for word, those in (("made", made), ("kept", kept)):
         for stem in those:
-            click.echo(f"{word} {out / stem}{PUBLIC}")
+            click.echo(f"{word} {out / stem}{PUBLIC} and {out / stem}{SECRET}")
 
 
 def _rotate(

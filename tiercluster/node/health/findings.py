@@ -139,7 +139,7 @@ RULES: Mapping[FindingKind, Rule] = {
     ),
     FindingKind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
     FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
-    FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", Runbook.DRAIN, is_awaited=False),
+    FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", None, is_awaited=False),
     FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
     FindingKind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
     FindingKind.WEAK_WRITES: Rule(Level.NOTE, "write_ack", None, is_awaited=False),
@@ -218,8 +218,11 @@ def awaited(view: View) -> list[Finding]:
 def new_voter_for(tier_map: TierMap, node: str) -> str:
     """Advice for a voter that will not come back."""
     best = domains.best_new_voter(tier_map, node)
-    new = best.id if best else "NODE"
-    return f"`tiercluster voter replace {node} {new}`, or `voter remove {node}`"
+    first, new = ("", best.id) if best else ("add a node and ", "NODE")
+    return (
+        f"{first}run `tiercluster node replace {node} {new}`, "
+        f"or give up the vote with `voter remove {node}`"
+    )
 
 
 # --- one finding for a machine --------------------------------------------------------------------
@@ -612,7 +615,11 @@ def _of_status(
         advice = "fix the network between it and the other members"
         yield Finding(FindingKind.CUT_OFF, node, _cut_off(node, status), advice)
     if status.version != view.map.version and node not in view.unasked:
-        text = f"{node} has version {status.version} of the map, not {view.map.version}"
+        has, ours = f"has version {status.version} of the map", f"version {view.map.version}"
+        if status.version < view.map.version:
+            text = f"{node} {has} and has not caught up with {ours}"
+        else:
+            text = f"{node} already {has}, while this report uses {ours}"
         advice = (
             "this is normal just after a change; if it persists, a member is partitioned from the "
             "others"

@@ -82,12 +82,12 @@ def test_with_two_zones_no_vote_is_to_move() -> None:
 
 
 def test_a_dead_voter_is_to_be_replaced_in_its_zone() -> None:
-    assert "`tiercluster voter replace n2 n5`" in said(without(cluster(SIX), "n2"))
+    assert ": run `tiercluster node replace n2 n5`" in said(without(cluster(SIX), "n2"))
 
 
 def test_no_machine_is_to_get_a_second_vote() -> None:
     tier_map = without(cluster("/h1 /h2 /h3 /h1 /h2 /h3"), "n2", "n5")
-    assert "`tiercluster voter replace n2 NODE`" in said(tier_map)
+    assert "add a node and run `tiercluster node replace n2 NODE`" in said(tier_map)
 
 
 def test_a_small_zone_beside_a_large_one_is_overloaded() -> None:

@@ -423,8 +423,8 @@ class Members:
         answering = [link.address for link in self if link.is_ready]
         if answering:
             return DeadlineExceeded(
-                f"{', '.join(answering)} responds, but the cluster has not formed yet: too few "
-                "voters are up, or etcd is unreachable"
+                f"reached {', '.join(answering)}, but the cluster has not formed yet: if this "
+                "persists, a node's log says what it is waiting for"
             )
         return DeadlineExceeded(
             f"no response in time from {', '.join(self.links)}: the node may be busy or "
