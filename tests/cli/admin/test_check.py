@@ -60,7 +60,7 @@ def trouble(cluster: StagedCluster, what: str) -> None:
         ("silence", "", 1, "WARNING - n2 is not responding"),
         ("copies", "", 1, "WARNING - n3 is missing replicas of 7 slots, and is copying them"),
         ("differ", "", 2, "CRITICAL - n3 found 1 mismatches with another"),
-        ("all disks", "", 2, "CRITICAL - n1/cold fails"),
+        ("all disks", "", 2, "CRITICAL - n1/cold is failing"),
         ("a vote", "", 1, "WARNING - n3 is not voting"),
         ("a frame", "", 2, "CRITICAL - n3 could not apply 2 decisions"),
         ("unreachable", "", 2, "CRITICAL - no member answers"),

@@ -34,7 +34,7 @@ def test_status_prints_the_findings_that_the_table_does_not_show(
     lines = run("status").out.splitlines()
     assert "n1 found 2 mismatches with another member's state" in lines
     assert "n2 is not serving keys: no lease" in lines
-    assert "n3 sees no quorum; its map is 5.0 s old; it answers as before, " in "\n".join(lines)
+    assert "n3 sees no quorum; its map is 5.0 s old; it keeps serving, because " in "\n".join(lines)
 
 
 @pytest.mark.parametrize("flags", [(), ("--json",)])
