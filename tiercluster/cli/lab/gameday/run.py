@@ -158,7 +158,7 @@ class GameDay:
     def _report_failover(self, step: Step, tier_map: TierMap, after_s: float) -> bool:
         is_out = any(_is_out(target, tier_map) for target in step.targets)
         if is_out:
-            self.narrator.say(f"FAILED OVER after {after_s:.2f} s (map {tier_map.version})")
+            self.narrator.say(f"failed over after {after_s:.2f} s (map {tier_map.version})")
         return is_out
 
     def _until_steady(self, observer: Observer, workers: Sequence[TrafficClient]) -> float | None:
