@@ -149,7 +149,7 @@ class RedisCaller:
         which are slow to check."""
         try:
             self._client.get("nobody")
-        except redis.RedisError:
+        except (redis.RedisError, redis.exceptions.RedisClusterException):
             return False
         return True
 
