@@ -539,6 +539,8 @@ class Client(Handle[Pool]):
         ``@cache.cached`` without parentheses is the same as ``@cache.cached()``.
 
         Args:
+            first: The function to cache, when there are no parentheses. Otherwise ``ttl``, given
+                by position.
             ttl: Time to live of each result, as for `set`.
             key: A template such as ``"user:{id}"`` or ``"cart:{self.id}"``, or a function that
                 builds the cache key from the arguments. By default the key is derived from the
