@@ -54,6 +54,11 @@ def test_a_function_given_as_the_ttl_is_not_taken_for_the_one_to_cache() -> None
         client.cached(ttl=lambda result: 60)(lambda x: x)
 
 
+def test_cached_refuses_two_ttls() -> None:
+    with Client("127.0.0.1:1") as client, pytest.raises(TypeError, match="multiple values"):
+        client.cached(60, ttl=5)
+
+
 def test_cached_needs_no_parentheses(cluster_address: str, namespace: str) -> None:
     async def test() -> None:
         async with AsyncClient(cluster_address, namespace=namespace, timeout=30) as client:

@@ -20,7 +20,7 @@ from contextlib import nullcontext
 from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, overload
 
 from tiercluster.cluster.client.calls.api import Api
-from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness
+from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness, function_and_ttl
 from tiercluster.cluster.client.calls.files import open_file
 from tiercluster.cluster.client.calls.function_keys import KeyMaker, Version
 from tiercluster.cluster.client.calls.locks import LockState, wait_s
@@ -277,8 +277,7 @@ class AsyncClient(Handle[Loops]):
         """Return a decorator that caches a coroutine function's results in the cluster.
 
         See `Client.cached`."""
-        # Without parentheses, the function comes in place of the TTL.
-        bare, ttl = (first, ttl) if callable(first) else (None, ttl if first is DEFAULT else first)
+        bare, ttl = function_and_ttl(first, ttl)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 

@@ -10,7 +10,7 @@ from types import TracebackType
 from typing import Any, ParamSpec, Protocol, Self, TypeVar, overload
 
 from tiercluster.cluster.client.calls.api import Api
-from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness
+from tiercluster.cluster.client.calls.cached_functions import Caching, Freshness, function_and_ttl
 from tiercluster.cluster.client.calls.files import open_file
 from tiercluster.cluster.client.calls.function_keys import KeyMaker, Version
 from tiercluster.cluster.client.calls.locks import LockState, wait_s
@@ -565,8 +565,7 @@ class Client(Handle[Pool]):
                 functions, use `AsyncClient.cached`.
         """
 
-        # Without parentheses, the function comes in place of the TTL.
-        bare, ttl = (first, ttl) if callable(first) else (None, ttl if first is DEFAULT else first)
+        bare, ttl = function_and_ttl(first, ttl)
         fresh = Freshness(jitter, stale, early)
         caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
 

@@ -25,6 +25,7 @@ from tiercluster.cluster.numbers import number
 from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import MAX_TTL_S, UNSTORED, Mode
 from tiercluster.cluster.protocol.serialization import (
+    DEFAULT,
     ENVELOPE,
     NO_NOTES,
     RAW,
@@ -57,6 +58,15 @@ MAX_EARLY = 100.0
 CLAIM_S = MAX_MAKER_LOCK_S  # a result that takes longer is not stored
 CLAIM_TRIES = 3  # to claim a key while others delete it
 _NO_TAG = bytes(16)  # it never has a token, so no read returns an entry that names it
+
+
+def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
+    """The first argument of `cached` is the function if there are no parentheses, else the TTL."""
+    if callable(first):
+        return first, ttl
+    if first is not DEFAULT and ttl is not DEFAULT:
+        raise TypeError("cached() got multiple values for argument 'ttl'")
+    return None, ttl if first is DEFAULT else first
 
 
 @dataclass(frozen=True, slots=True)
