@@ -13,7 +13,7 @@ from tests.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed, joined
 from tiercluster.cli.admin import proposals
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError
-from tiercluster.tiermap import Drain, Member, Tier
+from tiercluster.tiermap import ClusterStop, Drain, Member, NodeState, Tier
 
 NOW = ("--wait", "--timeout", "0")
 NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
@@ -40,8 +40,8 @@ def test_nothing_is_awaited_if_all_serve_and_have_their_copies(run: Run) -> None
     ("said", "text"),
     [
         (
-            {"serving": False, "serving_reason": "lease waiting"},
-            "is not serving keys: lease waiting",
+            {"serving": False, "serving_reason": "waiting for heartbeats from its peers"},
+            "is not serving keys: waiting for heartbeats from its peers",
         ),
         (
             {"counters": {"slots_to_fill": 1}},
@@ -79,6 +79,32 @@ def test_missing_copies_in_the_map_are_awaited(
 ) -> None:
     change(cluster, **changes)
     assert f"not ready after 0 s: n2 {text}" in run("status", *NOW).err
+
+
+@pytest.mark.parametrize("wait", [(), NOW])
+def test_a_stopped_cluster_is_one_reason_and_not_one_for_each_node(
+    run: Run, cluster: StagedCluster, wait: tuple[str, ...]
+) -> None:
+    change(cluster, state=NodeState.DOWN, reason="stopped", disk_of="i")
+    cluster.state = replace(cluster.state, map=replace(cluster.map, stop=ClusterStop(1)))
+    cluster.said = {"n1": {"serving": False, "serving_reason": cluster.map.why_stopped}}
+    ran = run("status", *wait)
+    assert (ran.out + ran.err).count("the cluster is starting, waiting for n2") == 1
+    assert "is DOWN" not in ran.out + ran.err
+
+
+def test_a_node_that_still_syncs_is_not_said_to_be_done(run: Run, cluster: StagedCluster) -> None:
+    change(cluster, filling=True)
+    assert "n2 is syncing (99% done)" in run("status", *NOW).err
+
+
+def test_a_node_that_serves_nothing_is_not_said_to_serve_stale_reads(
+    run: Run, cluster: StagedCluster
+) -> None:
+    cluster.said = {"n2": {"serving": False, "is_alone": True}}
+    said = run("status", *NOW).err
+    assert "n2 can reach too few members" in said
+    assert "stale" not in said
 
 
 def test_a_voter_that_was_never_started_is_awaited(run: Run, cluster: StagedCluster) -> None:

@@ -12,7 +12,7 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.node.health.findings import IDLE, OF_LAYOUT, FindingKind, awaited, findings
+from tiercluster.node.health.findings import IDLE, OF_LAYOUT, FindingKind, awaited, causes, findings
 from tiercluster.node.health.machines import FEW_MEMBERS, Machine, is_grouped, machines
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import Member, NodeState, listed
@@ -79,7 +79,7 @@ def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_
     invocation = invocation_of(ctx)
     if wait:
         with open_admin(invocation) as admin:
-            view = wait_until_none(lambda view: [one.text for one in awaited(view)], admin, timeout)
+            view = wait_until_none(_reasons_to_wait, admin, timeout)
     else:
         view = fetch_view(invocation)
     only = find_members(view.map, name) if name else None
@@ -103,6 +103,10 @@ def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_
         ctx.exit(Code.UNREACHABLE)
 
 
+def _reasons_to_wait(view: View) -> list[str]:
+    return [one.text for one in causes(awaited(view))]
+
+
 def headline(view: View) -> str:
     """The first line of the status; it names nodes that serve no keys. A node that does not answer
     is not counted as UP: without a quorum, the map cannot record that it is down."""
@@ -122,7 +126,7 @@ def _idle(view: View) -> str:
 
 def notes(view: View) -> list[str]:
     """One line for each finding that the table does not show. `doctor` judges the layout."""
-    texts = [one.text for one in findings(view) if one.kind not in (*SHOWN, *OF_LAYOUT)]
+    texts = [one.text for one in causes(findings(view)) if one.kind not in (*SHOWN, *OF_LAYOUT)]
     return listed(texts, MAX_NOTES, "\n").splitlines()
 
 

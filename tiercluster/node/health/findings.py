@@ -215,6 +215,13 @@ def awaited(view: View) -> list[Finding]:
     return [one for one in findings(view) if RULES[one.kind].is_awaited]
 
 
+def causes(found: list[Finding]) -> list[Finding]:
+    """For a summary: in a stopped cluster, it goes without saying that no node serves."""
+    implied = (FindingKind.NO_QUORUM, FindingKind.NODE_DOWN, FindingKind.NOT_SERVING)
+    is_stopped = any(one.kind is FindingKind.STOPPED for one in found)
+    return [one for one in found if not (is_stopped and one.kind in implied)]
+
+
 def new_voter_for(tier_map: TierMap, node: str) -> str:
     """Advice for a voter that will not come back."""
     best = domains.best_new_voter(tier_map, node)
@@ -287,7 +294,8 @@ def _of_cluster(view: View) -> Iterator[Finding]:
             "start all nodes. Once half of those with data are back, the cluster starts without "
             "the rest after start_wait_s"
         )
-        yield Finding(FindingKind.STOPPED, "", view.map.why_stopped, advice)
+        needs = "" if view.has_quorum else "; it needs a quorum to start"
+        yield Finding(FindingKind.STOPPED, "", view.map.why_stopped + needs, advice)
     for node in view.absent:
         yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
     if view.map.old_ring:
@@ -513,7 +521,7 @@ def _progress(view: View, node: str) -> str:
         return ""
     to_come = RefillStatus.of(status.counters).slots
     kept = max(status.counters.get("slots_kept", SLOTS), to_come, 1)
-    return f" ({100 * (kept - to_come) // kept}% done)"
+    return f" ({min(100 * (kept - to_come) // kept, 99)}% done)"  # the last step is the map's
 
 
 def _because(reason: str) -> str:
@@ -644,7 +652,7 @@ def _cut_off(node: str, status: NodeStatus) -> str:
     parts = [f"{node} {'can reach too few members' if status.hears_quorum else 'sees no quorum'}"]
     if status.map_age_s:
         parts.append(f"its map is {short_time(status.map_age_s)} old")
-    if status.is_alone:
+    if status.is_alone and (status.serving or status.on_quorum_loss == "fence"):
         parts.append(WHEN_ALONE.get(status.on_quorum_loss, "it is in a minority"))
     elif status.serving:
         parts.append("it keeps serving, because it still holds its serving lease")

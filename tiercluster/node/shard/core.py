@@ -462,8 +462,9 @@ class ShardCore:
         if not self._gate.open:
             return False, "stopping" if self.engine.store.is_sealed else self._awaited()
         state = self._lease.state(now)
-        settling = "" if self._ownership.is_settled else ", settling"
-        return state is not LeaseState.WAITING, f"lease {state.value}{settling}"
+        if state is LeaseState.WAITING:
+            return False, "waiting for heartbeats from its peers"
+        return True, f"lease {state.value}{'' if self._ownership.is_settled else ', settling'}"
 
     def _is_alone(self, now: float) -> bool:
         return self._gate.open and self._lease.state(now) is LeaseState.MINORITY
