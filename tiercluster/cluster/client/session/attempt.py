@@ -393,18 +393,20 @@ class Attempt:
         self.fail(DeadlineExceeded(f"it is not known whether this was applied: {why}"))
 
     def _timeout_error(self, router: Router | None) -> TierclusterError:
+        timeout = f"{self.deadline - self.began:.3g} s"
         if router is None:
-            return DeadlineExceeded("no member responded in time")
+            return DeadlineExceeded(f"no member responded in time (timeout: {timeout})")
         asked = {subcall.node for subcall in self.subcalls if subcall.node is not None}
         why = next((subcall.reason for subcall in self.subcalls if subcall.reason), "")
-        refused = why and f"timed out after {self.deadline - self.began:.3g} s: {why}"
+        refused = why and f"timed out after {timeout}: {why}"
         if asked:  # perhaps only a moment ago, after many refusals
             silent = f"no response in time from {', '.join(sorted(asked))}"
-            return DeadlineExceeded(f"{refused}; then {silent}" if refused else silent)
+            text = f"{refused}; then {silent}" if refused else f"{silent} (timeout: {timeout})"
+            return DeadlineExceeded(text)
         if refused:
             return Unavailable(refused)
         node = self.target(self.subcalls[0], router)
-        return DeadlineExceeded(f"could not connect in time to {node}")
+        return DeadlineExceeded(f"could not connect in time to {node} (timeout: {timeout})")
 
 
 class Sent(NamedTuple):
