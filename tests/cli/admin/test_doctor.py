@@ -105,7 +105,8 @@ def test_doctor_prints_the_worst_first_and_links_the_runbook(
     cluster.commit(failed("n3/cold"))
     lines = run("doctor").out.splitlines()
     assert lines[1].startswith("fail")
-    assert "see also: docs/operations.md#a-tier-is-down" in lines
+    link = "docs/operations.md#a-tier-is-down"
+    assert f'see "A tier is down" in the Troubleshooting guide: {link}' in lines
 
 
 def test_a_finished_drain_links_no_runbook(run: Run, cluster: StagedCluster) -> None:

@@ -83,7 +83,8 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
         rows = [(one.level, one.check, one.text, one.advice) for one in found]
         print_table(("result", "check", "found", "what to do"), rows)
         for page in dict.fromkeys(one.see for one in found if one.see):
-            click.echo(f"see also: docs/operations.md#{page}")
+            heading = page.replace("-", " ").capitalize()
+            click.echo(f'see "{heading}" in the Troubleshooting guide: docs/operations.md#{page}')
     ctx.exit(Code.FAILED if any(one.level == FAIL for one in found) else Code.DONE)
 
 
@@ -110,7 +111,7 @@ def _diagnose_settings(
     given = {name for name, origin in effective.origins.items() if origin != "default"}
     describes_node = file or given - {"credentials"}  # operators set that variable, too
     if cluster_responds and not describes_node:
-        yield Diagnosis(OK, "configuration", "not checked: on a node, pass --config FILE")
+        yield Diagnosis(OK, "configuration", "none given; to check a node's, pass --config FILE")
         return
     yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
     yield from diagnose_host(effective.settings, admin)
