@@ -42,6 +42,15 @@ def test_a_value_is_set_read_and_deleted(shell: Shell) -> None:
     assert shell("get", "greeting")[0] == 1
 
 
+def test_keys_are_deleted_by_a_prefix_that_is_not_empty(shell: Shell) -> None:
+    for key in ("cart:1", "cart:2", "carton"):
+        shell("set", key, "x")
+    assert shell("delete", "--prefix", "")[0] == 2
+    assert shell("delete", "--prefix", "cart:") == (0, "2\n", "")
+    assert shell("delete", "--prefix", "cart:") == (0, "0\n", "")
+    assert shell("scan", "cart")[1] == "carton\n"
+
+
 def test_any_one_reachable_member_is_enough(shell: Shell) -> None:
     only = f"127.0.0.1:1,{shell.cluster['n2'].address}"
     assert shell("set", "a", "1", at=only)[0] == 0

@@ -202,19 +202,28 @@ def _text_or_bytes(content: bytes) -> str | bytes:
 
 @click.command()
 @click.argument("key")
+@click.option("--prefix", is_flag=True, help="Delete all keys that start with KEY.")
 @namespace_flag
 @deadline_flag
 @reach_cluster
 @click.pass_context
-def delete(ctx: click.Context, key: str, namespace: str, timeout: float) -> None:
+def delete(ctx: click.Context, key: str, prefix: bool, namespace: str, timeout: float) -> None:
     """Delete KEY, or exit with 4 if it does not exist.
+
+    With --prefix, the command prints how many keys it deleted, and succeeds even if there were
+    none. Use `scan` to see the keys first.
 
     \b
     Example:
       tiercluster delete greeting
+      tiercluster delete --prefix user:
     """
+    if prefix and not key:  # as from a shell variable that is not set
+        raise click.UsageError("the prefix is empty, and would match every key")
     with open_client(invocation_of(ctx), namespace, timeout) as client:
-        if not client.delete(key):
+        if prefix:
+            click.echo(str(client.delete_prefix(key)))
+        elif not client.delete(key):
             raise Stop(Code.NOT_FOUND, f"{key} not found")
 
 
