@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.cli.conftest import Run
+from tiercluster.cli.run.keygen import STEPS
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.node.security import load_node_keys
 
@@ -26,12 +27,20 @@ def test_a_node_finds_its_own_keys_and_those_of_the_others(keys: Path) -> None:
     assert "secret" not in repr(found.server)
 
 
-def test_a_node_needs_only_two_of_the_secrets(keys: Path) -> None:
-    before = load_node_keys(keys, "n2")
-    needed = {keys / "cluster.key_secret", keys / "nodes" / "n2.key_secret"}
-    for secret in set(keys.rglob("*.key_secret")) - needed:
-        secret.unlink()
-    assert load_node_keys(keys, "n2") == before
+def test_an_export_has_all_that_a_node_needs_and_only_two_secrets(run: Run, keys: Path) -> None:
+    for number, step in enumerate([(), *(("--rotate", step) for step in STEPS)]):
+        export = keys.with_name(f"export{number}")
+        assert run("keygen", "--out", str(keys), *step, "--export", str(export)).code == 0
+        assert {folder.name for folder in export.iterdir()} == {"n1", "n2", "n3"}
+        assert load_node_keys(export / "n2", "n2") == load_node_keys(keys, "n2")
+        secrets = {f.name: f.stat().st_mode & 0o777 for f in export.glob("n2/**/*.key_secret")}
+        assert secrets == {"cluster.key_secret": 0o600, "n2.key_secret": 0o600}
+
+
+def test_an_export_is_refused_before_anything_changes_if_it_exists(run: Run, keys: Path) -> None:
+    ran = run("keygen", "--out", str(keys), "--rotate", "start", "--export", str(keys))
+    assert (ran.code, "already exists" in ran.err) == (6, True)
+    assert not (keys / "next").exists()
 
 
 def test_every_secret_that_is_created_is_listed(run: Run, tmp_path: Path) -> None:

@@ -22,7 +22,7 @@ import zmq
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, file_name, json_flag
 from tiercluster.cli.rendering import print_json
-from tiercluster.cluster.net.curve_keys import CLIENT, NEXT, OLD, SERVER, make_keys
+from tiercluster.cluster.net.curve_keys import CLIENT, GENERATIONS, NEXT, OLD, SERVER, make_keys
 from tiercluster.node.security import CLIENTS, NODES, PUBLIC, SECRET
 
 START, SWITCH, FINISH = "start", "switch", "finish"
@@ -70,16 +70,28 @@ class OutOfOrder(Exception):
     type=click.Choice(STEPS),
     help="Run one step of a credential rotation.",
 )
+@click.option(
+    "--export",
+    type=Location(file_okay=False),
+    metavar="NEW",
+    help="Also write NEW/ID for every node, with only the files that this node needs.",
+)
 @json_flag
 def keygen(
-    out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], step: str | None, as_json: bool
+    out: Path,
+    nodes: tuple[str, ...],
+    clients: tuple[str, ...],
+    step: str | None,
+    export: Path | None,
+    as_json: bool,
 ) -> None:
     """Create credentials (CURVE key pairs) for nodes, clients and the operator.
 
     Existing credentials are kept, so you can add more to the same directory. DIR itself is for the
     operator, and grants full access. A node needs its public files, but only two of the secrets:
-    `cluster.key_secret` and its own in DIR/nodes. DIR/clients/NAME is self-contained and lets one
-    application read and write.
+    `cluster.key_secret` and its own in DIR/nodes. --export writes such a copy for each node, into a
+    directory that does not exist yet. DIR/clients/NAME is self-contained and lets one application
+    read and write.
 
     To rotate credentials without downtime, run three steps: --rotate start creates new key pairs
     (all of them, or only those you name), --rotate switch activates them, and --rotate finish
@@ -89,15 +101,25 @@ def keygen(
     \b
     Example:
       tiercluster keygen --out credentials --node n1 --node n2 --node n3 --client web
-      tiercluster start --id n1 --listen 10.0.0.1:7701 --credentials credentials
+      tiercluster keygen --out credentials --export nodes
+      tiercluster start --id n1 --listen 10.0.0.1:7701 --credentials nodes/n1
       tiercluster status --cluster 10.0.0.1:7701 --credentials credentials
       tiercluster keygen --out credentials --rotate start
     """
     if not zmq.has("curve"):
         raise Stop(Code.FAILED, "this libzmq was built without CURVE; install pyzmq's own wheel")
-    if step is not None:
+    if export is not None and export.exists():
+        # Writing over an earlier export would leave revoked credentials in it.
+        raise Stop(Code.REFUSED, f"{export} already exists: remove it, or --export to another path")
+    if step is None:
+        _create(out, nodes, clients, as_json)
+    else:
         _rotate(out, nodes, clients, step, as_json)
-        return
+    if export is not None:
+        _export(out, export)
+
+
+def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json: bool) -> None:
     is_new = not out.exists()
     ids = nodes or (DEFAULT_NODES if is_new else ())
     wanted = [
@@ -139,6 +161,19 @@ def _rotate(
     for name in names:
         click.echo(f"{_DONE[step]} {out / name}{PUBLIC}")
     print_note(f"now distribute {out} and send SIGHUP to every node")
+
+
+def _export(out: Path, target: Path) -> None:
+    """A node accepts the public keys of a rotation, but presents only its current secrets."""
+    parts = [folder / part for folder in _folders(out) for part in GENERATIONS]
+    public = [file for part in parts for file in _keys(part)]
+    target.mkdir(parents=True, mode=0o700)
+    for own in sorted((out / NODES).glob(f"*{SECRET}")):
+        for file in (*public, out / f"{SERVER}{SECRET}", own):
+            copy = target / own.stem / file.relative_to(out)
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(file, copy)
+        print_note(f"exported the credentials of {own.stem} to {target / own.stem}")
 
 
 def _make(stem: Path) -> bool:
