@@ -103,6 +103,9 @@ def events(ctx: click.Context, follow: bool, since: int, as_json: bool) -> None:
     The cluster keeps the last 1000 events. With --json, each line is one object. To resume in a
     script, pass the last version it saw to --since.
 
+    Gaps between versions are normal: bookkeeping, such as a finished copy, raises the version
+    without an event.
+
     \b
     Example:
       tiercluster events --since 40

@@ -161,7 +161,7 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
 
     Without --peer, --join or --map, the node forms a single-node cluster. Flags override
     TIERCLUSTER_* environment variables, which override the --config file (see
-    docs/configuration.md). Once the node is serving, it prints one line with the word "ready", its
+    docs/configuration.md). Once the node has joined, it prints one line with the word "ready", its
     ID and its addresses.
 
     With --shards, this process supervises that many members, named ID, ID.1, ID.2 and so on. Shard
