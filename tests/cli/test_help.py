@@ -130,3 +130,18 @@ def test_the_package_imports_its_clients_on_demand() -> None:
         "from tiercluster import *; import tiercluster; Client, AsyncClient, tiercluster.errors"
     )
     assert {"zmq", "cbor2"} <= modules_after(script)
+
+
+def test_the_collector_rests_while_a_command_is_imported_and_not_while_it_runs() -> None:
+    script = """
+import gc, sys, click
+from tiercluster.cli import main
+
+def load(_):
+    print(gc.isenabled())
+    return click.Command("start", callback=lambda: print(gc.isenabled()))
+
+main.load, sys.argv = load, ["tiercluster", "start"]
+main.main()
+"""
+    assert python_output("-c", script).split()[-2:] == ["False", "True"]

@@ -5,6 +5,7 @@ Nothing else is imported here, so that `tiercluster --help` is fast.
 
 from __future__ import annotations
 
+import gc
 import importlib
 import os
 import sys
@@ -261,6 +262,7 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
       tiercluster status               # in another terminal
       tiercluster tier drain n2/cold --wait
     """
+    _resume_collections()
     given = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
     try:
         credentials = ctx.meta.pop(CREDENTIALS_META, None) or directory_in(os.environ)
@@ -269,7 +271,15 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
     ctx.obj = given.at(cluster, Path(credentials) if credentials else None)
 
 
+def _resume_collections() -> None:
+    """Call once the command is imported. What was imported stays, so no collection need walk it."""
+    if not gc.isenabled():
+        gc.freeze()
+        gc.enable()
+
+
 def main() -> None:
     """The entry point."""
     _open_standard_streams()
+    gc.disable()  # until `_resume_collections`: collections would slow the imports down
     cli(prog_name="tiercluster")
