@@ -32,7 +32,6 @@ REASONS = {
     "systemd": r"\bsystemctl ",
     "test suite": r"\bpytest |-m tests\.",
 }
-FROM_HELP = "examples of --help"  # the reason of docs/cli.md alone
 COMMAND = re.compile(
     r"(?:^|[|;&(]|\b(?:do|then|if|until|while|sudo)\s|\s--\s)\s*(?:\w+=\S*\s+)*tiercluster\s(.*)"
     r"|docker compose run --rm \w+\s(.*)",
@@ -63,8 +62,6 @@ def test_a_test_runs_the_block_unless_none_can(block: Block) -> None:
             assert f"def {name}" in source
             if f"page tested by: {test}" in block.page.read_text():
                 assert block.page.name in source, "the test of a page must read it"
-        case "not run", reason if reason == FROM_HELP:
-            assert block.page.name == "cli.md"
         case "not run", reason:
             assert re.search(REASONS[reason], block.code), f"nothing in it needs {reason}"
         case _:

@@ -16,7 +16,7 @@ WIDTH = 100
 _HEAD = """# Command line
 
 <!-- Generated: python -m tiercluster.cli.docs_reference > docs/cli.md -->
-<!-- page not run: examples of --help -->
+<!-- page tested by: tests/integration/test_help_examples.py::test_the_examples_of_the_help_work -->
 
 This page has the same text as `tiercluster COMMAND --help`.
 
