@@ -143,6 +143,8 @@ class ReplicationReceiver:
         # 2. It writes x, or its refill brings us the earlier x. It dies before its y arrives.
         # 3. We take over, and would answer with its x and the y of the transaction.
         if slots := self._tail.slots_left_torn(self._source_of_slot()):
+            # They have replaced acknowledged entries, so the slots now lack something.
+            self._store.completeness.lose(slots & self._tail.slots_of_orphans())
             self._forget_orphans(slots)
 
     def _source_of_slot(self) -> Callable[[int], str]:

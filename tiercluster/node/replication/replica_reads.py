@@ -88,7 +88,7 @@ class ReplicaReads:
             for node, some in by_node.items()
             for at in range(0, len(some), ASKED_KEYS)
         ]
-        waiting, sent_at = len(batches), now
+        waiting, sent_at, refused = len(batches), now, list[bytes]()
 
         def finish(node: str, asked: list[bytes], reply: Reply | None, now: float) -> None:
             nonlocal waiting
@@ -103,10 +103,14 @@ class ReplicaReads:
                 if isinstance(one, Found) and one.place in (ORPHAN, PARTIAL):
                     if one.place == ORPHAN or self._state.was_never_complete(slot_of(key)):
                         self._adopt(key, one, now)
+                    else:
+                        refused.append(key)
                 elif not isinstance(entries[key], Found):
                     entries[key] = one._replace(place=REMOTE) if isinstance(one, Found) else one
             waiting -= 1
             if not waiting:
+                lost = (k for k in refused if k in entries and not isinstance(entries[k], Found))
+                self._state.count_lost(map(slot_of, lost))
                 then(now)
 
         # An answer is only as new as the question:

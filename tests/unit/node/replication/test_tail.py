@@ -153,6 +153,8 @@ def test_a_replica_keeps_a_transaction_beside_a_later_write_only_if_its_new_owne
     assert entry(cluster, "n3", pair[1]) == (b"both", NEVER)  # it may be the only copy
     dies(cluster, "n2")
     assert entry(cluster, "n3", pair[1]) == (None if lacks == "n2" else (b"both", NEVER))
+    if lacks == "n2":
+        assert cluster["n3"].shard.store.completeness.lacks_for_good(slot_of(pair[1]))
 
 
 def test_an_owner_that_is_new_to_a_slot_gets_the_last_transaction_from_its_replica() -> None:
@@ -180,6 +182,7 @@ def test_a_new_owner_whose_tier_fails_adopts_no_half_of_a_transaction(is_transac
     assert cluster.answers[cluster.send("n2", Get((pair[0],)))][2] == (
         b"" if is_transaction else b"new"
     )
+    assert cluster["n2"].shard.replica_state.slots_lost == is_transaction
 
 
 @pytest.mark.parametrize("is_new", [False, True])
