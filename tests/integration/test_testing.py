@@ -140,6 +140,11 @@ def test_a_call_that_cannot_work_says_what_to_do(tiercluster_node: Cluster) -> N
         tiercluster_node.restart_node("n1")
     with pytest.raises(ValueError, match=r"call restart_node\('n1', 'n2', 'n3'\)"):
         Cluster(3).restart_node("n1")
+    for call in (Cluster.kill_node, Cluster.restart_node, Cluster.log):
+        with pytest.raises(RuntimeError, match="use it in a `with` block"):
+            call(Cluster(1), "n1")
+    with pytest.raises(ValueError, match="use more nodes"):
+        Cluster(flags=["--shards=2"])
 
 
 def test_a_reserved_port_is_left_to_its_node_and_given_to_nobody_else(

@@ -56,9 +56,12 @@ class Cluster(Nodes):
             raise ValueError(f"a cluster needs at least one node, not {nodes}")
         if isinstance(flags, str):
             raise TypeError(f"flags must be a list, such as {flags.split()}")
+        if any(flag.startswith("--shards") for flag in flags):
+            raise ValueError("a test cluster has no ports for shards: use more nodes instead")
         temporary = Path(tempfile.gettempdir(), f"tiercluster-test-{secrets.token_hex(6)}")
         super().__init__(Path(directory or temporary).absolute(), nodes, ["--allow-faults", *flags])
         self._is_temporary = not directory
+        self._is_closed = False
         self._failed: set[str] = set()
         self._cleanup = ExitStack()
 
@@ -89,6 +92,7 @@ class Cluster(Nodes):
 
     def close(self) -> None:
         """Kill the nodes and remove the temporary directory, as leaving the block does."""
+        self._is_closed = True
         with self._cleanup:
             super().close()
 
@@ -125,6 +129,8 @@ class Cluster(Nodes):
 
     def log(self, node: str = "n1") -> str:
         """Return everything that a node has logged, as one JSON object per line."""
+        if self._is_temporary or not self.processes:  # else the logs are kept
+            self._check_open()
         return self.processes[self._known(node)].err.read_text(errors="replace")
 
     # --- faults ---------------------------------------------------------------------------------
@@ -169,6 +175,7 @@ class Cluster(Nodes):
             ValueError: If there is no such node.
             ClusterError: If the cluster does not react in time.
         """
+        self._check_open()
         self.processes[self._known(node)].kill()
         self._failed -= {f"{node}/{tier}" for tier in TIERS}  # a fault ends with its process
         self._settle()
@@ -192,8 +199,13 @@ class Cluster(Nodes):
         if 2 * (len(starting) + len(running)) <= len(self.ids):
             dead = ", ".join(repr(node) for node in self.ids if node not in running)
             raise ValueError(f"a node cannot start without a quorum: call restart_node({dead})")
+        self._check_open()
         self.launch(*starting)
         self._settle(starting)
+
+    def _check_open(self) -> None:
+        if self._is_closed or not self.processes:
+            raise RuntimeError("the cluster is not running: use it in a `with` block")
 
     def _known(self, node: str) -> str:
         if node not in self.ports:

@@ -61,7 +61,8 @@ def tiercluster_async_client(tiercluster_url: str) -> Iterator[AsyncClient]:
 
 @pytest.fixture
 def tiercluster_redis_url(tiercluster_node: Cluster) -> Iterator[str]:
-    """The ``redis://`` URL of the shared node. Its database 0 is emptied after the test."""
+    """The ``redis://`` URL of the shared node. Its database 0 is emptied around the test."""
+    _clear(tiercluster_node, "")
     yield tiercluster_node.redis_url()
     _clear(tiercluster_node, "")
 

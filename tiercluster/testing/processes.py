@@ -21,6 +21,7 @@ READY = re.compile("^ready.*\n", re.MULTILINE)
 # A process that was just killed may still complete the creation of a file, which makes `rm` fail.
 SWEEP = """
 PATH=/usr/bin:/bin:$PATH
+trap "" HUP INT TERM
 read _
 kill -s KILL -- "-$1"
 [ -z "$2" ] || rm -rf -- "$2" || { sleep 1; rm -rf -- "$2"; }
