@@ -12,7 +12,7 @@ from tiercluster import Client
 from tiercluster.cli.run import dev, start
 from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.cluster.client.setup import connection_of
-from tiercluster.cluster.net.curve_keys import make_keys
+from tiercluster.cluster.net.curve_keys import load_client_keys, make_keys
 from tiercluster.contrib.settings import client_arguments
 
 from .conftest import Run
@@ -85,6 +85,29 @@ def test_dev_gives_its_nodes_the_credentials_of_the_flag(
     monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
     assert run("--credentials", "ours", "dev", "--nodes", "1").code == 0
     assert f"--credentials {Path.cwd() / 'ours'}" in " ".join(made[0].arguments)
+    assert "--redis" not in made[0].arguments  # a node refuses one without a password
+
+
+def test_the_checks_of_a_configuration_see_the_credentials_of_the_flag(
+    run: Run, directory: str
+) -> None:
+    (file := Path(directory, "node.toml")).write_text(
+        'listen = "0.0.0.0:7701"\nadvertise = "n1:7701"'
+    )
+    for command in (("doctor", "--config"), ("config", "check")):
+        without = run(*command, str(file))
+        given = run("--credentials", directory, *command, str(file))
+        assert "open to the network" in without.out + without.err
+        assert "open to the network" not in given.out + given.err
+
+
+def test_a_tilde_means_the_same_to_a_client_and_a_node(
+    directory: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("HOME", directory)
+    assert load_client_keys("~") == load_client_keys(directory)
+    for given, meant in (("~", directory), ("~nobody-at-all/x", "~nobody-at-all/x")):
+        assert load(None, {"TIERCLUSTER_CREDENTIALS": given}).settings.credentials == Path(meant)
 
 
 def test_an_empty_variable_does_not_hide_the_other() -> None:

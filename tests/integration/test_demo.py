@@ -13,7 +13,8 @@ from tests.harness.process import python_output
 
 def demo(tmp_path: Path, *flags: str) -> tuple[dict[str, object], float]:
     began = time.monotonic()
-    out = python_output("-m", "tiercluster", "demo", "--json", *flags, TMPDIR=str(tmp_path))
+    env = {"TMPDIR": str(tmp_path), "TIERCLUSTER_CREDENTIALS": "of-another-cluster"}
+    out = python_output("-m", "tiercluster", "demo", "--json", *flags, **env)
     return json.loads(out), time.monotonic() - began
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -73,7 +74,7 @@ def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterato
 @contextmanager
 def join_local(directory: Path) -> Iterator[tuple[str, Path]]:
     """The address and the keys of this directory's local node, which is started if need be."""
-    if not LocalDirectory(directory.expanduser()).path.exists():
+    if not LocalDirectory(Path(os.path.expanduser(directory))).path.exists():
         raise Stop(
             Code.NOT_FOUND,
             f"no local cache found in {directory}: pass the directory that was given to "

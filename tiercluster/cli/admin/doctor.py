@@ -8,7 +8,7 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
 import click
@@ -93,13 +93,13 @@ def _diagnose(invocation: Invocation, file: Path | None) -> Iterator[Diagnosis]:
     with open_admin(invocation) as admin:
         of_cluster = list(_reach_cluster(invocation, admin))
         responds = any((one.check, one.level) == ("cluster", OK) for one in of_cluster)
-        yield from _diagnose_settings(file, admin, cluster_responds=responds)
+        yield from _diagnose_settings(file, invocation, admin, cluster_responds=responds)
     yield file_limit(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
     yield from of_cluster
 
 
 def _diagnose_settings(
-    file: Path | None, admin: AdminLike, *, cluster_responds: bool
+    file: Path | None, invocation: Invocation, admin: AdminLike, *, cluster_responds: bool
 ) -> Iterator[Diagnosis]:
     """The defaults say nothing about a running cluster, but may explain why none has started."""
     try:
@@ -114,7 +114,9 @@ def _diagnose_settings(
         yield Diagnosis(OK, "configuration", "none given; to check a node's, pass --config FILE")
         return
     yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
-    yield from diagnose_host(effective.settings, admin)
+    # The node's own come first: those of the command may be an application's.
+    credentials = effective.settings.credentials or invocation.credentials
+    yield from diagnose_host(replace(effective.settings, credentials=credentials), admin)
 
 
 def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:

@@ -21,6 +21,7 @@ import click
 
 from tiercluster import addresses
 from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, json_flag
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.suggestions import correction
@@ -152,7 +153,7 @@ def read_path(value: Any) -> Path:
         return value
     if not read_text(value):
         raise ValueError("expected a path, got an empty string")
-    return Path(value).expanduser()
+    return Path(os.path.expanduser(value))
 
 
 def read_credentials(value: Any) -> Path:
@@ -545,7 +546,8 @@ def config() -> None:
 @config.command()
 @click.argument("file", type=Location())
 @json_flag
-def check(file: Path, as_json: bool) -> None:
+@click.pass_context
+def check(ctx: click.Context, file: Path, as_json: bool) -> None:
     """Validate FILE and the environment, and print each effective setting with its origin.
 
     Exits with 2 if a name is unknown or a value is invalid.
@@ -555,7 +557,9 @@ def check(file: Path, as_json: bool) -> None:
       tiercluster config check node.toml
       TIERCLUSTER_HOT_SIZE=1GiB tiercluster config check node.toml --json
     """
-    effective = load_or_stop(file, {})
+    credentials = invocation_of(ctx).credentials
+    is_flag = credentials is not None and not directory_in(os.environ)
+    effective = load_or_stop(file, {"credentials": credentials} if is_flag else {})
     rows = effective.rows()
     if as_json:
         print_json({name: {"value": value, "origin": origin} for name, value, origin in rows})

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import shlex
 import shutil
 import signal
@@ -17,7 +18,7 @@ import sys
 import tempfile
 import time
 from collections import deque
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
@@ -83,11 +84,13 @@ class NodePlan:
 
 @dataclass(slots=True)
 class Nodes(Children):
-    """The running node processes. ``command`` replaces COMMAND if it is given. ``logged_before``:
-    the bytes of each node's log that are from earlier runs. ``lifelines``: for the nodes that have
-    ended, should the user start them again; ``restarted``: those that were running at the stop."""
+    """The running node processes. ``command`` replaces COMMAND if it is given, and ``environ`` our
+    own environment. ``logged_before``: the bytes of each node's log that are from earlier runs.
+    ``lifelines``: for the nodes that have ended, should the user start them again; ``restarted``:
+    those that were running at the stop."""
 
     command: Sequence[str] = ()
+    environ: Mapping[str, str] | None = None
     logged_before: dict[str, int] = field(default_factory=dict)
     lifelines: dict[str, Lifeline] = field(default_factory=dict)
     restarted: Sequence[str] = ()
@@ -99,7 +102,9 @@ class Nodes(Children):
         with plan.log.open("ab") as log:
             self.logged_before[plan.id] = log.tell()
             command = [*(self.command or COMMAND), *plan.arguments]
-            return self.spawn(plan.id, command, stderr=log, start_new_session=True)
+            return self.spawn(
+                plan.id, command, stderr=log, env=self.environ, start_new_session=True
+            )
 
     def wait_until_ready(self, cluster: Sequence[NodePlan], timeout_s: float) -> bool:
         """True once these nodes serve, False if we are asked to stop. Stop if one ends first."""
@@ -249,7 +254,9 @@ def _plan(
     node, offsets = f"n{i + 1}", (0, HTTP_OFFSET, REDIS_OFFSET)
     step = SHARD_PORTS if "--shards" in extra else 1
     listen, http, redis = (f"{HOST}:{port + offset + step * i}" for offset in offsets)
-    arguments = ["--id", node, "--listen", listen, "--http", http, "--redis", redis]
+    redis = "" if "--credentials" in extra else redis  # it would let anyone bypass them
+    arguments = ["--id", node, "--listen", listen, "--http", http]
+    arguments += ["--redis", redis] if redis else []
     arguments += ["--data", str(data / node)]
     if votes:
         arguments += ["--raft", f"{HOST}:{port + RAFT_OFFSET + step * i}"]
@@ -326,7 +333,8 @@ def dev(
 
     Node i is named ni and listens on PORT+i-1 (clients), PORT+99+i (Raft), PORT+199+i (HTTP) and
     PORT+299+i (Redis clients). Its files and log are in DIR/ni. The first five nodes are voters
-    (three, with three or four hosts) and the rest are followers.
+    (three, with three or four hosts) and the rest are followers. If TIERCLUSTER_CREDENTIALS is set,
+    the nodes use those credentials and open no Redis port.
 
     If a node dies, it is reported and the others keep running. Try kill -9 on one node, or on all
     nodes of a host or zone.
@@ -343,7 +351,7 @@ def dev(
     flags = {"hot.size": hot, "warm.size": warm, "cold.size": cold, "replicas": replicas}
     given = {name: value for name, value in flags.items() if value is not None}
     if (credentials := invocation_of(ctx).credentials) is not None:
-        given["credentials"] = str(credentials.expanduser().absolute())
+        given["credentials"] = os.path.abspath(os.path.expanduser(credentials))
     if shards is not None:
         if nodes > (most := MAX_NODES // SHARD_PORTS):
             raise Stop(Code.USAGE, f"--shards leaves ports for at most {most} nodes")
@@ -455,7 +463,7 @@ def _events(lines: Iterator[str]) -> Iterator[dict[str, Any]]:
 def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool) -> None:
     for plan in cluster:
         pid = nodes.start(plan)
-        where = f"listen={plan.listen} http={plan.http} redis={plan.redis}"
+        where = f"listen={plan.listen} http={plan.http} redis={plan.redis or 'off'}"
         print_note(f"{plan.id} pid={pid} {plan.domains}{where} log={plan.log}")
     if nodes.wait_until_ready(cluster, READY_S):
         click.echo(_ready_line(cluster))
@@ -478,13 +486,13 @@ def _next_command(listen: str) -> str:
 
 def _ready_line(cluster: Sequence[NodePlan]) -> str:
     ids, addresses = ",".join(p.id for p in cluster), ",".join(p.listen for p in cluster)
-    redis = ",".join(p.redis for p in cluster)
+    redis = ",".join(p.redis for p in cluster if p.redis) or "off"
     return f"ready nodes={ids} cluster={addresses} redis={redis} data={cluster[0].data.parent}"
 
 
 def _check_ports(cluster: Sequence[NodePlan]) -> None:
     for plan in cluster:
-        for where in (plan.listen, plan.http, plan.redis):
+        for where in filter(None, (plan.listen, plan.http, plan.redis)):
             problem = port_problem(where)
             if problem:
                 raise Stop(Code.FAILED, f"{where}: {problem} Try another --port")

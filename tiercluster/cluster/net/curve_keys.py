@@ -79,6 +79,7 @@ def load_client_keys(directory: str | os.PathLike[str], name: str = CLIENT) -> C
     """A client's key pair and the cluster's public keys; ValueError names a missing or invalid
     file."""
     check_directory(directory)
+    directory = os.path.expanduser(directory)
     public, secret = read_pair(Path(directory) / f"{name}.key_secret")
     server, *others = server_keys(Path(directory))
     return CurveKeys(public, secret, server, tuple(others), os.fspath(directory), name)

@@ -49,6 +49,9 @@ def demo(
     chart of the failover is saved as tiercluster-demo.svg, or as the file given by --picture. The
     chart requires the `picture` extra.
 
+    The demo never touches another cluster: it ignores --cluster, --credentials and all
+    TIERCLUSTER_* variables.
+
     With --play, you watch the cluster live, as in `top`, and cause the faults yourself: b breaks a
     tier and x kills a node.
 
@@ -107,7 +110,7 @@ def _warn_if_busy(narrator: Narrator) -> None:
 
 
 def _start(cluster: Sequence[NodePlan], stack: ExitStack, narrator: Narrator) -> Nodes:
-    nodes = Nodes()
+    nodes = Nodes(environ={k: v for k, v in os.environ.items() if not k.startswith("TIERCLUSTER_")})
     stack.callback(nodes.stop_all)
     for plan in cluster:
         narrator.say(f"starting {plan.id} at {plan.listen}, process {nodes.start(plan)}")
