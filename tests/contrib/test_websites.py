@@ -20,12 +20,14 @@ from pydantic import BaseModel
 
 from tests import ROOT
 from tests.harness.cluster import wait_until
+from tests.harness.pages import left_to
 from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S, environment
 from tiercluster.cluster.client.setup import api_of
 from tiercluster.errors import SerializationError
 
 BIN = Path(sys.executable).parent
+ON_THE_PAGE = "test_the_flask_example_makes_a_report_once"  # for all three commands
 ANSWER_S = 5.0  # a server that has just started may lose a request, so retry
 
 
@@ -77,8 +79,10 @@ def website(request: pytest.FixtureRequest, nodes: str) -> Iterator[Website]:
         process.wait()
 
 
-def _started_by(command: str) -> pytest.MarkDecorator:
-    framework = command.split()[0]
+def _started_by(framework: str, port: str) -> pytest.MarkDecorator:
+    """The command of docs/frameworks.md, with an argument for a free port."""
+    [line] = [line for line in left_to(ON_THE_PAGE)[0].splitlines() if line.startswith(framework)]
+    command = f"{line.partition('#')[0]} {port}"
     return pytest.mark.parametrize("website", [(framework, command)], indirect=True, ids=["-"])
 
 
@@ -89,7 +93,7 @@ def _assert_made_once(website: Website) -> None:
     assert website.ask("/report/2027") != first
 
 
-@_started_by("flask --app examples/flask_app run --port PORT")
+@_started_by("flask", "--port PORT")
 def test_the_flask_example_makes_a_report_once(website: Website) -> None:
     _assert_made_once(website)
     report = website.ask("/report/2026")
@@ -97,13 +101,13 @@ def test_the_flask_example_makes_a_report_once(website: Website) -> None:
     assert website.ask("/report/2026") != report
 
 
-@_started_by("python examples/django_app.py 127.0.0.1:PORT")
+@_started_by("python", "127.0.0.1:PORT")
 def test_the_django_example_caches_pages_and_sessions(website: Website) -> None:
     _assert_made_once(website)
     assert re.fullmatch(r"1 of \d+ visits\n", website.ask("/")[1])
 
 
-@_started_by("uvicorn --app-dir examples fastapi_app:app --port PORT")
+@_started_by("uvicorn", "--port PORT")
 def test_the_fastapi_example_makes_a_report_once(website: Website) -> None:
     _assert_made_once(website)
     report = website.ask("/report/2026")

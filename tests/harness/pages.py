@@ -2,7 +2,7 @@
 
 `tests/integration/test_docs.py` runs a block unless a comment on the line above it says otherwise:
 
-    <!-- tested by: tests/FILE.py::test_NAME -->    that test runs it, or carries out its procedure
+    <!-- tested by: tests/FILE.py::test_NAME -->    that test reads it from the page and runs it
     <!-- not run: REASON -->                        see `tests/unit/test_examples.py`
     <!-- sample -->                                 output that is only an illustration
 
@@ -62,3 +62,9 @@ def blocks_of(page: Path) -> list[Block]:
         blocks.append(Block(page, line, language, found["code"], note, detail, opens_section))
         end = found.end()
     return blocks
+
+
+def left_to(test: str) -> list[str]:
+    """The code of the blocks whose comment names this test function, ordered by page and line."""
+    blocks = (block for page in WITH_EXAMPLES for block in blocks_of(page))
+    return [block.code for block in blocks if block.detail.endswith(f"::{test}")]

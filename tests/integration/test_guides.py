@@ -25,7 +25,7 @@ pytestmark = pytest.mark.slow
 
 def python_of(page: Path) -> str:
     """With the hidden set-up, as one program that asserts what the page says."""
-    blocks = [one for one in blocks_of(page) if one.language == "python" and one.note != "not run"]
+    blocks = [one for one in blocks_of(page) if one.language == "python"]
     return asserting("\n".join(block.code for block in blocks))
 
 
