@@ -26,11 +26,7 @@ from tests.harness.process import PATIENCE_S, environment
 
 BLOCK = re.compile(r"^```(python|sh|text)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 ROW = re.compile(r"^\| .*? \| `(.+?)`(?: \(.*\))? \| `(.+)` \|$", re.MULTILINE)
-# Steps that are already done (the program is installed and its cluster runs), and those that are
-# tests themselves.
-DONE = re.compile(
-    r"^(python3 -m venv|\. venv/|pip install|tiercluster dev|\./dev (demo|test)) ?.*$", re.MULTILINE
-)
+ACTIVATE = ". venv/bin/activate"  # left out: the program is on the path already
 PAGES = [
     str(page.relative_to(ROOT))
     for page in WITH_EXAMPLES
@@ -93,7 +89,7 @@ def asserting(code: str) -> str:
 
 
 def _shell(commands: str, cluster: ClusterUnderTest) -> str:
-    commands = DONE.sub("", commands).replace("12345", str(cluster.processes["n2"].pid))
+    commands = commands.replace(ACTIVATE, "").replace("12345", str(cluster.processes["n2"].pid))
     path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     env = environment(TIERCLUSTER_CLUSTER=cluster.addresses, PATH=path)
     done = subprocess.run(

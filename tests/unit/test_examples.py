@@ -26,11 +26,7 @@ REASONS = {
     "benchmark": r"benchmarks/|\./dev bench",
     "docker": r"\bdocker ",
     "kubernetes": r"\bkubectl ",
-    "network": r"s3://|apt-get ",
-    "other machines": r"\b10\.0\.\d\.\d|\.cache:\d",
-    "root": r"\b(sudo|u?mount) ",
-    "systemd": r"\bsystemctl ",
-    "test suite": r"\bpytest |-m tests\.",
+    "test suite": r"\bpytest |-m tests\.|\./dev test",
 }
 COMMAND = re.compile(
     r"(?:^|[|;&(]|\b(?:do|then|if|until|while|sudo)\s|\s--\s)\s*(?:\w+=\S*\s+)*tiercluster\s(.*)"
@@ -56,16 +52,18 @@ def test_every_fence_is_seen_and_names_a_language_that_is_checked(page: Path) ->
 def test_a_test_runs_the_block_unless_none_can(block: Block) -> None:
     match block.note, block.detail:
         case "tested by", test:
-            file, _, name = test.partition("::")
-            source = (ROOT / file).read_text()
-            assert name.startswith("test_")
-            assert f"def {name}" in source
-            if f"page tested by: {test}" in block.page.read_text():
-                assert block.page.name in source, "the test of a page must read it"
+            assert reads(test, block.page), f"{test} does not take its code from the page"
         case "not run", reason:
             assert re.search(REASONS[reason], block.code), f"nothing in it needs {reason}"
         case _:
             assert block.is_run
+
+
+def reads(test: str, page: Path) -> bool:
+    """Whether the test exists, and its file opens the page or asks what is `left_to` its tests."""
+    file, _, name = test.partition("::")
+    source = (ROOT / file).read_text()
+    return f"def {name}(" in source and (f'{page.name}"' in source or "left_to(" in source)
 
 
 @written_in("text")
