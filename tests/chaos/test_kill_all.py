@@ -11,7 +11,7 @@ import pytest
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.decisions import Operator, Operators, wait_agreed
 from tests.harness.figures import report
-from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
+from tests.harness.mounts import Ext4Disk, fill_journal_disk, mount_tmpfs
 from tests.harness.traffic import owned_by
 from tiercluster.cluster.client.admin import Admin
 
@@ -80,6 +80,7 @@ def test_a_power_cut_of_all_members_loses_no_decision(tmp_path: Path) -> None:
     def cut(_: ClusterUnderTest) -> None:
         disk.cut_power()
         kill_all(cluster)
+        wait_until(lambda: not disk.is_in_use, "the nodes' disk processes have ended, too")
         disk.unplug()
         disk.plug_in()
 
@@ -93,7 +94,7 @@ def test_a_full_disk_below_the_journal_leaves_the_node_alive_and_says_so(tmp_pat
     journal = cluster.data("n1") / "raft"
     mount_tmpfs(journal, "512k")
     with cluster:
-        filler = fill(journal)
+        filler = fill_journal_disk(journal)
         operator = Operator("n2/cold")
         with Admin(cluster.address("n3")) as admin:
             for _ in range(24):  # more than fit into the page that the journal has already

@@ -12,7 +12,10 @@ import os
 import struct
 import subprocess
 from functools import cache
+from glob import glob
 from pathlib import Path
+
+from tiercluster.tiermap.raft.files import RESERVE_FILE
 
 CLONE_NEWNS = 0x00020000
 EXT4_SHUTDOWN = 0x8004587D  # _IOR('X', 125, __u32)
@@ -46,6 +49,12 @@ def fill(directory: Path) -> Path:
     return filler
 
 
+def fill_journal_disk(directory: Path) -> Path:
+    """Like `fill`, but the journal's reserve is used up too, as after hundreds of decisions."""
+    os.truncate(directory / RESERVE_FILE, 0)
+    return fill(directory)
+
+
 class Ext4Disk:
     """An ext4 file system on a loop device, whose power can be cut."""
 
@@ -68,8 +77,21 @@ class Ext4Disk:
         finally:
             os.close(handle)
 
+    @property
+    def is_in_use(self) -> bool:
+        """Whether any process has a file open on it."""
+        links = glob("/proc/[0-9]*/fd/*")
+        return any(_target(link).startswith(str(self.where)) for link in links)
+
     def unplug(self) -> None:
         _run("umount", str(self.where))
+
+
+def _target(link: str) -> str:
+    try:
+        return os.readlink(link)
+    except OSError:  # closed meanwhile
+        return ""
 
 
 def _run(*command: str) -> None:

@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from functools import partial
 
 from tests.harness.cluster import wait_until
-from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
+from tests.harness.mounts import Ext4Disk, fill_journal_disk, mount_tmpfs
 from tiercluster.tiermap import Command, Drain, Restore, TierRef
 
 from .preload import WrongClock
@@ -115,7 +115,7 @@ def journal_full(stage: Stage) -> Iterator[frozenset[str]]:
     """The disk below the victim's Raft log fills up while the others decide things; then there is
     space again, and the node is restarted, as the documentation says."""
     cluster, victim = stage.cluster, stage.victim
-    filler = fill(cluster.data(victim) / "raft")
+    filler = fill_journal_disk(cluster.data(victim) / "raft")
     kinds: tuple[Callable[..., Command], ...] = (partial(Drain, force=True), Restore)
     ref = TierRef.parse(f"{stage.others(victim)[0]}/warm")
     with cluster.admin(*stage.others(victim)) as admin:
