@@ -124,7 +124,7 @@ def hand_out(hosts: Hosts, node: str, where: str = "credentials", export: str = 
 def start_by_hand(hosts: Hosts, block: str) -> None:
     for node in NODES:
         hand_out(hosts, node)
-    wait_ready([hosts[node].start(as_on(node, block)) for node in NODES])
+    wait_ready([hosts[node].start(as_on(node, block)) for node in NODES], COMMAND_S)
     hosts["operator"].sh(WAIT)
 
 

@@ -90,7 +90,8 @@ class Host:
         return self._started[-1]
 
     def _shell(self, commands: str) -> list[str]:
-        enter = ["nsenter", f"--target={self.pid}", "--all", "--"]
+        """In a session of its own, as in a terminal: the kernel shares the CPU among sessions."""
+        enter = ["nsenter", f"--target={self.pid}", "--all", "--", "setsid", "--wait"]
         return [*enter, "bash", "-eo", "pipefail", "-c", f"cd /srv\n{commands}"]
 
     def power_off(self) -> None:
