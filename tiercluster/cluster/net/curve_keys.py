@@ -124,6 +124,8 @@ def _read(path: Path) -> tuple[bytes, bytes | None]:
     try:
         is_small = path.stat().st_size <= MAX_FILE_BYTES and path.is_file()  # devices never end
         public, secret = zmq.auth.load_certificate(path) if is_small else (b"", None)
+    except PermissionError:
+        raise ValueError(f"cannot read {path}: permission denied; check its owner") from None
     except OSError as error:
         why = error.strerror or "no such file"  # zmq calls a missing file invalid
         raise ValueError(f"cannot read {path}: {why}; run tiercluster keygen") from None

@@ -188,6 +188,18 @@ def test_key_files_are_read_as_they_were_made(tmp_path: Path) -> None:
         load_client_keys(tmp_path / "missing")
 
 
+def test_a_forbidden_key_file_is_no_reason_to_make_another(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def forbid(path: Path) -> None:  # root may read a file of any mode
+        raise PermissionError
+
+    (tmp_path / "client.key_secret").touch()
+    monkeypatch.setattr("zmq.auth.load_certificate", forbid)
+    with pytest.raises(ValueError, match=r"permission denied; check its owner$"):
+        load_client_keys(tmp_path)
+
+
 def test_missing_key_files_are_reported(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match=r"(?i)no such file.*; run tiercluster keygen"):
         load_client_keys(tmp_path)

@@ -293,7 +293,7 @@ def _fill(view: View, steps: Iterable[Step], limit: int) -> tuple[tuple[str, int
             needed[target.node] = max(size, needed.get(target.node, 0))
     for node, size in needed.items():
         if size > limit:
-            raise Stop(Code.REFUSED, _too_much(node, size, limit))
+            raise Stop(Code.REFUSED, _too_much(node, size))
     return tuple(needed.items())
 
 
@@ -303,6 +303,6 @@ def _free_above(view: View, target: FaultTarget) -> int:
     return sum(max(0, report.capacity_bytes - report.bytes) for report in reports)
 
 
-def _too_much(node: str, size: int, limit: int) -> str:
+def _too_much(node: str, size: int) -> str:
     text = f"{short_size(size)} must be written to {node} before that tier is in use"
-    return f"{text}; --fill allows {short_size(limit)}. Target {node}/hot, or increase --fill"
+    return f"{text}, which is more than --fill allows: increase --fill, or target {node}/hot"
