@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import os
 import sys
+import tempfile
 import time
 
 from django.conf import settings
@@ -19,15 +20,20 @@ from django.http import HttpRequest, HttpResponse
 from django.urls import path
 from django.views.decorators.cache import cache_page
 
+from tiercluster.errors import TierclusterError
+
 # Pages work without the cluster, only slower: hence on_error=miss.
 CACHE_URL = os.environ.get("CACHE_URL", "tier://127.0.0.1:7701/?timeout=0.5&on_error=miss")
+DIRECTORY = tempfile.TemporaryDirectory()  # for the database
 
 settings.configure(
     DEBUG=True,
     SECRET_KEY="only for this example",
     ROOT_URLCONF=__name__,
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
-    SESSION_ENGINE="django.contrib.sessions.backends.cache",
+    INSTALLED_APPS=["django.contrib.sessions"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{DIRECTORY.name}/db"}},
+    SESSION_ENGINE="django.contrib.sessions.backends.cached_db",
     CACHES={
         "default": {
             "BACKEND": "tiercluster.contrib.django.TierclusterCache",
@@ -46,11 +52,16 @@ def report(request: HttpRequest, year: int) -> HttpResponse:
 def visits(request: HttpRequest) -> HttpResponse:
     """Counts for this visitor in the session, and for all in the cache."""
     request.session["visits"] = request.session.get("visits", 0) + 1
-    cache.add("visits", 0, timeout=None)
-    return HttpResponse(f"{request.session['visits']} of {cache.incr('visits')} visits\n")
+    try:
+        cache.add("visits", 0, timeout=None)
+        total = cache.incr("visits")
+    except TierclusterError:  # counters raise even with on_error=miss
+        total = "an unknown number of"
+    return HttpResponse(f"{request.session['visits']} of {total} visits\n")
 
 
 urlpatterns = [path("report/<int:year>", report), path("", visits)]
 
 if __name__ == "__main__":
+    execute_from_command_line([sys.argv[0], "migrate", "--verbosity=0"])
     execute_from_command_line([sys.argv[0], "runserver", "--noreload", *sys.argv[1:]])

@@ -22,7 +22,7 @@ from tests import ROOT
 from tests.harness.cluster import wait_until
 from tests.harness.pages import left_to
 from tests.harness.ports import free_ports
-from tests.harness.process import PATIENCE_S, environment
+from tests.harness.process import PATIENCE_S, environment, python_output
 from tiercluster.cluster.client.setup import api_of
 from tiercluster.errors import SerializationError
 
@@ -57,7 +57,7 @@ class Website:
 
 
 @pytest.fixture
-def website(request: pytest.FixtureRequest, nodes: str) -> Iterator[Website]:
+def website(request: pytest.FixtureRequest, nodes: str, tmp_path: Path) -> Iterator[Website]:
     """Started by a command, whose PORT is replaced."""
     framework, command = request.param
     pytest.importorskip("django" if framework == "python" else framework)
@@ -66,7 +66,7 @@ def website(request: pytest.FixtureRequest, nodes: str) -> Iterator[Website]:
     process = subprocess.Popen(
         [str(BIN / program), *arguments],
         cwd=ROOT,
-        env=environment(CACHE_URL=f"tier://{nodes}/?timeout={PATIENCE_S}"),
+        env=environment(CACHE_URL=f"tier://{nodes}/?timeout={PATIENCE_S}", TMPDIR=str(tmp_path)),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
@@ -113,6 +113,27 @@ def test_the_fastapi_example_makes_a_report_once(website: Website) -> None:
     report = website.ask("/report/2026")
     website.ask("/report/2026", "POST")
     assert website.ask("/report/2026") != report
+
+
+WITHOUT_CLUSTER = """
+import runpy, sys
+from django.core.management import execute_from_command_line
+from django.test import Client
+
+urls = type(sys)("example")
+vars(urls).update(runpy.run_path(sys.argv[1], run_name="example"))
+sys.modules["example"] = urls
+execute_from_command_line(["", "migrate", "--verbosity=0"])
+browser = Client(SERVER_NAME="localhost")
+print(browser.get("/").text + browser.get("/").text, browser.get("/report/2026").status_code)
+"""
+
+
+def test_the_django_example_keeps_its_pages_and_sessions_without_the_cluster() -> None:
+    pytest.importorskip("django")
+    example, url = ROOT / "examples/django_app.py", "tier://127.0.0.1:1/?timeout=0.1&on_error=miss"
+    said = python_output("-c", WITHOUT_CLUSTER, str(example), CACHE_URL=url)
+    assert said.endswith("2 of an unknown number of visits\n 200\n")
 
 
 def test_the_fastapi_example_makes_reports_without_the_cluster(
