@@ -351,8 +351,18 @@ def test_a_node_that_was_started_again_by_hand_stops_with_the_others(
 
     monkeypatch.setattr(dev, "print_note", listen)
     try:
-        assert dev.run(plans(1, 7701, tmp_path), is_kept=True) == 0
+        assert dev.run(plans(2, 7701, tmp_path), is_kept=True) == 0
         assert (tmp_path / "saved").exists()
     finally:
         pasted[0].communicate()
-    assert told[-1] == "n1 was started again by hand; its own log says what it has saved"
+    assert "n1 was started again by hand; its own log says what it has saved" in told
+
+
+def test_the_last_node_to_die_gets_no_restart_command_that_cannot_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(dev, "port_problem", lambda _: "")
+    monkeypatch.setattr(dev, "COMMAND", ("sh", "-c", "echo ready; exit 1"))
+    with pytest.raises(Stop, match="run `tiercluster dev` again"):
+        dev.run(plans(1, 7701, tmp_path), is_kept=False)
+    assert "to restart it" not in capsys.readouterr().err

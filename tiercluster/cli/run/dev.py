@@ -508,11 +508,15 @@ def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
                     s.get("with_cluster") for s in _saved(plan, nodes).values()
                 ):
                     continue  # `tiercluster stop`
-                print_note(
-                    f"{node} {how_it_ended(code)}; the others keep running. Its log: {plan.log}"
-                )
-                print_note(f"to restart it: {nodes.restart_command(plan)}")
+                _report_end(nodes, plan, code, is_last=not alive and not nodes.running_again())
             case StopRequested():
                 return
     if has_failed:
-        raise Stop(Code.FAILED, "all nodes have exited")
+        raise Stop(Code.FAILED, "all nodes have exited: run `tiercluster dev` again")
+
+
+def _report_end(nodes: Nodes, plan: NodePlan, code: int, *, is_last: bool) -> None:
+    others = "" if is_last else "; the others keep running"
+    print_note(f"{plan.id} {how_it_ended(code)}{others}. Its log: {plan.log}")
+    if not is_last:
+        print_note(f"to restart it: {nodes.restart_command(plan)}")
