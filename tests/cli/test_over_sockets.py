@@ -11,6 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.harness.served_cluster import ServedCluster
+from tiercluster.cli.data import NO_KEYS
 from tiercluster.cli.main import cli
 from tiercluster.cluster.protocol.messages import Decided, Kind, Refusal, Status
 
@@ -47,7 +48,7 @@ def test_keys_are_deleted_by_a_prefix_that_is_not_empty(shell: Shell) -> None:
         shell("set", key, "x")
     assert shell("delete", "--prefix", "")[0] == 2
     assert shell("delete", "--prefix", "cart:") == (0, "2\n", "")
-    assert shell("delete", "--prefix", "cart:") == (0, "0\n", "")
+    assert shell("delete", "--prefix", "cart:") == (0, "0\n", f"{NO_KEYS}\n")
     assert shell("scan", "cart")[1] == "carton\n"
 
 

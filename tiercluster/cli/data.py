@@ -28,6 +28,7 @@ from .options import deadline_flag, integer, json_flag, lifetime, namespace_flag
 MAX_KEYS = 10**9  # the highest --limit
 PIECE_BYTES = 2**20  # of a value that is streamed
 BAR_WIDTH = 40
+NO_KEYS = "no keys found; `tiercluster namespaces` lists the choices for --namespace"
 
 
 @click.command()
@@ -222,7 +223,9 @@ def delete(ctx: click.Context, key: str, prefix: bool, namespace: str, timeout: 
         raise click.UsageError("the prefix is empty, and would match every key")
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         if prefix:
-            click.echo(str(client.delete_prefix(key)))
+            click.echo(str(count := client.delete_prefix(key)))
+            if not count and not namespace:
+                print_note(NO_KEYS)
         elif not client.delete(key):
             raise Stop(Code.NOT_FOUND, f"{key} not found")
 
@@ -322,7 +325,7 @@ def scan(
         for key in client.scan(prefix, limit=limit):
             click.echo(json.dumps(key) if as_json else os.fsencode(key))
     if key is None and not namespace:
-        print_note("no keys found; `tiercluster namespaces` lists the choices for --namespace")
+        print_note(NO_KEYS)
 
 
 @click.command()

@@ -393,20 +393,21 @@ class Attempt:
         self.fail(DeadlineExceeded(f"it is not known whether this was applied: {why}"))
 
     def _timeout_error(self, router: Router | None) -> TierclusterError:
-        timeout = f"{self.deadline - self.began:.3g} s"
+        # The earlier steps of a call may have left this one no time at all.
+        allowed = f"{max(self.deadline - self.began, 0):.3g} s"
         if router is None:
-            return DeadlineExceeded(f"no member responded in time (timeout: {timeout})")
+            return DeadlineExceeded(f"no member responded in time (waited {allowed})")
         asked = {subcall.node for subcall in self.subcalls if subcall.node is not None}
         why = next((subcall.reason for subcall in self.subcalls if subcall.reason), "")
-        refused = why and f"timed out after {timeout}: {why}"
+        refused = why and f"timed out after {allowed}: {why}"
         if asked:  # perhaps only a moment ago, after many refusals
             silent = f"no response in time from {', '.join(sorted(asked))}"
-            text = f"{refused}; then {silent}" if refused else f"{silent} (timeout: {timeout})"
+            text = f"{refused}; then {silent}" if refused else f"{silent} (waited {allowed})"
             return DeadlineExceeded(text)
         if refused:
             return Unavailable(refused)
         node = self.target(self.subcalls[0], router)
-        return DeadlineExceeded(f"could not connect in time to {node} (timeout: {timeout})")
+        return DeadlineExceeded(f"could not connect in time to {node} (waited {allowed})")
 
 
 class Sent(NamedTuple):
