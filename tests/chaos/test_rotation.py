@@ -99,8 +99,10 @@ def test_all_keys_are_rotated_and_no_call_fails(
         kept.set("kept", 1)
         rotate(cluster, keys, "switch")
         assert kept.get("kept") == 1
+        assert cluster.log("n1").count("old_keys_still_accepted") == 1
         time.sleep(LOOK_S + 1)  # every client has looked at its directory
         rotate(cluster, keys, "finish")
+        assert cluster.log("n1").count("old_keys_still_accepted") == 1
         time.sleep(1)
     report(
         "rotation",

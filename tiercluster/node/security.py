@@ -30,6 +30,7 @@ from tiercluster.cluster.net.curve_keys import (
     CLIENT,
     GENERATIONS,
     KEY_CHARACTERS,
+    OLD,
     SERVER,
     CurveKeys,
     check_directory,
@@ -97,6 +98,12 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         clients=frozenset(key for folder in clients for key in _client_keys(folder)),
         admins=frozenset(_client_keys(directory)) or frozenset({read_public(_client(directory))}),
     )
+
+
+def old_folders(directory: Path) -> list[str]:
+    """The ``old/`` folders that still admit somebody: the last step of a rotation is missing."""
+    folders = (directory, directory / NODES, *sorted((directory / CLIENTS).glob("*")))
+    return [str(one / OLD) for one in folders if any((one / OLD).glob(f"*{PUBLIC}"))]
 
 
 def _nodes(folder: Path) -> Iterator[tuple[str, bytes]]:

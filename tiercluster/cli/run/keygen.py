@@ -161,6 +161,8 @@ def _rotate(
     for name in names:
         click.echo(f"{_DONE[step]} {out / name}{PUBLIC}")
     print_note(f"now distribute {out} and send SIGHUP to every node")
+    if step == FINISH:
+        print_note("replace each node's directory: copying over it would keep the old keys valid")
 
 
 def _export(out: Path, target: Path) -> None:

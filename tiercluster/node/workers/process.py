@@ -28,7 +28,14 @@ from tiercluster.node.heap import keep_free_pages, return_free_pages, share_one_
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import LendDisk, UseKeys, UseRedisSecrets
 from tiercluster.node.resources import raise_limit
-from tiercluster.node.security import NodeKeys, Stamp, load_node_keys, load_redis_secrets, stamp
+from tiercluster.node.security import (
+    NodeKeys,
+    Stamp,
+    load_node_keys,
+    load_redis_secrets,
+    old_folders,
+    stamp,
+)
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, NodeState, Voters, decode_map
 from tiercluster.tiermap.raft import ConsensusEvent, JournalError, lock_directory
@@ -336,9 +343,13 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
     if settings.credentials is None:
         return None
     try:
-        return load_node_keys(settings.credentials, settings.key_name)
+        keys = load_node_keys(settings.credentials, settings.key_name)
     except ValueError as error:
         raise WrongSettings(str(error)) from error
+    if folders := old_folders(settings.credentials):
+        remedy = "after `keygen --rotate finish`, delete these folders and send SIGHUP"
+        log.warning("old_keys_still_accepted", folders=folders, remedy=remedy)
+    return keys
 
 
 def _refuse_namesake(settings: NodeSettings, keys: NodeKeys | None) -> None:
