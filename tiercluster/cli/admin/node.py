@@ -119,7 +119,8 @@ def remove(ctx: click.Context, id_: str, force: bool, as_json: bool) -> None:
 
     This removes all shards of the node, or all members on a host, and is refused while the node is
     UP or a voter. A removed node has the state LEFT: commands no longer list it, and it cannot
-    rejoin until you run `node restore`.
+    rejoin until you run `node restore`. Its credentials stay valid until you revoke them; see
+    docs/security.md.
 
     A cluster of two nodes keeps no replicas, so removing one of three is refused (exit code 6)
     while the other two are missing replicas.
@@ -192,7 +193,8 @@ def join(ctx: click.Context, id_: str, timeout: float, as_json: bool) -> None:
 def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: bool) -> None:
     """Permanently replace a dead voter: make NEW a voter, then remove OLD.
 
-    NEW must already be running, started with --join.
+    NEW must already be running, started with --join. The credentials of OLD stay valid until you
+    revoke them; see docs/security.md.
 
     \b
     Example:
