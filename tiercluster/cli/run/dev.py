@@ -87,13 +87,13 @@ class Nodes(Children):
     """The running node processes. ``command`` replaces COMMAND if it is given, and ``environ`` our
     own environment. ``logged_before``: the bytes of each node's log that are from earlier runs.
     ``lifelines``: for the nodes that have ended, should the user start them again; ``restarted``:
-    those that were running at the stop."""
+    those that were seen to run again."""
 
     command: Sequence[str] = ()
     environ: Mapping[str, str] | None = None
     logged_before: dict[str, int] = field(default_factory=dict)
     lifelines: dict[str, Lifeline] = field(default_factory=dict)
-    restarted: Sequence[str] = ()
+    restarted: set[str] = field(default_factory=set)
     is_hurried: bool = False
 
     def start(self, plan: NodePlan) -> int:
@@ -133,8 +133,10 @@ class Nodes(Children):
         return f"{plan.command} {UNTIL_EOF} < {shlex.quote(str(lifeline.path))}"
 
     def running_again(self) -> list[str]:
-        """The nodes that run by `restart_command`."""
-        return [node for node, lifeline in self.lifelines.items() if lifeline.is_held]
+        """The nodes that run by `restart_command`. They are noted as ``restarted``."""
+        running = [node for node, lifeline in self.lifelines.items() if lifeline.is_held]
+        self.restarted.update(running)
+        return running
 
     def terminate(self) -> None:
         """End the nodes that are stopping at once."""
@@ -150,7 +152,8 @@ class Nodes(Children):
         for process in self.running.values():
             if process.stdin is not None:
                 process.stdin.close()
-        self.restarted, lifelines, self.lifelines = self.running_again(), self.lifelines, {}
+        self.running_again()
+        lifelines, self.lifelines = self.lifelines, {}
         for lifeline in lifelines.values():
             lifeline.cut()
         deadline = None if is_patient else time.monotonic() + STOP_S
@@ -407,7 +410,7 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     problems, entries, is_counted = [], 0, True
     unknown = [
         f"{node} was started again by hand; its own log says what it has saved"
-        for node in nodes.restarted
+        for node in sorted(nodes.restarted)
     ]
     for plan in [plan for plan in cluster if plan.id not in nodes.restarted]:
         code = nodes.running[plan.id].returncode
@@ -500,8 +503,8 @@ def _check_ports(cluster: Sequence[NodePlan]) -> None:
 
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
     alive, has_failed = {plan.id: plan for plan in cluster}, False
-    while alive or nodes.running_again():
-        match nodes.events.receive(None if alive else WATCH_S):
+    while nodes.running_again() or alive:
+        match nodes.events.receive(WATCH_S if nodes.lifelines else None):
             case Ended(node, code):
                 plan, has_failed = alive.pop(node), code != 0
                 if not has_failed and any(
