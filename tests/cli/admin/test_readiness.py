@@ -139,6 +139,16 @@ def test_status_wait_prints_its_reasons_and_returns_when_the_last_node_is_back(
     assert (ran.code, ran.err) == (0, "waiting: n2 is DOWN: stopped\n")
 
 
+def test_a_reason_is_not_repeated_for_each_change_of_its_figures(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(proposals, "POLL_S", 0.0)
+    monkeypatch.setattr(proposals, "read_view", lambda _: None)
+    reasons = iter([["n1.1: 1,000 slots"], ["n1.1: 7 slots"], ["n1.2: 7 slots"], []])
+    proposals.wait_until_none(lambda _: next(reasons), None, 60.0)
+    assert capsys.readouterr().err == "waiting: n1.1: 1,000 slots\nwaiting: n1.2: 7 slots\n"
+
+
 def test_status_wait_goes_on_while_no_member_answers(run: Run, cluster: StagedCluster) -> None:
     cluster.trouble = UNREACHABLE
     ran = run("status", *NOW)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import getpass
+import re
 import socket
 import time
 import uuid
@@ -43,6 +44,8 @@ from .goals import Goal, Intent, Step, judge
 
 MAX_WHO_BYTES = 120  # of user@host; a command takes 128
 CONFIRM_S = 5.0  # without --wait: until the members know of the decision, and probes succeed
+PROGRESS_S = 5.0
+FIGURE = re.compile(r"(?<![\w.])\d[\d,.]*")  # not the digits in a name such as n1.2
 POLL_S = 0.5  # between two checks of the cluster, unless the map changes
 MAX_REASONS = 8  # that a command which waits names at once
 
@@ -274,8 +277,9 @@ def wait_until_none(
     answers: the only address given may be that of the node being restarted.
 
     ``has_wait_flag``: the user said --wait. Then the reasons are printed on stderr whenever they
-    change, and the exit code after ``timeout_s`` is 5; otherwise it is 1."""
-    deadline, printed = time.monotonic() + timeout_s, ""
+    change, or every PROGRESS_S if only their figures do, and the exit code after ``timeout_s`` is
+    5; otherwise it is 1."""
+    deadline, printed, progress_left = time.monotonic() + timeout_s, "", timeout_s
     while True:
         try:
             view = read_view(admin)
@@ -288,9 +292,10 @@ def wait_until_none(
         if left <= 0:
             code = Code.TIMED_OUT if has_wait_flag else Code.FAILED
             raise Stop(code, f"not {wanted} after {timeout_s:.3g} s: {text}")
-        if has_wait_flag and text != printed:
+        is_news = FIGURE.sub("", text) != FIGURE.sub("", printed)
+        if has_wait_flag and (is_news or (text != printed and left < progress_left)):
             print_note(f"waiting: {text}")
-        printed = text
+            printed, progress_left = text, left - PROGRESS_S
         _pause(admin, view, min(left, POLL_S))
 
 
