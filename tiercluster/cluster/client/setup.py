@@ -119,7 +119,7 @@ class Handle(StandsFor, Generic[C]):
         return cls(**arguments_of_url(url))
 
     @classmethod
-    def from_env(cls) -> Self:
+    def from_env(cls, **defaults: Any) -> Self:
         """Create a client from environment variables.
 
         ``TIERCLUSTER_CLUSTER`` sets ``nodes``. ``TIERCLUSTER_NAMESPACE``,
@@ -127,10 +127,13 @@ class Handle(StandsFor, Generic[C]):
         ``TIERCLUSTER_ON_ERROR``, ``TIERCLUSTER_NEAR_CACHE`` and ``TIERCLUSTER_CREDENTIALS`` set the
         arguments of the same names. All are optional.
 
+        Args:
+            **defaults: Arguments of `Client`, for those that no variable sets.
+
         Raises:
             ValueError: A variable has an invalid value.
         """
-        return cls(**arguments_of_environment(os.environ))
+        return cls(**defaults | arguments_of_environment(os.environ))
 
     def __repr__(self) -> str:
         nodes = ",".join(self._options.seeds)

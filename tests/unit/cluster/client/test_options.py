@@ -92,6 +92,12 @@ def test_a_wrong_url_is_a_value_error(url: str) -> None:
         Client.from_url(url)
 
 
+def test_the_environment_overrides_the_defaults(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TIERCLUSTER_NAMESPACE", "theirs")
+    with Client.from_env(nodes="h:1", namespace="ours") as client:
+        assert repr(client) == "Client('h:1', namespace='theirs')"
+
+
 def test_the_environment_names_everything(monkeypatch: pytest.MonkeyPatch) -> None:
     assert arguments_of_environment({}) == {}
     environment = {
