@@ -13,6 +13,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
@@ -25,6 +26,7 @@ from tests.harness.cluster import ClusterUnderTest, NodePorts, wait_until
 from tests.harness.lab.sandbox import missing, run, run_inside, settle_in
 from tests.harness.pages import DOCS, blocks_of
 from tests.harness.process import PATIENCE_S, environment
+from tiercluster.node.control.quorum import ALONE_S
 
 TIMEOUT_S = 1800.0  # for the shared cluster on a busy machine
 CTRL_C = "\x03"
@@ -134,6 +136,7 @@ def only_n1_left(cluster: DefaultPorts) -> None:
     healthy(cluster)
     cluster.kill("n2", "n3")
     wait_until(lambda: not cluster.status("n1")["quorum"], "the quorum is lost")
+    time.sleep(ALONE_S)  # until then, a recovery is refused
 
 
 @dataclass(frozen=True, slots=True)

@@ -179,7 +179,7 @@ def recover(
     if command.node != node:
         return _refused(token, Status.REFUSED, f"only {command.node} can do that"), state
     if quorum_lost_s <= ALONE_S:
-        text = f"{node} has had a quorum within the last {ALONE_S:g} s"
+        text = f"{node} has had a quorum within the last {ALONE_S:g} s: try again after that"
         return _refused(token, Status.REFUSED, text), state
     after = apply(state, command)
     answer = _answer_in(after, token, command.id)
