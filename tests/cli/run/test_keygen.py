@@ -8,7 +8,7 @@ import pytest
 
 from tests.cli.conftest import Run
 from tiercluster.cli.run.keygen import STEPS
-from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.cluster.net.curve_keys import load_client_keys, server_keys
 from tiercluster.node.security import load_node_keys
 
 
@@ -35,6 +35,24 @@ def test_an_export_has_all_that_a_node_needs_and_only_two_secrets(run: Run, keys
         assert load_node_keys(export / "n2", "n2") == load_node_keys(keys, "n2")
         secrets = {f.name: f.stat().st_mode & 0o777 for f in export.glob("n2/**/*.key_secret")}
         assert secrets == {"cluster.key_secret": 0o600, "n2.key_secret": 0o600}
+
+
+def test_a_revoked_node_gets_no_export(run: Run, keys: Path) -> None:
+    (keys / "nodes" / "n2.key").unlink()
+    run("keygen", "--out", str(keys), "--export", str(export := keys.with_name("export")))
+    assert {folder.name for folder in export.iterdir()} == {"n1", "n3"}
+
+
+@pytest.mark.parametrize("after", STEPS)
+def test_an_application_that_is_added_during_a_rotation_knows_the_nodes_throughout(
+    run: Run, keys: Path, after: str
+) -> None:
+    late = keys / "clients" / "late"
+    for step in STEPS:
+        assert run("keygen", "--out", str(keys), "--rotate", step).code == 0
+        if step == after:
+            run("keygen", "--out", str(keys), "--client", "late")
+        assert not late.exists() or server_keys(late) == server_keys(keys)
 
 
 def test_an_export_is_refused_before_anything_changes_if_it_exists(run: Run, keys: Path) -> None:

@@ -95,8 +95,8 @@ def keygen(
 
     To rotate credentials without downtime, run three steps: --rotate start creates new key pairs
     (all of them, or only those you name), --rotate switch activates them, and --rotate finish
-    removes the old ones. After each step, distribute DIR and send SIGHUP to every node. See
-    docs/security.md.
+    removes the old ones. After each step, replace the directories of the nodes and applications,
+    and send SIGHUP to every node. See docs/security.md.
 
     \b
     Example:
@@ -111,6 +111,8 @@ def keygen(
     if export is not None and export.exists():
         # Writing over an earlier export would leave revoked credentials in it.
         raise Stop(Code.REFUSED, f"{export} already exists: remove it, or --export to another path")
+    if export is not None and out.resolve().is_relative_to(export.resolve()):
+        raise click.UsageError("--export needs a directory of its own, apart from --out")
     if step is None:
         _create(out, nodes, clients, as_json)
     else:
@@ -130,7 +132,7 @@ def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json
     ]
     made = [stem for stem in wanted if _make(out / stem)]
     for name in clients:
-        shutil.copyfile(out / f"{SERVER}{PUBLIC}", out / CLIENTS / name / f"{SERVER}{PUBLIC}")
+        _hand_server_keys(out, out / CLIENTS / name)
     kept = [stem for stem in wanted if stem not in made]
     if as_json:
         print_json({"directory": str(out), "made": made, "kept": kept})
@@ -160,7 +162,7 @@ def _rotate(
         print_note("the next credentials already exist")
     for name in names:
         click.echo(f"{_DONE[step]} {out / name}{PUBLIC}")
-    print_note(f"now distribute {out} and send SIGHUP to every node")
+    print_note("now distribute the credentials (see --export) and send SIGHUP to every node")
     if step == FINISH:
         print_note("replace each node's directory: copying over it would keep the old keys valid")
 
@@ -170,12 +172,21 @@ def _export(out: Path, target: Path) -> None:
     parts = [folder / part for folder in _folders(out) for part in GENERATIONS]
     public = [file for part in parts for file in _keys(part)]
     target.mkdir(parents=True, mode=0o700)
-    for own in sorted((out / NODES).glob(f"*{SECRET}")):
+    secrets = (file.with_suffix(SECRET) for file in _keys(out / NODES))  # of none that is revoked
+    for own in filter(Path.exists, secrets):
         for file in (*public, out / f"{SERVER}{SECRET}", own):
             copy = target / own.stem / file.relative_to(out)
             copy.parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(file, copy)
         print_note(f"exported the credentials of {own.stem} to {target / own.stem}")
+
+
+def _hand_server_keys(out: Path, application: Path) -> None:
+    """All that a node may present: an application may be added in the middle of a rotation."""
+    for part in GENERATIONS:
+        if (server := _public(out / part / SERVER)).exists():
+            (application / part).mkdir(mode=0o700, exist_ok=True)
+            shutil.copyfile(server, _public(application / part / SERVER))
 
 
 def _make(stem: Path) -> bool:
@@ -214,11 +225,8 @@ def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
         if not _public(stem).exists():
             raise OutOfOrder(f"there is no {_public(stem)} to rotate: create it without --rotate")
     made = [stem for stem in wanted if _make(stem.parent / NEXT / stem.name)]
-    server = _public(out / NEXT / SERVER)
-    if server.exists():
-        for folder in _applications(out):
-            (folder / NEXT).mkdir(mode=0o700, exist_ok=True)
-            shutil.copyfile(server, _public(folder / NEXT / SERVER))
+    for folder in _applications(out):
+        _hand_server_keys(out, folder)
     return made
 
 
