@@ -119,7 +119,18 @@ tests:
         values: "1x20 stale _x5 1x40"
       - series: 'tiercluster_finding{instance="a",kind="tier_limited",subject="n1/cold"}'
         values: "1x40"
+      - series: 'tiercluster_node_events_total{instance="a",kind="slots_lost"}'
+        values: "0x10 7x40"
     alert_rule_test:
+      - alertname: TierclusterValuesLost
+        eval_time: 15m
+        exp_alerts:
+          - exp_labels: {instance: a, severity: warning}
+            exp_annotations:
+              summary: a has lost the last complete replica of some slots
+              what_to_do: docs/operations.md#missing-replicas
+      - alertname: TierclusterValuesLost
+        eval_time: 40m
       - alertname: TierclusterOverload
         eval_time: 15m
         exp_alerts:

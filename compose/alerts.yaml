@@ -93,6 +93,14 @@ groups:
           summary: "{{ $labels.subject }} is missing replicas: losing another node may lose entries"
           what_to_do: docs/operations.md#missing-replicas
 
+      - alert: TierclusterValuesLost
+        expr: sum by (instance) (increase(tiercluster_node_events_total{kind="slots_lost"}[15m])) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has lost the last complete replica of some slots"
+          what_to_do: docs/operations.md#missing-replicas
+
       - alert: TierclusterOverload
         expr: sum by (instance) (rate(tiercluster_node_events_total{kind=~"refused_shed|dropped_disk_too_slow"}[5m])) > 1
         for: 10m
