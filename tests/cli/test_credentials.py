@@ -99,6 +99,22 @@ def test_the_checks_of_a_configuration_see_the_credentials_of_the_flag(
         given = run("--credentials", directory, *command, str(file))
         assert "open to the network" in without.out + without.err
         assert "open to the network" not in given.out + given.err
+    assert "names none" in run("doctor", "--config", str(file), "--credentials", directory).out
+
+
+@pytest.mark.parametrize(("flags", "meant"), [((), "a"), (("--credentials=~/b",), "b")])
+def test_start_and_config_check_choose_the_same_directory(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, flags: tuple[str, ...], meant: str
+) -> None:
+    found: list[Path | None] = []
+    monkeypatch.setattr(start, "run_node", lambda settings, _: found.append(settings.credentials))
+    monkeypatch.setattr(start, "port_problem", lambda _: "")
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("TIERCLUSTER_CREDENTIALS", "~/a")
+    (file := tmp_path / "node.toml").touch()
+    run(*flags, "start")
+    assert found == [tmp_path / meant]
+    assert f"{tmp_path / meant} " in run(*flags, "config", "check", str(file)).out
 
 
 def test_a_tilde_means_the_same_to_a_client_and_a_node(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -74,7 +73,7 @@ def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterato
 @contextmanager
 def join_local(directory: Path) -> Iterator[tuple[str, Path]]:
     """The address and the keys of this directory's local node, which is started if need be."""
-    if not LocalDirectory(Path(os.path.expanduser(directory))).path.exists():
+    if not LocalDirectory(directory).path.exists():
         raise Stop(
             Code.NOT_FOUND,
             f"no local cache found in {directory}: pass the directory that was given to "

@@ -268,7 +268,7 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
         credentials = ctx.meta.pop(CREDENTIALS_META, None) or directory_in(os.environ)
     except ValueError as error:
         raise click.UsageError(str(error), ctx) from error
-    ctx.obj = given.at(cluster, Path(credentials) if credentials else None)
+    ctx.obj = given.at(cluster, Path(os.path.expanduser(credentials)) if credentials else None)
 
 
 def _resume_collections() -> None:

@@ -224,6 +224,7 @@ class Cluster(Nodes):
         node, _, tier = ref.partition("/")
         if tier not in TIERS:
             raise ValueError(f"{ref!r} is not a tier: expected NODE/hot, NODE/warm or NODE/cold")
+        self._check_open()
         if not self.is_alive(self._known(node)):
             raise ValueError(f"{node} is not running: call restart_node({node!r}) first")
         with self._admin([node]) as admin:

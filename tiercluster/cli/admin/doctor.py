@@ -116,6 +116,9 @@ def _diagnose_settings(
     yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
     # The node's own come first: those of the command may be an application's.
     credentials = effective.settings.credentials or invocation.credentials
+    if credentials and exposed(effective.settings):
+        text, advice = "the configuration names none", "set them there, or pass them to `start` too"
+        yield Diagnosis(WARN, "credentials", text, advice)
     yield from diagnose_host(replace(effective.settings, credentials=credentials), admin)
 
 

@@ -558,7 +558,8 @@ def check(ctx: click.Context, file: Path, as_json: bool) -> None:
       TIERCLUSTER_HOT_SIZE=1GiB tiercluster config check node.toml --json
     """
     credentials = invocation_of(ctx).credentials
-    is_flag = credentials is not None and not directory_in(os.environ)
+    variable = directory_in(os.environ)
+    is_flag = credentials != (read_path(variable) if variable else None)
     effective = load_or_stop(file, {"credentials": credentials} if is_flag else {})
     rows = effective.rows()
     if as_json:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import json
 import math
-import os
 import shlex
 import shutil
 import signal
@@ -354,7 +353,7 @@ def dev(
     flags = {"hot.size": hot, "warm.size": warm, "cold.size": cold, "replicas": replicas}
     given = {name: value for name, value in flags.items() if value is not None}
     if (credentials := invocation_of(ctx).credentials) is not None:
-        given["credentials"] = os.path.abspath(os.path.expanduser(credentials))
+        given["credentials"] = str(credentials.absolute())
     if shards is not None:
         if nodes > (most := MAX_NODES // SHARD_PORTS):
             raise Stop(Code.USAGE, f"--shards leaves ports for at most {most} nodes")
