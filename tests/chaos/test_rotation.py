@@ -166,6 +166,29 @@ def test_a_call_says_when_only_its_node_rejects_the_key(
         assert client.get(served) == 1
 
 
+def test_the_key_of_a_stolen_voter_is_revoked_without_a_restart(tmp_path: Path) -> None:
+    with with_keys(tmp_path) as cluster:
+        cluster.settled()
+        keys, stolen = tmp_path / "keys", tmp_path / "stolen"
+        stolen.mkdir()
+        shutil.copy(keys / "cluster.key", stolen)
+        shutil.copy(keys / "nodes" / "n3.key_secret", stolen / "client.key_secret")
+        with cluster.client(keys=stolen) as thief:
+            thief.set("k", 1)
+        cluster.kill("n3")
+        (keys / "nodes" / "n3.key").unlink()
+        tell(cluster, "n1")
+        tell(cluster, "n2")
+        assert "voters_shut_out" in cluster.log("n1")
+        with cluster.client(keys=stolen) as thief, pytest.raises(TierclusterError):
+            thief.get("k")
+        (keys / "nodes" / "n2.key").unlink()  # one too many
+        cluster.processes["n1"].send(signal.SIGHUP)
+        wait_until(lambda: "there is no quorum" in cluster.log("n1"), "n1 keeps its keys")
+        with cluster.client(keys=keys) as client:
+            assert client.get("k") == 1
+
+
 def test_keys_that_cannot_be_read_change_nothing(cluster: ClusterUnderTest, keys: Path) -> None:
     file = keys / "nodes" / "n2.key"
     good = file.read_bytes()

@@ -271,7 +271,9 @@ class UnknownKeys:
             return
         self._log_at = now + UNKNOWN_KEY_LOG_S
         whose = self._whose(key)
-        missing = "" if whose else f"copy its .key file into {self._directory}, then "
+        missing = (
+            "" if whose else f"if you trust it, copy its .key file into {self._directory}, then "
+        )
         log.warning(
             "key_not_known",
             whose=whose or "somebody",

@@ -37,7 +37,7 @@ from tiercluster.node.security import (
     stamp,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.tiermap import MapState, NodeState, Voters, decode_map
+from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_shard_of
 from tiercluster.tiermap.raft import ConsensusEvent, JournalError, lock_directory
 
 from .control import ControlWorker
@@ -215,7 +215,8 @@ class Node:
         keep the old ones."""
         try:
             keys = _load_keys(self._settings)
-            _check_keys(self._settings, keys)
+            if keys is not None:
+                _check_keeps_quorum(self._settings, keys, self.control.view().map)
         except StartError as error:
             log.error("keys_not_renewed", error=str(error))
             return
@@ -337,6 +338,21 @@ def _check_keys(settings: NodeSettings, keys: NodeKeys | None) -> None:
         raise WrongSettings(
             f"{settings.credentials}/nodes/{missing[0]}.key, the public key of a voter, is missing"
         )
+
+
+def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMap) -> None:
+    """A voter's key may be revoked, as when its machine is stolen. WrongSettings if half of them
+    are missing: that is an incomplete copy of the directory, and would end the quorum."""
+    ids = [member.id for member in tier_map.voters] or [settings.id, *dict(settings.peers)]
+    voters = set(map(first_shard_of, ids))
+    if missing := sorted(voters - dict(keys.nodes).keys()):
+        if 2 * len(missing) >= len(voters):
+            raise WrongSettings(
+                f"{settings.credentials}/nodes has no .key of the voters {', '.join(missing)}, "
+                "without which there is no quorum"
+            )
+        remedy = "replace these voters, or put their .key files back and send SIGHUP"
+        log.warning("voters_shut_out", voters=missing, remedy=remedy)
 
 
 def _load_keys(settings: NodeSettings) -> NodeKeys | None:
