@@ -24,8 +24,8 @@ app = FastAPI(lifespan=cache.lifespan)
 
 
 @app.get("/report/{year}")
-@cache.cached(ttl=60)
-async def report(year: int) -> dict[str, float]:
+@cache.cached(ttl=60, lock=True)  # concurrent requests wait for one run
+async def report(year: int) -> dict[str, int | float]:
     await asyncio.sleep(0.5)  # a slow query
     return {"year": year, "made_at": time.time()}
 

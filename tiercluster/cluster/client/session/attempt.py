@@ -393,21 +393,21 @@ class Attempt:
         self.fail(DeadlineExceeded(f"it is not known whether this was applied: {why}"))
 
     def _timeout_error(self, router: Router | None) -> TierclusterError:
-        # The earlier steps of a call may have left this one no time at all.
-        allowed = f"{max(self.deadline - self.began, 0):.3g} s"
+        allowed_s = max(self.deadline - self.began, 0)
+        waited = f"waited {allowed_s:.3g} s" if allowed_s else "earlier steps used up the timeout"
         if router is None:
-            return DeadlineExceeded(f"no member responded in time (waited {allowed})")
+            return DeadlineExceeded(f"no member responded in time ({waited})")
         asked = {subcall.node for subcall in self.subcalls if subcall.node is not None}
         why = next((subcall.reason for subcall in self.subcalls if subcall.reason), "")
-        refused = why and f"timed out after {allowed}: {why}"
+        refused = why and f"timed out after {allowed_s:.3g} s: {why}"
         if asked:  # perhaps only a moment ago, after many refusals
             silent = f"no response in time from {', '.join(sorted(asked))}"
-            text = f"{refused}; then {silent}" if refused else f"{silent} (waited {allowed})"
+            text = f"{refused}; then {silent}" if refused else f"{silent} ({waited})"
             return DeadlineExceeded(text)
         if refused:
             return Unavailable(refused)
         node = self.target(self.subcalls[0], router)
-        return DeadlineExceeded(f"could not connect in time to {node} (waited {allowed})")
+        return DeadlineExceeded(f"could not connect in time to {node} ({waited})")
 
 
 class Sent(NamedTuple):
