@@ -157,7 +157,7 @@ def dev(directory: Path, port: int) -> Iterator[Client]:
 def test_dev_does_not_cut_short_a_node_that_has_had_a_signal_too(
     tmp_path: Path, flags: tuple[str, ...]
 ) -> None:
-    nodes, cluster = Nodes(), plans(1, free_block(303), tmp_path, flags)
+    nodes, cluster = Nodes(environ=environment()), plans(1, free_block(303), tmp_path, flags)
     try:
         nodes.start(*cluster)
         assert nodes.wait_until_ready(cluster, STOP_S)

@@ -360,6 +360,8 @@ class Attempt:
 
     def _late(self, subcall: Subcall, now: float) -> None:
         why = f"{subcall.node} got the request after its deadline (overloaded node or slow network)"
+        if subcall.reason and self.deadline - now < (self.deadline - self.began) / 4:
+            why = subcall.reason  # the last of many retries is often late, which explains nothing
         if subcall.repeats and self.operation.is_write:
             # The node forgets a write at its deadline: the first request may have been in time.
             self._unknown(subcall, now, "the retry reached the node after its deadline", True)
