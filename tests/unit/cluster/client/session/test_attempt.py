@@ -164,17 +164,17 @@ def test_the_reason_is_told_even_if_a_retry_is_under_way_at_the_deadline() -> No
     assert str(world.attempt.error).endswith(f"settling; then no response in time from {node}")
 
 
-@pytest.mark.parametrize(("sent_at", "told"), [(0.1, "slow network)"), (0.9, "starting")])
+@pytest.mark.parametrize(("sent_at", "told"), [(0.1, "after its deadline"), (0.9, "starting")])
 def test_a_retry_that_is_late_at_the_last_moment_does_not_hide_the_reason(
     sent_at: float, told: str
 ) -> None:
     world = world_of(incr())
     ((_, _, _, subcall),) = world.step()
     world.answer(subcall, Status.RETRY, Refusal("starting"))
-    assert world.step(sent_at)
+    ((_, _, _, subcall),) = world.step(sent_at)
     world.answer(subcall, Status.DEADLINE, Refusal(""))
     world.step(1.0)
-    assert str(world.attempt.error).endswith(told)
+    assert told in str(world.attempt.error)
 
 
 def test_a_call_is_unavailable_if_no_member_serves() -> None:
