@@ -29,15 +29,16 @@ def wish(scenario: str, *targets: str, duration_s: float = DURATION_S) -> PlanRe
 
 class Rehearsal(ServedCluster):
     """``fails_over``, ``recovers``: whether the target goes out and comes back. ``on_get`` may
-    change the result of a read; ``refuses_writes`` fails writes while a tier is out. A tier's
-    fault lasts until the nodes have had ``least_calls``, however busy the machine is. ``faults``:
-    those that were asked for."""
+    change the result of a read. While a tier is out, writes are refused if ``least_refusals`` is
+    set. However busy the machine is, no call times out, and a tier's fault lasts until the nodes
+    have had ``least_calls`` and refused ``least_refusals``. ``faults``: those that were asked for.
+    """
 
     def __init__(self) -> None:
         super().__init__(3, hot=TierSettings(MiB, 5), warm=TierSettings(MiB, 10))
         self.fails_over = self.recovers = True
-        self.refuses_writes = False
-        self.least_calls = 0
+        self.least_calls = self.least_refusals = 0
+        self._refusals = 0
         self.on_get: Callable[[str, Any], Any] = lambda key, value: value
         self.faults: list[tuple[Any, ...]] = []
         self._recovery: Command | None = None  # of the tier that is out
@@ -51,21 +52,22 @@ class Rehearsal(ServedCluster):
         return Invocation(
             self.address,
             make_admin=lambda _: _Admin(self),
-            make_client=lambda _, *given: self._client(*given),
+            make_client=lambda _, namespace, _timeout_s: self._client(namespace),
         )
 
     def keys(self) -> list[str]:
-        with self._client(NAMESPACE, 60.0) as client:
+        with self._client(NAMESPACE) as client:
             return list(client.scan())
 
-    def _client(self, namespace: str, timeout_s: float) -> Client:
-        client = Client(self.address, namespace=namespace, timeout=timeout_s)
+    def _client(self, namespace: str) -> Client:
+        client = Client(self.address, namespace=namespace, timeout=60)
         get = client.get
         client.get = lambda key, default=None: self.on_get(key, get(key, default))
         return client
 
     def _write(self, node: MemoryNode, request: Request) -> Answer:
-        if self.refuses_writes and self._recovery is not None:
+        if self.least_refusals and self._recovery is not None:
+            self._refusals += 1
             return Status.SHED, Refusal("n2 is out"), b""
         return node.answer(request)
 
@@ -84,6 +86,7 @@ class Rehearsal(ServedCluster):
             return sum(len(node.asked(Kind.GET, Kind.STORE)) for node in self.nodes.values())
 
         wait_until(lambda: calls() >= self.least_calls, "the clients have called enough")
+        wait_until(lambda: self._refusals >= self.least_refusals, "enough writes were refused")
 
     def _fail_tier(self, ref: TierRef) -> None:
         generation, version = self.member(ref.node).tier(ref.tier).generation, self.map.version

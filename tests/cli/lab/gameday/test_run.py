@@ -20,10 +20,11 @@ from tiercluster.cli.lab.gameday.report import (
     Round,
     longest_refusal,
 )
-from tiercluster.cli.lab.gameday.run import GameDay
-from tiercluster.cli.lab.gameday.traffic import CONTENDED, CallLog
+from tiercluster.cli.lab.gameday.run import CONTENDERS, WRITERS, GameDay
+from tiercluster.cli.lab.gameday.traffic import CONTENDED, CallLog, FailedCall
 from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.main import cli
+from tiercluster.cluster.client.session.attempt import MAX_SHED
 
 from .rehearsal import DURATION_S, Rehearsal, wish
 
@@ -147,13 +148,13 @@ def test_a_killed_node_that_nobody_restarts_is_reported(world: Rehearsal) -> Non
 
 
 def test_writes_that_fail_are_counted_and_timed(world: Rehearsal) -> None:
-    world.refuses_writes = True
+    world.least_refusals = (WRITERS + CONTENDERS) * MAX_SHED + 1  # so one of them has given up
     report = play(world, "eio")
     (document,) = report.document()["scenarios"]
     assert document["ok"], document["problems"]
     assert set(document["errors"]) == {"write: Unavailable"}
-    assert document["seconds"]["to_first_error"] <= DURATION_S
-    assert DURATION_S * 0.5 < document["refused_writes"]["longest_s"] < DURATION_S + 1
+    assert document["seconds"]["to_first_error"] <= document["seconds"]["fault"]
+    assert document["refused_writes"]["key"] is not None
 
 
 def test_an_interrupted_game_day_ends_its_fault_and_removes_its_keys(
@@ -207,6 +208,16 @@ def test_of_many_calls_that_clash_only_some_are_listed() -> None:
     writes = [HistoryOp(n, CONTENDED, "w", n, True, 0, 5) for n in range(1, MAX_LISTED + 2)]
     reads = [HistoryOp(0, CONTENDED, "r", None, 99, 1, 2)]
     assert round_of([*writes, *reads]).clash.count("client ") == MAX_LISTED
+
+
+def test_errors_are_timed_from_the_start_of_the_fault() -> None:
+    ops = [write("a", 10.125, INF), write("a", 10.5, INF), write("a", 11, 11.5)]
+    failures = [FailedCall(at, False, "Unavailable", "") for at in (9.0, 10.25, 10.75)]
+    played = replace(
+        round_of([]), moments=Moments(10.0, 11.0, 12.0), call_logs=(CallLog(ops, failures),)
+    )
+    assert played.seconds["to_first_error"] == 0.25
+    assert played.refused_s == ("a", 1.375)
 
 
 def test_the_longest_refusal_of_writes_is_measured_per_key() -> None:
