@@ -17,6 +17,7 @@ from random import Random
 from typing import Any
 
 from tiercluster.node.control.actions import StopRequested
+from tiercluster.node.control.loop import ControlMessage
 from tiercluster.node.membership.serving_lease import RELINK_S
 from tiercluster.node.messages import ShardReport, may_wait
 from tiercluster.node.settings import NodeSettings
@@ -97,7 +98,7 @@ class SimNode:
         self.running_since = self._loop.now - RELINK_S
         token, settings = self.token, self._consensus.settings_of(self.settings)
         now = self.clock()
-        self._to_control: deque[ShardReport | ConsensusEvent[MapState]] = deque()
+        self._to_control: deque[ControlMessage] = deque()
         self._control_due = self._is_held_up = False
         self._control_at = 0.0
         self.core = ShardCore(settings, token, now)
@@ -220,8 +221,8 @@ class SimNode:
     def _begin_stop(self, boot: int) -> None:
         if self.boot != boot or not self.is_up:
             return
-        if not self.is_running:
-            self._loop.after(0.1, self._begin_stop, boot)
+        if not self.is_running:  # the signal is pending, and is handled as soon as it runs again
+            self._to_control.append(StopRequested())
             return
         assert self.control is not None
         self.control.loop.handle(StopRequested(), self.clock(), self.wall())
