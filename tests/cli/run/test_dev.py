@@ -364,7 +364,8 @@ def test_a_node_that_ran_again_and_has_stopped_is_not_said_to_have_saved_nothing
     nodes, [plan] = dev.Nodes(), plans(1, 7701, tmp_path)
     nodes.restart_command(plan)
     with nodes.lifelines["n1"].path.open("rb"):
-        assert nodes.running_again() == ["n1"]
+        assert nodes.running_again == ["n1"]
+        nodes.note_restarted()
     nodes.stop_all()
     assert dev.what_is_kept([plan], nodes)[0] == f"data is kept in {tmp_path}"
 

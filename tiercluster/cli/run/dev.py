@@ -131,11 +131,13 @@ class Nodes(Children):
             return plan.command
         return f"{plan.command} {UNTIL_EOF} < {shlex.quote(str(lifeline.path))}"
 
+    def note_restarted(self) -> None:
+        self.restarted.update(self.running_again)
+
+    @property
     def running_again(self) -> list[str]:
-        """The nodes that run by `restart_command`. They are noted as ``restarted``."""
-        running = [node for node, lifeline in self.lifelines.items() if lifeline.is_held]
-        self.restarted.update(running)
-        return running
+        """The nodes that run by `restart_command`."""
+        return [node for node, lifeline in self.lifelines.items() if lifeline.is_held]
 
     def terminate(self) -> None:
         """End the nodes that are stopping at once."""
@@ -151,7 +153,7 @@ class Nodes(Children):
         for process in self.running.values():
             if process.stdin is not None:
                 process.stdin.close()
-        self.running_again()
+        self.note_restarted()
         lifelines, self.lifelines = self.lifelines, {}
         for lifeline in lifelines.values():
             lifeline.cut()
@@ -502,7 +504,8 @@ def _check_ports(cluster: Sequence[NodePlan]) -> None:
 
 def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
     alive, has_failed = {plan.id: plan for plan in cluster}, False
-    while nodes.running_again() or alive:
+    while nodes.running_again or alive:
+        nodes.note_restarted()
         match nodes.events.receive(WATCH_S if nodes.lifelines else None):
             case Ended(node, code):
                 plan, has_failed = alive.pop(node), code != 0
@@ -510,7 +513,7 @@ def _watch(nodes: Nodes, cluster: Sequence[NodePlan]) -> None:
                     s.get("with_cluster") for s in _saved(plan, nodes).values()
                 ):
                     continue  # `tiercluster stop`
-                _report_end(nodes, plan, code, is_last=not alive and not nodes.running_again())
+                _report_end(nodes, plan, code, is_last=not alive and not nodes.running_again)
             case StopRequested():
                 return
     if has_failed:
