@@ -182,6 +182,16 @@ def test_a_drain_that_does_not_end_says_what_it_waits_for(
     assert ran.err.splitlines()[0].endswith(f"n2/cold is DRAINING; n3 {COPYING}")
 
 
+def test_a_differing_map_version_is_named_only_as_the_last_reason(
+    run: Run, cluster: StagedCluster
+) -> None:
+    ahead = {"version": cluster.map.version + 1}
+    cluster.said = {"n2": ahead, "n3": {"counters": {"slots_to_fill": 3}}}
+    assert run("status", *NOW).err == f"error: not ready after 0 s: n3 {COPYING}\n"
+    cluster.said = {"n2": ahead}
+    assert "n2 already has version" in run("status", *NOW).err
+
+
 def test_a_drain_names_the_one_that_began_before_it(run: Run) -> None:
     run("tier", "drain", "n3/warm")
     assert run("tier", "drain", "n2/cold", *NOW).err.endswith("; n3/warm is drained first\n")

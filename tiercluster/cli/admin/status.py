@@ -104,7 +104,10 @@ def status(ctx: click.Context, name: str | None, wait: bool, timeout: float, as_
 
 
 def _reasons_to_wait(view: View) -> list[str]:
-    return [one.text for one in causes(awaited(view))]
+    """Map versions differ after every change, so they are named only if nothing else is left."""
+    found = causes(awaited(view))
+    others = [one for one in found if one.kind is not FindingKind.OTHER_VERSION]
+    return [one.text for one in others or found]
 
 
 def headline(view: View) -> str:
