@@ -127,7 +127,8 @@ class CachedFunction(_Cached, Generic[P, T]):
         """Delete the cached result for these arguments, even if it is still being computed.
 
         Returns:
-            True if a result was cached or being computed.
+            True if a result was cached or being computed. With ``on_error="miss"``, also False if
+            the cluster has failed; the deletion is then retried in the background.
         """
         return bool(self._run(self._calls.invalidate(self._first + args, kwargs)))
 
@@ -175,7 +176,8 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
         """Delete the cached result for these arguments, even if it is still being computed.
 
         Returns:
-            True if a result was cached or being computed.
+            True if a result was cached or being computed. With ``on_error="miss"``, also False if
+            the cluster has failed; the deletion is then retried in the background.
         """
         return bool(await self._run(self._calls.invalidate(self._first + args, kwargs)))
 
