@@ -101,6 +101,15 @@ groups:
           summary: "{{ $labels.instance }} has lost the last complete replica of some slots"
           what_to_do: docs/operations.md#missing-replicas
 
+      - alert: TierclusterOldCredentials
+        expr: max by (subject) (tiercluster_finding{kind="old_credentials"})
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.subject }} may still accept credentials that were replaced or revoked"
+          what_to_do: docs/operations.md#credentials-and-certificates
+
       - alert: TierclusterOverload
         expr: sum by (instance) (rate(tiercluster_node_events_total{kind=~"refused_shed|dropped_disk_too_slow"}[5m])) > 1
         for: 10m

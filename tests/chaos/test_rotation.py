@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shutil
 import signal
 import time
@@ -54,6 +55,16 @@ def tell(cluster: ClusterUnderTest, node: str) -> None:
     wait_until(lambda: cluster.log(node).count(RENEWED) > before, f"{node} reloads its keys")
 
 
+def wait_for_doctor(cluster: ClusterUnderTest, text: str, nodes: str) -> None:
+    """Until `doctor` says this about exactly these nodes."""
+
+    def named() -> list[str]:
+        lines = json.loads(cluster.cli("doctor", "--json").out)
+        return [line["check"].split()[-1] for line in lines if text in line["text"]]
+
+    wait_until(lambda: sorted(named()) == nodes.split(), f"`{text}` is said of [{nodes}]")
+
+
 def old_web(keys: Path, to: Path) -> Path:
     """A copy of the application's current keys and of the cluster's next ones. It is never
     rotated."""
@@ -100,9 +111,11 @@ def test_all_keys_are_rotated_and_no_call_fails(
         rotate(cluster, keys, "switch")
         assert kept.get("kept") == 1
         assert cluster.log("n1").count("old_keys_still_accepted") == 1
+        wait_for_doctor(cluster, "accepts the old credentials", "n1 n2 n3")
         time.sleep(LOOK_S + 1)  # every client has looked at its directory
         rotate(cluster, keys, "finish")
         assert cluster.log("n1").count("old_keys_still_accepted") == 1
+        wait_for_doctor(cluster, "accepts the old credentials", "")
         time.sleep(1)
     report(
         "rotation",
@@ -201,6 +214,9 @@ def test_keys_that_cannot_be_read_change_nothing(cluster: ClusterUnderTest, keys
     with cluster.client(keys=keys) as client:
         client.set("k", 1)
     assert cluster.status()["quorum"] is True
+    wait_for_doctor(cluster, "could not reload", "n1")
+    tell(cluster, "n1")
+    wait_for_doctor(cluster, "could not reload", "")
 
 
 @pytest.mark.slow

@@ -65,8 +65,8 @@ def advice_on(error: Exception) -> str:
         return "; pass the cluster's credentials with --credentials DIR"
     if isinstance(error, errors.Unavailable) and "rejects these credentials" in text:
         return (
-            "; they belong to another cluster, or this cluster uses none and you should omit "
-            "--credentials"
+            "; they were revoked or rotated, they belong to another cluster, or this cluster uses "
+            "none and you should omit --credentials"
         )
     if isinstance(error, errors.Unavailable) and "no member reachable" in text:
         return f"; {START_OR_NAME}"

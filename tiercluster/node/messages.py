@@ -334,6 +334,11 @@ class UseKeys:
 
 
 @dataclass(frozen=True, slots=True)
+class KeysNotRenewed:
+    """A reload was refused, so the keys in use are not those in the directory."""
+
+
+@dataclass(frozen=True, slots=True)
 class UseRedisSecrets:
     """For new connections to the Redis port."""
 
@@ -342,6 +347,7 @@ class UseRedisSecrets:
 
 ShardOrder = (
     UseKeys
+    | KeysNotRenewed
     | UseRedisSecrets
     | UseMap
     | Withhold

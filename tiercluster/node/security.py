@@ -60,7 +60,8 @@ class KeyPair:
 class NodeKeys:
     """The keys that a node presents and accepts. ``servers``: the public keys that other nodes may
     present, the current one first. ``nodes``: (id, public key) of all nodes including this one,
-    sorted by id. During a rotation a node has several, the current one first."""
+    sorted by id. During a rotation a node has several, the current one first.
+    ``old_folders``: the ``old/`` folders that admit somebody, until a rotation's last step."""
 
     server: KeyPair
     own: KeyPair
@@ -68,6 +69,7 @@ class NodeKeys:
     nodes: tuple[tuple[str, bytes], ...]
     clients: frozenset[bytes]
     admins: frozenset[bytes]
+    old_folders: tuple[str, ...] = ()
 
     @property
     def known(self) -> frozenset[bytes]:
@@ -90,6 +92,7 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
     """Load the keys of this node; ValueError says which file is missing or malformed."""
     check_directory(directory)
     clients = _at_most(sorted((directory / CLIENTS).glob("*")))
+    old = (folder / OLD for folder in (directory, directory / NODES, *clients))
     return NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
@@ -97,13 +100,8 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         nodes=tuple(sorted(_nodes(directory / NODES), key=lambda known: known[0])),
         clients=frozenset(key for folder in clients for key in _client_keys(folder)),
         admins=frozenset(_client_keys(directory)) or frozenset({read_public(_client(directory))}),
+        old_folders=tuple(str(folder) for folder in old if any(folder.glob(f"*{PUBLIC}"))),
     )
-
-
-def old_folders(directory: Path) -> list[str]:
-    """The ``old/`` folders that still admit somebody: the last step of a rotation is missing."""
-    folders = (directory, directory / NODES, *sorted((directory / CLIENTS).glob("*")))
-    return [str(one / OLD) for one in folders if any((one / OLD).glob(f"*{PUBLIC}"))]
 
 
 def _nodes(folder: Path) -> Iterator[tuple[str, bytes]]:

@@ -69,6 +69,7 @@ class FindingKind(StrEnum):
     MOVING = auto()
     VOTERS_CHANGING = auto()
     INDEX_TOO_LARGE = auto()
+    OLD_CREDENTIALS = auto()
     DRAINING = auto()
     NODE_DRAINED = auto()
     TIER_DRAINED = auto()
@@ -95,6 +96,7 @@ class Runbook(StrEnum):
     SLOW_DISK = "a-slow-disk"
     SIZES = "the-index-does-not-fit-in-memory"
     DOMAINS = "replicas-or-voters-share-a-host-or-zone"
+    CREDENTIALS = "credentials-and-certificates"
     CLOCK = "a-clock-is-wrong"
     DIGESTS = "members-disagree"
     STOP = "the-cluster-is-stopped"
@@ -136,6 +138,10 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}", Runbook.VOTER),
     FindingKind.INDEX_TOO_LARGE: Rule(
         Level.WARNING, "memory of {}", Runbook.SIZES, is_awaited=False
+    ),
+    # A rolling restart is one way to reload them.
+    FindingKind.OLD_CREDENTIALS: Rule(
+        Level.WARNING, "credentials of {}", Runbook.CREDENTIALS, is_awaited=False
     ),
     FindingKind.DRAINING: Rule(Level.NOTE, "drain of {}", Runbook.DRAIN),
     FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
@@ -633,6 +639,7 @@ def _of_status(
             "others"
         )
         yield Finding(FindingKind.OTHER_VERSION, node, text, advice)
+    yield from _of_credentials(node, status)
     yield from _of_counts(node, status)
 
 
@@ -657,6 +664,20 @@ def _cut_off(node: str, status: NodeStatus) -> str:
     elif status.serving:
         parts.append("it keeps serving, because it still holds its serving lease")
     return "; ".join(parts)
+
+
+def _of_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:
+    if status.count("credentials_not_reloaded"):
+        text = f"{node} could not reload its credentials, and still uses the previous ones"
+        advice = "search its log for keys_not_renewed, fix the cause, and send it SIGHUP"
+        yield Finding(FindingKind.OLD_CREDENTIALS, node, text, advice)
+    elif status.count("old_credentials"):
+        text = f"{node} still accepts the old credentials of a rotation"
+        advice = (
+            "run `keygen --rotate finish`, replace its directory so that no old/ folder is left, "
+            "and send it SIGHUP"
+        )
+        yield Finding(FindingKind.OLD_CREDENTIALS, node, text, advice)
 
 
 def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
@@ -685,9 +706,8 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
         yield Finding(FindingKind.DROPPED, node, text, advice)
     if lost := status.count("slots_lost"):
         text = f"{lost:,} slots have lost their last complete replica since {node} started"
-        yield Finding(
-            FindingKind.LOST,
-            node,
-            text,
-            "reads of their keys may miss; see `tiercluster events` for the cause",
+        advice = (
+            "nothing needs repair, but their keys miss until they are written again; "
+            "`tiercluster events` shows the cause"
         )
+        yield Finding(FindingKind.LOST, node, text, advice)

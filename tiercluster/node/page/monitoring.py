@@ -226,6 +226,7 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
 
 # Among a shard's counters, but they fall as well as rise.
 _LEVELS = {"slots_to_fill", "prefix_marks", "chunks_held"}
+_LEVELS |= {"old_credentials", "credentials_not_reloaded"}  # shown as findings
 _LEVELS |= {f"refill_waits_for_{reason}" for reason in WAITS}
 
 

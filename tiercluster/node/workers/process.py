@@ -26,14 +26,13 @@ from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Hello, Kind, 
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.heap import keep_free_pages, return_free_pages, share_one_heap
 from tiercluster.node.inbox import Inbox
-from tiercluster.node.messages import LendDisk, UseKeys, UseRedisSecrets
+from tiercluster.node.messages import KeysNotRenewed, LendDisk, UseKeys, UseRedisSecrets
 from tiercluster.node.resources import raise_limit
 from tiercluster.node.security import (
     NodeKeys,
     Stamp,
     load_node_keys,
     load_redis_secrets,
-    old_folders,
     stamp,
 )
 from tiercluster.node.settings import NodeSettings
@@ -218,6 +217,7 @@ class Node:
             if keys is not None:
                 _check_keeps_quorum(self._settings, keys, self.control.view().map)
         except StartError as error:
+            self._shard.orders.tell(KeysNotRenewed())
             log.error("keys_not_renewed", error=str(error))
             return
         if keys is None:
@@ -362,9 +362,9 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
         keys = load_node_keys(settings.credentials, settings.key_name)
     except ValueError as error:
         raise WrongSettings(str(error)) from error
-    if folders := old_folders(settings.credentials):
+    if keys.old_folders:
         remedy = "after `keygen --rotate finish`, delete these folders and send SIGHUP"
-        log.warning("old_keys_still_accepted", folders=folders, remedy=remedy)
+        log.warning("old_keys_still_accepted", folders=list(keys.old_folders), remedy=remedy)
     return keys
 
 

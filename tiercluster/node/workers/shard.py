@@ -30,6 +30,7 @@ from tiercluster.node.inbox import Inbox
 from tiercluster.node.memory_watch import MemoryWatch
 from tiercluster.node.messages import (
     CutOff,
+    KeysNotRenewed,
     ShardOrder,
     ShardReport,
     ShardStopped,
@@ -104,6 +105,8 @@ class ShardWorker:
             self._redis = RedisSockets(
                 settings, self._context, poller, loop.serve, keys, counters, tcp_places()
             )
+        if keys is not None:
+            self._report_keys(keys)
         self._thread = threading.Thread(target=self._run, name="shard", daemon=True)
 
     def bind(self) -> None:
@@ -197,6 +200,8 @@ class ShardWorker:
                 match order:
                     case UseKeys(keys):
                         self._use_keys(keys)
+                    case KeysNotRenewed():
+                        self._core.reports.counters["credentials_not_reloaded"] = 1
                     case UseRedisSecrets(secrets):
                         assert self._redis is not None
                         self._redis.use_secrets(secrets)
@@ -212,6 +217,11 @@ class ShardWorker:
         self._peers.use_keys(keys)
         if self._redis is not None:
             self._redis.use_keys(keys)
+        self._report_keys(keys)
+
+    def _report_keys(self, keys: NodeKeys) -> None:
+        counters = self._core.reports.counters
+        counters["old_credentials"], counters["credentials_not_reloaded"] = len(keys.old_folders), 0
 
     def serve_tcp(self, now: float) -> None:
         ready, direct, redis = self._ready, self._direct, self._redis
