@@ -18,6 +18,7 @@ from typing import Self
 
 from tests import ROOT
 from tests.harness.lab.clients import Clients, Load
+from tests.harness.process import output_of
 
 BLOCK = re.compile(r"^```sh\n(.*?)^```", re.DOTALL | re.MULTILINE)
 COMMAND_S = 600.0  # an image may be built
@@ -65,17 +66,7 @@ class ComposeProject:
 
     def sh(self, commands: str) -> str:
         """Run commands and return their output. AssertionError with that output if one fails."""
-        done = subprocess.run(
-            ["bash", "-ec", commands],
-            cwd=ROOT,
-            env=self._env,
-            capture_output=True,
-            text=True,
-            timeout=COMMAND_S,
-            check=False,
-        )
-        assert done.returncode == 0, f"{commands}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        return output_of(["bash", "-ec", commands], self._env, COMMAND_S, ROOT)
 
     def cli(self, *words: str) -> str:
         """Run `tiercluster` with these arguments, as an operator would."""

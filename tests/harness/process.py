@@ -44,6 +44,24 @@ class NodeProcess(Process):
             raise
 
 
+def output_of(
+    command: Sequence[str], env: Mapping[str, str], timeout_s: float, cwd: Path | None = None
+) -> str:
+    """Run a command to its end. AssertionError with all that it printed if it fails."""
+    done = subprocess.run(
+        command,
+        env=env,
+        cwd=cwd,
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        text=True,
+        timeout=timeout_s,
+        check=False,
+    )
+    assert done.returncode == 0, f"{command[-1]}\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
 def _die_with_parent() -> list[str]:
     """A prefix by which the kernel kills the process when the thread that started it ends: nothing
     survives a killed test run. Start processes from the main thread only."""

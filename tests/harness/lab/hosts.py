@@ -11,13 +11,12 @@ All that a killed test run leaves behind is empty cgroups named `tiercluster-tes
 from __future__ import annotations
 
 import os
-import subprocess
 from contextlib import ExitStack
 from pathlib import Path
 
 from tests import ROOT
 from tests.harness.cluster import wait_until
-from tests.harness.process import NodeProcess
+from tests.harness.process import NodeProcess, output_of
 
 from . import sandbox
 
@@ -71,17 +70,7 @@ class Host:
 
     def sh(self, commands: str) -> str:
         """Run commands and return their output. AssertionError with that output if one fails."""
-        done = subprocess.run(
-            self._shell(commands),
-            env=self.env,
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-            timeout=COMMAND_S,
-            check=False,
-        )
-        assert done.returncode == 0, f"{self.name}: {commands}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        return output_of(self._shell(commands), self.env, COMMAND_S)
 
     def start(self, commands: str) -> NodeProcess:
         """Leave commands running, as in a terminal of their own."""
