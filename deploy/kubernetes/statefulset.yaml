@@ -75,14 +75,15 @@ spec:
           env:
             - name: TIERCLUSTER_ID
               valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: NAMESPACE
-              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: POD_IP
+              valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - name: TIERCLUSTER_HOST
               valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
             - name: TIERCLUSTER_ZONE  # Kubernetes 1.35 copies this label from the machine; else empty
               valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
             - {name: TIERCLUSTER_LISTEN, value: "0.0.0.0:7701"}
-            - {name: TIERCLUSTER_ADVERTISE, value: "$(TIERCLUSTER_ID).tiercluster.$(NAMESPACE).svc:7701"}
+            # Not its name: after a restart, DNS caches give out the old address for up to 30 s.
+            - {name: TIERCLUSTER_ADVERTISE, value: "$(POD_IP):7701"}
             - {name: TIERCLUSTER_DIRECT, value: "0.0.0.0:7601"}
             - {name: TIERCLUSTER_HTTP, value: "0.0.0.0:7901"}
             - name: TIERCLUSTER_PEERS

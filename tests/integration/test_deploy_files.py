@@ -51,7 +51,7 @@ def test_each_pod_is_a_voter_that_the_others_find_by_its_name(number: int, zone:
     service, pods, _ = resources()
     node = pods["spec"]["template"]["spec"]["containers"][0]
     name = f"{pods['metadata']['name']}-{number}"
-    given = {"TIERCLUSTER_ID": name, "NAMESPACE": "caches"}  # by Kubernetes
+    given = {"TIERCLUSTER_ID": name, "POD_IP": "10.1.2.3"}  # by Kubernetes
     given |= {"TIERCLUSTER_HOST": "ip-10-0-0-1.ec2.internal", "TIERCLUSTER_ZONE": zone}
     env = {one["name"]: one.get("value", given.get(one["name"])) for one in node["env"]}
     for variable, value in given.items():
@@ -61,7 +61,7 @@ def test_each_pod_is_a_voter_that_the_others_find_by_its_name(number: int, zone:
     domain = service["metadata"]["name"]
     assert settings.peers == tuple((v, f"{v}.{domain}:7801") for v in voters if v != name)
     assert (settings.host, settings.zone) == ("ip-10-0-0-1.ec2.internal", zone)
-    assert settings.advertise == f"{name}.{domain}.caches.svc:7701"
+    assert settings.advertise == "10.1.2.3:7701"
     assert (settings.raft, settings.direct) == ("0.0.0.0:7801", "0.0.0.0:7601")
     assert {"name": "direct", "containerPort": 7601} in node["ports"]
     assert {"name": "direct", "port": 7601} in service["spec"]["ports"]
