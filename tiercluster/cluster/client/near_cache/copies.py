@@ -280,7 +280,8 @@ class Copies:
     def _recall(self, lease: NodeLease, key: bytes) -> None:
         lease.note(key)
         copy = self._copies.get(key)
-        if copy is not None and copy.lease is lease and copy.seq < lease.seq:
+        # A copy under another lease is from an earlier owner, whose own message is still to come.
+        if copy is not None and (copy.lease is not lease or copy.seq < lease.seq):
             del self._copies[key]
             self.invalidations += 1
 

@@ -67,6 +67,14 @@ def test_an_earlier_grant_that_comes_later_shortens_nothing() -> None:
     assert near.find(K, NOW) == b"1"
 
 
+def test_an_invalidation_by_a_new_owner_drops_the_copy_of_the_earlier_one() -> None:
+    near = cache()
+    near.keep(read())
+    near.granted("n2", 9, 0, UNTIL)
+    assert near.invalidated("n2", 9, 1, [K], False)
+    assert near.find(K, NOW) is ABSENT
+
+
 def test_an_invalidation_drops_the_copy() -> None:
     near = cache()
     near.keep(read())
