@@ -252,6 +252,7 @@ script: 0a907e1429221a4d85516cab7fd219a82a9439d8, on @user_script:1.)
 EVAL "return redis.pcall('get', {})" 0 -> (ERR Lua redis lib command arguments must be strings or \
 integers)
 EVAL "return redis.error_reply('plain')" 0 -> (ERR plain)
+EVAL "return redis.error_reply('a' .. string.char(10) .. 'b')" 0 -> (ERR a b)
 EVAL "return redis.error_reply()" 0 -> (ERR wrong number or type of arguments)
 EVAL "return redis.status_reply('FINE')" 0 -> FINE
 EVAL "return redis.sha1hex('')" 0 -> 'da39a3ee5e6b4b0d3255bfef95601890afd80709'

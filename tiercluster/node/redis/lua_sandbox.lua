@@ -336,10 +336,11 @@ local function reply_of(field, text, ...)
   if type(text) ~= "string" or select("#", ...) > 0 then
     return failure("wrong number or type of arguments")
   end
-  text = one_line(text)
-  if field == "ok" then return {ok = text} end
-  text = gsub(text, "^%-", "")
-  return find(text, " ", 1, true) and {err = text} or failure(text)
+  local line = one_line(text)
+  if field == "ok" then return {ok = line} end
+  local has_code = find(sub(text, 1, #line), " ", 1, true) -- a line break does not end a code
+  line = gsub(line, "^%-", "")
+  return has_code and {err = line} or failure(line)
 end
 
 local redis = {
