@@ -62,7 +62,10 @@ def advice_on(error: Exception) -> str:
     """Advice that the error itself cannot give; empty if there is none."""
     text = str(error)
     if isinstance(error, errors.Unavailable) and "requires credentials" in text:
-        return "; pass the cluster's credentials with --credentials DIR"
+        return (
+            "; pass the cluster's credentials with --credentials DIR, or, if it uses none, check "
+            "whether the node is too busy to accept connections"
+        )
     if isinstance(error, errors.Unavailable) and "rejects these credentials" in text:
         return (
             "; they were revoked or rotated, they belong to another cluster, or this cluster uses "
