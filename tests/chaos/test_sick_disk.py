@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import time
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -17,21 +18,35 @@ from tests.harness.traffic import owned_by, write
 from tiercluster import Client
 
 HANG_MS = 1000
+READING_S = 10.0
 SMALL = {"hot": "2MiB", "warm": "1MiB", "cold": "64MiB"}
 
 
-def hot_reads(client: Client, keys: list[str], seconds: float) -> list[float]:
-    """Durations of paced reads, each a hit."""
-    took: list[float] = []
-    until = time.monotonic() + seconds
-    while time.monotonic() < until:
-        for key in keys:
-            began = time.perf_counter()
-            found = client.get(key)
-            took.append(time.perf_counter() - began)
-            assert found is not None
-            time.sleep(0.0005)
-    return took
+class HotReads:
+    """Durations of paced hits, in turns from the cluster under test and from a healthy control.
+    Whatever else slows the machine down slows both."""
+
+    def __init__(self, client: Client, control: Client, keys: list[str]) -> None:
+        self.clients, self.keys = (client, control), keys
+        self.took: dict[Client, list[float]] = {client: [], control: []}
+
+    def run(self, seconds: float) -> HotReads:
+        until = time.monotonic() + seconds
+        while time.monotonic() < until:
+            for key, client in product(self.keys, self.clients):
+                began = time.perf_counter()
+                found = client.get(key)
+                self.took[client].append(time.perf_counter() - began)
+                assert found is not None
+                time.sleep(0.0005)
+        return self
+
+    def microseconds(self, share: float) -> float:
+        return percentile(self.took[self.clients[0]], share) * 1e6
+
+    def against_control(self) -> float:
+        ours, control = map(median, self.took.values())
+        return ours / control
 
 
 class ColdWork:
@@ -51,58 +66,55 @@ class ColdWork:
         self.next += count
 
 
-def hung_disk(tmp_path: Path, seconds: float, scenario: str) -> tuple[float, float]:
-    oracle = Oracle()
+@pytest.mark.slow
+def test_a_hung_disk_costs_hot_hits_at_most_a_tenth(tmp_path: Path) -> None:
     with (
-        ClusterUnderTest(tmp_path, sizes=SMALL) as cluster,
+        ClusterUnderTest(tmp_path / "sick", sizes=SMALL) as cluster,
+        ClusterUnderTest(tmp_path / "healthy", sizes=SMALL) as healthy,
         cluster.client(on_error="miss") as client,
+        healthy.client(on_error="miss") as control,
         cluster.client(on_error="miss", timeout=0.5) as asker,
     ):
         cluster.settled()
+        healthy.settled()
         work = ColdWork(asker, owned_by(client, "n1", 1500, prefix="cold"))
         work.fill()
         hot = owned_by(client, "n1", 20, prefix="hot")
-        for _ in range(3):
-            assert all(write(client, oracle, key) for key in hot)
-        hot_reads(client, hot, 0.5)
-        before = hot_reads(client, hot, seconds)
+        for writer in (client, control) * 3:
+            assert all(write(writer, Oracle(), key) for key in hot)
+        HotReads(client, control, hot).run(0.5)
+        before = HotReads(client, control, hot).run(READING_S)
         memory = memory_bytes(cluster.processes["n1"].pid)
-        assert (
-            cluster.order("fault", "inject", "n1/cold", "--kind", "hang", "--ms", str(HANG_MS)).code
-            == 0
-        )
+        hang = ("fault", "inject", "n1/cold", "--kind", "hang", "--ms", str(HANG_MS))
+        assert cluster.order(*hang).code == 0
         injected = time.monotonic()
-        during = list[float]()
+        during = HotReads(client, control, hot)
         failed_over_s = 0.0
         while time.monotonic() - injected < PATIENCE_S and not failed_over_s:
             work.some()
-            during += hot_reads(client, hot, 0.1)
+            during.run(0.1)
             tiers = {t.ref: t.state for t in client.tiers()}
             if tiers["n1/cold"] != "UP":
                 failed_over_s = time.monotonic() - injected
-        during += hot_reads(client, hot, seconds)
+        during.run(READING_S)
         grown = memory_bytes(cluster.processes["n1"].pid) - memory
         state = cluster.states()["n1/cold"]
+    slowdown = during.against_control() / before.against_control()
     report(
-        scenario,
+        "hung_disk",
         hang_ms=HANG_MS,
-        before_p50_us=median(before) * 1e6,
-        during_p50_us=median(during) * 1e6,
-        before_p99_us=percentile(before, 0.99) * 1e6,
-        during_p99_us=percentile(during, 0.99) * 1e6,
+        before_p50_us=before.microseconds(0.5),
+        during_p50_us=during.microseconds(0.5),
+        before_p99_us=before.microseconds(0.99),
+        during_p99_us=during.microseconds(0.99),
+        slowdown=slowdown,
         failed_over_s=failed_over_s,
         grown_mib=grown / 2**20,
     )
     assert failed_over_s, "the tier never failed over"
     assert state in ("DOWN", "RECOVERING")
     assert grown < 64 * 2**20
-    return median(before), median(during)
-
-
-@pytest.mark.slow
-def test_a_hung_disk_costs_hot_hits_at_most_a_tenth(tmp_path: Path) -> None:
-    before, during = hung_disk(tmp_path, 10.0, "hung_disk")
-    assert during <= 1.1 * before
+    assert slowdown <= 1.1
 
 
 def burst(tmp_path: Path, mebibytes: int, scenario: str) -> None:
