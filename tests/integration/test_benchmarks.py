@@ -26,7 +26,8 @@ SHORT: dict[str, tuple[str, ...]] = {
     "heaps": ("--minutes", "0.05"),
     "heartbeats": ("3", "12"),
     "idle": ("--seconds", "1"),
-    "large_results": ("--rounds", "2", "--memory-mib", "16", "--large-mib", "16"),
+    # With less memory, memcached has no room to read a batch of values back from its disk.
+    "large_results": ("--rounds", "2", "--memory-mib", "32", "--large-mib", "16"),
     "map_changes": ("3",),
     "near_cache": ("--rounds", "1", "--writes", "20", "--seconds", "0.5"),
     "node_death": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
