@@ -13,9 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.cluster import wait_until
 from tests.harness.containers import ComposeProject, missing, told_by
 from tests.harness.lab.clients import LIGHT
 from tests.harness.lab.verdict import judge
+from tests.harness.pages import left_to
 
 LOOK_S = 0.5
 WAIT = ("status", "--wait", "--timeout", "300")
@@ -74,3 +76,24 @@ def test_a_cluster_in_containers_survives_the_steps_of_its_guide(tmp_path: Path)
     verdict.report("containers")
     assert verdict.violations == 0, (verdict.examples, verdict.clash)
     assert verdict.lost == 0, verdict.missing
+
+
+@pytest.mark.slow
+def test_prometheus_watches_the_nodes(tmp_path: Path) -> None:
+    if reason := missing():
+        pytest.skip(reason)
+    (watch,) = left_to("test_prometheus_watches_the_nodes")
+    with ComposeProject(tmp_path) as project:
+
+        def ask(path: str) -> str:
+            url = f"http://prometheus:9090/api/v1/{path}"
+            fetch = f"from urllib.request import urlopen; print(urlopen('{url}').read().decode())"
+            return project.sh(f'docker compose run --rm --entrypoint python3 shell -c "{fetch}"')
+
+        def scraped() -> int:
+            return len(json.loads(ask("query?query=up==1"))["data"]["result"])
+
+        project.sh("docker compose build")
+        project.sh(watch)
+        wait_until(lambda: scraped() == 3, "Prometheus has scraped all nodes")
+        assert "TierclusterNodeDown" in ask("rules")

@@ -3,7 +3,6 @@
 `tests/integration/test_docs.py` runs a block unless a comment on the line above it says otherwise:
 
     <!-- tested by: tests/FILE.py::test_NAME -->    that test reads it from the page and runs it
-    <!-- not run: REASON -->                        see `tests/unit/test_examples.py`
     <!-- sample -->                                 output that is only an illustration
 
 `<!-- page tested by: ... -->` says the first of a whole page. Python between the lines `<!-- setup`
@@ -24,11 +23,11 @@ USER_PAGES = sorted({*DOCS.glob("*.md")} - FOR_CONTRIBUTORS)
 WITH_EXAMPLES = [ROOT / "README.md", *USER_PAGES]
 
 _BLOCK = re.compile(
-    r"^(?:<!-- (?P<note>tested by|not run|sample)(?:: (?P<detail>[^\n]+))? -->\n)?"
+    r"^(?:<!-- (?P<note>tested by|sample)(?:: (?P<detail>[^\n]+))? -->\n)?"
     r"(?:```(?P<language>[^\n]*)|<!-- setup)\n(?P<code>.*?)^(?(language)```|-->)$",
     re.DOTALL | re.MULTILINE,
 )
-_PAGE_NOTE = re.compile(r"^<!-- page (tested by|not run): (.+) -->$", re.MULTILINE)
+_PAGE_NOTE = re.compile(r"^<!-- page (tested by): (.+) -->$", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)

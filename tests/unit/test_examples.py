@@ -1,7 +1,7 @@
-"""Every block of code in the README and the user pages is run by a test, or cannot be.
+"""Every block of code in the README and the user pages is run by a test.
 
-What is not run is still checked: Python compiles, a shell script has no syntax error, each
-`tiercluster` command parses, and TOML is a valid configuration.
+Many of those tests are slow, so all blocks are also checked here: Python compiles, a shell script
+has no syntax error, each `tiercluster` command parses, and TOML is a valid configuration.
 """
 
 from __future__ import annotations
@@ -21,13 +21,6 @@ from tiercluster.cli.main import cli
 from tiercluster.cli.run.config import load
 
 BLOCKS = [block for page in WITH_EXAMPLES for block in blocks_of(page)]
-# Why a block is not run, and what it must contain to give that reason.
-REASONS = {
-    "benchmark": r"benchmarks/|\./dev bench",
-    "docker": r"\bdocker ",
-    "kubernetes": r"\bkubectl ",
-    "test suite": r"\bpytest |-m tests\.|\./dev test",
-}
 COMMAND = re.compile(
     r"(?:^|[|;&(]|\b(?:do|then|if|until|while|sudo)\s|\s--\s)\s*(?:\w+=\S*\s+)*tiercluster\s(.*)"
     r"|docker compose run --rm \w+\s(.*)",
@@ -49,14 +42,11 @@ def test_every_fence_is_seen_and_names_a_language_that_is_checked(page: Path) ->
 
 
 @written_in("python", "sh")
-def test_a_test_runs_the_block_unless_none_can(block: Block) -> None:
-    match block.note, block.detail:
-        case "tested by", test:
-            assert reads(test, block.page), f"{test} does not take its code from the page"
-        case "not run", reason:
-            assert re.search(REASONS[reason], block.code), f"nothing in it needs {reason}"
-        case _:
-            assert block.is_run
+def test_a_test_runs_the_block(block: Block) -> None:
+    if block.note == "tested by":
+        assert reads(block.detail, block.page), "that test does not take its code from the page"
+    else:
+        assert block.is_run
 
 
 def reads(test: str, page: Path) -> bool:
