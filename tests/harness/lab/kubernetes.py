@@ -14,6 +14,7 @@ import shutil
 import subprocess
 import sys
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from tests import ROOT
@@ -24,7 +25,6 @@ from . import sandbox
 from .clients import Clients, Load
 
 BOOT = Path(__file__).with_suffix(".sh")
-CGROUP = f"tiercluster-test-{os.getpid()}"
 COMMAND_S = 600.0
 TOOLS = (
     *("kubectl", "kubelet", "kube-apiserver", "kube-controller-manager", "kube-scheduler"),
@@ -45,15 +45,21 @@ def _network_plugins() -> Path | None:
     return next((place for place in places if (place / "bridge").exists()), None)
 
 
-def _removes_cgroups() -> bool:
-    """False while processes are still in them."""
+def _cgroups() -> set[Path]:
+    """Those that containerd has made for Kubernetes. They are the real machine's, and outlive a
+    killed sandbox."""
     mounts = Path("/sys/fs/cgroup")
-    for top in [*mounts.glob(CGROUP), *mounts.glob(f"*/{CGROUP}")]:
-        for group, _, _ in os.walk(top, topdown=False):
-            try:
-                Path(group).rmdir()
-            except OSError:
-                return False
+    tops = [*mounts.glob("k8s.io"), *mounts.glob("*/k8s.io")]
+    return {Path(group).resolve() for top in tops for group, _, _ in os.walk(top)}
+
+
+def _removes_cgroups(others: set[Path]) -> bool:
+    """False while processes are still in them."""
+    try:
+        for group in sorted(_cgroups() - others, reverse=True):  # children first
+            group.rmdir()
+    except OSError:
+        return False
     return True
 
 
@@ -72,11 +78,12 @@ class Kubernetes(ExitStack):
     def __enter__(self) -> Kubernetes:
         wheels = ["wheel", "-qqw", str(self._directory / "wheels"), str(ROOT), "hatchling"]
         subprocess.run([sys.executable, "-m", "pip", *wheels], check=True)
-        places = (self._directory, ROOT, _network_plugins(), sys.base_prefix, CGROUP)
+        places = (self._directory, ROOT, _network_plugins(), sys.base_prefix)
         boot = [*sandbox.UNSHARE, "bash", str(BOOT), *map(str, places)]
+        is_clean = partial(_removes_cgroups, _cgroups())
         power = NodeProcess(boot, self._directory / "boot", self._env)
         with ExitStack() as stack:
-            stack.callback(wait_until, _removes_cgroups, "all containers have ended")
+            stack.callback(wait_until, is_clean, "all containers have ended")
             stack.callback(power.kill)
             power.wait_ready(COMMAND_S)
             first = Path(f"/proc/{power.pid}/task/{power.pid}/children").read_text().split()[0]

@@ -2,7 +2,7 @@
 # Turns a sandbox into a machine with Docker, a registry and a Kubernetes of one node. Prints
 # `ready`, and runs until it is killed. See kubernetes.py.
 set -euo pipefail
-directory=$1 checkout=$2 cni=$3 python=$4 cgroup=$5
+directory=$1 checkout=$2 cni=$3 python=$4
 cd "$directory"
 address=10.88.0.1  # of this machine, among the pods
 daemon() { "$@" > "logs/$1" 2>&1 & }
@@ -120,7 +120,6 @@ authorization: {mode: AlwaysAllow}
 clusterDNS: [$address]
 clusterDomain: cluster.local
 resolvConf: ""
-cgroupRoot: /$cgroup
 cgroupsPerQOS: false
 enforceNodeAllocatable: []
 evictionHard: {memory.available: 10Mi}
