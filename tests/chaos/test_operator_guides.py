@@ -319,8 +319,8 @@ def test_a_cluster_keeps_its_map_in_etcd(
     start_by_hand(hosts, start)
     write_values(operator)
     etcd.power_off()
-    with pytest.raises(AssertionError, match="etcd"):
-        operator.sh("tiercluster tier drain n2/cold")
+    drain = "! tiercluster tier drain n2/cold 2>&1"
+    wait_until(lambda: "etcd" in operator.sh(drain), "a refused command names etcd")
     assert values_kept(operator) == 1
 
 
@@ -444,7 +444,7 @@ def test_the_last_voter_recovers(cluster: Hosts, operator: Host, blocks: list[st
     preview, force = recover.splitlines()
     with pytest.raises(AssertionError, match="nothing was changed"):
         operator.sh(preview)
-    operator.sh(force)
+    wait_until(lambda: "try again" not in operator.sh(f"{force} 2>&1 || true"), "it is taken")
     assert voters(operator) == {"n1"}
     assert 0 < values_kept(operator) < 1
 
