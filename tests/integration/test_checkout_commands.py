@@ -27,7 +27,6 @@ COMMANDS_S = 3600.0
 SHORTER = {
     "--seconds 3600": "--seconds 60",
     "--seconds 600": "--seconds 5",
-    "TIERCLUSTER_RUNS=4": "TIERCLUSTER_RUNS=1",
     "large_results.py": "large_results.py --rounds 2 --memory-mib 32 --large-mib 16",
     "sudo apt-get install": "apt-get --simulate install",  # the machine is not ours to change
 }
