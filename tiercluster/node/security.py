@@ -61,7 +61,8 @@ class NodeKeys:
     """The keys that a node presents and accepts. ``servers``: the public keys that other nodes may
     present, the current one first. ``nodes``: (id, public key) of all nodes including this one,
     sorted by id. During a rotation a node has several, the current one first.
-    ``old_folders``: the ``old/`` folders that admit somebody, until a rotation's last step."""
+    ``old_folders``: the ``old/`` folders that admit somebody until a rotation's last step,
+    relative to the directory of the keys."""
 
     server: KeyPair
     own: KeyPair
@@ -93,6 +94,7 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
     check_directory(directory)
     clients = _at_most(sorted((directory / CLIENTS).glob("*")))
     old = (folder / OLD for folder in (directory, directory / NODES, *clients))
+    admitting = (folder for folder in old if any(folder.glob(f"*{PUBLIC}")))
     return NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
@@ -100,7 +102,7 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         nodes=tuple(sorted(_nodes(directory / NODES), key=lambda known: known[0])),
         clients=frozenset(key for folder in clients for key in _client_keys(folder)),
         admins=frozenset(_client_keys(directory)) or frozenset({read_public(_client(directory))}),
-        old_folders=tuple(str(folder) for folder in old if any(folder.glob(f"*{PUBLIC}"))),
+        old_folders=tuple(str(folder.relative_to(directory)) for folder in admitting),
     )
 
 

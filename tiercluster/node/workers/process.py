@@ -28,13 +28,7 @@ from tiercluster.node.heap import keep_free_pages, return_free_pages, share_one_
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import KeysNotRenewed, LendDisk, UseKeys, UseRedisSecrets
 from tiercluster.node.resources import raise_limit
-from tiercluster.node.security import (
-    NodeKeys,
-    Stamp,
-    load_node_keys,
-    load_redis_secrets,
-    stamp,
-)
+from tiercluster.node.security import NodeKeys, Stamp, load_node_keys, load_redis_secrets, stamp
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_shard_of
 from tiercluster.tiermap.raft import ConsensusEvent, JournalError, lock_directory
@@ -362,9 +356,9 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
         keys = load_node_keys(settings.credentials, settings.key_name)
     except ValueError as error:
         raise WrongSettings(str(error)) from error
-    if keys.old_folders:
+    if folders := [str(settings.credentials / folder) for folder in keys.old_folders]:
         remedy = "after `keygen --rotate finish`, delete these folders and send SIGHUP"
-        log.warning("old_keys_still_accepted", folders=list(keys.old_folders), remedy=remedy)
+        log.warning("old_keys_still_accepted", folders=folders, remedy=remedy)
     return keys
 
 
