@@ -9,7 +9,8 @@ The directory of keys, which `tiercluster keygen` makes:
 
 A node needs cluster.*, its own nodes/ID.key_secret and the .key files of all others. Each of these
 folders may hold ``next/`` and ``old/`` with files of the same names, for a key rotation. Their
-public keys are accepted like the others, but a node itself uses only its current keys.
+public keys are accepted as long as the current one is there, so deleting that revokes all three.
+A node itself uses only its current keys.
 
 The directory of the Redis port, with the names that Kubernetes gives to the files of a TLS secret:
 
@@ -22,20 +23,21 @@ from __future__ import annotations
 import hmac
 import os
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from tiercluster.cluster.net.curve_keys import (
     CLIENT,
-    GENERATIONS,
     KEY_CHARACTERS,
     OLD,
     SERVER,
     CurveKeys,
     check_directory,
+    files_in,
+    is_present,
+    read_generations,
     read_pair,
-    read_public,
     server_keys,
 )
 from tiercluster.cluster.protocol.messages import Role
@@ -90,33 +92,25 @@ class NodeKeys:
 
 
 def load_node_keys(directory: Path, node: str) -> NodeKeys:
-    """Load the keys of this node; ValueError says which file is missing or malformed."""
+    """Load the keys of this node; ValueError says which file is missing or unusable."""
     check_directory(directory)
-    clients = _at_most(sorted((directory / CLIENTS).glob("*")))
-    old = (folder / OLD for folder in (directory, directory / NODES, *clients))
-    admitting = (folder for folder in old if any(folder.glob(f"*{PUBLIC}")))
+    nodes = sorted(_public_files(directory / NODES), key=lambda file: file.stem)
+    clients = list(filter(is_present, map(_client, _at_most(files_in(directory / CLIENTS)))))
+    folders = (directory, directory / NODES, *(file.parent for file in clients))
+    old = filter(_public_files, (folder / OLD for folder in folders))
     return NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
         servers=server_keys(directory),
-        nodes=tuple(sorted(_nodes(directory / NODES), key=lambda known: known[0])),
-        clients=frozenset(key for folder in clients for key in _client_keys(folder)),
-        admins=frozenset(_client_keys(directory)) or frozenset({read_public(_client(directory))}),
-        old_folders=tuple(str(folder.relative_to(directory)) for folder in admitting),
+        nodes=tuple((file.stem, key) for file in nodes for key in read_generations(file)),
+        clients=frozenset(key for file in clients for key in read_generations(file)),
+        admins=frozenset(read_generations(_client(directory))),
+        old_folders=tuple(str(folder.relative_to(directory)) for folder in old),
     )
 
 
-def _nodes(folder: Path) -> Iterator[tuple[str, bytes]]:
-    for generation in GENERATIONS:
-        for file in _at_most(list((folder / generation).glob(f"*{PUBLIC}"))):
-            yield file.name.removesuffix(PUBLIC), read_public(file)
-
-
-def _client_keys(folder: Path) -> Iterator[bytes]:
-    for generation in GENERATIONS:
-        file = _client(folder / generation)
-        if file.exists():
-            yield read_public(file)
+def _public_files(folder: Path) -> list[Path]:
+    return _at_most([file for file in files_in(folder) if file.suffix == PUBLIC])
 
 
 def _client(folder: Path) -> Path:

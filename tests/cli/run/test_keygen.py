@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.cli.conftest import Run
 from tiercluster.cli.run.keygen import STEPS
-from tiercluster.cluster.net.curve_keys import load_client_keys, server_keys
+from tiercluster.cluster.net.curve_keys import load_client_keys, renewed, server_keys
 from tiercluster.node.security import load_node_keys
 
 
@@ -41,6 +42,54 @@ def test_a_revoked_node_gets_no_export(run: Run, keys: Path) -> None:
     (keys / "nodes" / "n2.key").unlink()
     run("keygen", "--out", str(keys), "--export", str(export := keys.with_name("export")))
     assert {folder.name for folder in export.iterdir()} == {"n1", "n3"}
+
+
+@pytest.mark.parametrize("stem", ["nodes/n3", "clients/web/client"])
+@pytest.mark.parametrize("is_made_anew", [False, True])
+@pytest.mark.parametrize("done", [1, 2])
+def test_what_is_revoked_during_a_rotation_stays_out_and_the_rotation_ends(
+    run: Run, keys: Path, stem: str, is_made_anew: bool, done: int
+) -> None:
+    for step in STEPS[:done]:
+        run("keygen", "--out", str(keys), "--rotate", step)
+    before = load_node_keys(keys, "n1").known
+    for suffix in (".key", ".key_secret"):
+        (keys / stem).with_suffix(suffix).unlink()
+    revoked = before - load_node_keys(keys, "n1").known
+    assert len(revoked) == 2
+    anew = [("--node", "n3", "--client", "web")] if is_made_anew else []
+    for arguments in [*anew, *(("--rotate", step) for step in STEPS[done:])]:
+        assert run("keygen", "--out", str(keys), *arguments).code == 0
+        assert not revoked & load_node_keys(keys, "n1").known
+
+
+def test_a_revoked_key_is_not_said_to_be_kept(run: Run, keys: Path) -> None:
+    (keys / "nodes" / "n2.key").unlink()
+    ran = run("keygen", "--out", str(keys), "--node", "n2")
+    assert (ran.code, "n2.key_secret" in ran.err) == (6, True)
+
+
+@pytest.mark.parametrize("folder", ["next", "nodes/old", "clients", "clients/web/next"])
+def test_an_unreadable_folder_is_not_taken_for_an_empty_one(keys: Path, folder: str) -> None:
+    shutil.rmtree(keys / folder, ignore_errors=True)
+    (keys / folder).symlink_to(keys / folder)  # which not even root can read
+    with pytest.raises(ValueError, match=f"cannot read {keys / folder}"):
+        load_node_keys(keys, "n1")
+
+
+def test_a_client_keeps_its_keys_while_the_next_ones_are_unreadable(keys: Path) -> None:
+    before = load_client_keys(keys)
+    (keys / "next").symlink_to("x" * 300)  # an error that `Path.exists` raises, even for root
+    assert renewed(before) is before
+
+
+def test_no_secret_is_exported_into_the_directory_of_an_application(run: Run, keys: Path) -> None:
+    assert run("keygen", "--out", str(keys), "--export", str(keys / "clients/web/n")).code == 2
+
+
+def test_an_empty_directory_gets_the_default_nodes(run: Run, tmp_path: Path) -> None:
+    (out := tmp_path / "empty").mkdir()
+    assert "nodes/n3" in run("keygen", "--out", str(out), "--json").json["made"]
 
 
 @pytest.mark.parametrize("after", STEPS)

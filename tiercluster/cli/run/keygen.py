@@ -111,8 +111,9 @@ def keygen(
     if export is not None and export.exists():
         # Writing over an earlier export would leave revoked credentials in it.
         raise Stop(Code.REFUSED, f"{export} already exists: remove it, or --export to another path")
-    if export is not None and out.resolve().is_relative_to(export.resolve()):
+    if export is not None and _are_nested(out, export):
         raise click.UsageError("--export needs a directory of its own, apart from --out")
+    _forget_revoked(out)
     if step is None:
         _create(out, nodes, clients, as_json)
     else:
@@ -121,8 +122,13 @@ def keygen(
         _export(out, export)
 
 
+def _are_nested(*paths: Path) -> bool:
+    real = list(map(os.path.realpath, paths))
+    return os.path.commonpath(real) in real
+
+
 def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json: bool) -> None:
-    is_new = not out.exists()
+    is_new = not _keys(out)
     ids = nodes or (DEFAULT_NODES if is_new else ())
     wanted = [
         SERVER,
@@ -130,6 +136,8 @@ def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json
         *(f"{NODES}/{node}" for node in ids),
         *(f"{CLIENTS}/{name}/{CLIENT}" for name in clients),
     ]
+    for stem in wanted:
+        _refuse_revoked(out / stem)
     made = [stem for stem in wanted if _make(out / stem)]
     for name in clients:
         _hand_server_keys(out, out / CLIENTS / name)
@@ -187,6 +195,12 @@ def _hand_server_keys(out: Path, application: Path) -> None:
         if (server := _public(out / part / SERVER)).exists():
             (application / part).mkdir(mode=0o700, exist_ok=True)
             shutil.copyfile(server, _public(application / part / SERVER))
+
+
+def _refuse_revoked(stem: Path) -> None:
+    public = _public(stem)
+    if (secret := public.with_suffix(SECRET)).exists() and not public.exists():
+        raise Stop(Code.REFUSED, f"{public} is missing: to create a new pair, delete {secret} too")
 
 
 def _make(stem: Path) -> bool:
@@ -257,6 +271,17 @@ def _finish_rotation(out: Path) -> list[Path]:
     if not gone:
         raise OutOfOrder("there are no old credentials to remove")
     return gone
+
+
+def _forget_revoked(out: Path) -> None:
+    """Delete the next and old keys of whoever was revoked during a rotation. They would be valid
+    again as soon as that name has a current key."""
+    for folder in _folders(out):
+        for file in (*_keys(folder / NEXT), *_keys(folder / OLD)):
+            is_server = file.stem == SERVER and folder != out / NODES
+            if not is_server and not (folder / file.name).exists():
+                file.with_suffix(SECRET).unlink(missing_ok=True)
+                file.unlink()
 
 
 def _refuse_unfinished(out: Path) -> None:

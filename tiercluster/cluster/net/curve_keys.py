@@ -15,6 +15,8 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -99,8 +101,46 @@ def renewed(keys: CurveKeys) -> CurveKeys:
 
 def server_keys(directory: Path) -> tuple[bytes, ...]:
     """The public keys that members may present, the current one first."""
-    first, *others = (directory / generation / f"{SERVER}.key" for generation in GENERATIONS)
-    return (read_public(first), *(read_public(file) for file in others if file.exists()))
+    return read_generations(directory / f"{SERVER}.key")
+
+
+def read_generations(file: Path) -> tuple[bytes, ...]:
+    """The public key in this file, then those that follow or precede it in a rotation."""
+    others = (file.parent / generation / file.name for generation in (NEXT, OLD))
+    return tuple(map(read_public, (file, *filter(is_present, others))))
+
+
+def is_present(path: Path) -> bool:
+    """ValueError if there is no telling, as in a folder of another user."""
+    with _unless_absent(path):
+        path.stat()
+        return True
+    return False
+
+
+def files_in(folder: Path) -> list[Path]:
+    """Sorted; none if there is no such folder. ValueError if it is unreadable, which `glob` would
+    take for empty."""
+    with _unless_absent(folder):
+        return sorted(folder.iterdir())
+    return []
+
+
+@contextmanager
+def _unless_absent(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (FileNotFoundError, NotADirectoryError):
+        pass
+    except OSError as error:
+        raise _unreadable(path, error) from None
+
+
+def _unreadable(path: Path, error: OSError) -> ValueError:
+    if isinstance(error, PermissionError):
+        return ValueError(f"cannot read {path}: permission denied; check its owner")
+    why = error.strerror or "no such file"  # zmq calls a missing file invalid
+    return ValueError(f"cannot read {path}: {why}; run tiercluster keygen")
 
 
 def read_pair(path: Path) -> tuple[bytes, bytes]:
@@ -124,11 +164,8 @@ def _read(path: Path) -> tuple[bytes, bytes | None]:
     try:
         is_small = path.stat().st_size <= MAX_FILE_BYTES and path.is_file()  # devices never end
         public, secret = zmq.auth.load_certificate(path) if is_small else (b"", None)
-    except PermissionError:
-        raise ValueError(f"cannot read {path}: permission denied; check its owner") from None
     except OSError as error:
-        why = error.strerror or "no such file"  # zmq calls a missing file invalid
-        raise ValueError(f"cannot read {path}: {why}; run tiercluster keygen") from None
+        raise _unreadable(path, error) from None
     except (ValueError, IndexError):
         raise ValueError(f"{path} is not a key file; run tiercluster keygen") from None
     if not all(_is_key(key) for key in (public, secret) if key is not None):

@@ -248,7 +248,7 @@ def raft_keys_of(keys: NodeKeys | None, peers: tuple[tuple[str, str], ...]) -> R
         log.error(
             "key_not_known",
             node=node,
-            remedy=f"copy nodes/{node}.key into the --credentials "
+            remedy=f"unless you have revoked it, copy nodes/{node}.key into the --credentials "
             "directory, then send this process SIGHUP",
         )
     own = keys.own
