@@ -78,13 +78,16 @@ def test_an_option_that_is_none_does_not_drop_the_credentials_of_a_url(name: str
     assert arguments[name] == "ours"
 
 
-def test_dev_gives_its_nodes_the_credentials_of_the_flag(
-    run: Run, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("flags", [("--credentials", "ours"), ()])
+def test_dev_gives_its_nodes_the_credentials_of_the_flag_or_else_of_the_file(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, flags: tuple[str, ...]
 ) -> None:
     made: list[dev.NodePlan] = []
     monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
-    assert run("--credentials", "ours", "dev", "--nodes", "1").code == 0
-    assert f"--credentials {Path.cwd() / 'ours'}" in " ".join(made[0].arguments)
+    (file := tmp_path / "node.toml").write_text('credentials = "/filed"')
+    monkeypatch.setenv("TIERCLUSTER_CONFIG", str(file))
+    assert run(*flags, "dev", "--nodes", "1").code == 0
+    assert f"--credentials {Path.cwd() / 'ours' if flags else '/filed'}" in " ".join(made[0].arguments)
     assert "--redis" not in made[0].arguments  # a node refuses one without a password
 
 

@@ -358,7 +358,7 @@ def test_a_node_that_was_started_again_by_hand_stops_with_the_others(
     assert "n1 was started again by hand; its own log says what it has saved" in told
 
 
-def test_a_node_that_ran_again_and_has_stopped_is_not_said_to_have_saved_nothing(
+def test_a_node_that_ran_again_is_said_neither_to_have_kept_nor_to_have_lost_its_data(
     tmp_path: Path,
 ) -> None:
     nodes, [plan] = dev.Nodes(), plans(1, 7701, tmp_path)
@@ -367,7 +367,10 @@ def test_a_node_that_ran_again_and_has_stopped_is_not_said_to_have_saved_nothing
         assert nodes.running_again == ["n1"]
         nodes.note_restarted()
     nodes.stop_all()
-    assert dev.what_is_kept([plan], nodes)[0] == f"data is kept in {tmp_path}"
+    assert dev.what_is_kept([plan], nodes) == [
+        "n1 was started again by hand; its own log says what it has saved",
+        f"what the nodes have saved is in {tmp_path}",
+    ]
 
 
 def test_the_last_node_to_die_gets_no_restart_command_that_cannot_work(

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import os
 import shlex
 import shutil
 import signal
@@ -35,7 +36,7 @@ from tiercluster.ports import HOST, reserved_ports
 from tiercluster.tiermap.raft import JournalError, groups
 
 from .children import Children, Ended, Lifeline, Ready, StopRequested, how_it_ended
-from .config import load_or_stop
+from .config import load_or_stop, read_path
 
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
 FEW_VOTERS, MAX_VOTERS = 3, 5
@@ -355,7 +356,7 @@ def dev(
     flags = {"hot.size": hot, "warm.size": warm, "cold.size": cold, "replicas": replicas}
     given = {name: value for name, value in flags.items() if value is not None}
     if (credentials := invocation_of(ctx).credentials) is not None:
-        given["credentials"] = str(credentials.absolute())
+        given["credentials"] = str(credentials)
     if shards is not None:
         if nodes > (most := MAX_NODES // SHARD_PORTS):
             raise Stop(Code.USAGE, f"--shards leaves ports for at most {most} nodes")
@@ -364,7 +365,10 @@ def dev(
         # They would run until their keys have moved, at the ports of the next nodes.
         raise Stop(Code.USAGE, f"the nodes in {data} have shards: add --shards N, which may be 1")
     # Report invalid settings once, before any node starts.
-    load_or_stop(None, given)
+    file = os.environ.get("TIERCLUSTER_CONFIG")  # which the nodes inherit
+    effective = load_or_stop(read_path(file) if file else None, given)
+    if (credentials := effective.settings.credentials) is not None:
+        given["credentials"] = str(credentials.absolute())
     layout = replace(_layout(nodes, hosts, zones), kept_voters=_kept_voters(data))
     if not port and layout.kept_voters > 1:  # each voter remembers the others' addresses
         raise Stop(
@@ -430,7 +434,7 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
     if problems:
         return [*problems, *unknown, "values that no other node saved are lost"]
     if unknown:
-        return [f"data is kept in {cluster[0].data.parent}", *unknown]
+        return [*unknown, f"what the nodes have saved is in {cluster[0].data.parent}"]
     count = f": {entries:,} entries, replicas included," if is_counted else ""
     return [f"data is kept{count} in {cluster[0].data.parent}"]
 
