@@ -145,6 +145,9 @@ def test_a_call_that_cannot_work_says_what_to_do(tiercluster_node: Cluster) -> N
             call(Cluster(1), "n1")
     with pytest.raises(ValueError, match="use more nodes"):
         Cluster(flags=["--shards=2"])
+    (closed := Cluster(1)).close()
+    with pytest.raises(RuntimeError, match="create another"), closed:
+        pass
 
 
 def test_a_reserved_port_is_left_to_its_node_and_given_to_nobody_else(

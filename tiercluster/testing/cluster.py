@@ -56,10 +56,11 @@ class Cluster(Nodes):
             raise ValueError(f"a cluster needs at least one node, not {nodes}")
         if isinstance(flags, str):
             raise TypeError(f"flags must be a list, such as {flags.split()}")
+        flags = ["--allow-faults", *flags]
         if any(flag.startswith("--shards") for flag in flags):
             raise ValueError("a test cluster has no ports for shards: use more nodes instead")
         temporary = Path(tempfile.gettempdir(), f"tiercluster-test-{secrets.token_hex(6)}")
-        super().__init__(Path(directory or temporary).absolute(), nodes, ["--allow-faults", *flags])
+        super().__init__(Path(directory or temporary).absolute(), nodes, flags)
         self._is_temporary = not directory
         self._is_closed = False
         self._failed: set[str] = set()
@@ -82,7 +83,7 @@ class Cluster(Nodes):
         self.close()
 
     def _start(self) -> None:
-        if self.processes:
+        if self.processes or self._is_closed:
             raise RuntimeError("a Cluster can be started only once: create another")
         doomed = doomed_group(self.directory if self._is_temporary else None)
         self._group = self._cleanup.enter_context(doomed)
