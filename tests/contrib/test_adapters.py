@@ -223,7 +223,7 @@ def test_every_django_write_takes_tags(django_cache: Any) -> None:
     assert asyncio.run(cache.aadd("d", 1, tags=["t"]))
     assert cache.set("e", 1, nx=True, tags=["t"])
     assert cache.get_many("abcde") == dict.fromkeys("abcde", 1)
-    cache.invalidate_tag("t")
+    assert cache.invalidate_tag("t") == 1
     assert cache.get_many("abcde") == {}
 
 
@@ -243,7 +243,7 @@ def test_a_django_tag_invalidates_moved_values_and_those_being_computed(django_c
         await cache.aset("moved", "old", tags=["tag"])
         assert await cache.aincr_version("moved") == 2
         assert await cache.aget("moved", version=2) == "old"
-        await cache.ainvalidate_tag("tag")
+        assert await cache.ainvalidate_tag("tag") == 1
 
     asyncio.run(use())
     assert cache.get("moved", version=2) is None

@@ -293,13 +293,17 @@ class TierclusterCache(BaseCache):
 
     # --- tags, and the extensions of django-redis -------------------------------------------------
 
-    def invalidate_tag(self, tag: str) -> None:
-        """Invalidate every value that was stored with this tag, in all versions."""
-        self.client.invalidate_tag(tag)
+    def invalidate_tag(self, tag: str) -> int:
+        """Invalidate every value that was stored with this tag, in all versions.
 
-    async def ainvalidate_tag(self, tag: str) -> None:
+        Returns:
+            1 on success, or 0 if the cluster failed and ``on_error`` is ``"miss"``.
+        """
+        return self.client.invalidate_tag(tag)
+
+    async def ainvalidate_tag(self, tag: str) -> int:
         """The asynchronous version of `invalidate_tag`."""
-        await self.aclient.invalidate_tag(tag)
+        return await self.aclient.invalidate_tag(tag)
 
     def ttl(self, key: Any, version: int | None = None) -> float | None:
         """Return the seconds until a key expires: None if it never does, 0 if it is missing."""
