@@ -26,6 +26,12 @@ assert.deepEqual(states(life, 80, { node: "DOWN", tier: "UP" }), [
   ["UP", 60, 70],
   ["DOWN", 70, 80],
 ]);
+// Gaining or losing a vote is no outage, even as the oldest event that is left.
+const elected = [joined, event(2, 20, "n2", "FOLLOWER", "VOTER"), event(3, 30, "n2", "UP", "DOWN")];
+assert.deepEqual(states(elected, 40, { node: "DOWN", tier: "UP" }), [
+  ["UP", 10, 30],
+  ["DOWN", 30, 40],
+]);
 // What was drained stays so, whatever becomes of its node.
 const drained = [event(1, 10, "n2/cold", "DRAINING", "DRAINED"), event(2, 20, "n2", "UP", "DOWN")];
 assert.deepEqual(states(drained, 30, { node: "DOWN", tier: "DRAINED" }), [["DRAINED", 10, 30]]);

@@ -19,6 +19,7 @@ const WORDS = {
   tier_drained: "drained",
 };
 const MOST_WORDS = 5; // parts of the headline
+const ROLES = ["VOTER", "FOLLOWER"]; // their events say nothing about a node's health
 
 /** A tier's state for readers: DOWN with its node, unless an operator took it out. */
 export function effective(node, tier) {
@@ -33,7 +34,7 @@ export function effective(node, tier) {
  */
 export function spans(events, node, tier, current, now) {
   const ref = `${node}/${tier}`;
-  const mine = events.filter((e) => e.ref === node || e.ref === ref);
+  const mine = events.filter((e) => (e.ref === node && !ROLES.includes(e.to)) || e.ref === ref);
   const first = (name, fallback) => mine.find((e) => e.ref === name)?.from ?? fallback;
   const state = { node: first(node, current.node), tier: first(ref, current.tier) };
   const found = [
