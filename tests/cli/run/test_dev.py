@@ -52,6 +52,25 @@ def test_h19_default_ports_are_below_the_range_of_outgoing_connections() -> None
     assert max(map(int, named)) < 32768
 
 
+def test_a_data_directory_keeps_its_sizes_until_others_are_given(
+    run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    made: list[dev.NodePlan] = []
+    monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
+
+    def sizes_with(*flags: str) -> dict[str, str]:
+        assert run("dev", "--data", str(tmp_path / "new"), *flags).code == 0
+        return dict(re.findall(r"--(hot|warm|cold) (\S+)", " ".join(made[-1].arguments)))
+
+    assert sizes_with() == {}
+    assert sizes_with("--cold", "1GiB") == sizes_with() == {"cold": "1GiB"}
+    assert sizes_with("--hot", "8MiB") == {"hot": "8MiB", "cold": "1GiB"}
+    monkeypatch.setenv("TIERCLUSTER_COLD", "2GiB")
+    assert sizes_with() == {"hot": "8MiB", "cold": "2GiB"}
+    (tmp_path / "new" / dev.SIZES).write_text("damaged")
+    assert dev.SIZES in run("dev", "--data", str(tmp_path / "new")).err
+
+
 def test_only_the_first_five_nodes_vote() -> None:
     seven = plans(7, 7701, Path("/d"))
     assert [" ".join(p.arguments).count("--peer") for p in seven] == [4, 4, 4, 4, 4, 0, 0]

@@ -31,12 +31,13 @@ from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import DEFAULT_CLUSTER, invocation_of
 from tiercluster.cli.options import Location
+from tiercluster.files import replace_file
 from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.ports import HOST, reserved_ports
 from tiercluster.tiermap.raft import JournalError, groups
 
 from .children import Children, Ended, Lifeline, Ready, StopRequested, how_it_ended
-from .config import load_or_stop, read_path
+from .config import Effective, load_or_stop, read_path
 
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
 FEW_VOTERS, MAX_VOTERS = 3, 5
@@ -48,6 +49,7 @@ OFFSETS = 0, RAFT_OFFSET, HTTP_OFFSET, REDIS_OFFSET
 STOP_S = 15.0  # for a clean stop of temporary data; then the process is killed
 WATCH_S = 1.0  # between looks at nodes that are not our children
 LOG = "log"
+SIZES = "sizes.toml"
 MAX_LINE_BYTES = 64 * 1024  # a longer line of a log is read in pieces
 UNTIL_EOF = "--until-eof"
 NOT_OPENED = {"lost": 0}  # in place of the line `saved`: the disk is as the last run has left it
@@ -253,6 +255,22 @@ def _kept_voters(data: Path | None) -> int:
     return 0 if peers is None else 1 + len(peers)
 
 
+def _remember_sizes(data: Path, effective: Effective) -> dict[str, str]:
+    """The tier sizes that are chosen now, or else were in an earlier run. Falling back to the
+    defaults would evict what the directory holds."""
+    file = data / SIZES
+    earlier = _chosen_sizes(load_or_stop(file, {})) if file.exists() else {}
+    if sizes := earlier | _chosen_sizes(effective):
+        data.mkdir(parents=True, exist_ok=True)
+        replace_file(file, *(f'{name} = "{size}"\n'.encode() for name, size in sizes.items()))
+    return sizes
+
+
+def _chosen_sizes(effective: Effective) -> dict[str, str]:
+    chosen = ((name, value) for name, value, origin in effective.rows() if origin != "default")
+    return {name: str(value) for name, value in chosen if name.endswith(".size")}
+
+
 def _plan(
     i: int, votes: bool, voters: range, port: int, data: Path, extra: Sequence[str]
 ) -> NodePlan:
@@ -306,7 +324,7 @@ def _plan(
     "--data",
     type=Location(file_okay=False),
     metavar="DIR",
-    help="Data directory, kept on exit. [default: a temporary directory]",
+    help="Data directory, kept on exit with its tier sizes. [default: a temporary directory]",
 )
 @click.option(
     "--shards",
@@ -314,10 +332,12 @@ def _plan(
     metavar="N",
     help="Processes per node; the tier sizes are divided among them. [default: none]",
 )
-@click.option("--hot", metavar="SIZE", help="Size of each hot tier (memory).")
-@click.option("--warm", metavar="SIZE", help="Size of each warm tier (memory).")
-@click.option("--cold", metavar="SIZE", help="Size of each cold tier (disk).")
-@click.option("--replicas", metavar="N", help="Number of nodes that store each entry, 1 to 3.")
+@click.option("--hot", metavar="SIZE", help="Size of each hot tier (memory). [default: 64MiB]")
+@click.option("--warm", metavar="SIZE", help="Size of each warm tier (memory). [default: 64MiB]")
+@click.option("--cold", metavar="SIZE", help="Size of each cold tier (disk). [default: 256MiB]")
+@click.option(
+    "--replicas", metavar="N", help="Number of nodes that store each entry, 1 to 3. [default: 2]"
+)
 @click.option("--allow-faults", is_flag=True, help="Allow `fault inject` and `gameday`.")
 @click.pass_context
 def dev(
@@ -375,6 +395,8 @@ def dev(
             Code.USAGE, f"the cluster in {data} cannot change ports: use the port of its first run"
         )
     port = port or ctx.with_resource(reserved_ports(port_offsets(nodes, shards is not None)))
+    if data is not None:
+        given |= _remember_sizes(data, effective)
     extra = ["--allow-faults"] if allow_faults else []
     for name, value in given.items():
         extra += [f"--{name.removesuffix('.size')}", value]
@@ -432,7 +454,8 @@ def what_is_kept(cluster: Sequence[NodePlan], nodes: Nodes) -> list[str]:
             elif saved["lost"]:
                 problems.append(f"{member} could not save {saved['lost']:,} entries")
     if problems:
-        return [*problems, *unknown, "values that no other node saved are lost"]
+        rest = [f"{entries:,} entries were saved, replicas included"] if entries else []
+        return [*problems, *unknown, *rest, "values that no other node saved are lost"]
     if unknown:
         return [*unknown, f"what the nodes have saved is in {cluster[0].data.parent}"]
     count = f": {entries:,} entries, replicas included," if is_counted else ""
