@@ -87,7 +87,9 @@ def test_dev_gives_its_nodes_the_credentials_of_the_flag_or_else_of_the_file(
     (file := tmp_path / "node.toml").write_text('credentials = "/filed"')
     monkeypatch.setenv("TIERCLUSTER_CONFIG", str(file))
     assert run(*flags, "dev", "--nodes", "1").code == 0
-    assert f"--credentials {Path.cwd() / 'ours' if flags else '/filed'}" in " ".join(made[0].arguments)
+    assert f"--credentials {Path.cwd() / 'ours' if flags else '/filed'}" in " ".join(
+        made[0].arguments
+    )
     assert "--redis" not in made[0].arguments  # a node refuses one without a password
 
 

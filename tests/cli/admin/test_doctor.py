@@ -185,17 +185,23 @@ def test_doctor_exits_1_if_something_fails_and_says_what_to_do(
     assert "start a node, or specify a member with --cluster HOST:PORT" in ran.out
 
 
-def test_a_port_that_something_else_uses_is_found(run: Run, config: Path, tmp_path: Path) -> None:
+@pytest.mark.parametrize("port", ["listen", "direct"])
+def test_a_port_that_something_else_uses_is_found(
+    run: Run, config: Path, tmp_path: Path, port: str
+) -> None:
     with socket.socket() as squatter:
         squatter.bind(("127.0.0.1", 0))
         squatter.listen()
         taken = f"127.0.0.1:{squatter.getsockname()[1]}"
-        config.write_text(f'listen = "{taken}"\nraft = "127.0.0.1:1"\ndata = "{tmp_path}"\n')
+        config.write_text(
+            f'advertise = "127.0.0.1:2"\n{port} = "{taken}"\n'
+            f'raft = "127.0.0.1:1"\ndata = "{tmp_path}"\n'
+        )
         lines = {
             line["check"]: line for line in run("doctor", "--config", str(config), "--json").json
         }
-    assert lines["port listen"]["level"] == "fail"
-    assert taken in lines["port listen"]["text"]
+    assert lines[f"port {port}"]["level"] == "fail"
+    assert taken in lines[f"port {port}"]["text"]
 
 
 def test_a_port_of_the_local_node_is_ok_also_with_a_wildcard_address(

@@ -135,6 +135,7 @@ def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosi
     running = _node_at(admin, settings.address)
     wanted = (
         ("listen", settings.listen),
+        ("direct", settings.direct),
         ("raft", settings.raft),
         ("http", settings.http),
         ("redis", settings.redis),
@@ -191,7 +192,7 @@ def _port(name: str, where: str, running: str) -> Diagnosis:
         return Diagnosis(OK, f"port {name}", f"{where} is free")
     if running:
         return Diagnosis(OK, f"port {name}", f"{where} is in use; node {running} runs here")
-    advice = "stop the process that uses it, or choose another port"
+    advice = "if the node is running, check --credentials; else free the port or choose another"
     return Diagnosis(FAIL, f"port {name}", f"{where}: {problem.partition(';')[0]}", advice)
 
 
