@@ -126,8 +126,8 @@ class MapFollower:
         if isinstance(link.refusal, Unauthorized) and now >= self._log_at:
             self._log_at = now + LOG_INTERVAL_S
             log.error(
-                "%s does not know the key of %s: copy nodes/%s.key into the credentials "
-                "directory of every member, then send each of them SIGHUP",
+                "%s does not know the key of %s: unless it was revoked, copy nodes/%s.key into "
+                "the credentials directory of every member, then send each of them SIGHUP",
                 link.address,
                 self._node,
                 self._node,
