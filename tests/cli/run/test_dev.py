@@ -56,7 +56,9 @@ def test_a_data_directory_keeps_its_sizes_until_others_are_given(
     run: Run, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     made: list[dev.NodePlan] = []
-    monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
+    monkeypatch.setattr(dev, "port_problem", lambda _: "")
+    monkeypatch.setattr(dev, "COMMAND", (sys.executable, "-c", NODE))
+    monkeypatch.setattr(dev, "_watch", lambda _, cluster: made.extend(cluster))
 
     def sizes_with(*flags: str) -> dict[str, str]:
         assert run("dev", "--data", str(tmp_path / "new"), *flags).code == 0
@@ -64,6 +66,9 @@ def test_a_data_directory_keeps_its_sizes_until_others_are_given(
 
     assert sizes_with() == {}
     assert sizes_with("--cold", "1GiB") == sizes_with() == {"cold": "1GiB"}
+    with monkeypatch.context() as refused:
+        refused.setattr(dev, "COMMAND", (sys.executable, "-c", SICK))
+        assert run("dev", "--data", str(tmp_path / "new"), "--cold", "4MiB").code == 1
     assert sizes_with("--hot", "8MiB") == {"hot": "8MiB", "cold": "1GiB"}
     monkeypatch.setenv("TIERCLUSTER_COLD", "2GiB")
     assert sizes_with() == {"hot": "8MiB", "cold": "2GiB"}

@@ -34,10 +34,11 @@ from tiercluster.cli.options import Location
 from tiercluster.files import replace_file
 from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.ports import HOST, reserved_ports
+from tiercluster.tiermap import Tier
 from tiercluster.tiermap.raft import JournalError, groups
 
 from .children import Children, Ended, Lifeline, Ready, StopRequested, how_it_ended
-from .config import Effective, load_or_stop, read_path
+from .config import ConfigError, Effective, load, load_or_stop, read_path
 
 MAX_NODES = 100  # with more, client ports would overlap the Raft ports
 FEW_VOTERS, MAX_VOTERS = 3, 5
@@ -255,15 +256,20 @@ def _kept_voters(data: Path | None) -> int:
     return 0 if peers is None else 1 + len(peers)
 
 
-def _remember_sizes(data: Path, effective: Effective) -> dict[str, str]:
-    """The tier sizes that are chosen now, or else were in an earlier run. Falling back to the
-    defaults would evict what the directory holds."""
-    file = data / SIZES
-    earlier = _chosen_sizes(load_or_stop(file, {})) if file.exists() else {}
-    if sizes := earlier | _chosen_sizes(effective):
-        data.mkdir(parents=True, exist_ok=True)
-        replace_file(file, *(f'{name} = "{size}"\n'.encode() for name, size in sizes.items()))
-    return sizes
+def _keep_sizes(plan: NodePlan) -> None:
+    """For the next run, in which the default sizes would evict what this one has stored."""
+    flags = dict(pairwise(plan.arguments))
+    if sizes := {tier: flags[f"--{tier}"] for tier in Tier if f"--{tier}" in flags}:
+        lines = (f'{tier} = "{size}"\n'.encode() for tier, size in sizes.items())
+        replace_file(plan.data.parent / SIZES, *lines)
+        print_note(f"sizes, kept for the next run: {', '.join(map(' '.join, sizes.items()))}")
+
+
+def _kept_sizes(data: Path) -> dict[str, str]:
+    try:
+        return _chosen_sizes(load(data / SIZES, {})) if (data / SIZES).exists() else {}
+    except ConfigError as error:
+        raise Stop(Code.USAGE, str(error)) from error
 
 
 def _chosen_sizes(effective: Effective) -> dict[str, str]:
@@ -396,7 +402,7 @@ def dev(
         )
     port = port or ctx.with_resource(reserved_ports(port_offsets(nodes, shards is not None)))
     if data is not None:
-        given |= _remember_sizes(data, effective)
+        given |= _kept_sizes(data) | _chosen_sizes(effective)
     extra = ["--allow-faults"] if allow_faults else []
     for name, value in given.items():
         extra += [f"--{name.removesuffix('.size')}", value]
@@ -497,6 +503,8 @@ def _run_until_stopped(nodes: Nodes, cluster: Sequence[NodePlan], is_kept: bool)
         where = f"listen={plan.listen} http={plan.http} redis={plan.redis or 'off'}"
         print_note(f"{plan.id} pid={pid} {plan.domains}{where} log={plan.log}")
     if nodes.wait_until_ready(cluster, READY_S):
+        if is_kept:
+            _keep_sizes(cluster[0])
         click.echo(_ready_line(cluster))
         sys.stdout.flush()
         print_note(f"dashboard: http://{cluster[0].http}/")
