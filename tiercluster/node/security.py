@@ -23,13 +23,14 @@ from __future__ import annotations
 import hmac
 import os
 import ssl
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from tiercluster.cluster.net.curve_keys import (
     CLIENT,
     KEY_CHARACTERS,
+    NEXT,
     OLD,
     SERVER,
     CurveKeys,
@@ -38,6 +39,7 @@ from tiercluster.cluster.net.curve_keys import (
     is_present,
     read_generations,
     read_pair,
+    read_public,
     server_keys,
 )
 from tiercluster.cluster.protocol.messages import Role
@@ -63,8 +65,8 @@ class NodeKeys:
     """The keys that a node presents and accepts. ``servers``: the public keys that other nodes may
     present, the current one first. ``nodes``: (id, public key) of all nodes including this one,
     sorted by id. During a rotation a node has several, the current one first.
-    ``old_folders``: the ``old/`` folders that admit somebody until a rotation's last step,
-    relative to the directory of the keys."""
+    ``old_folders``: the ``old/`` folders that admit somebody until a rotation's last step, and the
+    ``next/`` folders that a copy has left behind; relative to the directory of the keys."""
 
     server: KeyPair
     own: KeyPair
@@ -94,10 +96,8 @@ class NodeKeys:
 def load_node_keys(directory: Path, node: str) -> NodeKeys:
     """Load the keys of this node; ValueError says which file is missing or unusable."""
     check_directory(directory)
-    nodes = sorted(_public_files(directory / NODES), key=lambda file: file.stem)
-    clients = list(filter(is_present, map(_client, _at_most(files_in(directory / CLIENTS)))))
-    folders = (directory, directory / NODES, *(file.parent for file in clients))
-    old = filter(_public_files, (folder / OLD for folder in folders))
+    nodes = sorted(key_files(directory, directory / NODES), key=lambda file: file.stem)
+    clients = list(filter(is_present, map(_client, application_folders(directory))))
     return NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
@@ -105,12 +105,39 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         nodes=tuple((file.stem, key) for file in nodes for key in read_generations(file)),
         clients=frozenset(key for file in clients for key in read_generations(file)),
         admins=frozenset(read_generations(_client(directory))),
-        old_folders=tuple(str(folder.relative_to(directory)) for folder in old),
+        old_folders=tuple(str(old.relative_to(directory)) for old in _old_folders(directory)),
     )
 
 
-def _public_files(folder: Path) -> list[Path]:
-    return _at_most([file for file in files_in(folder) if file.suffix == PUBLIC])
+def application_folders(directory: Path) -> list[Path]:
+    return _at_most([one for one in files_in(directory / CLIENTS) if files_in(one)])
+
+
+def key_folders(directory: Path) -> list[Path]:
+    """All that hold current keys."""
+    return [directory, directory / NODES, *application_folders(directory)]
+
+
+def key_files(directory: Path, folder: Path) -> list[Path]:
+    """The public keys in one folder of the directory; ValueError if it is unreadable. A file such
+    as ``tls.key`` is another program's secret."""
+    files = [file for file in files_in(folder) if file.suffix == PUBLIC]
+    is_of_nodes = folder.is_relative_to(directory / NODES)
+    return _at_most([file for file in files if is_of_nodes or file.stem in (SERVER, CLIENT)])
+
+
+def _old_folders(directory: Path) -> Iterator[Path]:
+    for folder in key_folders(directory):
+        if any(map(_is_left_over, key_files(directory, folder / NEXT))):
+            yield folder / NEXT
+        if key_files(directory, folder / OLD):
+            yield folder / OLD
+
+
+def _is_left_over(next_key: Path) -> bool:
+    """Such a key would stay valid when the current one is replaced."""
+    current = next_key.parents[1] / next_key.name
+    return not is_present(current) or read_public(current) == read_public(next_key)
 
 
 def _client(folder: Path) -> Path:

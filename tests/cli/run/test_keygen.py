@@ -63,6 +63,56 @@ def test_what_is_revoked_during_a_rotation_stays_out_and_the_rotation_ends(
         assert not revoked & load_node_keys(keys, "n1").known
 
 
+def test_a_rotation_of_one_key_ends_although_that_is_revoked(run: Run, keys: Path) -> None:
+    for step in ("start", "switch"):
+        run("keygen", "--out", str(keys), "--rotate", step, "--node", "n3")
+    (keys / "nodes" / "n3.key").unlink()
+    assert run("keygen", "--out", str(keys), "--rotate", "finish").code == 0
+
+
+def test_next_keys_that_a_copy_has_left_behind_are_reported(run: Run, keys: Path) -> None:
+    copy = keys.with_name("copy")
+    for step in STEPS:
+        run("keygen", "--out", str(keys), "--rotate", step, "--node", "n3")
+        shutil.copytree(keys, copy, dirs_exist_ok=True)
+        assert "nodes/next" not in load_node_keys(keys, "n1").old_folders
+    assert load_node_keys(copy, "n1").old_folders == ("nodes/next", "nodes/old")
+    (copy / "nodes" / "n3.key").unlink()
+    assert load_node_keys(copy, "n1").old_folders == ("nodes/next", "nodes/old")
+
+
+def test_the_keys_of_other_programs_are_neither_changed_nor_exported(
+    run: Run, tmp_path: Path
+) -> None:
+    out = tmp_path / "secrets"
+    foreign = [out / folder / "tls.key" for folder in ("", "old", "next")]
+    for file in foreign:
+        file.parent.mkdir()
+        file.write_text("private")
+    for number, step in enumerate([(), *(("--rotate", step) for step in STEPS)]):
+        export = tmp_path / str(number)
+        assert run("keygen", "--out", str(out), *step, "--export", str(export)).code == 0
+        assert not list(export.rglob("tls.key"))
+    assert [file.read_text() for file in foreign] == ["private"] * 3
+    assert load_node_keys(out, "n1").old_folders == ()
+
+
+def test_a_key_whose_secret_is_kept_elsewhere_is_not_replaced(run: Run, keys: Path) -> None:
+    (keys / "cluster.key_secret").unlink()
+    assert run("keygen", "--out", str(keys), "--client", "api").code == 0
+    assert server_keys(keys / "clients" / "api") == server_keys(keys / "clients" / "web")
+
+
+def test_a_client_follows_a_rotation_after_it_has_changed_its_directory(
+    run: Run, keys: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(keys)
+    before = load_client_keys("clients/web")
+    monkeypatch.chdir(keys.parent)
+    run("keygen", "--out", str(keys), "--rotate", "start")
+    assert renewed(before).others
+
+
 def test_a_revoked_key_is_not_said_to_be_kept(run: Run, keys: Path) -> None:
     (keys / "nodes" / "n2.key").unlink()
     ran = run("keygen", "--out", str(keys), "--node", "n2")
@@ -70,11 +120,15 @@ def test_a_revoked_key_is_not_said_to_be_kept(run: Run, keys: Path) -> None:
 
 
 @pytest.mark.parametrize("folder", ["next", "nodes/old", "clients", "clients/web/next"])
-def test_an_unreadable_folder_is_not_taken_for_an_empty_one(keys: Path, folder: str) -> None:
+def test_an_unreadable_folder_is_not_taken_for_an_empty_one(
+    run: Run, keys: Path, folder: str
+) -> None:
     shutil.rmtree(keys / folder, ignore_errors=True)
     (keys / folder).symlink_to(keys / folder)  # which not even root can read
     with pytest.raises(ValueError, match=f"cannot read {keys / folder}"):
         load_node_keys(keys, "n1")
+    ran = run("keygen", "--out", str(keys), "--export", str(keys.with_name("export")))
+    assert (ran.code, ran.err.startswith("error: cannot read")) == (1, True)
 
 
 def test_a_client_keeps_its_keys_while_the_next_ones_are_unreadable(keys: Path) -> None:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from pathlib import Path
 
 import click
@@ -23,7 +23,15 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, file_name, json_flag
 from tiercluster.cli.rendering import print_json
 from tiercluster.cluster.net.curve_keys import CLIENT, GENERATIONS, NEXT, OLD, SERVER, make_keys
-from tiercluster.node.security import CLIENTS, NODES, PUBLIC, SECRET
+from tiercluster.node.security import (
+    CLIENTS,
+    NODES,
+    PUBLIC,
+    SECRET,
+    application_folders,
+    key_files,
+    key_folders,
+)
 
 START, SWITCH, FINISH = "start", "switch", "finish"
 STEPS = (START, SWITCH, FINISH)
@@ -113,13 +121,15 @@ def keygen(
         raise Stop(Code.REFUSED, f"{export} already exists: remove it, or --export to another path")
     if export is not None and _are_nested(out, export):
         raise click.UsageError("--export needs a directory of its own, apart from --out")
-    _forget_revoked(out)
-    if step is None:
-        _create(out, nodes, clients, as_json)
-    else:
-        _rotate(out, nodes, clients, step, as_json)
-    if export is not None:
-        _export(out, export)
+    try:
+        if step is None:
+            _create(out, nodes, clients, as_json)
+        else:
+            _rotate(out, nodes, clients, step, as_json)
+        if export is not None:
+            _export(out, export)
+    except ValueError as error:  # an unreadable folder
+        raise Stop(Code.FAILED, str(error)) from error
 
 
 def _are_nested(*paths: Path) -> bool:
@@ -128,7 +138,7 @@ def _are_nested(*paths: Path) -> bool:
 
 
 def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json: bool) -> None:
-    is_new = not _keys(out)
+    is_new = not key_files(out, out)
     ids = nodes or (DEFAULT_NODES if is_new else ())
     wanted = [
         SERVER,
@@ -138,7 +148,8 @@ def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json
     ]
     for stem in wanted:
         _refuse_revoked(out / stem)
-    made = [stem for stem in wanted if _make(out / stem)]
+    _forget_revoked(out)
+    made = [stem for stem in wanted if not _public(out / stem).exists() and _make(out / stem)]
     for name in clients:
         _hand_server_keys(out, out / CLIENTS / name)
     kept = [stem for stem in wanted if stem not in made]
@@ -147,7 +158,8 @@ def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json
         return
     for word, those in (("made", made), ("kept", kept)):
         for stem in those:
-            click.echo(f"{word} {out / stem}{PUBLIC} and {out / stem}{SECRET}")
+            files = filter(os.path.exists, (f"{out / stem}{PUBLIC}", f"{out / stem}{SECRET}"))
+            click.echo(f"{word} {' and '.join(files)}")
 
 
 def _rotate(
@@ -177,11 +189,14 @@ def _rotate(
 
 def _export(out: Path, target: Path) -> None:
     """A node accepts the public keys of a rotation, but presents only its current secrets."""
-    parts = [folder / part for folder in _folders(out) for part in GENERATIONS]
-    public = [file for part in parts for file in _keys(part)]
+    parts = [folder / part for folder in key_folders(out) for part in GENERATIONS]
+    public = [file for part in parts for file in key_files(out, part)]
     target.mkdir(parents=True, mode=0o700)
-    secrets = (file.with_suffix(SECRET) for file in _keys(out / NODES))  # of none that is revoked
-    for own in filter(Path.exists, secrets):
+    secrets = (file.with_suffix(SECRET) for file in key_files(out, out / NODES))  # none is revoked
+    for own in secrets:
+        if not own.exists():
+            print_note(f"did not export {own.stem}: there is no {own}")
+            continue
         for file in (*public, out / f"{SERVER}{SECRET}", own):
             copy = target / own.stem / file.relative_to(out)
             copy.parent.mkdir(parents=True, exist_ok=True)
@@ -222,8 +237,8 @@ def _stems(out: Path, nodes: Iterable[str], clients: Iterable[str]) -> list[Path
     named += [out / CLIENTS / name / CLIENT for name in clients]
     if named:
         return named
-    found = (file.with_suffix("") for folder in _folders(out) for file in _keys(folder))
-    return [stem for stem in found if stem.name != SERVER or stem.parent == out]
+    found = (file.with_suffix("") for folder in key_folders(out) for file in key_files(out, folder))
+    return [stem for stem in found if stem.name != SERVER or stem.parent in (out, out / NODES)]
 
 
 def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
@@ -239,7 +254,7 @@ def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
         if not _public(stem).exists():
             raise OutOfOrder(f"there is no {_public(stem)} to rotate: create it without --rotate")
     made = [stem for stem in wanted if _make(stem.parent / NEXT / stem.name)]
-    for folder in _applications(out):
+    for folder in application_folders(out):
         _hand_server_keys(out, folder)
     return made
 
@@ -247,16 +262,17 @@ def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
 def _switch_keys(out: Path) -> list[Path]:
     """Put the next keys in place and return the stems of the changed keys."""
     _refuse_unfinished(out)
+    _forget_revoked(out)
     changed = []
-    for folder in _folders(out):
-        for file in _keys(folder / NEXT):
+    for folder in key_folders(out):
+        for file in key_files(out, folder / NEXT):
             stem = folder / file.stem
             (folder / OLD).mkdir(mode=0o700, exist_ok=True)
             shutil.copyfile(_public(stem), _public(folder / OLD / file.stem))
             for part in (*file.parent.glob(f"{file.stem}{PUBLIC}_secret"), file):
                 os.replace(part, folder / part.name)
             changed.append(stem)
-        _remove(folder / NEXT)
+        _remove(out, folder / NEXT)
     if not changed:
         raise OutOfOrder("no rotation is in progress: begin with `--rotate start`")
     return changed
@@ -265,9 +281,9 @@ def _switch_keys(out: Path) -> list[Path]:
 def _finish_rotation(out: Path) -> list[Path]:
     """Remove the old keys and return their stems."""
     gone = []
-    for folder in _folders(out):
-        gone += [folder / file.stem for file in _keys(folder / OLD)]
-        _remove(folder / OLD)
+    for folder in key_folders(out):
+        gone += [folder / file.stem for file in key_files(out, folder / OLD)]
+        _remove(out, folder / OLD)
     if not gone:
         raise OutOfOrder("there are no old credentials to remove")
     return gone
@@ -276,41 +292,34 @@ def _finish_rotation(out: Path) -> list[Path]:
 def _forget_revoked(out: Path) -> None:
     """Delete the next and old keys of whoever was revoked during a rotation. They would be valid
     again as soon as that name has a current key."""
-    for folder in _folders(out):
-        for file in (*_keys(folder / NEXT), *_keys(folder / OLD)):
+    for folder in key_folders(out):
+        for file in (*key_files(out, folder / NEXT), *key_files(out, folder / OLD)):
             is_server = file.stem == SERVER and folder != out / NODES
             if not is_server and not (folder / file.name).exists():
-                file.with_suffix(SECRET).unlink(missing_ok=True)
-                file.unlink()
+                _delete_pair(file)
 
 
 def _refuse_unfinished(out: Path) -> None:
-    for folder in _folders(out):
-        if (folder / OLD).exists():
+    for folder in key_folders(out):
+        if key_files(out, folder / OLD):
             raise OutOfOrder(
                 f"{folder / OLD} holds credentials from the last rotation: run `--rotate finish` "
                 "first"
             )
 
 
-def _folders(out: Path) -> Iterator[Path]:
-    yield out
-    yield out / NODES
-    yield from _applications(out)
-
-
-def _applications(out: Path) -> list[Path]:
-    return sorted(path for path in (out / CLIENTS).glob("*") if path.is_dir())
-
-
-def _keys(folder: Path) -> list[Path]:
-    return sorted(folder.glob(f"*{PUBLIC}"))
-
-
 def _public(stem: Path) -> Path:
     return stem.with_name(stem.name + PUBLIC)
 
 
-def _remove(folder: Path) -> None:
-    if folder.exists():
-        shutil.rmtree(folder)
+def _delete_pair(public: Path) -> None:
+    public.with_suffix(SECRET).unlink(missing_ok=True)
+    public.unlink()
+
+
+def _remove(out: Path, folder: Path) -> None:
+    """Delete our keys in the folder, and the folder unless it holds other files."""
+    for file in key_files(out, folder):
+        _delete_pair(file)
+    if folder.exists() and not any(folder.iterdir()):
+        folder.rmdir()

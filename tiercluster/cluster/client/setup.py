@@ -101,7 +101,7 @@ class Handle(StandsFor, Generic[C]):
             "timeout": options.timeout,
             "on_error": "miss" if options.swallows else "raise",
             "near_cache": options.near_cache,
-            "credentials": keys and os.path.abspath(keys.directory),
+            "credentials": keys and keys.directory,
         }
         return _unpickled, (type(self), arguments)
 

@@ -64,7 +64,8 @@ def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
             with file.open("rb") as written:
                 os.fsync(written.fileno())
     except BaseException:
-        secret.unlink()
+        for file in files:
+            file.unlink()
         raise
     return files[1]
 
@@ -84,7 +85,7 @@ def load_client_keys(directory: str | os.PathLike[str], name: str = CLIENT) -> C
     directory = os.path.expanduser(directory)
     public, secret = read_pair(Path(directory) / f"{name}.key_secret")
     server, *others = server_keys(Path(directory))
-    return CurveKeys(public, secret, server, tuple(others), os.fspath(directory), name)
+    return CurveKeys(public, secret, server, tuple(others), os.path.abspath(directory), name)
 
 
 def renewed(keys: CurveKeys) -> CurveKeys:
