@@ -99,7 +99,8 @@ def test_the_keys_of_other_programs_are_neither_changed_nor_exported(
 
 def test_a_key_whose_secret_is_kept_elsewhere_is_not_replaced(run: Run, keys: Path) -> None:
     (keys / "cluster.key_secret").unlink()
-    assert run("keygen", "--out", str(keys), "--client", "api").code == 0
+    ran = run("keygen", "--out", str(keys), "--client", "api")
+    assert (ran.code, "cluster.key has no secret here" in ran.err) == (0, True)
     assert server_keys(keys / "clients" / "api") == server_keys(keys / "clients" / "web")
 
 
@@ -111,6 +112,15 @@ def test_a_client_follows_a_rotation_after_it_has_changed_its_directory(
     monkeypatch.chdir(keys.parent)
     run("keygen", "--out", str(keys), "--rotate", "start")
     assert renewed(before).others
+
+
+def test_half_a_next_pair_does_not_keep_a_key_from_being_rotated(run: Run, keys: Path) -> None:
+    before = load_node_keys(keys, "n1").known
+    run("keygen", "--out", str(keys), "--rotate", "start")
+    (keys / "nodes/next/n2.key").unlink()
+    for step in STEPS:
+        run("keygen", "--out", str(keys), "--rotate", step)
+    assert not before & load_node_keys(keys, "n1").known
 
 
 def test_a_revoked_key_is_not_said_to_be_kept(run: Run, keys: Path) -> None:

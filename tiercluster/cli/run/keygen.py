@@ -138,7 +138,7 @@ def _are_nested(*paths: Path) -> bool:
 
 
 def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json: bool) -> None:
-    is_new = not key_files(out, out)
+    is_new = not any(key_files(out, folder) for folder in key_folders(out))
     ids = nodes or (DEFAULT_NODES if is_new else ())
     wanted = [
         SERVER,
@@ -149,7 +149,7 @@ def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json
     for stem in wanted:
         _refuse_revoked(out / stem)
     _forget_revoked(out)
-    made = [stem for stem in wanted if not _public(out / stem).exists() and _make(out / stem)]
+    made = [stem for stem in wanted if _make(out / stem)]
     for name in clients:
         _hand_server_keys(out, out / CLIENTS / name)
     kept = [stem for stem in wanted if stem not in made]
@@ -219,12 +219,17 @@ def _refuse_revoked(stem: Path) -> None:
 
 
 def _make(stem: Path) -> bool:
-    """Create a key pair and return True; False if it already exists."""
-    stem.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
-    try:
-        make_keys(stem.parent, stem.name)
-    except FileExistsError:
+    """Create a key pair and return True; False if its public key exists. A secret without one
+    admits nobody, and is replaced."""
+    public = _public(stem)
+    secret = public.with_suffix(SECRET)
+    if public.exists():
+        if not secret.exists():
+            print_note(f"{public} has no secret here; if that is lost, delete this file and rerun")
         return False
+    secret.unlink(missing_ok=True)
+    stem.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
+    make_keys(stem.parent, stem.name)
     return True
 
 
