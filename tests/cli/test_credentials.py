@@ -84,7 +84,7 @@ def test_dev_gives_its_nodes_the_credentials_of_the_flag_or_else_of_the_file(
 ) -> None:
     made: list[dev.NodePlan] = []
     monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
-    (file := tmp_path / "node.toml").write_text('credentials = "/filed"')
+    (file := tmp_path / "node.toml").write_text('credentials = "/filed"\nlisten = "0.0.0.0:1"')
     monkeypatch.setenv("TIERCLUSTER_CONFIG", str(file))
     assert run(*flags, "dev", "--nodes", "1").code == 0
     assert f"--credentials {Path.cwd() / 'ours' if flags else '/filed'}" in " ".join(

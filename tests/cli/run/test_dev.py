@@ -72,6 +72,8 @@ def test_a_data_directory_keeps_its_sizes_until_others_are_given(
     assert sizes_with("--hot", "8MiB") == {"hot": "8MiB", "cold": "1GiB"}
     monkeypatch.setenv("TIERCLUSTER_COLD", "2GiB")
     assert sizes_with() == {"hot": "8MiB", "cold": "2GiB"}
+    (tmp_path / "new" / f"{dev.SIZES}.new").mkdir()  # it runs even if it cannot keep them
+    assert sizes_with("--hot", "9MiB")["hot"] == "9MiB"
     (tmp_path / "new" / dev.SIZES).write_text("damaged")
     assert dev.SIZES in run("dev", "--data", str(tmp_path / "new")).err
 

@@ -261,8 +261,13 @@ def _keep_sizes(plan: NodePlan) -> None:
     flags = dict(pairwise(plan.arguments))
     if sizes := {tier: flags[f"--{tier}"] for tier in Tier if f"--{tier}" in flags}:
         lines = (f'{tier} = "{size}"\n'.encode() for tier, size in sizes.items())
-        replace_file(plan.data.parent / SIZES, *lines)
-        print_note(f"sizes, kept for the next run: {', '.join(map(' '.join, sizes.items()))}")
+        named = ", ".join(map(" ".join, sizes.items()))
+        try:
+            replace_file(plan.data.parent / SIZES, *lines)
+        except OSError as error:
+            print_note(f"cannot write {SIZES} ({error.strerror}); the next run needs: {named}")
+        else:
+            print_note(f"sizes, kept for the next run: {named}")
 
 
 def _kept_sizes(data: Path) -> dict[str, str]:
@@ -392,7 +397,7 @@ def dev(
         raise Stop(Code.USAGE, f"the nodes in {data} have shards: add --shards N, which may be 1")
     # Report invalid settings once, before any node starts.
     file = os.environ.get("TIERCLUSTER_CONFIG")  # which the nodes inherit
-    effective = load_or_stop(read_path(file) if file else None, given)
+    effective = load_or_stop(read_path(file) if file else None, given | {"listen": DEFAULT_CLUSTER})
     if (credentials := effective.settings.credentials) is not None:
         given["credentials"] = str(credentials.absolute())
     layout = replace(_layout(nodes, hosts, zones), kept_voters=_kept_voters(data))
