@@ -160,7 +160,8 @@ def reach_cluster(function: F) -> F:
         metavar="DIR",
         expose_value=False,
         callback=_keep,
-        help="Connect to the node of tiercluster.local(DIR) instead of a cluster.",
+        help="Connect to the node of tiercluster.local(DIR) instead of a cluster. For plain "
+        "local(), DIR is $XDG_CACHE_HOME or ~/.cache.",
     )(function)
     function = credentials_flag(function)
     return click.option(

@@ -674,7 +674,7 @@ def _of_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:
     elif status.count("old_credentials"):
         text = f"{node} still accepts the old credentials of a rotation"
         advice = (
-            "run `keygen --rotate finish`, replace its directory so that no old/ or next/ folder "
+            "finish the rotation, replace its directory so that no old/ or next/ folder "
             "is left, and send it SIGHUP"
         )
         yield Finding(FindingKind.OLD_CREDENTIALS, node, text, advice)
