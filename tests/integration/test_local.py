@@ -418,7 +418,13 @@ sys.stdin.read()
 
 @slow
 def test_scripts_in_a_row_share_a_start_and_ctrl_c_does_not_reach_the_node(place: Path) -> None:
-    code = "cache = tiercluster.local(place, linger=600)\nprint(cache.set('a', 1))\ninput()"
+    code = """
+import signal
+signal.signal(signal.SIGINT, signal.default_int_handler)  # a job in the background ignores it
+cache = tiercluster.local(place, linger=600)
+print(cache.set("a", 1))
+input()
+"""
     with program(code, place, start_new_session=True, stderr=subprocess.DEVNULL) as first:
         assert said(first) == "True"
         os.killpg(first.pid, signal.SIGINT)
