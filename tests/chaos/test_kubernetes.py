@@ -86,13 +86,15 @@ def test_credentials_are_rotated(machine: Kubernetes) -> None:
 
 
 def test_scaling_to_zero_and_back_keeps_the_values(machine: Kubernetes) -> None:
-    """All pods get new addresses, and a client that runs throughout finds them."""
+    """All pods get new addresses, and a client that runs throughout finds them once DNS does."""
     restart = f"""
         kubectl scale statefulset/tiercluster --replicas=0
         kubectl wait --for delete pods --selector app=tiercluster --timeout 300s
         kubectl scale statefulset/tiercluster --replicas=3
         {ROLLED_OUT}
-        {WAIT}"""
+        {WAIT}
+        address=$(kubectl get pod tiercluster-0 --output jsonpath={{.status.podIP}})
+        until getent ahostsv4 tiercluster | grep -qwF "$address"; do sleep 1; done"""
     program = f"""{APPLICATION}
 cache.set_many(values)
 subprocess.run(["bash", "-ec", {restart!r}], check=True)
