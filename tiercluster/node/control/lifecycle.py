@@ -144,6 +144,9 @@ class Lifecycle:
         old, self._map = self._map, tier_map
         actions = self._use_stage(tier_map, now)
         me = self._me
+        # Two abandoned voters have a quorum, and catch up with their old log. One may then learn
+        # of the recovery from a map alone, without having been overruled.
+        self.is_given_up |= is_caught_up and me is None and tier_map.recovered_in > old.version > 0
         if (me and me.stopping) or (is_caught_up and tier_map.stop.ordered > old.version):
             actions += self.stop(now)
         if me and me.stopping and _stopping(tier_map) - _stopping(old):
@@ -341,7 +344,9 @@ class Lifecycle:
         if self._hand_over_by is None or self._stop_by is not None:
             return []
         actions: list[Action] = []
-        can_commit = quorum_lost_s <= ELECTION_S
+        # A follower hears of a quorum only now and then, but its own join has proved one.
+        has_just_joined = self._joined_at is not None and now - self._joined_at <= ELECTION_S
+        can_commit = quorum_lost_s <= ELECTION_S or has_just_joined
         if can_commit and not self.may_leave(now):
             return []
         if others_lack and self.stage is JoinStage.JOINED and not tier_map.is_stopped:

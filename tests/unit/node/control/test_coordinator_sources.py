@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import LEADS, LOST, SETTINGS, World, join, vote_out
 from tiercluster.node.control.actions import (
@@ -300,6 +302,30 @@ def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:
     world.run(0.25 * HAND_OVER_S)
     assert world.of(StopServing) == [StopServing(SETTINGS.stop_grace_s)]
     assert world.logged("others_lack_copies") == [{"slots": {"n2": 100}, "quorum": True}]
+
+
+def test_a_node_that_has_just_joined_hands_over_before_it_is_told_of_the_quorum() -> None:
+    world = World(leads=LOST, cold=None)
+    world.commits = False
+    world.run(2 * ELECTION_S)
+    world.commits = True
+    world.commit(replace(join("n1"), incarnation="t#1"))
+    for node in ("n2", "n3"):
+        world.commit(join(node))
+        world.others.append(node)
+    world.tell(StopRequested())
+    world.run(0.5 * ELECTION_S)
+    assert not world.of(StopServing)
+    world.run(ELECTION_S)
+    assert world.logged("others_lack_copies") == [{"slots": {}, "quorum": False}]
+
+
+def test_an_abandoned_voter_yields_to_its_successor_however_it_learns_of_the_recovery() -> None:
+    world = World("n2", cold=None)
+    successor = apply(world.state, replace(join("n1"), address="elsewhere:7701"))
+    recovered = replace(successor.map, version=10_005, recovered_in=10_001)
+    world.tell(Applied(replace(successor, map=recovered)))
+    assert "another n1 is now running at elsewhere:7701" in str(world.logged("superseded"))
 
 
 def test_slots_gained_and_lost_again_do_not_prolong_a_hand_over() -> None:
