@@ -10,7 +10,8 @@ from __future__ import annotations
 import os
 import socket
 import threading
-import time
+
+from tiercluster.clock import monotonic
 
 from .addresses import join, split, versions
 
@@ -33,7 +34,7 @@ class Names:
         which may be stale or empty; a later call returns the refreshed one."""
         if len(versions(address)) == 1:
             return (address,)
-        if time.monotonic() >= self._resolved_at.get(address, 0.0) + AGAIN_S:
+        if monotonic() >= self._resolved_at.get(address, 0.0) + AGAIN_S:
             self._start_lookup(address)
         return self._found.get(address, ())
 
@@ -56,7 +57,7 @@ class Names:
             found = ()  # keep the last result: the name server may just be down
         if found:
             self._found[address] = found
-        self._resolved_at[address] = time.monotonic()
+        self._resolved_at[address] = monotonic()
         self._resolving.discard(address)
 
     def forget_threads(self) -> None:

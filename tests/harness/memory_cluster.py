@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import itertools
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from typing import Any
 
 from tests.unit.node.fake_cold import FakeCold
+from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     KINDS,
@@ -112,7 +112,7 @@ class MemoryCluster:
     def __init__(
         self,
         joins: Sequence[NodeJoined],
-        clock: Callable[[], float] = time.monotonic,
+        clock: Callable[[], float] = monotonic,
         **settings: Any,
     ) -> None:
         self.lock = threading.RLock()

@@ -10,6 +10,7 @@ from typing import Any, Self
 
 import zmq
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.codec import decode_request, encode_reply
 from tiercluster.cluster.protocol.messages import Reply
 from tiercluster.ports import HIGHEST, LOWEST
@@ -49,7 +50,7 @@ class ServedCluster(MemoryCluster):
             for number, address in enumerate(addresses or [""] * size, 1)
             for node in [f"n{number}"]
         ]
-        super().__init__(joins, lambda: time.monotonic() + skew_s, **settings)
+        super().__init__(joins, lambda: monotonic() + skew_s, **settings)
         self.address = ",".join(join.address for join in joins)
         self.turn()  # so that the first call of a client does not wait for the nodes to start
         self._thread = threading.Thread(target=self._run, name="served cluster", daemon=True)
@@ -85,13 +86,13 @@ class ServedCluster(MemoryCluster):
         socket.linger = 0
         if not address:
             return f"127.0.0.1:{socket.bind_to_random_port('tcp://127.0.0.1', LOWEST, HIGHEST)}"
-        until = time.monotonic() + REBIND_S
+        until = monotonic() + REBIND_S
         while True:
             try:
                 socket.bind(f"tcp://{address}")
                 return address
             except zmq.ZMQError:
-                assert time.monotonic() < until, f"{address} is not free again"
+                assert monotonic() < until, f"{address} is not free again"
                 time.sleep(0.01)
 
     def _run(self) -> None:

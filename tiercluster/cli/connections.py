@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from tiercluster import Client
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.client.calls.steps import run
 from tiercluster.cluster.client.local.node import LocalNode, sleep
@@ -80,7 +80,7 @@ def join_local(directory: Path) -> Iterator[tuple[str, Path]]:
             f"tiercluster.local() (the default is {default_parent()})",
         )
     node = LocalNode.of(directory)
-    run(node.join(time.monotonic() + START_S), sleep)
+    run(node.join(monotonic() + START_S), sleep)
     try:
         yield ",".join(node), node.directory.keys
     finally:

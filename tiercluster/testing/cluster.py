@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 import tiercluster
+from tiercluster.clock import monotonic
 
 from .nodes import Nodes
 from .processes import PATIENCE_S, POLL_S, doomed_group, failure
@@ -240,11 +241,11 @@ class Cluster(Nodes):
         if not running:
             return
         faults = Faults.of(set(self.ids) - set(running), self._failed)
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = monotonic() + PATIENCE_S
         with self._admin(list(running)) as admin:
             while problems := pending_at(admin, running, faults):
                 crashed = [f"{node} has exited" for node in running if not self.is_alive(node)]
-                if crashed or time.monotonic() > deadline:
+                if crashed or monotonic() > deadline:
                     problem = f"the cluster did not settle: {'; '.join(crashed or problems)}"
                     raise failure(problem, [self.processes[node] for node in running])
                 time.sleep(POLL_S)

@@ -13,6 +13,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, Protocol
 
+from tiercluster.clock import monotonic
+
 POLL_S = 0.02
 PATIENCE_S = 120.0  # for steps that take a second or two on a quiet machine
 TAIL_LINES = 30
@@ -95,12 +97,12 @@ class Process:
 def wait_ready(processes: Sequence[Process], timeout_s: float = PATIENCE_S) -> None:
     """Wait until each has printed a line that starts with `ready`; ClusterError if one exits first.
     All are watched at once: a node may be waiting for the very one that has exited."""
-    deadline = time.monotonic() + timeout_s
+    deadline = monotonic() + timeout_s
     while late := [one for one in processes if not READY.search(one.said())]:
         for one in late:
             if not one.is_alive and not READY.search(one.said()):
                 raise failure(f"{one.out.stem} exited with code {one.code} during startup", [one])
-        if time.monotonic() > deadline:
+        if monotonic() > deadline:
             raise failure(f"not ready after {timeout_s:g} s", late)
         time.sleep(POLL_S)
 

@@ -117,7 +117,7 @@ def let_n2_work(cluster: StagedCluster) -> None:
 @pytest.fixture
 def clock(cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     """Each wait for a new map takes a second, in which n2 does its part."""
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, time=lambda: clock.now)
+    clock = SimpleNamespace(now=0.0, time=lambda: clock.now)
 
     def on_watch() -> None:
         clock.now += 1.0
@@ -125,6 +125,7 @@ def clock(cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch) -> SimpleName
 
     cluster.on_watch = on_watch
     monkeypatch.setattr(proposals, "time", clock)
+    monkeypatch.setattr(proposals, "monotonic", clock.time)
     return clock
 
 

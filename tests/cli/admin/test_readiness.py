@@ -261,7 +261,8 @@ def test_a_member_that_restarts_during_the_wait_is_asked_again_after_a_pause(
         pauses.append(pause_s)
         cluster.trouble, cluster.said = None, {}
 
-    monkeypatch.setattr(proposals, "time", SimpleNamespace(monotonic=lambda: 0.0, sleep=come_back))
+    monkeypatch.setattr(proposals, "time", SimpleNamespace(sleep=come_back))
+    monkeypatch.setattr(proposals, "monotonic", lambda: 0.0)
     cluster.said, cluster.on_watch = {"n2": {"serving": False}}, go_away
     assert (run("status", "--wait").code, pauses) == (0, [proposals.POLL_S])
 

@@ -238,8 +238,9 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
         if clock.now >= 1.0:
             clock.then()
 
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now, sleep=sleep, then=lambda: None)
+    clock = SimpleNamespace(now=0.0, sleep=sleep, then=lambda: None)
     monkeypatch.setattr(voter, "time", clock)
+    monkeypatch.setattr(voter, "monotonic", lambda: clock.now)
     return clock
 
 

@@ -15,6 +15,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import Answer, MemoryNode
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
+from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.messages import Count, Kind, Refusal, Request, Status, Values
 
 from .client_world import connect_to_all, once
@@ -58,17 +59,17 @@ def test_the_deadline_is_the_callers_whatever_the_node_does(single: ServedCluste
     single["n1"].script(Kind.GET, lambda _: None)
     for timeout in (0.05, 0.3):
         with Client(single.address, timeout=timeout) as client:
-            client_start = time.monotonic()
+            client_start = monotonic()
             with pytest.raises(errors.DeadlineExceeded):
                 client.get("k")
-            assert timeout * 0.9 < time.monotonic() - client_start < timeout + 0.2
+            assert timeout * 0.9 < monotonic() - client_start < timeout + 0.2
 
 
 def test_requests_carry_the_deadline_on_the_nodes_clock() -> None:
     with ServedCluster(1, skew_s=5000) as cluster, Client(cluster.address, timeout=0.5) as client:
         for i in range(10):
             client.set(f"k{i}", i)
-        sent = time.monotonic() * 1000 + 5_000_000
+        sent = monotonic() * 1000 + 5_000_000
         last = cluster["n1"].asked(Kind.STORE)[-1]
         assert sent < last.deadline_ms < sent + 501
         assert last.map_version == cluster.map.version

@@ -24,6 +24,7 @@ from tiercluster.cli import connections
 from tiercluster.cli.admin import proposals
 from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.main import cli
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client import admin as admin_module
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.client.session.operations import Operation
@@ -94,15 +95,16 @@ class Terminal:
     @contextmanager
     def _in_virtual_time(self) -> Iterator[None]:
         now = lambda: self._loop.now  # noqa: E731
-        clock = SimpleNamespace(monotonic=now, time=now, sleep=self._sleep)
+        clock = SimpleNamespace(time=now, sleep=self._sleep)
         changes: list[tuple[Any, str, object]] = [
-            (admin_module, "time", clock),
             (connections, "ThreadPoolExecutor", _one_after_the_other),
             (proposals, "envelope", self._envelope),
         ]
         for name, module in sorted(sys.modules.items()):
-            if name.startswith("tiercluster.cli.") and getattr(module, "time", None) is time:
-                changes.append((module, "time", clock))
+            if name.startswith("tiercluster.cli.") or module is admin_module:
+                for attribute, real, fake in (("time", time, clock), ("monotonic", monotonic, now)):
+                    if getattr(module, attribute, None) is real:
+                        changes.append((module, attribute, fake))
         with ExitStack() as stack:
             for change in changes:
                 stack.enter_context(patch.object(*change))

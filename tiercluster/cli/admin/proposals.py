@@ -20,6 +20,7 @@ from tiercluster.cli.connections import not_found, open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.rendering import print_json
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.node.health.machines import machines, members_named
@@ -279,7 +280,7 @@ def wait_until_none(
     ``has_wait_flag``: the user said --wait. Then the reasons are printed on stderr whenever they
     change, or every PROGRESS_S if only their figures do, and the exit code after ``timeout_s`` is
     5; otherwise it is 1."""
-    deadline, printed, progress_left = time.monotonic() + timeout_s, "", timeout_s
+    deadline, printed, progress_left = monotonic() + timeout_s, "", timeout_s
     while True:
         try:
             view = read_view(admin)
@@ -288,7 +289,7 @@ def wait_until_none(
                 return view
         except (Unavailable, DeadlineExceeded) as error:
             view, text = None, str(error)
-        left = deadline - time.monotonic()
+        left = deadline - monotonic()
         if left <= 0:
             code = Code.TIMED_OUT if has_wait_flag else Code.FAILED
             raise Stop(code, f"not {wanted} after {timeout_s:.3g} s: {text}")

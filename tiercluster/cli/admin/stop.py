@@ -15,6 +15,7 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.tiermap import NodeState, StopCluster, TierMap
 
@@ -74,7 +75,7 @@ def stop(ctx: click.Context, yes: bool, wait: bool, timeout: float, as_json: boo
             if as_json:
                 print_json({"version": decided.version, "nodes": []})
             return
-        after = _last_map(admin, before, decided.version, time.monotonic() + timeout)
+        after = _last_map(admin, before, decided.version, monotonic() + timeout)
         _wait_for_exits(admin)
     found = outcomes(before, after, decided.version)
     if as_json:
@@ -99,7 +100,7 @@ def _problems(found: list[Outcome]) -> Iterator[str]:
 def _last_map(admin: AdminLike, tier_map: TierMap, version: int, deadline: float) -> TierMap:
     """Follow the stop of this version until no member is stopping, or none answers."""
     while tier_map.version < version or any(m.stopping for m in tier_map.members):
-        if time.monotonic() > deadline:
+        if monotonic() > deadline:
             busy = [m.id for m in tier_map.up if not tier_map.stop.report_of(m)]
             raise Stop(Code.TIMED_OUT, f"still saving: {', '.join(busy)}; the shutdown continues")
         try:
@@ -114,9 +115,9 @@ def _last_map(admin: AdminLike, tier_map: TierMap, version: int, deadline: float
 
 def _wait_for_exits(admin: AdminLike) -> None:
     """A script may start the nodes next, which needs their ports and directories."""
-    deadline = time.monotonic() + EXIT_S
+    deadline = monotonic() + EXIT_S
     with suppress(Unavailable, DeadlineExceeded):
-        while time.monotonic() < deadline:
+        while monotonic() < deadline:
             tier_map = admin.hello()
             if not tier_map.is_stopped or any(map(tier_map.is_back, tier_map.members)):
                 print_note("nodes are running again: something restarted them")

@@ -14,6 +14,7 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.keys import decode_text, namespace_of
 from tiercluster.cluster.protocol.messages import TopKeysQuery, UsageQuery
 from tiercluster.cluster.protocol.usage import MOST_KEYS, NodeUsage, Usage
@@ -135,13 +136,13 @@ def keys(
 
 def _summary(ctx: click.Context, query: Query, limit: int, timeout_s: float) -> Summary:
     """Ask all nodes, and say on stderr what their figures lack."""
-    until = time.monotonic() + timeout_s
+    until = monotonic() + timeout_s
     with open_admin(invocation_of(ctx)) as admin:
         tier_map = admin.hello()
         while True:  # a failover meanwhile voids the counts of all nodes
             reports = _reports(admin, [m.id for m in up_members(tier_map)], query, until)
             ring_version, tier_map = tier_map.ring_version, admin.hello()
-            if tier_map.ring_version == ring_version or time.monotonic() >= until:
+            if tier_map.ring_version == ring_version or monotonic() >= until:
                 break
     if not reports:
         raise Stop(Code.UNREACHABLE, "no node responded; run `tiercluster doctor` to find out why")
@@ -170,7 +171,7 @@ def _reports(
             answers.update(zip(nodes, pool.map(ask, nodes), strict=True))
             reports = {node: report for node, report in answers.items() if report is not None}
             nodes = [node for node, report in reports.items() if report.is_counting]
-            if not (waits and nodes) or time.monotonic() >= until:
+            if not (waits and nodes) or monotonic() >= until:
                 return reports
             query = type(query)(recount=False)
             time.sleep(POLL_S)

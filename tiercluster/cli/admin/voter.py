@@ -12,6 +12,7 @@ from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import DEFAULT_WAIT_S, Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, Unavailable
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.node.health.findings import of_voters_together
@@ -209,11 +210,11 @@ def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
 def _raft_of(admin: AdminLike, tier_map: TierMap, node: str, timeout: float) -> str:
     """The node's Raft address; retries if the node is busy."""
     member = proposals.find_member(tier_map, node)
-    until = time.monotonic() + min(timeout, ANSWER_S)
+    until = monotonic() + min(timeout, ANSWER_S)
     while member.state is NodeState.UP:
         if (status := admin.status_of(member.address)) is not None:
             return status.raft
-        if time.monotonic() >= until:
+        if monotonic() >= until:
             break
         time.sleep(POLL_S)
     text = f"{node} is {member.state} and is not responding: start it with --join, then try again"
@@ -247,7 +248,7 @@ def _propose_change(admin: AdminLike, node: str, raft: str) -> Decided:
 
 def _achieve(admin: AdminLike, intents: Intents, version: int, timeout: float) -> str:
     """Wait until the intents are fulfilled, or the time is up; returns what is still lacking."""
-    until = time.monotonic() + timeout
+    until = monotonic() + timeout
     while True:
         try:
             progress = judge_votes(intents, version, read_view(admin))
@@ -256,7 +257,7 @@ def _achieve(admin: AdminLike, intents: Intents, version: int, timeout: float) -
                 raise Stop(Code.FAILED, f"another change was made in the meantime: {why}")
         except (Unavailable, DeadlineExceeded) as error:
             why = str(error)
-        if not why or time.monotonic() >= until:
+        if not why or monotonic() >= until:
             return why
         time.sleep(POLL_S)
 

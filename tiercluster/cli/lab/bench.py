@@ -7,7 +7,6 @@ import hashlib
 import itertools
 import random
 import threading
-import time
 import uuid
 import zlib
 from array import array
@@ -37,6 +36,7 @@ from tiercluster.cli.options import (
     size,
 )
 from tiercluster.cli.rendering import print_json, print_table
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_VALUE_BYTES
 
@@ -196,10 +196,10 @@ def bench(
     with open_client(invocation, space, timeout) as client, ExitStack() as stack:
         client.explain("anything")  # an unreachable cluster is reported at once
         observer = stack.enter_context(observed(invocation)) if picture else None
-        began = time.monotonic()
+        began = monotonic()
         try:
-            tally = run(client, plan, time.monotonic)
-            took_s = time.monotonic() - began
+            tally = run(client, plan, monotonic)
+            took_s = monotonic() - began
         finally:
             if namespace is None:
                 _clear(client, space)

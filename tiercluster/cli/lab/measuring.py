@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import threading
-import time
 from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -15,6 +14,7 @@ import click
 from tiercluster.cli.admin.documents import state_of
 from tiercluster.cli.connections import open_admin
 from tiercluster.cli.invocation import Invocation
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.tiermap import NodeState, TierMap, TierRef
 
@@ -34,11 +34,11 @@ class Narrator:
     JSON document."""
 
     def __init__(self, *, to_stderr: bool) -> None:
-        self._began = time.monotonic()
+        self._began = monotonic()
         self._to_stderr = to_stderr
 
     def say(self, text: str) -> None:
-        click.echo(f"{time.monotonic() - self._began:6.1f} s  {text}", err=self._to_stderr)
+        click.echo(f"{monotonic() - self._began:6.1f} s  {text}", err=self._to_stderr)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Observer(threading.Thread):
         super().__init__(name="observer", daemon=True)
         self._session = invocation
         self._stopping = threading.Event()
-        self.seen_maps = [SeenMap(time.monotonic(), first)]
+        self.seen_maps = [SeenMap(monotonic(), first)]
 
     @property
     def map(self) -> TierMap:
@@ -74,7 +74,7 @@ class Observer(threading.Thread):
                     self._stopping.wait(RETRY_S)
                     continue
                 if seen.version > self.map.version:
-                    self.seen_maps.append(SeenMap(time.monotonic(), seen))
+                    self.seen_maps.append(SeenMap(monotonic(), seen))
                     del self.seen_maps[1:-MAX_SEEN_MAPS]
 
     def first(self, is_it: Callable[[TierMap], bool]) -> float | None:

@@ -25,6 +25,7 @@ import structlog
 
 from tiercluster.addresses import split
 from tiercluster.cli.exit_codes import Code, Stop, print_note
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.files import replace_file
@@ -117,7 +118,7 @@ def supervise(layout: Layout, announce: Callable[[], None]) -> int:
         raise _unusable(settings.data, error) from error
     raise_limit()
     log_to_stderr()
-    core = Supervision(layout, time.monotonic())
+    core = Supervision(layout, monotonic())
     Machine(layout, core, announce).run()
     if core.error:
         raise Stop(core.code, core.error)
@@ -132,7 +133,7 @@ class Machine:
         self._announce = announce
         self._children = Children()
         self._events = self._children.events
-        self._view, self._life = core.view(), Life(time.monotonic(), "starting")
+        self._view, self._life = core.view(), Life(monotonic(), "starting")
         self._seeds, self._is_changing = core.seeds, True
         self._commands: Inbox[Command | None] = Inbox(2 * MAX_SHARDS)  # None: look at the map
         self._systemd = Supervisor(os.environ, lambda: self._life)
@@ -144,12 +145,12 @@ class Machine:
             HttpPort(self._settings.http, partial(machine_handler, lambda: self._view)).start()
         threading.Thread(target=self._watch_map, daemon=True).start()
         self._systemd.start()
-        check_at = time.monotonic() + CHECK_S
+        check_at = monotonic() + CHECK_S
         with self._events.woken_by_signals():
             while not self._core.is_over:
-                pause_s = max(0.0, min(check_at, self._core.due) - time.monotonic())
-                self._turn(self._events.receive(pause_s), time.monotonic())
-                if (now := time.monotonic()) >= check_at:
+                pause_s = max(0.0, min(check_at, self._core.due) - monotonic())
+                self._turn(self._events.receive(pause_s), monotonic())
+                if (now := monotonic()) >= check_at:
                     check_at = now + CHECK_S
                     self._turn(CheckDue(), now)
 

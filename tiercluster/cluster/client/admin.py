@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 import os
-import time
 from collections.abc import Iterable
 from typing import Any
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.calls.cluster import fetch_events, report_of
 from tiercluster.cluster.client.calls.steps import Step, run
 from tiercluster.cluster.client.session.operations import MapOp, NodeOp, Operation
@@ -97,7 +97,7 @@ class Admin:
         newest = MapOp()
         self._pool.call(newest, self._timeout)
         assert newest.router is not None
-        self._kept = time.monotonic(), newest.router.tier_map
+        self._kept = monotonic(), newest.router.tier_map
         return newest.router.tier_map, newest.answered_by
 
     def propose(self, command: Command) -> Decided:
@@ -119,13 +119,13 @@ class Admin:
         asked = Propose(encode_command(command))
         if isinstance(command, RecoverVoters):  # no other member can do it
             return _decided(self._request(command.node, Kind.PROPOSE, asked))
-        until = time.monotonic() + self._timeout
+        until = monotonic() + self._timeout
         tier_map, first = self._fetch_map()
         others = [m.id for m in tier_map.members if m.state is NodeState.UP and m.id != first]
         error: Unavailable | None = None
         # The last member is asked again: the map that removes it may arrive before its answer.
         for node in [first, *(others or [first])][:MAX_MEMBERS_TRIED]:
-            left = until - time.monotonic()
+            left = until - monotonic()
             if left <= 0:
                 break
             try:
@@ -145,7 +145,7 @@ class Admin:
         """
         try:
             at, tier_map = self._kept
-            if time.monotonic() > at + MAP_KEPT_S:
+            if monotonic() > at + MAP_KEPT_S:
                 tier_map = self.hello()
             node = next((m.id for m in tier_map.members if m.address == address), None)
             if node is None:
@@ -241,7 +241,7 @@ class Admin:
         Returns:
             The newest known map, even if the wait timed out.
         """
-        until = time.monotonic() + timeout
+        until = monotonic() + timeout
         tier_map = self.hello()
         if tier_map.version > version:
             return tier_map

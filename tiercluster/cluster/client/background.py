@@ -16,6 +16,7 @@ from typing import Protocol
 
 import zmq
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.calls.api import Swallowed
 from tiercluster.cluster.client.calls.cluster import fetch_events
 from tiercluster.cluster.client.calls.holds import MAX_SLACK_S, PARTING_S, RENEW_S, ROUND_S, Holds
@@ -147,9 +148,9 @@ class LockKeeper:
         running, each time it lets them."""
         with suppress(Empty):
             self._alarms.get(timeout=RENEW_S)
-        began = time.monotonic()
+        began = monotonic()
         time.sleep(YIELD_S)
-        return time.monotonic() - began
+        return monotonic() - began
 
 
 def _carry_out(pool: Pool, step: Step) -> None:
@@ -182,7 +183,7 @@ class DeleteRetrier(Unconfirmed):
             self._thread.start(self._is_due, self._retry)
 
     def _is_due(self) -> bool:
-        return bool(self.debts) and time.monotonic() < self._ends_at
+        return bool(self.debts) and monotonic() < self._ends_at
 
     def _retry(self) -> None:
         while self._is_due():
@@ -202,12 +203,12 @@ class DeleteRetrier(Unconfirmed):
         assert isinstance(step, Operation)
         if not self._is_due():
             raise Unavailable("no retries are left")
-        pool.call(step, min(self._timeout, self._ends_at - time.monotonic()))
+        pool.call(step, min(self._timeout, self._ends_at - monotonic()))
 
     def stop_soon(self) -> None:
         """Remember nothing more, and give up after LAST_S."""
         self.is_closed = True
-        self._ends_at = min(self._ends_at, time.monotonic() + LAST_S)
+        self._ends_at = min(self._ends_at, monotonic() + LAST_S)
 
     def close(self) -> Script[None]:
         """`stop_soon`, and wait until nothing is owed or the time is up."""
@@ -273,7 +274,7 @@ class EventWatcher:
         seen, again = -1, True
         while not self._is_stopped:
             try:
-                is_newer = session.wait_for_map(seen, time.monotonic() + EVENTS_POLL_S)
+                is_newer = session.wait_for_map(seen, monotonic() + EVENTS_POLL_S)
                 # Fetch once more after the last change: the member asked may have been behind.
                 if is_newer or again:
                     self._deliver(run(fetch_events(self._since), partial(self._call, session)))
@@ -283,8 +284,8 @@ class EventWatcher:
                 self._rest()
 
     def _rest(self) -> None:
-        until = time.monotonic() + EVENTS_AGAIN_S
-        while not self._is_stopped and time.monotonic() < until:
+        until = monotonic() + EVENTS_AGAIN_S
+        while not self._is_stopped and monotonic() < until:
             time.sleep(EVENTS_POLL_S)
 
     def _call(self, session: Session, step: Step) -> None:

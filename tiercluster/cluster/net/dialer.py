@@ -10,11 +10,11 @@ carries messages until a new one can.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from tiercluster.clock import monotonic
 from tiercluster.names import NAMES
 
 from .sockets import Socket, try_send
@@ -80,7 +80,7 @@ class Dialer:
 
     def reconnect(self) -> None:
         """Reconnect, because the wrong node answers: it may have taken our peer's old address."""
-        now = time.monotonic()
+        now = monotonic()
         if self._socket is not None and now >= self._reconnect_at:
             self._reconnect_at = now + REDIAL_S
             self._addresses.rotate()  # of those that connect at once, the first is used
@@ -88,7 +88,7 @@ class Dialer:
 
     def send(self, frames: Sequence[bytes]) -> bool:
         """Send a message. False if no connection accepts it now; it is then dropped."""
-        if self._replaced is not None and time.monotonic() >= self._replaced_closes_at:
+        if self._replaced is not None and monotonic() >= self._replaced_closes_at:
             self._close_replaced()
         for way, socket in self._candidates.items():
             if try_send(socket, frames):
@@ -118,7 +118,7 @@ class Dialer:
 
     def _use(self, way: Way) -> None:
         self._close_replaced()
-        self._replaced, self._replaced_closes_at = self._socket, time.monotonic() + REPLACED_S
+        self._replaced, self._replaced_closes_at = self._socket, monotonic() + REPLACED_S
         self._way, self._socket = way, self._candidates.pop(way)
         self._close_candidates()
 

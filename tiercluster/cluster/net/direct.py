@@ -12,12 +12,12 @@ from __future__ import annotations
 import _socket  # gevent replaces `socket.socket` by one that never waits in the kernel
 import socket
 import struct
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.framing import LARGE_BYTES, FrameReader, Ticket, joined, pieces
 from tiercluster.cluster.protocol.messages import Hello, Kind, Request, Welcome, WireError
@@ -222,8 +222,8 @@ class Direct:
                 return messages[0]
             arrived.extend(messages)
             if not flags:  # a long message on a slow network must not outlast the call's deadline
-                until = until or time.monotonic() + QUICK_WAIT_MS / 1000
-                flags = AT_ONCE if time.monotonic() >= until else 0
+                until = until or monotonic() + QUICK_WAIT_MS / 1000
+                flags = AT_ONCE if monotonic() >= until else 0
         return arrived.popleft()
 
 

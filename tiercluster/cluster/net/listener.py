@@ -16,6 +16,7 @@ from itertools import islice
 import zmq
 
 from tiercluster.addresses import join, resolve, versions
+from tiercluster.clock import monotonic
 
 from .sockets import Socket, attach_monitor, monitor_events
 
@@ -50,9 +51,9 @@ class Listener:
         if self._endpoint is not None:
             self._socket.unbind(self._endpoint)
             self._endpoint, self._must_rebind = None, True
-        until = time.monotonic() + REBIND_S
+        until = monotonic() + REBIND_S
         self.mend()
-        while self._must_rebind and time.monotonic() < until:
+        while self._must_rebind and monotonic() < until:
             time.sleep(AGAIN_S)
             self.mend()
 

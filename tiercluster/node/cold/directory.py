@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from tiercluster.clock import monotonic
 from tiercluster.files import replace_file, sync_directory, write_all
 
 from .disk import Damaged, drop_cached
@@ -88,13 +89,13 @@ class ColdDirectory:
 
 
 def _lock(fd: int, path: str) -> None:
-    until = time.monotonic() + LOCK_PATIENCE_S
+    until = monotonic() + LOCK_PATIENCE_S
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
         except BlockingIOError:
-            if time.monotonic() > until:
+            if monotonic() > until:
                 raise OSError(errno.EBUSY, f"another process still uses {path}") from None
         time.sleep(0.01)
 

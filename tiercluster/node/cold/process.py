@@ -8,11 +8,11 @@ the queued commands.
 from __future__ import annotations
 
 import select
-import time
 from collections import deque
 from socket import socket
 from typing import assert_never
 
+from tiercluster.clock import monotonic
 from tiercluster.node.cold_messages import (
     UNASKED,
     ColdBlocks,
@@ -120,15 +120,15 @@ class ColdWorker:
 
     def _delay(self, seconds: float) -> None:
         """An injected delay. It ends early when its plan is over or replaced."""
-        plan, until = self._faults.plan, time.monotonic() + seconds
-        while self._faults.plan is plan and (left := until - time.monotonic()) > 0:
+        plan, until = self._faults.plan, monotonic() + seconds
+        while self._faults.plan is plan and (left := until - monotonic()) > 0:
             if self._wait(self._fault_socket, min(left, NAP_S)):
                 self._receive_faults()
 
     # --- commands -------------------------------------------------------------------------------
 
     def _carry_out(self, command: ColdCommand) -> None:
-        started = time.monotonic()
+        started = monotonic()
         match command:
             case ColdWrite():
                 self._write(command, started)
@@ -151,7 +151,7 @@ class ColdWorker:
 
     def _write(self, command: ColdWrite, started: float) -> None:
         failure = self._gone or self._store.write(command.blocks, command.capacity_bytes)
-        took_s = time.monotonic() - started
+        took_s = monotonic() - started
         if failure is not None:
             self._send(ColdFailed(command.token, failure, took_s))
             return
@@ -161,7 +161,7 @@ class ColdWorker:
     def _read(self, command: ColdRead, started: float) -> None:
         distinct = tuple(dict.fromkeys(command.numbers))
         found = self._gone or self._store.read(distinct)
-        took_s = time.monotonic() - started
+        took_s = monotonic() - started
         if isinstance(found, Failure):
             self._send(ColdFailed(command.token, found, took_s))
             return
@@ -197,11 +197,11 @@ class ColdWorker:
         if failure is not None or store.size_bytes == had_bytes:
             self._finish(command.token, failure, started)
         else:
-            took_s = time.monotonic() - started
+            took_s = monotonic() - started
             self._send(ColdWritten(command.token, store.oldest, store.size_bytes, took_s))
 
     def _finish(self, token: int, failure: Failure | None, started: float) -> None:
-        took_s = time.monotonic() - started
+        took_s = monotonic() - started
         self._send(ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s))
 
     def _send(self, message: Message) -> None:
@@ -214,7 +214,7 @@ class ColdWorker:
 
     def _check_directory(self) -> None:
         """Notice a directory that was unmounted or moved away: writes to it would be lost."""
-        now = time.monotonic()
+        now = monotonic()
         if now < self._next_check:
             return
         self._next_check = now + CHECK_S

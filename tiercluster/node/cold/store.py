@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import errno
 import os
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
+from tiercluster.clock import monotonic
 from tiercluster.files import write_all
 from tiercluster.node.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.tiers.blocks import Buffer
@@ -237,9 +237,9 @@ class ColdStore:
             os.unlink(path)
 
     def _timed(self, work: Callable[[], T]) -> T:
-        started = time.monotonic()
+        started = monotonic()
         result = work()
-        self.probed_s += time.monotonic() - started
+        self.probed_s += monotonic() - started
         return result
 
     def _ensure_open(self) -> None:

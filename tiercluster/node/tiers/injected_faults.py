@@ -8,10 +8,10 @@ from __future__ import annotations
 import errno
 import math
 import os
-import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from tiercluster.clock import monotonic
 from tiercluster.node.failures import Failure, FailureKind
 
 FAULT_KINDS = ("eio", "enospc", "slow", "corrupt", "hang")
@@ -70,7 +70,7 @@ class Faults:
     """The hook that a store calls before each I/O. ``sleep`` (seconds) delays an operation."""
 
     def __init__(
-        self, sleep: Callable[[float], None], clock: Callable[[], float] = time.monotonic
+        self, sleep: Callable[[float], None], clock: Callable[[], float] = monotonic
     ) -> None:
         self._sleep = sleep
         self._clock = clock

@@ -10,7 +10,6 @@ import contextlib
 import os
 import socket
 import sys
-import time
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -19,6 +18,7 @@ import structlog
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.net.listener import Connections, Listener, hang_up, shut, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
 from tiercluster.cluster.protocol.messages import Role
@@ -267,7 +267,7 @@ class UnknownKeys:
 
     def report(self, key: bytes) -> None:
         """Log an unknown key, but rarely enough not to flood the log."""
-        if (now := time.monotonic()) < self._log_at:
+        if (now := monotonic()) < self._log_at:
             return
         self._log_at = now + UNKNOWN_KEY_LOG_S
         whose = self._whose(key)

@@ -11,7 +11,6 @@ import os
 import select
 import subprocess
 import sys
-import time
 from collections import deque
 from pathlib import Path
 from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, socket, socketpair
@@ -19,6 +18,7 @@ from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, socket, socke
 import structlog
 import zmq
 
+from tiercluster.clock import monotonic
 from tiercluster.node.cold.frames import ColdFrameReader, decode, encode, send
 from tiercluster.node.cold_messages import (
     UNASKED,
@@ -116,8 +116,8 @@ class ColdProcess:
         if child is None:
             return
         child.tell(ColdStop())
-        until = time.monotonic() + timeout_s
-        while self._child is not None and (left_s := until - time.monotonic()) > 0:
+        until = monotonic() + timeout_s
+        while self._child is not None and (left_s := until - monotonic()) > 0:
             poll = select.poll()
             poll.register(child.fileno(), select.POLLIN | (select.POLLOUT if child.unsent else 0))
             poll.poll(left_s * 1000)
@@ -197,7 +197,7 @@ class _Child:
     def has_ended(self) -> bool:
         """After its sockets closed: whether the process has exited, or we have waited long enough.
         The socket stays readable meanwhile, so this is called again soon."""
-        now = time.monotonic()
+        now = monotonic()
         self._closed_at = self._closed_at or now
         is_known = self.process.poll() is not None
         return is_known or now >= self._closed_at + DEATH_PATIENCE_S

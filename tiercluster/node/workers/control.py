@@ -13,6 +13,7 @@ from typing import Any
 
 import structlog
 
+from tiercluster.clock import monotonic
 from tiercluster.node.control.actions import (
     Finish,
     Log,
@@ -52,13 +53,13 @@ class ControlWorker:
         self.become_ready = on_ready
         self._on_end = on_end
         self._coordinator = Coordinator(
-            settings, token, _new_id, random.SystemRandom().random, time.monotonic()
+            settings, token, _new_id, random.SystemRandom().random, monotonic()
         )
         self._loop = ControlLoop(self._coordinator, self.consensus, self)
         self._view = self._coordinator.view()
         self._log = log.bind(node=settings.id)
         self._is_stopping = threading.Event()
-        self._turned_at = self._shard_reported_at = time.monotonic()
+        self._turned_at = self._shard_reported_at = monotonic()
         self._thread = threading.Thread(target=self._run, name="control", daemon=True)
 
     # --- from any thread ------------------------------------------------------------------------
@@ -68,7 +69,7 @@ class ControlWorker:
 
     def report(self, report: ShardReport | CutOff) -> bool:
         """Enqueue a report of the shard; False if there is no room."""
-        self._shard_reported_at = time.monotonic()
+        self._shard_reported_at = monotonic()
         if not isinstance(report, CutOff) and may_wait(report):
             return self.inbox.tell_quietly(report)
         return self.inbox.tell(report)
@@ -94,7 +95,7 @@ class ControlWorker:
 
     def is_alive(self) -> bool:
         """Whether neither this worker nor the shard hangs."""
-        return self.life().is_alive(time.monotonic())
+        return self.life().is_alive(monotonic())
 
     @property
     def finish(self) -> Finish:
@@ -116,9 +117,9 @@ class ControlWorker:
         poll = select.poll()
         poll.register(self.inbox.fileno(), select.POLLIN)
         while self._loop.finish is None:
-            poll.poll(self._loop.pause_s(time.monotonic()) * 1000)
-            self._loop.turn(self.inbox.drain(), time.monotonic(), time.time())
-            self._view, self._turned_at = self._coordinator.view(), time.monotonic()
+            poll.poll(self._loop.pause_s(monotonic()) * 1000)
+            self._loop.turn(self.inbox.drain(), monotonic(), time.time())
+            self._view, self._turned_at = self._coordinator.view(), monotonic()
 
     def log(self, line: Log) -> None:
         self._log.log(logging.getLevelName(line.level.upper()), line.event, **dict(line.facts))

@@ -10,12 +10,12 @@ the port fall back to ZeroMQ. With keys it has TLS, and trust comes from the cli
 
 from __future__ import annotations
 
-import time
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 
 import structlog
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.framing import TOKEN_BYTES, Body, FrameReader, Ticket, pieces
 from tiercluster.cluster.protocol.messages import Role, WireError
 from tiercluster.node.backpressure import Output, Strangers, TimeSlice
@@ -45,7 +45,7 @@ class DirectPort:
     ) -> None:
         self._serve = serve
         self._counters = counters
-        self._time_slice = time_slice = TimeSlice(time.monotonic)
+        self._time_slice = time_slice = TimeSlice(monotonic)
         strangers = Strangers[TcpClient]() if keys else None
         self.tcp = TcpPort(
             "direct", poller, time_slice, limit, self._accepted, counters, strangers=strangers

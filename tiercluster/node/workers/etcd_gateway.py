@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import socket
 import ssl
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from tiercluster.addresses import join, split
+from tiercluster.clock import monotonic
 from tiercluster.tiermap.etcd import EtcdError, b64, range_end
 
 CALL_S = 0.8  # timeout for each read, and for a complete response
@@ -206,14 +206,14 @@ class Gateway:
     def _request(
         self, connection: HTTPConnection, path: str, body: dict[str, Any]
     ) -> dict[str, Any]:
-        until = time.monotonic() + CALL_S
+        until = monotonic() + CALL_S
         connection.request("POST", path, json.dumps(body), self._headers())
         response = connection.getresponse()
         parts, size = list[bytes](), 0
         while part := response.read1(CHUNK_BYTES):
             parts.append(part)
             size += len(part)
-            if size > MAX_ANSWER_BYTES or time.monotonic() > until:
+            if size > MAX_ANSWER_BYTES or monotonic() > until:
                 raise ValueError(f"no complete answer within {CALL_S} s, after {size} bytes")
         response.read()  # read1 does not close a response that has a Content-Length
         raw = b"".join(parts)

@@ -25,6 +25,7 @@ import zmq
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
 from tiercluster.addresses import join, resolve
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import Context, new_context
@@ -145,7 +146,7 @@ class _Server(ThreadingHTTPServer):
         super().__init__(where, handler(self._counters))
 
     def service_actions(self) -> None:
-        self._tidy(time.monotonic())
+        self._tidy(monotonic())
 
     def process_request(self, request: Any, client_address: Any) -> None:
         if self._places.acquire(blocking=False):
@@ -223,9 +224,9 @@ def handler_of(
             super().handle()
 
         def _read_head(self) -> bytearray:
-            head, until = bytearray(), time.monotonic() + REQUEST_TIMEOUT_S
+            head, until = bytearray(), monotonic() + REQUEST_TIMEOUT_S
             while len(head) <= MAX_HEAD_BYTES:
-                if (left_s := until - time.monotonic()) <= 0:
+                if (left_s := until - monotonic()) <= 0:
                     raise TimeoutError
                 self.connection.settimeout(left_s)
                 data = self.rfile.read1(2 * MAX_HEAD_BYTES)
@@ -303,7 +304,7 @@ class StatusPage:
     def document(self, since: int) -> bytes:
         """The cluster as JSON, with the changes after this version of the map."""
         with self._lock:
-            self._read_at = time.monotonic()
+            self._read_at = monotonic()
             if self._read_at - self._made_at >= FRESH_S:
                 self._make()
             made = self._snapshot
@@ -312,13 +313,13 @@ class StatusPage:
     def usage(self) -> bytes:
         """The cluster's namespaces as JSON."""
         with self._lock:
-            self._read_at = time.monotonic()
+            self._read_at = monotonic()
             if self._read_at - self._usage_at >= USAGE_FRESH_S:
                 view, turns = self._view(), self._usage_turns
                 asked = turns.due(view.map)
                 turns.answered(asked, self._members.usages(asked))
                 self._usage = usage_document(view, turns.statuses, turns.unasked)
-                self._usage_at = time.monotonic()
+                self._usage_at = monotonic()
             return self._usage
 
     def _make(self) -> None:
@@ -330,7 +331,7 @@ class StatusPage:
             view, turns.statuses, self._changes, time.time(), has_keys, turns.unasked
         )
         self._changes = self._snapshot.changes
-        self._made_at = time.monotonic()
+        self._made_at = monotonic()
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Use these newly read keys."""
@@ -403,8 +404,8 @@ class MemberReports:
             self._connect(addresses)
         except (zmq.ZMQError, TierclusterError):  # no descriptor is left
             self.close()
-        self._gather(kind, fields, time.monotonic() + patience_s)
-        least, decoded = time.monotonic() - kept_s, {}
+        self._gather(kind, fields, monotonic() + patience_s)
+        least, decoded = monotonic() - kept_s, {}
         for member in others:
             at, answer = self._answers.get(member.address, {}).get(kind, (least, Result()))
             if at > least:
@@ -426,7 +427,7 @@ class MemberReports:
         request = Request(kind, self._rid, 0, 0, self._client, False, fields)
         frames = encode_request(request)
         unsent, waiting = set(self._links), dict(self._links)
-        while waiting and (now := time.monotonic()) < until:
+        while waiting and (now := monotonic()) < until:
             for address, link in list(waiting.items()):
                 link.read_monitor(now)
                 if address in unsent and link.send(frames):

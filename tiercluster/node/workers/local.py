@@ -26,6 +26,7 @@ from pathlib import Path
 import structlog
 
 from tiercluster import __version__
+from tiercluster.clock import monotonic
 from tiercluster.cluster.local_directory import (
     START_S,
     LocalDirectory,
@@ -174,10 +175,10 @@ class _Attendant:
     def _run(self, node: Node) -> None:
         # No stop begins before the node is ready: its store is open then, and no longer marked as
         # cleanly closed, but the entries are not adopted yet. They would all be lost.
-        until = time.monotonic() + START_S
+        until = monotonic() + START_S
         while not self._is_ready.wait(POLL_S):
             self._look_around()
-            if time.monotonic() > until:
+            if monotonic() > until:
                 self._start.end(f"it did not become ready; see {self._directory.log}")
                 os._exit(1)
         try:
@@ -209,7 +210,7 @@ class _Attendant:
     def _retire_if_unused(self, serving: LockFile) -> bool:
         """A client that came and went between two looks has left the time of its write."""
         with self._directory.unused(self._users) as is_unused:
-            now, joined_ns = time.monotonic(), self._users.stat().st_mtime_ns
+            now, joined_ns = monotonic(), self._users.stat().st_mtime_ns
             if is_unused is False or joined_ns != self._joined_ns:
                 self._used_at, self._joined_ns = now, joined_ns
             if not is_unused or now < self._used_at + self._linger_s():

@@ -9,11 +9,11 @@ from __future__ import annotations
 import logging
 import os
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import ProtocolError, Unauthorized
 from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import new_context
@@ -99,7 +99,7 @@ class MapFollower:
 
     def _run(self) -> None:
         while not self._stopping.is_set():
-            self._turn(time.monotonic())
+            self._turn(monotonic())
             wait_for([self._link] if self._link else [], POLL_S, self._inbox.fileno())
         self.connect(None)
         self._context.term()
@@ -149,7 +149,7 @@ class MapFollower:
                 yield reply
 
     def _is_cut_off(self) -> bool:
-        return time.monotonic() < self._cut_until
+        return monotonic() < self._cut_until
 
     # --- the follower's `MemberLink` --------------------------------------------------------------
 

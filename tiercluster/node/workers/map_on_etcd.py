@@ -10,12 +10,12 @@ import logging
 import random
 import select
 import threading
-import time
 import uuid
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
+from tiercluster.clock import monotonic
 from tiercluster.node.inbox import Inbox
 from tiercluster.tiermap.etcd import EtcdDriver, EtcdError, MapLog
 from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent
@@ -53,7 +53,7 @@ class MapOnEtcd:
         self._inbox: Inbox[bytes | _Barrier] = Inbox(INBOX_LIMIT)
         self._stopping = threading.Event()
         self._cut_until = 0.0
-        self._turned_at = time.monotonic()
+        self._turned_at = monotonic()
         self._driver = EtcdDriver(self._log, self._turned_at)
         self._thread = threading.Thread(target=self._run, name="map-on-etcd", daemon=True)
 
@@ -70,7 +70,7 @@ class MapOnEtcd:
     def barrier(self, token: str) -> None:
         """BarrierDone follows once all earlier commits are applied here; not ok if that takes
         too long."""
-        if not self._inbox.tell(_Barrier(token, time.monotonic())):
+        if not self._inbox.tell(_Barrier(token, monotonic())):
             self._deliver(BarrierDone(token, ok=False))
 
     def cut_off(self, until: float) -> None:
@@ -85,13 +85,13 @@ class MapOnEtcd:
     @property
     def stalled_s(self) -> float:
         """Seconds since the thread's last turn. A DNS lookup may block it."""
-        return time.monotonic() - self._turned_at
+        return monotonic() - self._turned_at
 
     # --- the thread -----------------------------------------------------------------------------
 
     def _run(self) -> None:
         while not self._stopping.is_set():
-            self._turned_at = time.monotonic()
+            self._turned_at = monotonic()
             try:
                 self._turn()
             except EtcdError as error:
@@ -105,7 +105,7 @@ class MapOnEtcd:
 
     def _turn(self) -> None:
         frames = self._drain_inbox()
-        if time.monotonic() < self._cut_until:
+        if monotonic() < self._cut_until:
             raise EtcdError("cut off from etcd by a game day")
         has_fired = self._gateway.poll_watch()
         events = self._driver.exchange(uuid.uuid4().hex, frames)
@@ -130,7 +130,7 @@ class MapOnEtcd:
             log.warning("cannot compact the map's log in etcd: %s", error)
 
     def _succeeded(self) -> None:
-        self._deliver_all(self._driver.on_success(time.monotonic()))
+        self._deliver_all(self._driver.on_success(monotonic()))
         poll = select.poll()
         poll.register(self._inbox.fileno(), select.POLLIN)
         if self._gateway.watch is not None:
@@ -138,7 +138,7 @@ class MapOnEtcd:
         poll.poll(BEAT_S * 1000)
 
     def _failed(self, reason: str) -> None:
-        self._turned_at = now = time.monotonic()
+        self._turned_at = now = monotonic()
         self._deliver_all(self._driver.on_failure(reason, now))
         self._stopping.wait(self._driver.pause_s * random.uniform(0.5, 1.0))
 

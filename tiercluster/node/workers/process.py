@@ -6,7 +6,6 @@ import gc
 import os
 import signal
 import sys
-import time
 import uuid
 from collections.abc import Callable
 from enum import Enum
@@ -17,6 +16,7 @@ import structlog
 import zmq
 
 from tiercluster.addresses import is_loopback, split
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.link import Link, wait_for
@@ -393,10 +393,10 @@ def _namesake_at(node: str, address: str, seed: str, keys: CurveKeys | None) -> 
 def _welcome(address: str, keys: CurveKeys | None) -> Welcome | None:
     """The Welcome of the node at this address; None on a timeout."""
     hello = Request(Kind.HELLO, 1, 0, 0, os.urandom(CLIENT_ID_BYTES), False, Hello())
-    context, until, is_sent = new_context(), time.monotonic() + HELLO_S, False
+    context, until, is_sent = new_context(), monotonic() + HELLO_S, False
     link = Link(context, address, keys)
     try:
-        while (now := time.monotonic()) < until and not link.failed_at:
+        while (now := monotonic()) < until and not link.failed_at:
             link.read_monitor(now)
             is_sent = is_sent or link.send(encode_request(hello))
             reply = link.receive(now)

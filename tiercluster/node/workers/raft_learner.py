@@ -13,6 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from tiercluster.clock import monotonic
 from tiercluster.tiermap.raft.events import ConsensusEvent, LearnerStatus
 from tiercluster.tiermap.raft.files import JournalError, cannot_write, replace_durably
 from tiercluster.tiermap.raft.links import Links, OwnStatus
@@ -82,7 +83,7 @@ class Learner:
     def _greet_voters(self) -> None:
         wire = self._wire = ZmqWire(self._settings)
         try:
-            links, redial_at = self._links(wire), time.monotonic() + RETRY_S
+            links, redial_at = self._links(wire), monotonic() + RETRY_S
             while not self._stopping.is_set():
                 links.tick()
                 self._report(LearnerStatus(self.since, links.linked))
@@ -90,8 +91,8 @@ class Learner:
                 keys = self._settings.keys
                 # ZeroMQ gives up on a voter that refused our key before it had heard of us.
                 is_missed = len(links.linked) < len(self._settings.peers)
-                if keys and is_missed and time.monotonic() > redial_at:
-                    redial_at = time.monotonic() + RETRY_S
+                if keys and is_missed and monotonic() > redial_at:
+                    redial_at = monotonic() + RETRY_S
                     wire.use_keys(keys)
         finally:
             self._wire = None
@@ -105,7 +106,7 @@ class Learner:
             settings.cluster,
             settings.group,
             wire,
-            time.monotonic,
+            monotonic,
             time.time_ns(),
             settings.keep_warm_s,
             settings.link_timeout_s,

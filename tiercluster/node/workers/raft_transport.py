@@ -16,7 +16,6 @@ import contextlib
 import logging
 import math
 import os
-import time
 from collections.abc import Callable
 from ipaddress import ip_address
 
@@ -24,6 +23,7 @@ import zmq
 from zmq.utils import z85
 
 from tiercluster.addresses import is_wildcard, split, versions
+from tiercluster.clock import monotonic
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
 from tiercluster.cluster.net.listener import Connections, Listener, Places, hang_up
 from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
@@ -82,7 +82,7 @@ class ZmqWire:
                 self._poller.register(source, zmq.POLLIN)
 
     def send(self, peer: str, data: bytes) -> bool:
-        if time.monotonic() < self.cut_until:
+        if monotonic() < self.cut_until:
             return True
         return self._dialers[peer].send([data])
 
@@ -218,7 +218,7 @@ class ZmqWire:
                 return
             sender = self._sender(frames)
             if sender in self._peers:
-                if time.monotonic() >= self.cut_until:
+                if monotonic() >= self.cut_until:
                     self.deliver(sender, frames[0].bytes)
             elif self._keys:  # its key was revoked, or its messages are malformed
                 hang_up(frames[-1])

@@ -16,12 +16,12 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
+from tiercluster.clock import monotonic
 from tiercluster.tiermap.raft.consensus import Application, DigestError
 from tiercluster.tiermap.raft.driver import RaftDriver
 from tiercluster.tiermap.raft.events import ConsensusEvent, Sick
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.member import RaftMember
-from tiercluster.tiermap.raft.pysyncobj_setup import monotonic
 from tiercluster.tiermap.raft.settings import RaftKeys, RaftSettings
 
 from .raft_transport import ZmqWire
@@ -120,7 +120,7 @@ class RaftWorker(Generic[S]):
     @property
     def stalled_s(self) -> float:
         """Seconds since the last turn of the loop, for a watchdog."""
-        return float(monotonic() - self._ticked_at)
+        return monotonic() - self._ticked_at
 
     def _wake(self) -> None:
         wire = self._wire

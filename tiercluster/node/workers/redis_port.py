@@ -12,6 +12,7 @@ from functools import partial
 
 import zmq
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import Context, Socket
@@ -53,7 +54,7 @@ class RedisSockets:
         self._server = ServerState(
             settings.id, time.time, settings=settings, process=_process, most_clients=limit
         )
-        self.port = RedisPort(self._server, serve, self._session, time.monotonic, counters)
+        self.port = RedisPort(self._server, serve, self._session, monotonic, counters)
         strangers = Strangers[TcpClient](is_only_way=True) if settings.redis_secrets else None
         self.tcp = TcpPort(
             "redis", poller, self.port.time_slice, limit, self._accepted, counters, FULL, strangers

@@ -20,6 +20,7 @@ from typing import Any
 import structlog
 import zmq
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply, Welcome
@@ -83,15 +84,15 @@ class ShardWorker:
         self._ready: dict[Any, int] = {}  # in this turn
         self._cold = ColdProcess(settings.cold_directory, poller, settings.data)
         self.tell_cold = self._cold.tell
-        self._core = core = ShardCore(settings, token, time.monotonic())
+        self._core = core = ShardCore(settings, token, monotonic())
         counters, step = core.reports.counters, partial(drive, core, self)
         self._clients = ClientPort(settings, self._context, poller, keys, counters)
         self._faults = NodeFaults(settings.allow_faults, ThisProcess(tell_control))
         self._loop = loop = ShardLoop(
-            core, step, self, self._faults, self._clients.unread_answers, time.monotonic, time.time
+            core, step, self, self._faults, self._clients.unread_answers, monotonic, time.time
         )
         self._clients.on_request = loop.frames_received
-        self._clients.on_revoked = lambda identity: step(Revoked(identity), time.monotonic())
+        self._clients.on_revoked = lambda identity: step(Revoked(identity), monotonic())
         count_bad_reply = partial(core.reports.count, "bad_replies")
         self._peers = PeerLinks(
             self._context, poller, settings.id, keys, loop.reply_received, count_bad_reply
@@ -147,7 +148,7 @@ class ShardWorker:
         orders, links = self.orders.fileno(), self._peers.receivers.keys()
         router, monitor = self._clients.socket, self._clients.connections.monitor
         memory = MemoryWatch(
-            core.engine.store, RetiredPools(), resident_bytes, return_holes, time.monotonic
+            core.engine.store, RetiredPools(), resident_bytes, return_holes, monotonic
         )
         loop.start()
         while not core.is_stopped:
@@ -164,14 +165,14 @@ class ShardWorker:
                 () if links.isdisjoint(ready) else self._ready_peers(),
                 self._clients.receive if router in ready else None,
             )
-            if time.monotonic() >= memory.due:
+            if monotonic() >= memory.due:
                 memory.turn()
 
     def _ready_peers(self) -> list[Receive]:
         return list(filter(None, map(self._peers.receivers.get, self._ready)))
 
     def _count_connections(self) -> None:
-        self._clients.count_connections(time.monotonic())
+        self._clients.count_connections(monotonic())
         # Clients over the limit must not get in through the direct port.
         is_full = self._clients.connections.without_room
         self._offer(0 if is_full else self._direct_port)
@@ -229,7 +230,7 @@ class ShardWorker:
         if others or now >= direct.tcp.due:
             others -= direct.tcp.turn(ready, now)
         if redis is not None and (others or now >= self._redis_due):
-            redis.turn(ready, time.monotonic())
+            redis.turn(ready, monotonic())
 
     def do_chores(self, now: float) -> None:
         self._poller.has_used_zmq = True  # rebinding a port also uses its socket
@@ -259,7 +260,7 @@ class ShardWorker:
     def send_peer(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
     ) -> bool:
-        if time.monotonic() < self._faults.cut_off_until:
+        if monotonic() < self._faults.cut_off_until:
             return True  # dropped silently, as in a real partition
         return self._peers.send(node, kind, rid, version, fields, body)
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 import os
 import socket
 import threading
-import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
+from tiercluster.clock import monotonic
 from tiercluster.node.page.monitoring import Life
 
 CHECK_S = 5.0  # between checks, unless the watchdog needs them more often
@@ -51,7 +51,7 @@ class Supervisor:
     def _run(self) -> None:
         pause_s = min(CHECK_S, self._watchdog_s / CHECKS)
         while not self._ended.wait(pause_s):
-            self.notify(*self.due_lines(time.monotonic()))
+            self.notify(*self.due_lines(monotonic()))
 
     def due_lines(self, now: float) -> list[str]:
         """The lines to send now: the status if it has changed, and WATCHDOG=1 only if every worker

@@ -22,10 +22,12 @@ from typing import IO, Any, NoReturn
 
 import pysyncobj.journal
 import pysyncobj.pickle
+import pysyncobj.syncobj
 from pysyncobj import SyncObjConf
-from pysyncobj.monotonic import monotonic as monotonic  # the clock that the library reads
 from pysyncobj.pipe_notifier import PipeNotifier
 from pysyncobj.version import VERSION
+
+from tiercluster.clock import monotonic
 
 from .settings import MAX_FRAME_BYTES
 
@@ -129,7 +131,8 @@ def dumps(value: object, protocol: int | None = None) -> bytes:
 def install() -> None:
     """Make the library unpickle plain values only. Its modules call these functions through the
     module object, so replacing them there is enough, except for journal.py, which has its own name
-    for ``loads``."""
+    for ``loads``. Also give the library our clock: its own stops while the machine sleeps."""
+    pysyncobj.syncobj.monotonicTime = monotonic
     pysyncobj.pickle.load = load
     pysyncobj.pickle.loads = loads
     pysyncobj.pickle.dumps = dumps

@@ -283,13 +283,13 @@ def restart(disk: Ext4Disk) -> None:
 def test_a_probe_is_timed_like_a_write_and_a_read_which_wait_for_no_sync(
     store: ColdStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    clock = SimpleNamespace(now=0.0, monotonic=lambda: clock.now)
+    clock = SimpleNamespace(now=0.0)
 
     def slow(call: Callable[..., object], seconds: float, *arguments: object) -> object:
         clock.now += seconds
         return call(*arguments)
 
-    monkeypatch.setattr("tiercluster.node.cold.store.time", clock)
+    monkeypatch.setattr("tiercluster.node.cold.store.monotonic", lambda: clock.now)
     for name, seconds in (("pwrite", 1.0), ("pread", 2.0), ("fsync", 80.0)):
         monkeypatch.setattr(os, name, partial(slow, getattr(os, name), seconds))
     store.close()

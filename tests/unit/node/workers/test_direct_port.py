@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import select
 import socket
-import time
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import ExitStack, closing
 
 import pytest
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.framing import FrameReader, joined
 from tiercluster.cluster.protocol.messages import Role
 from tiercluster.node import backpressure
@@ -43,7 +43,7 @@ class World:
 
     def turns(self, count: int) -> None:
         for _ in range(count):
-            self.port.tcp.turn(self._poller.wait(0.001), time.monotonic())
+            self.port.tcp.turn(self._poller.wait(0.001), monotonic())
 
 
 @pytest.fixture

@@ -17,6 +17,7 @@ from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import console, has_full_screen, print_json, table
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.health.view import View
 
@@ -99,7 +100,7 @@ def _print_frames(admin: AdminLike, interval: float, count: int | None) -> None:
     before, before_at = None, 0.0
     try:
         for view, problem in _refreshes(admin, interval, count):
-            now = time.monotonic()
+            now = monotonic()
             rates = lookups_per_s(before or view, view, now - before_at)
             last, before, before_at = frame(view, rates if before else {}, problem), view, now
             if out.is_terminal:

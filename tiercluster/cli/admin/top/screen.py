@@ -14,7 +14,6 @@ import codecs
 import signal
 import sys
 import textwrap
-import time
 from collections.abc import Callable, Coroutine, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -35,6 +34,7 @@ from tiercluster.cli.admin.status import headline, notes
 from tiercluster.cli.connections import read_view
 from tiercluster.cli.invocation import AdminLike
 from tiercluster.cli.rendering import STYLES
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.node.health.view import View
 
@@ -318,7 +318,7 @@ class Top(App[Exception]):
             except TierclusterError as error:
                 self._write("notes", f"no member is responding: {error}", *self.facts())
             else:
-                now = time.monotonic()
+                now = monotonic()
                 rates = lookups_per_s(before, view, now - before_at) if before else {}
                 self.table.rows, before, before_at = rows_of(view, rates), view, now
                 self._write("headline", headline(view))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import threading
-import time
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
@@ -14,6 +13,7 @@ from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.lab.measuring import Observer, observed
 from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import NodePlan, Nodes
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.tiermap import TierRef
 
@@ -65,7 +65,7 @@ class Play:
         addresses = ",".join(plan.listen for plan in self.cluster)
         tasks = {**TASKS, "break": self.toggle_tier, "kill": self.toggle_node}
         with Admin(addresses) as admin, observed(Invocation(addresses)) as observer:
-            self.stage.began = time.monotonic()
+            self.stage.began = monotonic()
             self.workers = make_clients(addresses, self.database, self.stage, trace()[:REQUESTS])
             screen = Top(admin, REFRESH_S, keys=KEYS, tasks=tasks, facts=self._facts)
             with playing(self.stage, self.workers), suppress(KeyboardInterrupt):
@@ -103,14 +103,14 @@ class Play:
             return self._mark(f"{ref.node} started")
 
     def _mark(self, what: str, more: str = "") -> TaskResult:
-        self.marks.append(Mark(time.monotonic(), what))
+        self.marks.append(Mark(monotonic(), what))
         return TaskResult(what + more)
 
     # --- output ---------------------------------------------------------------------------------
 
     def _facts(self) -> list[str]:
         """Status lines: the traffic since the last call, and the broken tiers."""
-        seen, now = self.seen, time.monotonic()
+        seen, now = self.seen, monotonic()
         (before, reads), self._last_count = self._last_count, (now, seen.reads)
         rate = (seen.reads - reads) / (now - before) if before else 0.0
         counts = f"{seen.failed_reads} failed, {seen.stale_reads} stale"
@@ -126,7 +126,7 @@ class Play:
         )
         reads = merged(self.workers, self.stage)
         title = "What was broken, and what clients saw"
-        return Scene(title, summary, reads, time.monotonic(), observer.states, tuple(self.marks))
+        return Scene(title, summary, reads, monotonic(), observer.states, tuple(self.marks))
 
 
 def story(scene: Scene) -> list[str]:

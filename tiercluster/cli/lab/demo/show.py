@@ -13,6 +13,7 @@ from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.lab.measuring import Narrator, Timeline, observed
 from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import NodePlan
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.client.client import Client
 from tiercluster.tiermap import Health, TierMap, TierRecord, TierRef, TierState
@@ -47,7 +48,7 @@ class Show:
     reads: Timeline = field(default_factory=lambda: Timeline(0.0))
     states: dict[str, list[tuple[float, str]]] = field(default_factory=dict)
     phase_seconds: dict[str, float] = field(default_factory=lambda: dict.fromkeys(PHASES, 0.0))
-    entered: float = field(default_factory=time.monotonic)
+    entered: float = field(default_factory=monotonic)
 
     def run(self) -> DemoReport:
         addresses = ",".join(plan.listen for plan in self.cluster)
@@ -56,7 +57,7 @@ class Show:
             Admin(tuple(addresses.split(","))) as admin,
             observed(Invocation(addresses)) as observer,
         ):
-            self.stage.began = self.entered = time.monotonic()
+            self.stage.began = self.entered = monotonic()
             workers = make_clients(addresses, self.database, self.stage, requests)
             with playing(self.stage, workers):
                 moments, how = self._acts(admin, addresses, workers)
@@ -115,8 +116,8 @@ class Show:
 
     def _warm_up(self, workers: Sequence[DemoClient]) -> None:
         """Wait until each player has replayed its share once, to make hit ratios comparable."""
-        deadline, last = time.monotonic() + WARM_UP_S, time.monotonic()
-        while (now := time.monotonic()) < deadline and not all(w.is_through for w in workers):
+        deadline, last = monotonic() + WARM_UP_S, monotonic()
+        while (now := monotonic()) < deadline and not all(w.is_through for w in workers):
             time.sleep(0.1)
             if now - last >= PROGRESS_S:
                 reads = sum(w.tallies[self.stage.phase].reads for w in workers)
@@ -134,7 +135,7 @@ class Show:
     ) -> DemoTimes:
         seen = admin.hello()
         self.stage.ref, self.stage.watched = str(REF), key_of(addresses, REF)
-        broken = time.monotonic()
+        broken = monotonic()
         disk.break_()
         self.narrator.say(f"BROKEN: {REF}: {disk.how}")
         found = _wait_for_record(admin, seen, lambda r: r.health is not Health.UP, FAILOVER_S)
@@ -149,12 +150,12 @@ class Show:
         return DemoTimes(broken, first_error(admin, seen.version, broken), at, routed)
 
     def _wait_for_routes(self, workers: Sequence[DemoClient]) -> None:
-        deadline = time.monotonic() + NOTICE_S
-        while any(w.routed_at is None for w in workers) and time.monotonic() < deadline:
+        deadline = monotonic() + NOTICE_S
+        while any(w.routed_at is None for w in workers) and monotonic() < deadline:
             time.sleep(0.01)
 
     def _heal(self, admin: Admin, moments: DemoTimes, disk: Disk) -> DemoTimes:
-        healed = time.monotonic()
+        healed = monotonic()
         disk.heal()
         self.narrator.say(f"HEALED: {REF}; its node is probing it")
         if moments.committed is None:
@@ -166,7 +167,7 @@ class Show:
         return replace(moments, healed=healed, enabled=found[0])
 
     def _enter(self, phase: str) -> None:
-        now = time.monotonic()
+        now = monotonic()
         self.phase_seconds[self.stage.phase] += now - self.entered
         self.stage.phase, self.entered = phase, now
 
@@ -184,13 +185,13 @@ def _wait_for_record(
     admin: Admin, seen: TierMap | None, done: Callable[[TierRecord], bool], patience_s: float
 ) -> tuple[float, TierRecord] | None:
     """Wait until ``done`` accepts the tier's record; return the time and the record, or None."""
-    deadline = time.monotonic() + patience_s
+    deadline = monotonic() + patience_s
     current = seen or admin.hello()
     while True:
         record = current.record(REF)
         if record is not None and done(record):
-            return time.monotonic(), record
-        if time.monotonic() > deadline:
+            return monotonic(), record
+        if monotonic() > deadline:
             return None
         current = admin.watch(current.version, 1.0)
 
@@ -199,7 +200,7 @@ def first_error(admin: Admin, since: int, broken: float) -> float:
     """When the tier's first operation failed, in monotonic seconds; never before ``broken``. The
     committed event has the time of the proposal and for how long the node had counted errors by
     then."""
-    to_monotonic = time.monotonic() - time.time()
+    to_monotonic = monotonic() - time.time()
     for event in admin.events(since):
         if event.ref == str(REF) and event.to_state == TierState.DOWN:
             counted_s = float(dict(event.evidence).get("to_trip_ms", 0.0)) / 1000

@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tiercluster.cli.lab.measuring import Timeline
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.client import Client
 from tiercluster.cluster.errors import TierclusterError
 
@@ -148,15 +149,15 @@ class DemoClient(threading.Thread):
         self.is_through = True  # has replayed its share of the trace at least once
 
     def run(self) -> None:
-        due = time.monotonic()
+        due = monotonic()
         try:
             for key in self.keys():
                 if self._stage.stopped.is_set():
                     return
                 self.request(key, self.tallies[self._stage.phase])
                 self._notice_route()
-                due = max(due + REQUEST_S, time.monotonic() - REQUEST_S)
-                time.sleep(max(0.0, due - time.monotonic()))
+                due = max(due + REQUEST_S, monotonic() - REQUEST_S)
+                time.sleep(max(0.0, due - monotonic()))
         finally:
             self._client.close()
 
@@ -169,9 +170,9 @@ class DemoClient(threading.Thread):
     def read(self, key: str, tally: PhaseTally) -> Any:
         """Read a key, then check and count the result. Returns the value or None."""
         floor = self._database.floor(key)
-        began = time.monotonic()
+        began = monotonic()
         value = self._tried(lambda: self._client.get(key))
-        ended = time.monotonic()
+        ended = monotonic()
         tally.seconds.append(ended - began)
         tally.reads += 1
         if isinstance(value, TierclusterError):
@@ -198,7 +199,7 @@ class DemoClient(threading.Thread):
         if self.routed_at is not None or not stage.watched:
             return
         if self._client.explain(stage.watched).tiers.get("cold") != stage.ref:
-            self.routed_at = time.monotonic()
+            self.routed_at = monotonic()
 
 
 class Player(DemoClient):

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 from tiercluster.cli.connections import open_admin, open_client
 from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.lab.measuring import RETRY_S, Narrator, Observer
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.tiermap import Event, NodeState, Tier, TierMap
 
@@ -131,15 +132,15 @@ class GameDay:
         self, admin: AdminLike, step: Step, observer: Observer, workers: Sequence[TrafficClient]
     ) -> Moments:
         with _ended(admin, step, self.narrator):
-            injected = time.monotonic()
+            injected = monotonic()
             self._inject(admin, step)
             self.narrator.say(f"FAULT: {step}")
             is_reported = False
-            while (now := time.monotonic()) < injected + self.plan.duration_s:
+            while (now := monotonic()) < injected + self.plan.duration_s:
                 if not is_reported:
                     is_reported = self._report_failover(step, observer.map, now - injected)
                 time.sleep(RETRY_S)
-        healed = time.monotonic()
+        healed = monotonic()
         is_over = "the fault is over; " if step.scenario.ends else ""
         self.narrator.say(f"{is_over}waiting until everything is UP")
         recovered = self._until_steady(observer, workers)
@@ -164,7 +165,7 @@ class GameDay:
     def _until_steady(self, observer: Observer, workers: Sequence[TrafficClient]) -> float | None:
         """Wait until everything is UP, and still is after AFTER_S of traffic. Returns when it
         recovered, or None if not in time. A tier that fails late must also recover."""
-        until = time.monotonic() + self.timeout_s
+        until = monotonic() + self.timeout_s
         while (recovered := self._await_recovery(observer, workers, until)) is not None:
             self.narrator.say("everything is UP")
             time.sleep(AFTER_S)
@@ -176,7 +177,7 @@ class GameDay:
         self, observer: Observer, workers: Sequence[TrafficClient], until: float
     ) -> float | None:
         """When everything was UP, in a map at least as new as any client's; None if not in time."""
-        while time.monotonic() < until:
+        while monotonic() < until:
             known = max((v for w in workers for _, v in w.call_log.versions[-1:]), default=0)
             if observer.map.version >= known and is_all_up(observer.map):
                 return observer.seen_maps[-1].at

@@ -13,7 +13,6 @@ from __future__ import annotations
 import itertools
 import random
 import threading
-import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -21,6 +20,7 @@ from typing import Any
 from tiercluster.cli.connections import open_client
 from tiercluster.cli.invocation import ClientLike, Invocation
 from tiercluster.cli.lab.checks import INF, HistoryOp
+from tiercluster.clock import monotonic
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.protocol.messages import wire_key
 from tiercluster.cluster.protocol.routing import Router
@@ -92,21 +92,21 @@ class TrafficClient(threading.Thread):
     def _note_version(self, client: ClientLike) -> None:
         version, versions = client.stats().map_version, self.call_log.versions
         if not versions or version > versions[-1][1]:
-            versions.append((time.monotonic(), version))
+            versions.append((monotonic(), version))
 
     def call(self, key: str, f: str, arg: Any, make: Callable[[], Any]) -> bool:
         """Make the call and record it; False if it is unknown whether the call took effect."""
-        began = time.monotonic()
+        began = monotonic()
         try:
             out = make()
         except TierclusterError as error:
-            now = time.monotonic()
+            now = monotonic()
             text = f"{type(error).__name__}: {error}"
             self.call_log.failures.append(FailedCall(now, f == "r", type(error).__name__, text))
             self.call_log.ops.append(HistoryOp(self._number, key, f, arg, None, began, INF))
             return False
         is_known = f != "w" or out is True  # a refused write may have removed the old value
-        ended = time.monotonic() if is_known else INF
+        ended = monotonic() if is_known else INF
         self.call_log.ops.append(HistoryOp(self._number, key, f, arg, out, began, ended))
         return is_known
 
@@ -273,9 +273,9 @@ class Filling:
             left -= len(batch)
 
     def _store(self, client: ClientLike, keys: list[str]) -> None:
-        pad, began = random.randbytes(VALUE_BYTES), time.monotonic()
+        pad, began = random.randbytes(VALUE_BYTES), monotonic()
         refused = set(client.set_many({key: [1, pad] for key in keys}, TTL_S))
-        ended = time.monotonic()
+        ended = monotonic()
         for key in keys:
             self.numbers[key] = 1
             until = INF if key in refused else ended

@@ -7,9 +7,9 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from time import monotonic
 from typing import Any, NamedTuple, TypeVar, cast
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.near_cache.copies import ABSENT, FOREVER
 from tiercluster.cluster.client.near_cache.near_cache import NearCache
 from tiercluster.cluster.client.options import Options

@@ -18,9 +18,9 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 from secrets import randbits
-from time import monotonic
 from weakref import WeakSet
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.session.operations import GetOp, LockOp
 from tiercluster.cluster.client.threads import process
 from tiercluster.cluster.errors import NotRemembered, TierclusterError

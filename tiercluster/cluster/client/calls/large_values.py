@@ -17,8 +17,8 @@ from contextlib import suppress
 from io import BytesIO
 from itertools import islice
 from math import inf
-from time import monotonic
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     GetOp,

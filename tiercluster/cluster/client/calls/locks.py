@@ -11,8 +11,8 @@ import math
 import random
 from contextlib import suppress
 from hashlib import blake2b
-from time import monotonic
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.session.operations import PeekOp
 from tiercluster.cluster.errors import DeadlineExceeded, LockLost, TierclusterError
 from tiercluster.cluster.numbers import number

@@ -19,11 +19,11 @@ from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from math import inf
-from time import monotonic
 from typing import Any, TypeVar
 
 from xxhash import xxh3_128_digest
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.near_cache.copies import FOREVER
 from tiercluster.cluster.client.session.operations import OnceStoreOp, PeekOp
 from tiercluster.cluster.errors import (

@@ -7,8 +7,8 @@ import re
 from contextlib import suppress
 from copy import copy
 from itertools import filterfalse
-from time import monotonic
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.session.operations import (
     DeleteOp,
     DeletePrefixOp,

@@ -15,9 +15,9 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import compress
 from math import inf
-from time import monotonic
 from typing import NamedTuple, TypeVar
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.near_cache.near_cache import NearCache
 from tiercluster.cluster.client.session.operations import (
     DeleteOp,

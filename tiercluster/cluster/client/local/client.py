@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import os
-import time
 from copy import copy
 from typing import Any, TypedDict, Unpack
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.calls.steps import Script, Step, run
 from tiercluster.cluster.client.client import Client
 from tiercluster.cluster.client.session.operations import Operation
@@ -85,7 +85,7 @@ def join_first(client: LocalHandle) -> Script[None]:
     """Join before the first call, for as long as a start may take."""
     node = client._node
     try:
-        yield from node.join(time.monotonic() + START_S)
+        yield from node.join(monotonic() + START_S)
     except BaseException:  # a notebook keeps the traceback, and with it the client
         node.leave()
         raise
@@ -120,7 +120,7 @@ class LocalHandle(Handle[Any]):
 
     def _join_for(self, operation: Operation) -> Script[None]:
         """Waiting for a node is part of the operation's time."""
-        operation.until = min(operation.until, time.monotonic() + self._options.timeout)
+        operation.until = min(operation.until, monotonic() + self._options.timeout)
         yield from self._node.join(operation.until)
         for session in self._connection.sessions():
             session.forget_outages()

@@ -23,6 +23,7 @@ from pathlib import Path
 from typing import Any, Self
 
 import tiercluster
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.calls.steps import Pause, Script, Step, run
 from tiercluster.cluster.client.options import ChangingSeeds
 from tiercluster.cluster.errors import (
@@ -211,7 +212,7 @@ class LocalNode(ChangingSeeds):
         )
 
     def _pause(self, until: float) -> Script[None]:
-        if time.monotonic() >= until:
+        if monotonic() >= until:
             raise DeadlineExceeded(
                 f"the local node of {self.directory.parent} has not started yet; see "
                 f"{self.directory.log}"
@@ -256,7 +257,7 @@ class LocalNode(ChangingSeeds):
         self._is_closed, was_client = True, self._users is not None
         self.leave()
         if was_client and not self._linger_s:
-            yield from _end_if_unused(self.directory, time.monotonic() + START_S)
+            yield from _end_if_unused(self.directory, monotonic() + START_S)
 
     @contextmanager
     def _on_disk(self) -> Iterator[None]:
@@ -280,7 +281,7 @@ def _end_if_unused(directory: LocalDirectory, until: float) -> Script[None]:
     with suppress(OSError):  # the directory was removed, which ends the node, too
         existing = partial(LockFile, flags=os.O_RDWR)  # a new file would make its removal fail
         users, locks = existing(directory.users), (directory.starting, directory.running)
-        while time.monotonic() < until and any(existing(path).is_held for path in locks):
+        while monotonic() < until and any(existing(path).is_held for path in locks):
             with directory.unused(users) as is_unused:
                 if is_unused:
                     users.write(_linger_text(0.0))
@@ -328,4 +329,4 @@ def _see_nodes_out() -> None:
         if node.directory.parent in _without_linger:
             node.leave()
     for parent in list(_without_linger):
-        run(_end_if_unused(LocalDirectory(parent), time.monotonic() + START_S), sleep)
+        run(_end_if_unused(LocalDirectory(parent), monotonic() + START_S), sleep)

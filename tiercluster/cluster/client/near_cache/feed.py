@@ -19,6 +19,7 @@ from collections.abc import Iterable
 
 import zmq
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.session.members import Members
 from tiercluster.cluster.errors import ProtocolError, TierclusterError, Unavailable
 from tiercluster.cluster.net.curve_keys import CurveKeys
@@ -157,7 +158,7 @@ class NearFeed:
         while not self._is_stopped:
             pause = RENEW_S
             try:
-                pause = self.turn(members, time.monotonic())
+                pause = self.turn(members, monotonic())
             except (TierclusterError, zmq.ZMQError) as error:
                 _log.info("near cache: %s: %s", type(error).__name__, error)
                 self._give_up()

@@ -10,12 +10,12 @@ from __future__ import annotations
 
 import random
 import threading
-import time
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from types import TracebackType
 from typing import Any, NamedTuple
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.session.operations import (
     DeletePrefixOp,
     GetOp,
@@ -147,10 +147,10 @@ class NearCache:
             wire = prefix + key
         else:
             return ABSENT
-        return self.copies.find(wire, time.monotonic())
+        return self.copies.find(wire, monotonic())
 
     def find_wire(self, wire: bytes) -> Any:
-        return self.copies.find(wire, time.monotonic())
+        return self.copies.find(wire, monotonic())
 
     def new_read(self, keys: Sequence[bytes]) -> GetOp:
         """The operation that reads the missing keys from their nodes and, if possible, keeps the
@@ -159,7 +159,7 @@ class NearCache:
         feed = self._own_feed()
         if feed is None or not feed.may_watch:
             return GetOp(keys)
-        return WatchOp(keys, feed.client, time.monotonic(), self.copies.begin_read())
+        return WatchOp(keys, feed.client, monotonic(), self.copies.begin_read())
 
     def _own_feed(self) -> NearFeed | None:
         if self._ours().feed is None and not self._is_closed:
@@ -222,7 +222,7 @@ class NearCache:
     def sample(self, count: int) -> list[tuple[bytes, int, str]]:
         """Some of the copies that may be served now: wire keys, versions, nodes."""
         copies: list[tuple[bytes, int, str]] = []
-        self._locked(lambda own: copies.extend(own.copies.copies(time.monotonic())))
+        self._locked(lambda own: copies.extend(own.copies.copies(monotonic())))
         return random.sample(copies, min(count, len(copies)))
 
 

@@ -12,12 +12,12 @@ import asyncio
 import contextlib
 import math
 import os
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from itertools import chain
 from typing import Protocol, TypeVar, cast
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.threads import fork_lock
 from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.cluster.net.curve_keys import CurveKeys
@@ -74,7 +74,7 @@ class LoopSession:
         """Run the operation within ``timeout`` seconds; raises its error, if any."""
         if self.session.is_closed:
             raise Unavailable("the client is closed")
-        operation.until = min(time.monotonic() + timeout, operation.until)
+        operation.until = min(monotonic() + timeout, operation.until)
         call = _Call(operation, self.loop)
         self._fresh.append(call)
         self._pump_soon()
@@ -100,7 +100,7 @@ class LoopSession:
         """The version of the newest map. A caller that waits for a newer one must poll this:
         without waiting calls nothing else renews the subscription, and the member drops it after a
         while."""
-        if time.monotonic() >= self.session.wake_at():
+        if monotonic() >= self.session.wake_at():
             self._pump_all_soon()
         return self.session.feed.version
 
@@ -152,7 +152,7 @@ class LoopSession:
     def _pump(self) -> None:
         only_directly = not self._is_all_due
         self._is_pump_due = self._is_all_due = False
-        session, now = self.session, time.monotonic()
+        session, now = self.session, monotonic()
         if session.is_closed:
             return
         self._begin_all(now)
@@ -167,7 +167,7 @@ class LoopSession:
         """Schedule the next pump. An earlier timer is kept: resetting it per call costs more."""
         if not self._waiting:
             return
-        at = self.loop.time() + max(self.session.wake_at() - time.monotonic(), 0.001)
+        at = self.loop.time() + max(self.session.wake_at() - monotonic(), 0.001)
         if self._timer is not None:
             if self._timer.when() <= at:
                 return
@@ -221,7 +221,7 @@ class LoopSession:
         self, calls: list[_Call], operation: MergedRead, error: TierclusterError | None
     ) -> None:
         """Retry unanswered reads individually, if time allows."""
-        now = time.monotonic()
+        now = monotonic()
         for call, is_answered in zip(calls, operation.answered, strict=True):
             if is_answered or now >= call.operation.until - LEAST_S:
                 call.finish(None if is_answered else error or _TOO_LATE)

@@ -17,7 +17,6 @@ import math
 import os
 import random
 import threading
-import time
 import weakref
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -27,6 +26,7 @@ from typing import NamedTuple
 
 import zmq
 
+from tiercluster.clock import monotonic
 from tiercluster.cluster.client.threads import OnDemand, fork_lock, process
 from tiercluster.cluster.errors import (
     DeadlineExceeded,
@@ -242,20 +242,20 @@ class Session:
     def run(self, operation: Operation, timeout: float) -> TierclusterError | None:
         """Carry out the operation within ``timeout`` seconds, and return its error, if any. If this
         raises, the state of the session is unknown."""
-        now = time.monotonic()
+        now = monotonic()
         if now + timeout < operation.until:
             operation.until = now + timeout
         try:
             if has_greenlets():  # the fast path waits in the kernel, which would stop them all
                 attempt: Attempt | None = self.begin(operation, now, operation.until)
             else:
-                attempt = self.try_fast_path(operation, now, operation.until, time.monotonic)
+                attempt = self.try_fast_path(operation, now, operation.until, monotonic)
             if attempt is None:
                 return None
             try:
                 while not attempt.is_done:
                     self.wait()
-                    self.pump(time.monotonic())
+                    self.pump(monotonic())
             finally:
                 self.end(attempt)
         except zmq.ZMQError as error:
@@ -264,13 +264,13 @@ class Session:
 
     def wait(self, until: float = math.inf, *others: int) -> None:
         """Wait until a link or one of the descriptors ``others`` is readable, or a pump is due."""
-        seconds = min(self.wake_at(), until) - time.monotonic()
+        seconds = min(self.wake_at(), until) - monotonic()
         wait_for(self.members, min(seconds, EVENTS_LOST_S), *others)
 
     def wait_for_map(self, version: int, until: float) -> bool:
         """Wait for a map newer than ``version``; False if none came before ``until``."""
         while self.feed.version <= version:
-            now = time.monotonic()
+            now = monotonic()
             if now >= until:
                 return False
             self.pump(now)
@@ -776,7 +776,7 @@ class SharedSession:
         call = SharedCall(operation, finish)
         try:
             self.submit(call, timeout)
-            if not done.acquire(timeout=max(operation.until - time.monotonic(), 0.0) + LATE_S):
+            if not done.acquire(timeout=max(operation.until - monotonic(), 0.0) + LATE_S):
                 raise DeadlineExceeded(
                     "no response in time: the client's background thread did not run"
                 )
@@ -787,7 +787,7 @@ class SharedSession:
             raise errors[0]
 
     def submit(self, call: SharedCall, timeout: float) -> None:
-        call.operation.until = min(call.operation.until, time.monotonic() + timeout)
+        call.operation.until = min(call.operation.until, monotonic() + timeout)
         pool = self._pool()
         assert pool is not None
         self._inbox.append(call)
@@ -838,7 +838,7 @@ class SharedSession:
         while True:
             with suppress(BlockingIOError):
                 os.read(self._woken, 65536)
-            now = time.monotonic()
+            now = monotonic()
             used_at = now if self._inbox or self._waiting else used_at
             self._turn(session, now)
             if not self._waiting and (pool.is_closed or now >= used_at + IDLE_S):

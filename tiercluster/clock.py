@@ -1,0 +1,19 @@
+"""The one monotonic clock of nodes and clients. It keeps counting while the machine sleeps.
+
+`time.monotonic` and asyncio's `loop.time` stop during a suspend, so a TTL or a lease measured with
+them would outlive a laptop's night. Never compare their readings with this clock's; convert through
+a duration instead. "Monotonic seconds" means this clock everywhere in the package, and a lint rule
+in pyproject.toml bans the other.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from functools import partial
+
+# Where CLOCK_BOOTTIME does not exist (macOS), CLOCK_MONOTONIC includes sleep.
+_CLOCK_ID: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+monotonic: Callable[[], float] = partial(time.clock_gettime, _CLOCK_ID)
+"""Seconds since the machine booted. All processes of a machine read the same value."""
