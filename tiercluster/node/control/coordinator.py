@@ -244,7 +244,12 @@ class Coordinator:
         if state.map.version == before.version:
             return
         self._use_voters(before, state, is_ours)
-        self._actions += self._lifecycle.use_map(state.map, now, self._consensus.is_caught_up)
+        lifecycle, consensus = self._lifecycle, self._consensus
+        was_joined = lifecycle.stage is JoinStage.JOINED
+        is_overruled = bool(consensus.overruled_in)
+        self._actions += lifecycle.use_map(state.map, now, consensus.is_caught_up, is_overruled)
+        if lifecycle.stage is JoinStage.JOINED and not was_joined:
+            consensus.note_commit(now)
 
     def _use_voters(self, before: TierMap, state: MapState, is_ours: bool) -> None:
         """The map says who votes and where, whatever this node's flags or its disk say."""
@@ -352,7 +357,6 @@ class Coordinator:
             proposals += self._rebalance.hand_over_proposals(map_, self._lifecycle.may_leave(now))
             proposals += self._next_voters.proposals(map_, self._consensus.is_voting)
         proposals += self._consensus.proposals(self._settings.id, map_)
-        self._lifecycle.is_given_up |= bool(self._consensus.overruled_in)
         own_proposals, actions = self._lifecycle.proposals(
             self._state, is_caught_up, now, wall, not self._resumption.holds_join
         )

@@ -92,8 +92,7 @@ class JoinStage(StrEnum):
 
 class Lifecycle:
     """``token`` is unique to this process. ``counters`` gets the shard's failures. ``cold``: the
-    store's report from startup. ``is_given_up``: by a recovery of the voters, since this process
-    last joined."""
+    store's report from startup."""
 
     def __init__(
         self, settings: NodeSettings, token: str, counters: Counter[str], now: float
@@ -108,7 +107,8 @@ class Lifecycle:
         self._started_at = self._behind_at = now
         self._turned_at: float | None = None  # the shard's last turn
         self._joined_at: float | None = None
-        self.is_ready = self._is_held_down = self.is_given_up = False
+        self.is_ready = self._is_held_down = False
+        self._is_abandoned = False  # by a recovery of the voters, since this process last joined
         self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
         self._lacking: dict[str, tuple[int, int]] = {}  # by member: a map, and its fewest slots
         self._log_at = 0.0
@@ -139,14 +139,18 @@ class Lifecycle:
 
     # --- joining --------------------------------------------------------------------------------
 
-    def use_map(self, tier_map: TierMap, now: float, is_caught_up: bool = True) -> list[Action]:
-        """Take the stage of this process from a new map, and stop if that says so."""
+    def use_map(
+        self, tier_map: TierMap, now: float, is_caught_up: bool = True, is_overruled: bool = False
+    ) -> list[Action]:
+        """Take the stage of this process from a new map, and stop if that says so.
+        ``is_overruled``: another member has told this node of a recovery of the voters."""
         old, self._map = self._map, tier_map
         actions = self._use_stage(tier_map, now)
         me = self._me
         # Two abandoned voters have a quorum, and catch up with their old log. One may then learn
         # of the recovery from a map alone, without having been overruled.
-        self.is_given_up |= is_caught_up and me is None and tier_map.recovered_in > old.version > 0
+        shows_recovery = is_caught_up and tier_map.recovered_in > old.version > 0
+        self._is_abandoned |= me is None and (is_overruled or shows_recovery)
         if (me and me.stopping) or (is_caught_up and tier_map.stop.ordered > old.version):
             actions += self.stop(now)
         if me and me.stopping and _stopping(tier_map) - _stopping(old):
@@ -180,7 +184,7 @@ class Lifecycle:
         stage, self._is_joining = self.stage, False
         self._joined_at, self._needed_at = now if stage is JoinStage.JOINED else None, now
         if stage is JoinStage.JOINED:
-            self.is_given_up, self._rejoin_at = False, now + REJOIN_PAUSE_S
+            self._is_abandoned, self._rejoin_at = False, now + REJOIN_PAUSE_S
         level = "info" if stage is JoinStage.JOINED else "warning"
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
@@ -204,7 +208,7 @@ class Lifecycle:
             self._behind_at = now
         elif self.stage is JoinStage.REMOVED and not self._refusal:
             actions += self._removed(state.map, now)
-        elif self.is_given_up and self.stage is JoinStage.OUTSIDE:
+        elif self._is_abandoned and self.stage is JoinStage.OUTSIDE:
             actions += self._end_if_replaced(state.map, now)
         if self._leave_by is not None:
             proposal = self._leave_proposal()
@@ -344,9 +348,7 @@ class Lifecycle:
         if self._hand_over_by is None or self._stop_by is not None:
             return []
         actions: list[Action] = []
-        # A follower hears of a quorum only now and then, but its own join has proved one.
-        has_just_joined = self._joined_at is not None and now - self._joined_at <= ELECTION_S
-        can_commit = quorum_lost_s <= ELECTION_S or has_just_joined
+        can_commit = quorum_lost_s <= ELECTION_S
         if can_commit and not self.may_leave(now):
             return []
         if others_lack and self.stage is JoinStage.JOINED and not tier_map.is_stopped:

@@ -10,6 +10,7 @@ gone through the log: before that its map may be arbitrarily old.
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 
 from tiercluster.node.messages import ConsensusReport, Overruled, RivalMet
 from tiercluster.tiermap import MapState, Overrule, TierMap, VoterReady
@@ -120,9 +121,21 @@ class QuorumStatus:
         report after the Raft worker takes part again; that is ignored."""
         if leader_status.term:
             self._own = leader_status
-        elif not self._join and not self.sick and not self.is_left_behind:
+        elif not self._uses_feed:
             return
         self._use(leader_status, now)
+
+    def note_commit(self, now: float) -> None:
+        """A barrier or a join of this process was committed, which proves a quorum."""
+        if self._uses_feed:  # its next report, within seconds, confirms or corrects this
+            self._use(replace(self._leader_status, quorum=True), now)
+        elif self._quorum_lost_at is not None:
+            # A Raft worker reports only changes, so it would never repeat that it has no quorum.
+            self._quorum_lost_at = now
+
+    @property
+    def _uses_feed(self) -> bool:
+        return bool(self._join or self.sick or self.is_left_behind)
 
     @property
     def is_voter(self) -> bool:
@@ -221,6 +234,8 @@ class QuorumStatus:
             return False
         self._barrier_due = now
         self.is_caught_up = ok
+        if ok:
+            self.note_commit(now)
         return ok
 
     def barrier_wanted(self, now: float) -> str:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tests.unit.node.control.coordinator_world import LEADS, SETTINGS
 from tiercluster.node.control.actions import FollowFeed
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.quorum import BARRIER_AGAIN_S, QuorumStatus
 from tiercluster.tiermap import MapState
-from tiercluster.tiermap.raft import RaftCounters, Sick
+from tiercluster.tiermap.raft import LeaderStatus, RaftCounters, Sick
 
 
 def test_a_barrier_is_asked_for_at_intervals_until_one_succeeds() -> None:
@@ -37,3 +39,20 @@ def test_commands_that_the_raft_worker_could_not_apply_are_reported() -> None:
     status = QuorumStatus("t", "", 0.0, "")
     status.handle(RaftCounters(failed_frames=2), MapState(), 1.0)
     assert status.report(0).failed_frames == 2
+
+
+@pytest.mark.parametrize(("ok", "lost_s"), [(True, 0.0), (False, 10.0)])
+def test_a_committed_barrier_tells_a_follower_that_there_is_a_quorum(
+    ok: bool, lost_s: float
+) -> None:
+    status = QuorumStatus("t", "seed:7701", 0.0)
+    status.barrier_done(status.barrier_wanted(8.0), ok, 8.0)
+    assert (status.quorum_lost_s(10.0), status.report(0).quorum) == (lost_s, ok)
+    status.handle(LeaderStatus(None, False, False, 0), MapState(), 10.0)
+    assert not status.has_quorum
+
+
+def test_a_voter_counts_the_time_without_a_quorum_from_its_last_commit() -> None:
+    status = QuorumStatus("t", "", 0.0)
+    status.barrier_done(status.barrier_wanted(8.0), True, 8.0)
+    assert status.quorum_lost_s(10.0) == 2.0
