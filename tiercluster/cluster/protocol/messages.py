@@ -358,11 +358,13 @@ class Welcome(Result):
 @message
 class MapUpdate(Result):
     """A snapshot, or the difference from ``base`` (0: snapshot). ``is_alone``, in the answer to a
-    Subscribe: the member is in a minority, so others may have a newer map."""
+    Subscribe: the member is in a minority, so others may have a newer map. ``events``, only for a
+    subscriber that asks for a replay: those that have led to this map."""
 
     base: int
     data: bytes
     is_alone: bool = False
+    events: Annotated[tuple[bytes, ...], Size(MAX_KEYS)] = ()
 
 
 @message
@@ -597,8 +599,9 @@ class Hello(Fields):
 @message
 class Subscribe(Fields):
     """Push map changes to this connection from ``version`` on; renewed every few seconds.
-    ``replay``: first push each change since then, if the member still has them. ``digest``: of
-    that version. If the member has the same map, it answers with a `MapUpdate` without data."""
+    ``replay``, for a follower: first push each change since then, if the member still has them,
+    and send every map with its events. ``digest``: of that version. If the member has the same map,
+    it answers with a `MapUpdate` without data."""
 
     version: int
     replay: bool = False

@@ -26,8 +26,6 @@ from xxhash import xxh3_64_intdigest
 from tiercluster.cluster.errors import ProtocolError
 from tiercluster.cluster.protocol.messages import (
     Decided,
-    EventList,
-    EventsQuery,
     Fields,
     Kind,
     MapUpdate,
@@ -209,20 +207,15 @@ class Follower:
     # --- replies of the member --------------------------------------------------------------------
 
     def replies_received(self, replies: Iterable[Reply], now: float) -> None:
-        """Invalid ones are ignored. If they bring a new map, its events are asked for."""
-        known = self._followed.map
+        """Invalid ones are ignored."""
         for reply in replies:
             with suppress(ValueError, ProtocolError):
                 self._reply_received(reply, now)
-        if self._followed.map is not known:
-            self._send(Kind.EVENTS, EventsQuery(self._followed.newest_event))
 
     def _reply_received(self, reply: Reply, now: float) -> None:
         match reply.fields:
             case MapUpdate(data=data) if data:  # without: we have its map
                 self._map_received(reply.fields)
-            case EventList(frames):
-                self._followed.remember(events=tuple(map(decode_event, frames)))
             case Report():
                 self._status_received(decode_status(reply.fields), now)
             case Decided(code, reason, version) if reply.rid in self._proposals:
@@ -246,7 +239,7 @@ class Follower:
             return
         self._is_ours = not known.members or new.identity == known.identity
         if self._is_ours and new.version > known.version:
-            self._followed.use_map(new)
+            self._followed.use_map(new, map(decode_event, update.events))
         if self._is_ours and not was_ours:  # resend proposals left unanswered
             for rid in list(self._proposals):
                 self._send_proposal(self._proposals.pop(rid))
@@ -291,11 +284,6 @@ class FollowedMap:
     def map(self) -> TierMap:
         return self._state.map
 
-    @property
-    def newest_event(self) -> int:
-        """The version of the newest event known, 0 without one."""
-        return self._state.events[-1].version if self._state.events else 0
-
     def is_foreign(self, update: MapUpdate) -> bool:
         """Whether the update is of another cluster. ValueError if it cannot be read."""
         sent = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
@@ -307,17 +295,18 @@ class FollowedMap:
             return _decoded(update.data)
         return patch(self._state.map, decode_delta(update.data))
 
-    def use_map(self, new: TierMap) -> None:
-        self._state = replace(self._state, map=new)
+    def use_map(self, new: TierMap, events: Iterable[Event]) -> None:
+        """Deliver a map together with its events: a node that this map makes a voter begins its
+        log with that state, and could not add them later."""
+        fresh = (event for event in events if event.version > self.map.version)
+        self._state = replace(
+            self._state, map=new, events=(*self._state.events, *fresh)[-MAX_EVENTS:]
+        )
         self._deliver(Applied(self._state))
 
-    def remember(self, events: tuple[Event, ...] = (), outcomes: tuple[Outcome, ...] = ()) -> None:
-        newest = self.newest_event
-        fresh = tuple(e for e in events if e.version > newest)
+    def remember(self, outcomes: tuple[Outcome, ...]) -> None:
         self._state = replace(
-            self._state,
-            events=(self._state.events + fresh)[-MAX_EVENTS:],
-            outcomes=(self._state.outcomes + outcomes)[-MAX_OUTCOMES:],
+            self._state, outcomes=(self._state.outcomes + outcomes)[-MAX_OUTCOMES:]
         )
         self._deliver(Applied(self._state))
 

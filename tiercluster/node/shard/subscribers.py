@@ -15,7 +15,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.effects import Origin
 from tiercluster.node.map_view import MapView
-from tiercluster.tiermap import diff, encode_delta
+from tiercluster.tiermap import MAX_EVENTS, diff, encode_delta, encode_event
 
 from .requests import Replies
 
@@ -33,7 +33,9 @@ class Subscribers:
         self._replies = replies
         self._limit = limit
         self._until: dict[bytes, float] = {}  # by connection: when its subscription ends
+        self._followers: set[bytes] = set()  # the connections that also get the events
         self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
+        self._events: deque[tuple[int, bytes]] = deque(maxlen=MAX_EVENTS)  # version, encoded event
         self.refused = 0
 
     def subscribe(self, origin: Origin, request: Request, is_alone: bool, now: float) -> None:
@@ -45,11 +47,18 @@ class Subscribers:
         missed = self._changes_since(args.version) if args.replay else []
         for change in missed[:REPLAYED_CHANGES]:
             self._push(origin.identity, change, now)
-        self._add(origin.identity, now)
-        answer = missed[-1] if len(missed) > REPLAYED_CHANGES else self._replies.whole_map()
+        self._add(origin.identity, args.replay, now)
         if args.digest and args.digest == self._view.map.digest:
             answer = MapUpdate(self._view.version, b"")
+        elif len(missed) > REPLAYED_CHANGES:
+            answer = missed[-1]
+        else:
+            events = self._events_since(args.version) if args.replay else ()
+            answer = replace(self._replies.whole_map(), events=events)
         self._replies.send(origin, Status.OK, replace(answer, is_alone=is_alone), b"", now)
+
+    def _events_since(self, version: int) -> tuple[bytes, ...]:
+        return tuple(event for of_version, event in self._events if of_version > version)
 
     def _changes_since(self, version: int) -> list[MapUpdate]:
         """The map changes after ``version``; empty if the first one is no longer kept."""
@@ -68,23 +77,31 @@ class Subscribers:
             update = MapUpdate(old.version, encode_delta(diff(old, self._view.map)))
         else:  # a base of 0 stands for a whole map
             update = self._replies.whole_map()
-        self._changes.append(update)
+        new = [
+            (e.version, encode_event(e)) for e in self._view.state.events if e.version > old.version
+        ]
+        self._events += new
+        with_events = replace(update, events=tuple(event for _, event in new))
+        self._changes.append(with_events)
         for identity in self._until:
-            self._push(identity, update, now)
+            self._push(identity, with_events if identity in self._followers else update, now)
 
     def _push(self, identity: bytes, update: MapUpdate, now: float) -> None:
         self._replies.send(Origin(identity, 0, Kind.MAP_PUSH), Status.OK, update, b"", now)
 
-    def _add(self, identity: bytes, now: float) -> None:
+    def _add(self, identity: bytes, is_follower: bool, now: float) -> None:
         if identity in self._until or len(self._until) < self._limit:
             self._until[identity] = now + EXPIRY_S
+            if is_follower:
+                self._followers.add(identity)
         else:
             self.refused += 1
 
     def drop(self, identity: bytes) -> None:
         self._until.pop(identity, None)
+        self._followers.discard(identity)
 
     def expire(self, now: float) -> None:
         gone = [identity for identity, until in self._until.items() if until < now]
         for identity in gone:
-            del self._until[identity]
+            self.drop(identity)

@@ -23,6 +23,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.control.following import PROPOSAL_S, RENEW_S, SILENCE_S, Follower
 from tiercluster.tiermap import (
     Barrier,
+    Event,
     MapState,
     Member,
     NodeState,
@@ -32,6 +33,7 @@ from tiercluster.tiermap import (
     diff,
     encode_command,
     encode_delta,
+    encode_event,
     encode_map,
 )
 from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus, Superseded
@@ -233,3 +235,12 @@ def test_a_follower_is_superseded_when_most_voters_are_of_another_cluster(base: 
         assert world.delivered == 2 * delivered
         world.pass_by(SILENCE_S + 0.1)
     assert world.foreign == world.addresses[:2]
+
+
+def test_a_map_is_never_delivered_without_its_events(world: World) -> None:
+    """A new voter begins its log with the first state that names it."""
+    known, new = (Event(version, 0.0, "n1", "follower", "voter", "", "op") for version in (50, 51))
+    events = encode_event(known), encode_event(new)
+    world.receive(Kind.SUBSCRIBE, MapUpdate(0, encode_map(NEWER), events=events))
+    states = [one.state for one in world.delivered if isinstance(one, Applied)]
+    assert states == [MapState(NEWER, (new,))]

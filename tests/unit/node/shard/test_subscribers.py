@@ -16,7 +16,7 @@ from tiercluster.node.shard.subscribers import (
     REPLAYED_CHANGES,
     Subscribers,
 )
-from tiercluster.tiermap import MapState, TierMap, decode_map
+from tiercluster.tiermap import MAX_EVENTS, Event, MapState, TierMap, decode_event, decode_map
 
 NEWEST = KEPT_CHANGES + 10
 
@@ -34,7 +34,8 @@ class World:
         """The connections that are told of the change."""
         self.outbox.clear()
         tier_map = TierMap("c", self.view.version + 1, recovered_in=recovered_in)
-        self.view.advance(MapState(tier_map), 0.0)
+        event = Event(tier_map.version, 0.0, "n2", "DOWN", "UP", "", "n2")
+        self.view.advance(MapState(tier_map, (*self.view.state.events, event)[-MAX_EVENTS:]), 0.0)
         self.subscribers.push_change(0.0)
         return [sent.identity for sent in self.outbox]
 
@@ -94,3 +95,19 @@ def test_at_the_limit_new_subscribers_are_refused_and_old_ones_can_renew() -> No
     world.subscribe(b"a", 2.0)
     world.subscribers.expire(1.5 + EXPIRY_S)
     assert (world.change_map(), world.subscribers.refused) == ([b"a"], 1)
+
+
+def test_a_follower_gets_every_map_with_its_events_and_a_client_without() -> None:
+    def events_sent() -> list[list[int]]:
+        return [
+            [decode_event(e).version for e in sent.reply.fields.events] for sent in world.outbox
+        ]
+
+    world = World()
+    for _ in range(3):
+        world.change_map()
+    world.subscribe(b"follower", 0.0, Subscribe(1, replay=True))
+    world.subscribe(b"client", 0.0, Subscribe(1))
+    assert events_sent() == [[2], [3], [2, 3], []]
+    world.change_map()
+    assert events_sent() == [[4], []]

@@ -12,7 +12,7 @@ import zmq
 
 from tests.harness.cluster import wait_until
 from tiercluster.cluster.protocol.codec import decode_request, encode_reply
-from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Reply, Status
+from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Propose, Reply, Status
 from tiercluster.codec import PROTOCOL
 from tiercluster.node.control import following
 from tiercluster.node.workers.map_follower import MapFollower
@@ -73,6 +73,10 @@ def test_a_follower_that_is_cut_off_receives_and_sends_nothing(
     assert world.delivered == [BarrierDone("t", ok=False)]
     world.follower.cut_off(0.0)
     world.send_map(2)
-    while (kind := decode_request(world.member.recv_multipart()[1:]).kind) is not Kind.EVENTS:
-        assert kind is not Kind.PROPOSE
+    wait_until(lambda: len(world.delivered) > 1, "the map is delivered")
+    # Requests arrive in order, so the first barrier would come before this one.
+    world.follower.barrier("later")
+    while (request := decode_request(world.member.recv_multipart()[1:])).kind is not Kind.PROPOSE:
+        pass
+    assert request.fields == Propose(following.barrier_frame("n1", "later"))
     assert world.delivered[1].state.map.version == 2
