@@ -39,9 +39,9 @@ DRAINED = tuple(TierRecord(tier, admin=AdminState.OUT) for tier in TIERS)
 class Machine:
     """A supervisor whose shards have just been started; ``had`` of them ran the last time."""
 
-    def __init__(self, shards: int, had: int | None = None) -> None:
+    def __init__(self, shards: int, had: int | None = None, kept: int = 0) -> None:
         had = had or shards
-        before = Record(dict.fromkeys(range(had), ""), had)
+        before = Record(dict.fromkeys(range(had), ""), kept or had)
         self.layout = lay_out(NodeSettings(shards=str(shards)), before)
         self.core, self.now = Supervision(self.layout, 0.0), 0.0
         self.started = self.spawns(None)
@@ -54,7 +54,10 @@ class Machine:
         return [one.settings.id for one in self.tell(*events) if isinstance(one, Spawn)]
 
     def serving(self) -> Machine:
-        self.tell(*(Ready(shard.id) for shard in self.layout.shards.values()))
+        ready = [Ready(shard.id) for shard in self.layout.shards.values()]
+        self.tell(*ready)
+        if self.started != [one.node for one in ready]:
+            self.tell(MapSeen(TierMap()), *ready)
         return self
 
     def map(self, *others: Member, **last: Any) -> MapSeen:
@@ -73,8 +76,8 @@ def test_the_machine_is_ready_once_when_all_shards_are() -> None:
 def test_new_shards_start_when_the_others_serve() -> None:
     machine = Machine(4, had=2)
     assert machine.started == ["n1", "n1.1"]
-    assert machine.spawns(Ready("n1")) == []
-    assert machine.spawns(Ready("n1.1")) == ["n1.2", "n1.3"]
+    assert machine.spawns(Ready("n1"), MapSeen(TierMap())) == []
+    assert machine.spawns(Ready("n1.1"), MapSeen(TierMap())) == ["n1.2", "n1.3"]
 
 
 def test_a_shard_that_keeps_dying_waits_twice_as_long_each_time_until_it_has_been_steady() -> None:
@@ -163,8 +166,17 @@ def test_a_shard_that_is_left_over_and_has_not_handed_over_runs_again() -> None:
     assert machine.spawns(None) == ["n1.1"]
 
 
-def test_a_shard_that_was_once_removed_is_taken_back_when_the_number_grows_again() -> None:
+def test_a_shard_that_was_once_removed_starts_only_when_the_map_shows_it_restored() -> None:
     machine = Machine(2, had=1)
+    assert machine.tell(Ready("n1")) == []
+    for _ in range(2):
+        machine.now += 100
+        assert machine.tell(machine.map(state=NodeState.LEFT)) == [TakeBack("n1.1")]
+    assert machine.spawns(machine.map(state=NodeState.DOWN)) == ["n1.1"]
+
+
+def test_a_removed_shard_whose_directory_was_not_yet_deleted_is_restored_and_restarted() -> None:
+    machine = Machine(2, had=2, kept=1)
     machine.tell(Ready("n1"), Ended("n1.1", Exit.DISMISSED))
     assert machine.tell(machine.map(state=NodeState.LEFT)) == [TakeBack("n1.1")]
     machine.now = machine.core.due

@@ -5,7 +5,7 @@
 
 A change of the number is level-triggered, so it goes on wherever the last run was interrupted:
 
-    new         starts when the others are ready; it is restored first if it was once removed
+    new         starts when the others are ready and, if it was once removed, it is restored
     left over   starts with the least weight --the keys have moved--> stops --it has handed over-->
                 is removed --LEFT--> its directories are deleted
 
@@ -133,7 +133,7 @@ class _Shard:
     number: int
     settings: NodeSettings
     is_left_over: bool
-    due: float  # of its next start; infinite for a new one that waits for the others
+    due: float  # of its next start; infinite while it waits for `_admit`
     state: _State = _State.WAITING
     starts: int = 0
     started_at: float = 0.0
@@ -228,13 +228,7 @@ class Supervision:
     # --- processes ------------------------------------------------------------------------------
 
     def _start_due(self, now: float) -> list[Action]:
-        # A new shard waits for the others. Where this machine is the whole cluster, it would
-        # otherwise be the only member that serves, and the disks of the others would be outdated.
         shards = self._shards.values()
-        old = [shard for shard in shards if shard.due < math.inf]
-        if all(shard.has_served or shard.state is _State.GONE for shard in old):
-            for shard in shards:
-                shard.due = now if shard.due == math.inf else shard.due
         return [self._start(s, now) for s in shards if s.state is _State.WAITING and s.due <= now]
 
     def _start(self, shard: _Shard, now: float) -> Spawn:
@@ -331,11 +325,7 @@ class Supervision:
         wanted = [(shard, tier_map.member(shard.node)) for shard in self._wanted()]
         for shard, member in wanted:
             shard.is_kept |= member is not None and member.state is NodeState.UP
-        actions: list[Action] = [
-            TakeBack(shard.node)
-            for shard, member in wanted
-            if not shard.is_kept and member and member.state is NodeState.LEFT
-        ]
+        actions = self._admit(wanted, now)
         is_moving = bool(tier_map.old_ring) or tier_map.is_stopped
         is_placed = not is_moving and all(_is_placed(*pair) for pair in wanted)
         if not is_moving and (self._is_as_before or self._is_settled):
@@ -351,6 +341,20 @@ class Supervision:
             actions += self._reminders(tier_map, left_over)
         seeds = tuple(member.address for member in tier_map.voters)[:MAX_VOTERS]
         return actions + self._save(replace(self._record, seeds=seeds))
+
+    def _admit(self, wanted: list[tuple[_Shard, Member | None]], now: float) -> list[Action]:
+        """Let the new shards start. One that an earlier change has removed is restored first."""
+        # A new shard waits for the others. Where this machine is the whole cluster, it would
+        # otherwise be the only member that serves, and the disks of the others would be outdated.
+        old = [s for s in self._shards.values() if s.due < math.inf]
+        are_ready = all(shard.has_served or shard.state is _State.GONE for shard in old)
+        actions: list[Action] = []
+        for shard, member in wanted:
+            if not shard.is_kept and member and member.state is NodeState.LEFT:
+                actions.append(TakeBack(shard.node))
+            elif are_ready and shard.due == math.inf:
+                shard.due = now
+        return actions
 
     def _retire(self, shard: _Shard, member: Member | None, may_go: bool) -> list[Action]:
         if member is None or (member.votes and member.state is not NodeState.LEFT):

@@ -121,7 +121,8 @@ class Lifecycle:
         self._stop_by: float | None = None
         self._leave_by: float | None = None
         self._is_finished = False
-        self._refusal = self._superseded = ""
+        self._refusal = ""  # while it is removed
+        self._dismissal = ""  # why it exits, if the cluster no longer wanted it
         self._stays = settings.has_vote  # keeps running after it was removed
 
     @property
@@ -288,7 +289,11 @@ class Lifecycle:
         why = me.reason if me else ""
         self._refusal = REMOVED.format(node=self._settings.id, why=why or "removed")
         removed = log("error", "removed", remedy=self._refusal)
-        return [removed, *([] if self._stays else self.stop(now))]
+        if self._stays:
+            return [removed]
+        # The stop goes on even if the node is restored meanwhile, and must not look like a wish.
+        self._dismissal = self._refusal
+        return [removed, *self.stop(now)]
 
     def superseded(self, voters: str, now: float) -> list[Action]:
         """Our cluster is no more. Only an operator can tell whether its history is still wanted."""
@@ -302,10 +307,10 @@ class Lifecycle:
         return self._end(REPLACED.format(node=me.id, address=me.address, data=settings.data), now)
 
     def _end(self, remedy: str, now: float) -> list[Action]:
-        if self._superseded:
+        if self._dismissal:
             return []
-        self._superseded = remedy
-        return [log("critical", "superseded", remedy=self._superseded), *self.stop(now)]
+        self._dismissal = remedy
+        return [log("critical", "superseded", remedy=self._dismissal), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
         if self.is_ready or self._joined_at is None or not is_caught_up:
@@ -480,9 +485,7 @@ class Lifecycle:
             return []
         self._is_finished = True
         ok = not self._counters["shard_failures"]
-        is_refused = self.stage is JoinStage.REMOVED and not self._stays
-        finish = Finish(ok, self._refusal if is_refused else self._superseded)
-        return [log("info", "stopped", told_the_cluster=has_left), finish]
+        return [log("info", "stopped", told_the_cluster=has_left), Finish(ok, self._dismissal)]
 
 
 def _stopping(tier_map: TierMap) -> set[str]:

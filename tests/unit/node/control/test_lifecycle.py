@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+from tiercluster.node.control.actions import Finish
 from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import ON_ETCD, MapState, Member, NodeState, TierMap
@@ -25,6 +26,13 @@ class Process:
         self._lifecycle.use_map(tier_map, 1.0)
         self._lifecycle.proposals(MapState(tier_map), is_caught_up, 1.0, 1.0)
         return self._lifecycle.is_stopping
+
+    def finish(self) -> Finish:
+        self._lifecycle.hand_over(TierMap(), False, 0.0, 2.0)
+        self._lifecycle.shard_stopped("stopped", 2.0)
+        finish = self._lifecycle.finish(2.0)[-1]
+        assert isinstance(finish, Finish)
+        return finish
 
 
 def test_a_removal_in_an_old_map_does_not_stop_the_node() -> None:
@@ -70,3 +78,11 @@ def test_a_node_does_not_join_while_its_disk_has_time_to_read_its_marker() -> No
     lifecycle.awaits_cold_until = 100.0
     assert not lifecycle.proposals(MapState(), True, 99.0, 0)[0]
     assert lifecycle.proposals(MapState(), True, 101.0, 0)[0]
+
+
+def test_a_node_that_is_restored_while_it_stops_still_says_that_it_was_removed() -> None:
+    """The supervisor of shards takes an exit without a reason for a stop of the whole cluster."""
+    process = Process()
+    assert process.is_stopped_by(7, NodeState.LEFT, is_caught_up=True)
+    assert process.is_stopped_by(8, NodeState.DOWN, is_caught_up=True)
+    assert "n4 was permanently removed" in process.finish().refusal
