@@ -7,12 +7,17 @@ import os
 import platform
 import re
 import signal
+import subprocess
+import sys
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest, wait_until, with_keys
+from tests.harness.machines import Machines
+from tests.harness.process import PATIENCE_S, environment
 
 TGKILL = {"x86_64": 234, "aarch64": 131}.get(platform.machine())
 pytestmark = pytest.mark.skipif(TGKILL is None, reason="tgkill's number here is not known")
@@ -60,3 +65,32 @@ def test_a_node_reloads_its_keys_and_stops_whichever_thread_gets_the_signal(
         )
     hit(process.pid, hits[-1], signal.SIGTERM)
     assert process.wait(SOON_S) == 0
+
+
+@pytest.mark.parametrize("shards", [0, 1])
+def test_reloads_do_not_kill_a_node_that_is_starting(tmp_path: Path, shards: int) -> None:
+    """The signals go to the whole group, from before the node's modules are imported."""
+    machines = Machines(tmp_path, nodes=1, shards=shards)
+    command = machines.command("n1")
+    program = "from tiercluster.cli import main as m; load = m.load; "
+    program += "m.load = lambda lazy: print('loading') or load(lazy); m.main()"
+    out, log = tmp_path / "out", tmp_path / "log"
+    with out.open("w") as stdout, log.open("w") as stderr:
+        node = subprocess.Popen(
+            [sys.executable, "-c", program, *command[command.index("start") :]],
+            env=environment(NOTIFY_SOCKET=str(tmp_path / "systemd")),
+            stdout=stdout,
+            stderr=stderr,
+            start_new_session=True,
+        )
+    try:
+        wait_until(lambda: "loading" in out.read_text(), "the command is being imported")
+        until = time.monotonic() + PATIENCE_S
+        while "ready" not in out.read_text() and node.poll() is None and time.monotonic() < until:
+            os.killpg(node.pid, signal.SIGHUP)
+            time.sleep(0.01)
+        assert "ready" in out.read_text(), log.read_text()
+        assert "killed by signal" not in log.read_text()
+    finally:
+        node.terminate()
+        node.wait(PATIENCE_S)

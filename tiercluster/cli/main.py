@@ -18,6 +18,7 @@ import click
 
 from tiercluster import __version__
 from tiercluster.credentials import directory_in
+from tiercluster.signals import accept_reloads, defer_reloads
 
 from .exit_codes import (
     INTERRUPTED,
@@ -263,6 +264,8 @@ def cli(ctx: click.Context, cluster: str | None) -> None:
       tiercluster tier drain n2/cold --wait
     """
     _resume_collections()
+    if ctx.invoked_subcommand != "start":  # which does so once it has its handler
+        accept_reloads()
     given = ctx.obj if isinstance(ctx.obj, Invocation) else Invocation()
     try:
         credentials = ctx.meta.pop(CREDENTIALS_META, None) or directory_in(os.environ)
@@ -280,6 +283,7 @@ def _resume_collections() -> None:
 
 def main() -> None:
     """The entry point."""
+    defer_reloads()
     _open_standard_streams()
     gc.disable()  # until `_resume_collections`: collections would slow the imports down
     cli(prog_name="tiercluster")

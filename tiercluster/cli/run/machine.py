@@ -41,6 +41,7 @@ from tiercluster.node.workers.logs import log_to_stderr
 from tiercluster.node.workers.machine_http import machine_handler
 from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.node.workers.supervisor import Supervisor
+from tiercluster.signals import accept_reloads, blocked
 from tiercluster.tiermap import TIERS, Command, RemoveNode, Restore
 from tiercluster.tiermap.raft import lock_directory
 
@@ -202,17 +203,14 @@ class Machine:
         command = sys.executable, "-P", "-m", member.__name__, settings.id
         environment = {name: value for name, value in os.environ.items() if name not in SYSTEMD}
         environment["PYTHONPATH"] = os.pathsep.join(path or os.getcwd() for path in sys.path)
-        # Ctrl-c reaches the whole group, and a shard can ignore it only once Python has loaded it.
-        # It inherits the mask, and so does its cold process.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
-            pid = self._children.spawn(settings.id, command, env=environment, bufsize=0)
+            # Ctrl-C or a reload would kill a shard that Python is still loading.
+            with blocked(signal.SIGINT, signal.SIGHUP):
+                pid = self._children.spawn(settings.id, command, env=environment, bufsize=0)
         except OSError as error:
             log.error("shard_not_started", shard=settings.id, error=str(error))
             self._events.tell(Ended(settings.id, member.Exit.CANNOT_START))
             return
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
         self._write(settings.id, pickle.dumps((settings, lent_bytes)))
         cold = str(settings.cold_directory)
         log.info("shard_started", shard=settings.id, pid=pid, listen=settings.listen, cold=cold)
@@ -249,6 +247,7 @@ class Machine:
             signal.signal(number, stop)
         if self._settings.credentials or self._settings.redis_secrets or self._systemd.is_present:
             signal.signal(signal.SIGHUP, pass_on)
+        accept_reloads()
 
     # --- threads, for what may block ------------------------------------------------------------
 

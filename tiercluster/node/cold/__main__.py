@@ -13,6 +13,7 @@ import traceback
 from socket import socket
 
 from tiercluster.node.heap import keep_free_pages
+from tiercluster.signals import STOP_AND_RELOAD
 
 from .process import ColdWorker
 
@@ -21,7 +22,7 @@ BUFFER_BYTES = 8 * 2**20  # enough for all copies of one command's blocks
 
 def main() -> None:
     # The node decides when this process exits, even if a terminal signals the whole group.
-    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+    for number in STOP_AND_RELOAD:
         signal.signal(number, signal.SIG_IGN)
     keep_free_pages(BUFFER_BYTES)
     commands, faults, directory, data = sys.argv[1:]

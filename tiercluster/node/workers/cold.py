@@ -35,6 +35,7 @@ from tiercluster.node.cold_messages import (
     ColdStop,
 )
 from tiercluster.node.tiers.blocks import Buffer
+from tiercluster.signals import STOP_AND_RELOAD, blocked
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
 WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command
@@ -248,13 +249,14 @@ def _spawn(
     ends = commands.fileno(), faults.fileno()
     arguments = (*ends, *directories)
     paths = [path or os.getcwd() for path in sys.path]
-    return subprocess.Popen(
-        [sys.executable, "-S", "-P", "-m", "tiercluster.node.cold", *map(str, arguments)],
-        env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.DEVNULL,
-        pass_fds=ends,
-    )
+    with blocked(*STOP_AND_RELOAD):  # the process ignores them only once Python has loaded it
+        return subprocess.Popen(
+            [sys.executable, "-S", "-P", "-m", "tiercluster.node.cold", *map(str, arguments)],
+            env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            pass_fds=ends,
+        )
 
 
 def _exit_text(code: int | None) -> str:

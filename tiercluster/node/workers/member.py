@@ -39,8 +39,7 @@ class Exit(IntEnum):
 
 def main() -> Exit:
     # A terminal signals the whole group, and the supervisor passes on what it means.
-    for number in (signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
     try:
         with open(0, "rb", buffering=0, closefd=False) as pipe:
             settings, lent_bytes = pickle.load(pipe)  # noqa: S301 - from our parent

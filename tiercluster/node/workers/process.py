@@ -30,6 +30,7 @@ from tiercluster.node.messages import KeysNotRenewed, LendDisk, UseKeys, UseRedi
 from tiercluster.node.resources import raise_limit
 from tiercluster.node.security import NodeKeys, Stamp, load_node_keys, load_redis_secrets, stamp
 from tiercluster.node.settings import NodeSettings
+from tiercluster.signals import accept_reloads
 from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_shard_of
 from tiercluster.tiermap.raft import ConsensusEvent, JournalError, lock_directory
 
@@ -106,6 +107,7 @@ def run_node(
         _handle_signals(node, settings, supervisor)
     else:
         attend(node)
+    accept_reloads()
     with node.inbox.woken_by_signals():
         node.start()  # a StartError leaves nothing to close
         supervisor.start()

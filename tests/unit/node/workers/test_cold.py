@@ -258,6 +258,15 @@ def test_signals_from_a_terminal_do_not_end_the_process(shard: Shard) -> None:
     assert isinstance(shard.ask(write(2, 1)), ColdWritten)
 
 
+def test_signals_do_not_end_a_process_that_is_still_starting(tmp_path: Path) -> None:
+    shard = Shard(tmp_path / "cold")
+    shard.tell(ColdOpen(1, wipe=False))
+    for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
+        kill(shard, number)
+    assert isinstance(shard.next(), ColdOpened)
+    shard.cold.close(PATIENCE_S)
+
+
 def test_the_process_ends_with_its_node_and_skips_waiting_commands(tmp_path: Path) -> None:
     """A marker that it wrote after the next process has opened the store would be a lie."""
     shard = Shard(tmp_path / "cold")

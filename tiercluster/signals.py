@@ -1,0 +1,32 @@
+"""Keeps signals from killing a process that has not yet installed its handlers.
+
+A blocked signal stays pending, and is delivered when it is unblocked. A child inherits the mask.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+STOP_AND_RELOAD = signal.SIGINT, signal.SIGTERM, signal.SIGHUP
+
+
+def defer_reloads() -> None:
+    """Keep SIGHUP pending until `accept_reloads`."""
+    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGHUP})
+
+
+def accept_reloads() -> None:
+    """Deliver SIGHUP from now on, including one that arrived while the process was starting."""
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGHUP})
+
+
+@contextmanager
+def blocked(*numbers: signal.Signals) -> Iterator[None]:
+    """A child that this thread starts meanwhile begins with these signals blocked."""
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, numbers)
+    try:
+        yield
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
