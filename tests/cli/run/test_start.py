@@ -21,9 +21,9 @@ def started(monkeypatch: pytest.MonkeyPatch) -> list[NodeSettings]:
     """Records the settings of each node instead of starting it."""
     seen: list[NodeSettings] = []
 
-    def run_node(settings: NodeSettings, announce: Callable[[str], None]) -> int:
+    def run_node(settings: NodeSettings, announce: Callable[[bool], None]) -> int:
         seen.append(settings)
-        announce("ready")
+        announce(settings.has_vote)
         return 0
 
     monkeypatch.setattr(start, "run_node", run_node)
@@ -54,6 +54,13 @@ def test_a_follower_has_no_raft_address(run: Run, started: list[NodeSettings]) -
     assert (
         out == "ready id=n9 listen=127.0.0.1:7701 advertise=127.0.0.1:7701 raft=- http=- redis=-\n"
     )
+
+
+def test_a_promoted_follower_shows_its_raft_address(
+    run: Run, started: list[NodeSettings], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(start, "run_node", lambda _, announce: announce(True) or 0)
+    assert " raft=127.0.0.1:7801 " in run("start", "--id", "n9", "--join", "127.0.0.1:7709").out
 
 
 def test_a_map_on_etcd_takes_the_place_of_raft(

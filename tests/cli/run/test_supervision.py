@@ -30,7 +30,7 @@ from tiercluster.cli.run.supervision import (
 )
 from tiercluster.node.control.actions import Log
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.member import Exit
+from tiercluster.node.workers.member import VOTER, Exit
 from tiercluster.tiermap import TIERS, AdminState, Member, NodeState, TierMap, TierRecord
 
 DRAINED = tuple(TierRecord(tier, admin=AdminState.OUT) for tier in TIERS)
@@ -70,7 +70,7 @@ def test_the_machine_is_ready_once_when_all_shards_are() -> None:
     machine = Machine(2)
     assert machine.started == ["n1", "n1.1"]
     assert machine.tell(Ready("n1.1")) == []
-    assert machine.tell(Ready("n1"), None) == [Announce()]
+    assert machine.tell(Ready("n1", VOTER), None) == [Announce(is_voter=True)]
 
 
 def test_new_shards_start_when_the_others_serve() -> None:

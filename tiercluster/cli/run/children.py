@@ -24,9 +24,10 @@ AGAIN_S = 0.05
 
 @dataclass(frozen=True, slots=True)
 class Ready:
-    """The node serves."""
+    """The node serves. ``text``: the rest of that line."""
 
     node: str
+    text: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +79,7 @@ class Children:
         with process.stdout as lines:
             for line in lines:
                 word, _, text = line.decode(errors="replace").strip().partition(" ")
-                self.report(Ready(node) if word == "ready" else Said(node, word, text))
+                self.report(Ready(node, text) if word == "ready" else Said(node, word, text))
         self.report(Ended(node, process.wait()))
 
 

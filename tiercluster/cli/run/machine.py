@@ -105,9 +105,9 @@ def _write_record(data: Path, record: Record) -> None:
     replace_file(data / RECORD, json.dumps(asdict(record)).encode())
 
 
-def supervise(layout: Layout, announce: Callable[[], None]) -> int:
-    """Run the shards until all have ended. Calls ``announce`` once all serve. Stop if any has
-    failed to start or to stop, or if all were removed."""
+def supervise(layout: Layout, announce: Callable[[bool], None]) -> int:
+    """Run the shards until all have ended. Once all serve, ``announce`` is told whether the first
+    is a voter. Stop if any has failed to start or to stop, or if all were removed."""
     settings = layout.settings
     try:
         if settings.credentials is not None:
@@ -129,7 +129,7 @@ def supervise(layout: Layout, announce: Callable[[], None]) -> int:
 class Machine:
     """The shell around `Supervision`. Its other threads only read what the main one publishes."""
 
-    def __init__(self, layout: Layout, core: Supervision, announce: Callable[[], None]) -> None:
+    def __init__(self, layout: Layout, core: Supervision, announce: Callable[[bool], None]) -> None:
         self._layout, self._settings, self._core = layout, layout.settings, core
         self._announce = announce
         self._children = Children()
@@ -189,8 +189,8 @@ class Machine:
                     _write_record(self._settings.data, record)
                 except OSError as error:  # the older one leads to the same end
                     log.error("shards_not_recorded", error=str(error))
-            case decided.Announce():
-                self._announce()
+            case decided.Announce(is_voter):
+                self._announce(is_voter)
                 self._systemd.notify("READY=1")
             case Log(level, event, facts):
                 getattr(log, level)(event, **dict(facts))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -187,30 +188,30 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
         for shard in machine.shards.values():
             _check_ports(shard)
         _check_ports(settings)
-        ready = f"{ready_line(settings)} shards={machine.count}"
         _watch_input(until_eof)
-        ctx.exit(supervise(machine, lambda: _print_ready(ready)))
+        ctx.exit(supervise(machine, partial(_print_ready, settings, f" shards={machine.count}")))
     _check_ports(settings)
     _watch_input(until_eof)
     try:
-        code = run_node(settings, lambda _: _print_ready(ready_line(settings)))
+        code = run_node(settings, partial(_print_ready, settings, ""))
     except StartError as error:
         code = Code.USAGE if isinstance(error, WrongSettings) else Code.FAILED
         raise Stop(code, str(error)) from error
     ctx.exit(code)
 
 
-def _print_ready(line: str) -> None:
+def _print_ready(settings: NodeSettings, suffix: str, is_voter: bool) -> None:
     try:
-        click.echo(line)
+        click.echo(ready_line(settings, is_voter) + suffix)
         sys.stdout.flush()
     except OSError:  # a node serves even if nobody reads its output
         drop_output(sys.stdout)
 
 
-def ready_line(settings: NodeSettings) -> str:
-    """The line that `start` prints once the node serves; `-` stands for an address it lacks."""
-    raft = settings.raft if settings.has_vote else "-"
+def ready_line(settings: NodeSettings, is_voter: bool) -> str:
+    """The line that `start` prints once the node serves; `-` stands for an address it lacks.
+    ``is_voter`` comes from the map, as the voters may have changed since the flags were written."""
+    raft = settings.raft if is_voter else "-"
     return (
         f"ready id={settings.id} listen={settings.listen} advertise={settings.address} raft={raft} "
         f"http={settings.http or '-'} redis={settings.redis or '-'}"

@@ -25,7 +25,7 @@ from tiercluster.cli.exit_codes import Code
 from tiercluster.node.control.actions import Log, log
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.machine_http import MachineView
-from tiercluster.node.workers.member import ALIVE, Exit
+from tiercluster.node.workers.member import ALIVE, VOTER, Exit
 from tiercluster.tiermap import MAX_VOTERS, MIN_WEIGHT, AdminState, Member, NodeState, TierMap
 
 from .children import Ended, Ready, Said, StopRequested, how_it_ended
@@ -111,7 +111,9 @@ class Save:
 
 @dataclass(frozen=True, slots=True)
 class Announce:
-    """All shards serve."""
+    """All shards serve. ``is_voter``: whether the first is one."""
+
+    is_voter: bool
 
 
 Action = Spawn | Signal | AskIfAlive | EndLoan | Remove | TakeBack | Delete | Save | Announce | Log
@@ -145,6 +147,7 @@ class _Shard:
     has_loan: bool = False
     has_served: bool = False
     has_left: bool = False
+    is_voter: bool = False
 
     @property
     def node(self) -> str:
@@ -207,8 +210,9 @@ class Supervision:
                 self._shards[node].unanswered = 0
             case Said(node, "error", text):
                 self._shards[node].error = text
-            case Ready(node) if self._shards[node].state is _State.STARTING:
+            case Ready(node, text) if self._shards[node].state is _State.STARTING:
                 self._shards[node].state, self._shards[node].has_served = _State.SERVING, True
+                self._shards[node].is_voter = text == VOTER
             case Ended(node, code):
                 actions += self._ended(self._shards[node], code, now)
             case CheckDue():
@@ -317,7 +321,7 @@ class Supervision:
         if self._is_ready or any(s.state is not _State.SERVING for s in self._wanted()):
             return []
         self._is_ready = True
-        return [Announce()]
+        return [Announce(self._shards[self._layout.settings.id].is_voter)]
 
     # --- the map --------------------------------------------------------------------------------
 

@@ -158,7 +158,7 @@ class _Attendant:
         self._signal = ""
         self._used_at, self._joined_ns = 0.0, 0
 
-    def announce(self, node: str) -> None:
+    def announce(self, is_voter: bool) -> None:
         self._is_ready.set()
 
     def attend(self, node: Node) -> None:

@@ -25,6 +25,7 @@ from .process import Dismissed, MainMessage, Node, StartError, WrongSettings, ru
 
 END_LOAN, IS_ALIVE = b"\n", b"?"  # the orders
 ALIVE = "alive"  # the answer, unless a worker hangs
+VOTER = "voter"  # follows ``ready``, if the shard is one
 AGAIN_S = 0.1
 
 
@@ -74,7 +75,7 @@ def _run(settings: NodeSettings, lent_bytes: int) -> Exit:
         _say(f"http {node.http_address}")
         _say(ALIVE)
 
-    if run_node(settings, lambda _: _say("ready"), attend):
+    if run_node(settings, lambda is_voter: _say(f"ready {VOTER * is_voter}"), attend):
         return Exit.FAILED
     return Exit.TERMINATED if terminated.is_set() else Exit.DONE
 

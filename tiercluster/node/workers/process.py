@@ -83,11 +83,11 @@ class Dismissed(StartError):
 
 def run_node(
     settings: NodeSettings,
-    announce: Callable[[str], None],
+    announce: Callable[[bool], None],
     attend: Callable[[Node], None] | None = None,
 ) -> int:
     """Run one node until SIGTERM or SIGINT. Returns 0 after a clean stop, 1 if a worker failed.
-    Calls ``announce`` with the node's id once it is ready. StartError if it cannot start.
+    Once it is ready, ``announce`` is told whether it is a voter. StartError if it cannot start.
     ``attend`` gets the node before it starts; signals and the stop are then its business."""
     share_one_heap()
     keep_free_pages(KEPT_FREE_BYTES)
@@ -100,7 +100,7 @@ def run_node(
     supervisor = Supervisor(os.environ, node.control.life)
 
     def ready() -> None:
-        announce(settings.id)
+        announce(settings.id in dict(node.control.view().map.raft_voters))
         supervisor.notify("READY=1")
 
     if attend is None:
