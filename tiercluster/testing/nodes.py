@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 import weakref
 from collections.abc import Sequence
 from contextlib import ExitStack
@@ -10,12 +9,12 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
+from tiercluster.interpreter import python_command, python_environment
 from tiercluster.ports import HOST, reserved_ports
 
 from .processes import Process, environment, spawn, wait_ready
 
-# With -P, a module in the user's working directory cannot hide one that the node imports.
-PROGRAM = (sys.executable, "-P", "-m", "tiercluster")
+PROGRAM = python_command("-m", "tiercluster")
 PORTS_EACH = 4
 
 
@@ -59,7 +58,7 @@ class Nodes:
         return self.directory / "data" / node
 
     def environment(self, node: str) -> dict[str, str]:
-        return environment()
+        return python_environment(environment())
 
     def command(self, node: str) -> list[str]:
         mine, host = self.ports[node], self.host(node)

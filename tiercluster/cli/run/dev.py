@@ -32,6 +32,7 @@ from tiercluster.cli.invocation import DEFAULT_CLUSTER, invocation_of
 from tiercluster.cli.options import Location
 from tiercluster.clock import monotonic
 from tiercluster.files import replace_file
+from tiercluster.interpreter import python_command, python_environment
 from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.ports import HOST, reserved_ports
 from tiercluster.tiermap import Tier
@@ -54,7 +55,7 @@ SIZES = "sizes.toml"
 MAX_LINE_BYTES = 64 * 1024  # a longer line of a log is read in pieces
 UNTIL_EOF = "--until-eof"
 NOT_OPENED = {"lost": 0}  # in place of the line `saved`: the disk is as the last run has left it
-COMMAND = (sys.executable, "-m", "tiercluster", "start")
+COMMAND = python_command("-m", "tiercluster", "start")
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,9 +106,8 @@ class Nodes(Children):
         with plan.log.open("ab") as log:
             self.logged_before[plan.id] = log.tell()
             command = [*(self.command or COMMAND), *plan.arguments]
-            return self.spawn(
-                plan.id, command, stderr=log, env=self.environ, start_new_session=True
-            )
+            env = python_environment(os.environ if self.environ is None else self.environ)
+            return self.spawn(plan.id, command, stderr=log, env=env, start_new_session=True)
 
     def wait_until_ready(self, cluster: Sequence[NodePlan], timeout_s: float) -> bool:
         """True once these nodes serve, False if we are asked to stop. Stop if one ends first."""

@@ -10,7 +10,6 @@ import os
 import pickle
 import shutil
 import signal
-import sys
 import threading
 import time
 import uuid
@@ -29,6 +28,7 @@ from tiercluster.clock import monotonic
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.errors import TierclusterError
 from tiercluster.files import replace_file
+from tiercluster.interpreter import python_command, python_environment
 from tiercluster.node.control.actions import Log
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.page.monitoring import Life
@@ -200,9 +200,9 @@ class Machine:
     # --- processes ------------------------------------------------------------------------------
 
     def _spawn(self, settings: NodeSettings, lent_bytes: int) -> None:
-        command = sys.executable, "-P", "-m", member.__name__, settings.id
-        environment = {name: value for name, value in os.environ.items() if name not in SYSTEMD}
-        environment["PYTHONPATH"] = os.pathsep.join(path or os.getcwd() for path in sys.path)
+        command = python_command("-m", member.__name__, settings.id)
+        inherited = {name: value for name, value in os.environ.items() if name not in SYSTEMD}
+        environment = python_environment(inherited)
         try:
             # Ctrl-C or a reload would kill a shard that Python is still loading.
             with blocked(signal.SIGINT, signal.SIGHUP):

@@ -10,7 +10,6 @@ import contextlib
 import os
 import select
 import subprocess
-import sys
 from collections import deque
 from pathlib import Path
 from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, socket, socketpair
@@ -19,6 +18,7 @@ import structlog
 import zmq
 
 from tiercluster.clock import monotonic
+from tiercluster.interpreter import python_command, python_environment
 from tiercluster.node.cold.frames import ColdFrameReader, decode, encode, send
 from tiercluster.node.cold_messages import (
     UNASKED,
@@ -248,11 +248,10 @@ def _spawn(
     """Start the process with our own module path, skipping `site`."""
     ends = commands.fileno(), faults.fileno()
     arguments = (*ends, *directories)
-    paths = [path or os.getcwd() for path in sys.path]
     with blocked(*STOP_AND_RELOAD):  # the process ignores them only once Python has loaded it
         return subprocess.Popen(
-            [sys.executable, "-S", "-P", "-m", "tiercluster.node.cold", *map(str, arguments)],
-            env={**os.environ, "PYTHONPATH": os.pathsep.join(paths)},
+            python_command("-S", "-m", "tiercluster.node.cold", *map(str, arguments)),
+            env=python_environment(os.environ),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             pass_fds=ends,

@@ -13,7 +13,6 @@ import logging
 import math
 import os
 import subprocess
-import sys
 import time
 import weakref
 from collections.abc import Iterator, Mapping
@@ -22,7 +21,6 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Self
 
-import tiercluster
 from tiercluster.clock import monotonic
 from tiercluster.cluster.client.calls.steps import Pause, Script, Step, run
 from tiercluster.cluster.client.options import ChangingSeeds
@@ -41,6 +39,7 @@ from tiercluster.cluster.local_directory import (
     this_network,
 )
 from tiercluster.codec import PROTOCOL
+from tiercluster.interpreter import python_command, python_environment
 from tiercluster.units import check_tier_size, exact_size, parse_size
 
 Size = int | str | None
@@ -53,14 +52,11 @@ MAX_STARTS = 3  # in one call, of nodes that end without a word
 SILENT = "it exited without an error message; check for a full disk or low memory"
 
 # It forks, so that the node is no child of the program: nothing waits for it or kills it as such.
-# It imports this very tiercluster, but the program's own modules cannot hide those of Python.
 BOOT = """\
 import os, sys
 if os.fork(): os._exit(0)
-parent, sizes, root, *paths = sys.argv[1:]
-sys.path = [root] * (root not in sys.path) + sys.path + paths
 from tiercluster.node.workers.local import main
-sys.exit(main(parent, sizes))
+sys.exit(main(*sys.argv[1:]))
 """
 
 _log = logging.getLogger("tiercluster")
@@ -197,11 +193,9 @@ class LocalNode(ChangingSeeds):
     def _spawn(self, starting: LockFile) -> None:
         """The node inherits the lock of ``starting`` as its stderr. It gets a session of its own,
         so that neither ctrl-c nor the end of this terminal reaches it."""
-        root = Path(tiercluster.__file__).parent.parent
-        paths = [path for path in sys.path if isinstance(path, str) and os.path.isabs(path)]
-        arguments = [str(self.directory.parent), json.dumps(self._sizes), str(root), *paths]
         subprocess.run(
-            [sys.executable, "-P", "-c", BOOT, *arguments],
+            python_command("-c", BOOT, str(self.directory.parent), json.dumps(self._sizes)),
+            env=python_environment(os.environ),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
             stderr=starting.descriptor,

@@ -1,0 +1,66 @@
+"""What a Python child of tiercluster imports, however its parent was started."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import tiercluster
+from tiercluster.interpreter import python_command, python_environment
+
+PACKAGE = Path(tiercluster.__file__).parent
+FIND = """
+import importlib.util, sys
+print(*(getattr(importlib.util.find_spec(name), 'origin', None) for name in sys.argv[1:]))
+"""
+
+
+def found_by_child(*names: str, **environ: str) -> list[str]:
+    command, env = python_command("-S", "-c", FIND, *names), python_environment(environ)
+    return subprocess.check_output(command, env=env, text=True).split()
+
+
+@pytest.mark.parametrize("given", ["", ".", ":/nowhere"])
+def test_a_child_searches_neither_the_current_directory_nor_that_of_the_script(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, given: str
+) -> None:
+    for name in ("current", "script"):
+        (tmp_path / name).mkdir()
+        (tmp_path / name / f"in_{name}.py").touch()
+        monkeypatch.syspath_prepend(tmp_path / name)
+    monkeypatch.syspath_prepend("")
+    monkeypatch.chdir(tmp_path / "current")
+    monkeypatch.setattr(sys, "argv", ["../script/in_script.py"])
+    assert found_by_child("in_current", "in_script", PYTHONPATH=given) == ["None", "None"]
+
+
+def test_a_directory_that_the_program_has_added_supplies_modules_but_hides_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    names = "vendored", "random", "click"
+    for name in names:
+        (tmp_path / f"{name}.py").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    assert [Path(file).parent == tmp_path for file in found_by_child(*names)] == [
+        True,
+        False,
+        False,
+    ]
+
+
+def test_a_child_imports_this_tiercluster_although_it_is_not_installed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.chdir(PACKAGE.parent)
+    monkeypatch.setattr(sys, "path", ["", os.path.dirname(os.__file__)])
+    assert found_by_child("tiercluster") == [tiercluster.__file__]
+
+
+def test_no_other_module_starts_python_by_itself() -> None:
+    words = "sys.executable", "import multiprocessing", "from multiprocessing", "ProcessPool"
+    files = [file for file in PACKAGE.rglob("*.py") if any(map(file.read_text().count, words))]
+    assert files == [PACKAGE / "interpreter.py"]
