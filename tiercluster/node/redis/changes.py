@@ -100,9 +100,9 @@ class Transaction:
         self._words += request
         self._counts.append(1 + len(request))
         self.size_bytes += sum(map(len, request), len(prefix)) + SIZE_BYTES * self._counts[-1]
-        if is_write:
-            self._is_write = True
-        else:
+        self._is_write |= is_write
+        # Keys are tracked before the transaction runs, when nobody knows which a script will read.
+        if not is_write or request[0] == b"EVAL":
             self._read_keys |= its
 
     @property

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 
+from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
@@ -16,6 +19,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.serialization import ENVELOPE, RAW
 from tiercluster.node.redis import tracking
+from tiercluster.node.redis.lua_compiler import sha1_of
 from tiercluster.node.redis.tracking import Tracker
 
 A, B = b"\0a", b"\0b"
@@ -153,3 +157,32 @@ def test_each_key_has_a_message_of_its_own() -> None:
     world = World()
     world.tracker.invalidate(1, (A, B))
     assert world.pushed == [(1, [b"a"]), (1, [b"b"])]
+
+
+READ = "return redis.call('GET', KEYS[1])"
+
+
+@pytest.mark.parametrize("is_in_batch", [False, True])
+@pytest.mark.parametrize(
+    ("command", "is_tracked"),
+    [
+        *(([name, "a"], True) for name in ("GET", "MGET", "STRLEN", "EXISTS", "TYPE", "PTTL")),
+        (["MEMORY", "USAGE", "a"], True),
+        (["EVAL_RO", READ, "1", "a"], True),
+        (["eval", READ, "1", "a"], True),
+        (["EVAL", f"#!lua flags=no-writes\n{READ}", "1", "a"], True),
+        (["EVALSHA", sha1_of(READ.encode()).decode(), "1", "a"], True),
+        (["SET", "a", "1"], False),
+        (["GETDEL", "a"], False),
+    ],
+)
+def test_every_kind_of_read_is_tracked(
+    command: list[str], is_tracked: bool, is_in_batch: bool
+) -> None:
+    world = RedisWorld()
+    world.play(["SCRIPT", "LOAD", READ])
+    world.play("SET a 1")
+    with patch.object(world, "execute", wraps=world.execute) as execute:
+        _ = world.batch(command) if is_in_batch else world.play(command)
+    read = {key for call in execute.call_args_list for key in tracking.keys_read(call.args[0])}
+    assert read == ({A} if is_tracked else set())
