@@ -141,7 +141,8 @@ class ConnectionProtocol(Protocol):
         """The next bytes of the output."""
 
     def connection_lost(self) -> None:
-        """Drop the input and the output. Requests in progress still run to completion."""
+        """Drop the input and the output. Writes in progress still run to completion; `held_bytes`
+        counts them, and is 0 after that."""
 
 
 class Connection:
@@ -183,11 +184,12 @@ C = TypeVar("C", bound=Connection)
 
 class ConnectionLimits(Generic[C]):
     """The open connections of one port. ``drop`` gets a connection and the reason; it must hang up,
-    and call `remove`."""
+    and call `remove`. What a closed connection still holds counts against the limit, too."""
 
     def __init__(self, drop: Callable[[C, str], None]) -> None:
         self._drop = drop
         self._open: dict[C, None] = {}  # oldest first
+        self._closed: list[C] = []  # those that held memory when they were last counted
         self._held_bytes = 0
 
     def __len__(self) -> int:
@@ -201,8 +203,17 @@ class ConnectionLimits(Generic[C]):
 
     def remove(self, connection: C) -> None:
         del self._open[connection]
-        self._held_bytes -= connection.counted_bytes
-        connection.counted_bytes, connection.unsent = 0, b""
+        connection.unsent = b""
+        if self._recount(connection, connection.protocol.held_bytes):
+            self._closed.append(connection)
+
+    def _recount(self, connection: C, held_bytes: int) -> int:
+        self._held_bytes += held_bytes - connection.counted_bytes
+        connection.counted_bytes = held_bytes
+        return held_bytes
+
+    def _recount_closed(self) -> None:
+        self._closed = [one for one in self._closed if self._recount(one, one.protocol.held_bytes)]
 
     def may_read(self, connection: C) -> bool:
         """Whether to take more of its input, as of the last `count_memory`."""
@@ -224,10 +235,11 @@ class ConnectionLimits(Generic[C]):
     def count_memory(self, connection: C) -> None:
         """Count anew what it holds. While all together hold too much, drop the one that holds
         most; first those that have not identified themselves."""
-        held = connection.protocol.held_bytes + connection.unsent_bytes
-        self._held_bytes += held - connection.counted_bytes
-        connection.counted_bytes = held
-        while self._held_bytes > MAX_HELD_BYTES and connection.counted_bytes > FAIR_BYTES:
+        held = self._recount(connection, connection.protocol.held_bytes + connection.unsent_bytes)
+        if held <= FAIR_BYTES or self._held_bytes <= MAX_HELD_BYTES:
+            return
+        self._recount_closed()
+        while self._held_bytes > MAX_HELD_BYTES and connection in self._open:
             large = (other for other in self._open if other.counted_bytes > FAIR_BYTES)
             worst = max(large, key=lambda one: (not one.protocol.is_identified, one.counted_bytes))
             self._drop(worst, "memory")
@@ -242,6 +254,7 @@ class ConnectionLimits(Generic[C]):
 
     def drop_slow(self, now: float) -> None:
         """Drop the clients that do not read their answers, or do not authenticate."""
+        self._recount_closed()
         for connection in self:
             is_identified = connection.protocol.is_identified
             if is_identified and not connection.unsent_bytes:

@@ -31,9 +31,11 @@ class TcpWorld:
     def __init__(self) -> None:
         self.limits = ConnectionLimits[Connection](self._drop)
         self.dropped: list[tuple[Connection, str]] = []
+        self.running_bytes = 0  # what a connection still holds after it is dropped
 
     def _drop(self, connection: Connection, reason: str) -> None:
         self.dropped.append((connection, reason))
+        cast(Mock, connection.protocol).held_bytes = self.running_bytes
         self.limits.remove(connection)
 
     def connect(self, *, is_identified: bool = True, held_bytes: int = 0) -> Connection:
@@ -53,6 +55,17 @@ def test_answers_do_not_extend_the_time_to_authenticate(is_identified: bool) -> 
     connection.sent(b"-NOAUTH\r\n", 9, SLOW_S - 1)
     world.limits.drop_slow(SLOW_S + 1)
     assert world.dropped == ([] if is_identified else [(connection, "unknown")])
+
+
+def test_what_a_dropped_connection_still_holds_counts_until_it_is_freed() -> None:
+    world, half = TcpWorld(), MAX_HELD_BYTES // 2
+    world.running_bytes = half
+    first = world.connect(held_bytes=MAX_HELD_BYTES + 1)
+    world.running_bytes = 0
+    second = world.connect(held_bytes=half + 1)
+    cast(Mock, first.protocol).held_bytes = 0
+    world.connect(held_bytes=MAX_HELD_BYTES)
+    assert world.dropped == [(first, "memory"), (second, "memory")]
 
 
 def test_a_client_is_dropped_once_it_has_read_nothing_for_long() -> None:

@@ -6,6 +6,9 @@ So a batch on one key or one hash tag is atomic and isolated. In any other, the 
 stay together and in order, and the transactions run side by side as a pipeline does. Commands
 without keys run at this node after them. One that concerns all keys (KEYS, FLUSHDB) ends a *stage*:
 the commands after it wait for it.
+
+If the node drops the connection, a batch that has not begun to write is given up. Any other applies
+all its writes, but skips its reads and keeps no replies.
 """
 
 from __future__ import annotations
@@ -159,11 +162,12 @@ def exec_(client: ClientState, args: list[bytes]) -> CommandSteps:
         raise CommandError(ABORTED)
     if has_failed_watch:
         raise CommandError(_UNGUARDED)
-    batch = _Batch(client, watched)
+    client.running_batch = batch = _Batch(client, watched)
     try:
         with client.holding(client.queued_bytes + PART_BYTES * client.queued_count):
             return (yield from batch.run(queued))
     finally:
+        client.running_batch = None
         client.held_bytes -= batch.answer_bytes + batch.source_bytes
 
 
@@ -178,6 +182,13 @@ class _Batch:
         self._most_under_way = MAX_UNDER_WAY
         self._sources: dict[int, bytes] = {}  # by id(): the cache may have made one again
         self.answer_bytes = self.source_bytes = 0
+        self.has_written = False
+
+    def discard_answers(self) -> None:
+        for part in self._parts:
+            part.answer = b""
+        self._client.held_bytes -= self.answer_bytes
+        self.answer_bytes = 0
 
     def run(self, queued: list[tuple[Command, Request]]) -> CommandSteps:
         """Whatever refuses the batch as a whole does so before anything is applied."""
@@ -295,8 +306,18 @@ class _Batch:
 
     # --- running ----------------------------------------------------------------------------------
 
+    def _begin(self, may_write: bool) -> bool:
+        """Whether a step is to be run. After the connection has closed, only the remaining writes
+        of a partly applied batch are."""
+        if self._client.is_closed:
+            return may_write and self.has_written
+        self.has_written |= may_write
+        return True
+
     def _transact(self, transaction: Transaction, parts: list[_Part]) -> Steps[bool]:
         """False if a watched key has changed."""
+        if not self._begin(transaction.is_write):
+            return True
         outcome = yield from transaction.run(self._client)
         for part, answer in zip(parts, outcome.answers, strict=False):
             if part.terms:
@@ -323,7 +344,8 @@ class _Batch:
             return encode(cast(Answer, answer), self._client.protocol)
 
         yield None
-        self._keep(part, (yield from _tried(steps())))
+        if self._begin("readonly" not in part.command.flags):
+            self._keep(part, (yield from _tried(steps())))
 
     def _keep_each(self, parts: list[_Part], answers: Iterator[bytes]) -> Steps[None]:
         for count, (part, answer) in enumerate(zip(parts, answers, strict=True), 1):
@@ -332,6 +354,8 @@ class _Batch:
                 yield None
 
     def _keep(self, part: _Part, answer: bytes) -> None:
+        if self._client.is_closed:
+            return
         if self.answer_bytes + len(answer) > MAX_ANSWER_BYTES:
             part.answer = _NO_ROOM
             return

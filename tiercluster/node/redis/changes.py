@@ -90,7 +90,7 @@ class Transaction:
         self._counts: list[int] = []
         self.size_bytes = 0
         self._read_keys: dict[bytes, None] = {}
-        self._is_write = False
+        self.is_write = False
 
     def add(self, prefix: bytes, request: Request, keys: Iterable[bytes], is_write: bool) -> None:
         """Add a command in the database with this prefix; ``keys``: its wire keys."""
@@ -100,7 +100,7 @@ class Transaction:
         self._words += request
         self._counts.append(1 + len(request))
         self.size_bytes += sum(map(len, request), len(prefix)) + SIZE_BYTES * self._counts[-1]
-        self._is_write |= is_write
+        self.is_write |= is_write
         # Keys are tracked before the transaction runs, when nobody knows which a script will read.
         if not is_write or request[0] == b"EVAL":
             self._read_keys |= its
@@ -118,7 +118,7 @@ class Transaction:
     def run(self, client: ClientState) -> Steps[Outcome]:
         """CommandError if the owner has given it up as a whole."""
         fields = Transact(tuple(self.keys), tuple(self._counts), client.protocol, self._stamps)
-        kind = TransactOp if self._is_write else ReadingTransactOp
+        kind = TransactOp if self.is_write else ReadingTransactOp
         operation = kind(fields, self._words, tuple(self._read_keys))
         yield operation
         result = operation.result

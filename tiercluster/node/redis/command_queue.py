@@ -51,6 +51,7 @@ class Run:
 
     parent: Run | None = None
     children = 0
+    is_read_only = False
 
     def __init__(self, queue: CommandQueue, script: CommandSteps | None) -> None:
         self.queue = queue
@@ -150,13 +151,30 @@ class CommandQueue:
         self.client.is_closing = True
 
     def connection_lost(self) -> None:
+        """Only running writes go on, and ``held_bytes`` keeps counting them."""
         client = self.client
         client.is_closing = client.is_closed = True
-        # A running command may refer to this queue for seconds more.
-        client.queued, self._blocked, self.output = None, None, Output()
+        client.end_batch()
+        self._blocked, self.output = None, Output()
         self._reader, self._unparsed = RequestReader(), iter(())
         self._unread.clear()
+        self._input_bytes = self._unread_bytes = 0
+        self._stop_reads()
         self._on_lost(client.id)
+
+    def _stop_reads(self) -> None:
+        """Free all replies, and end the commands that would only produce more. An EXEC runs
+        alone."""
+        batch = self.client.running_batch
+        if batch is not None:
+            batch.discard_answers()
+        for run in self._running:
+            if run.answer is not None:
+                run.answer = ()
+            elif run.script and (run.is_read_only if batch is None else not batch.has_written):
+                run.script.close()  # the next `_advance` finds that it has ended
+                run.deferred = None
+            self._count_memory(run)
 
     def resume(self) -> None:
         self.is_paused = False
@@ -226,6 +244,7 @@ class CommandQueue:
             is_alone = len(request) > SLICE_KEYS or command.name == "watch"
             run.keys = () if is_alone else command.keys(request)
             run.request_bytes = self._reader.last_bytes
+            run.is_read_only = "readonly" in command.flags
             self._count_memory(run)
 
     def continue_run(self, run: Run) -> None:
@@ -260,7 +279,8 @@ class CommandQueue:
             answer = _bare(error)
         except TierclusterError as error:
             answer = redis_error(error, run.operation is None or run.operation.is_repeatable)
-        run.answer, run.operation = pieces_of(answer, self.client.protocol), None
+        run.answer = () if self.client.is_closed else pieces_of(answer, self.client.protocol)
+        run.operation = None
         if run.parent is not None:
             run.answer, run.parent.children = (), run.parent.children - 1
             if not run.parent.children:

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.protocol.keys import DATABASES
@@ -65,6 +65,17 @@ class Command:
             keys = request[self.first : self.first + max(count or 0, 0)]
             return keys if len(keys) == count else []
         return request[self.first : len(request) if self.last < 0 else self.last + 1 : self.step]
+
+
+class RunningBatch(Protocol):
+    """An EXEC in progress."""
+
+    @property
+    def has_written(self) -> bool:
+        """It may have applied something, so it must apply the rest."""
+
+    def discard_answers(self) -> None:
+        """Free the replies that it has gathered."""
 
 
 class Process(NamedTuple):
@@ -136,6 +147,7 @@ class ClientState:
     tracking_mode: tuple[bytes, ...] = ()  # optin or optout, if it chose a mode
     is_closing: bool = False  # hang up after the answers
     is_closed: bool = False
+    running_batch: RunningBatch | None = None
     held_bytes: int = 0  # of what its running commands have gathered
 
     @property

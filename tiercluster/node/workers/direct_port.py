@@ -193,5 +193,5 @@ class _DirectProtocol:
 
     def connection_lost(self) -> None:
         self._waiting.clear()
-        self._reader, self.body = FrameReader(), None
+        self._reader, self.body, self.held_bytes = FrameReader(), None, 0
         self._on_lost(self._identity)
