@@ -56,6 +56,7 @@ class Dialer:
         self._opened, self._closing = opened, closing
         self._way: Way | None = None
         self._socket: Socket | None = None  # in use
+        self._peer_key: bytes | None = None  # that the peer has presented on it
         self._candidates: dict[Way, Socket] = {}
         self._replaced: Socket | None = None
         self._replaced_closes_at = self._reconnect_at = 0.0
@@ -69,9 +70,11 @@ class Dialer:
 
     def renew(self, open_: Open, keys: Sequence[bytes | None]) -> None:
         """Connect with these keys from now on. The socket in use stays until a new one has
-        connected."""
+        connected, unless the key that its peer has presented is no longer among them."""
         self._open, self._keys, self._way = open_, tuple(keys), None
         self._close_candidates()
+        if self._peer_key not in self._keys:
+            self.close()
         self._search()
 
     def use_addresses(self, addresses: Sequence[str]) -> None:
@@ -104,6 +107,7 @@ class Dialer:
         self._close_replaced()
         if self._socket is not None:
             self._close(self._socket)
+            self._socket = None
 
     def _search(self) -> None:
         """Try every currently known `Way` except the one in use."""
@@ -120,6 +124,7 @@ class Dialer:
         self._close_replaced()
         self._replaced, self._replaced_closes_at = self._socket, monotonic() + REPLACED_S
         self._way, self._socket = way, self._candidates.pop(way)
+        self._peer_key = way.server
         self._close_candidates()
 
     def _close_candidates(self) -> None:

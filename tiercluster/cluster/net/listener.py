@@ -10,7 +10,7 @@ import contextlib
 import errno
 import socket as os_socket
 import time
-from collections.abc import Iterator
+from collections.abc import Container, Iterator
 from itertools import islice
 
 import zmq
@@ -78,11 +78,13 @@ def _resolved(address: str) -> str:
 
 class Places:
     """The descriptors of open connections, oldest first. Up to ``limit`` are served; ``surplus``
-    more are accepted, only to be told that the node is full."""
+    more are accepted, only to be told that the node is full. ``keys``: the public key of each that
+    has shown one in a message."""
 
     def __init__(self, limit: int, surplus: int = 0) -> None:
         self._limit, self._surplus = limit, surplus
         self._open: dict[int, None] = {}
+        self.keys: dict[int, bytes] = {}
 
     def __len__(self) -> int:
         return len(self._open)
@@ -98,6 +100,7 @@ class Places:
 
     def gone(self, fd: int) -> None:
         self._open.pop(fd, None)
+        self.keys.pop(fd, None)
 
     def without_room(self) -> frozenset[int]:
         """The connections that are over the limit until others close."""
@@ -109,11 +112,12 @@ class Places:
 
 class Connections:
     """The connections of one socket; for its owning thread only. ``hung_up`` counts the connections
-    closed by this object; ``without_room`` has the descriptors of those over the limit."""
+    closed by this object; ``without_room`` has the descriptors of those over the limit. The
+    owner notes in ``keys`` whose messages it reads; see `Places`."""
 
     def __init__(self, socket: Socket, places: Places) -> None:
         """Call this before the socket is bound."""
-        self._places = places
+        self._places, self.keys = places, places.keys
         self.hung_up = 0
         self.without_room: frozenset[int] = frozenset()
         self.monitor: Socket = socket.context.socket(zmq.PAIR)
@@ -136,6 +140,14 @@ class Connections:
                 self.hung_up += 1
                 shut(surplus)
         self.without_room = self._places.without_room()
+
+    def keep_only(self, keys: Container[bytes]) -> None:
+        """Close the connections that are not known to have one of these keys. That includes those
+        that have sent nothing yet; their peers connect again, if they still may."""
+        self.read_monitor()
+        for fd in self._places:
+            if self.keys.get(fd, b"") not in keys:
+                shut(fd)
 
     def close(self) -> None:
         self.monitor.close(0)

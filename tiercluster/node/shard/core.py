@@ -319,8 +319,6 @@ class ShardCore:
                 self._not_sent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
                 self._replies.send(Origin(identity, rid, kind), status, fields, b"", now)
-            case events.Revoked(identity):
-                self._subscribers.drop(identity)
             case events.Started():
                 self.engine.startup.begin()
             case _:

@@ -57,13 +57,6 @@ class Intercepted:
 
 
 @dataclass(slots=True)
-class Revoked:
-    """The key of this connection is no longer valid."""
-
-    identity: bytes
-
-
-@dataclass(slots=True)
 class PeerReplied:
     node: str
     reply: Reply
@@ -82,7 +75,6 @@ Event = (
     | TurnEnded
     | Requested
     | Intercepted
-    | Revoked
     | PeerReplied
     | NotSent
     | ShardOrder

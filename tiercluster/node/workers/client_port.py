@@ -44,11 +44,9 @@ log = structlog.get_logger("tiercluster.clients")
 
 class ClientPort:
     """For the shard's thread. ``on_request`` gets the identity of a connection, the frames, its
-    role, and whether it is within the limit of connections. ``on_revoked`` gets the identity of one
-    whose key is no longer valid. Set both before `receive`."""
+    role, and whether it is within the limit of connections. Set it before `receive`."""
 
     on_request: Callable[[bytes, list[bytes], Role, bool], None]
-    on_revoked: Callable[[bytes], None]
 
     def __init__(
         self,
@@ -87,8 +85,14 @@ class ClientPort:
         poller.register(self.connections.monitor)
 
     def use_keys(self, keys: NodeKeys) -> None:
+        """Hang up on those whose key has lost its role, so that no push and no late answer reaches
+        them."""
         assert self._access is not None
+        before, after = self._access.roles, keys.roles
         self._access.use_keys(keys)
+        kept = {key for key, role in before.items() if after.get(key) is role}
+        if len(kept) < len(before):
+            self.connections.keep_only(kept)
         if keys.server != self._server_key:
             self._server_key = keys.server
             self.listener.show(keys.server.public, keys.server.secret)
@@ -134,12 +138,11 @@ class ClientPort:
         """A request counts by its connection's metadata: the verified key and the source."""
         source = source_of(parts[-1])
         key = user_of(parts[-1]) if self._access else b""
-        role = self._access.role(key) if self._access else _NODE
+        role = self._access.roles.get(key) if self._access else _NODE
         if role is None:
-            # The key was revoked: hang up without an answer. A client that has a new key
-            # reconnects with it and asks again; ZAP refuses any other.
+            # The key was revoked while the request was queued: hang up without an answer. A client
+            # that has a new key reconnects with it and asks again; ZAP refuses any other.
             self._counters["forbidden"] += 1
-            self.on_revoked(parts[0].bytes)
             hang_up(parts[-1])
         elif source < 0 or len(parts[0]) == ID_BYTES:
             # A connection in ZMTP 1.0 has no known source, so it could never be closed. And a
@@ -149,7 +152,7 @@ class ClientPort:
         elif parts[0].bytes not in self._unread_requests.dropped:
             identity, *frames = [part.bytes for part in parts]
             self._unread_requests.read(source, frames)
-            self._identities[source] = identity
+            self._identities[source], self.connections.keys[source] = identity, key
             self._caller = identity, key
             self.on_request(identity, frames, role, source not in self.connections.without_room)
 
@@ -231,20 +234,17 @@ class Access:
     keys. Without keys (loopback, or --insecure) there is none, and everybody may do everything."""
 
     def __init__(self, keys: NodeKeys, unknown: UnknownKeys) -> None:
-        self._roles = keys.roles
+        self.roles = keys.roles
         self._unknown = unknown
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Accept exactly these keys from now on. This is one assignment, so the authenticator's
         thread never sees half of it."""
-        self._roles = keys.roles
-
-    def role(self, public: bytes) -> Role | None:
-        return self._roles.get(public)
+        self.roles = keys.roles
 
     def callback(self, domain: str, key: bytes) -> bool:
         """Called by the authenticator for each new connection."""
-        is_known = key in self._roles
+        is_known = key in self.roles
         if not is_known:
             self._unknown.report(key)
         return is_known

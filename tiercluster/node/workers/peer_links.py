@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.membership.patience import MANY
 from tiercluster.node.security import KeyPair, NodeKeys
-from tiercluster.tiermap import TierMap, process_of
+from tiercluster.tiermap import TierMap, first_shard_of, process_of
 
 from .poller import Poller
 
@@ -56,8 +56,9 @@ class _Link(NamedTuple):
 
 
 class PeerLinks:
-    """Links to every other member, opened and closed as the map changes. ``on_reply`` gets a member
-    and its reply; ``on_bad_reply`` is called for each malformed one."""
+    """Links to every other member whose key is accepted, opened and closed as the map and the keys
+    change. ``on_reply`` gets a member and its reply; ``on_bad_reply`` is called for each malformed
+    one."""
 
     def __init__(
         self,
@@ -72,6 +73,7 @@ class PeerLinks:
         self._poller = poller
         self._node = node
         self._keys = keys
+        self._map = TierMap()
         self._links: dict[str, _Link] = {}
         self._incarnations: dict[str, str] = {}  # by member
         self._quick: set[str] = set()  # members whose links have quick heartbeats
@@ -80,7 +82,8 @@ class PeerLinks:
         self._on_bad_reply = on_bad_reply
 
     def use_map(self, tier_map: TierMap) -> None:
-        wanted = {m.id: m.address for m in tier_map.members if m.id != self._node}
+        self._map = tier_map
+        wanted = self._addresses()
         for node in list(self._links):
             if wanted.get(node) != self._links[node].address:
                 self._drop(node)
@@ -102,6 +105,16 @@ class PeerLinks:
         self._keys = keys
         for node, link in self._links.items():
             link.dialer.renew(self._opener(node), self._server_keys())
+        self.use_map(self._map)
+
+    def _addresses(self) -> dict[str, str]:
+        """Of the members to link to. A revoked node still presents the cluster's key, so only its
+        name tells that it must get no more entries."""
+        others = {m.id: m.address for m in self._map.members if m.id != self._node}
+        if self._keys is None:
+            return others
+        known = dict(self._keys.nodes)
+        return {n: at for n, at in others.items() if n in known or first_shard_of(n) in known}
 
     def _connect(self, node: str, address: str) -> None:
         def opened(socket: zmq.Socket[bytes]) -> None:

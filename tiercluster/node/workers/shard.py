@@ -44,7 +44,6 @@ from tiercluster.node.resources import tcp_places
 from tiercluster.node.security import NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore, drive
-from tiercluster.node.shard.events import Revoked
 from tiercluster.node.shard.loop import Receive, ShardLoop
 from tiercluster.tiermap import MAX_MEMBERS, TierMap
 
@@ -92,7 +91,6 @@ class ShardWorker:
             core, step, self, self._faults, self._clients.unread_answers, monotonic, time.time
         )
         self._clients.on_request = loop.frames_received
-        self._clients.on_revoked = lambda identity: step(Revoked(identity), monotonic())
         count_bad_reply = partial(core.reports.count, "bad_replies")
         self._peers = PeerLinks(
             self._context, poller, settings.id, keys, loop.reply_received, count_bad_reply
@@ -214,6 +212,7 @@ class ShardWorker:
 
     def _use_keys(self, keys: NodeKeys) -> None:
         self._clients.use_keys(keys)
+        self._count_connections()  # the port may have read its monitor
         self._direct.use_keys(keys)
         self._peers.use_keys(keys)
         if self._redis is not None:

@@ -82,9 +82,18 @@ def test_a_connection_is_closed_only_once_its_successor_works(world: World) -> N
     (first, _), (second, _) = world.shown
     dialer = world.dialer(first)
     assert world.arrives(dialer, b"one")
-    dialer.renew(world.dealer, (second,))  # which is not shown: no connection will come
+    dialer.renew(lambda way: world.dealer(way._replace(server=second)), (first,))  # never connects
     for _ in range(20):
         assert world.arrives(dialer, b"still")
+
+
+def test_a_connection_is_closed_at_once_when_the_key_of_its_peer_is_revoked(world: World) -> None:
+    (first, _), (second, _) = world.shown
+    dialer = world.dialer(first)
+    assert world.arrives(dialer, b"one")
+    dialer.renew(world.dealer, (second,))
+    assert not dialer.send([b"two"])
+    assert len(world.open) == 1
 
 
 def test_after_a_renewal_the_new_key_is_the_one_that_is_seen(world: World) -> None:

@@ -6,7 +6,10 @@ import socket
 import sys
 from collections import Counter
 from collections.abc import Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import zmq
@@ -15,8 +18,10 @@ from tests.harness import zmtp
 from tests.harness.cluster import wait_until
 from tiercluster.node import backpressure
 from tiercluster.node.backpressure import CROWDED_SLOW_S, SLOW_S
+from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.client_port import ClientPort
+from tiercluster.node.workers.peer_links import tune
 from tiercluster.node.workers.poller import Poller
 
 ANSWER = [b"head", bytes(8 * 2**20)]
@@ -132,3 +137,50 @@ def test_a_message_of_too_many_frames_is_thrown_away_in_slices(connected: World)
     connected.send([b"next"])
     connected.port.receive()
     assert connected.served[1:] == [[b"x"] * 3, [b"next"]]
+
+
+@pytest.mark.parametrize("has_spoken", [True, False])
+@pytest.mark.parametrize("is_demoted", [True, False])
+def test_a_silent_connection_is_closed_when_its_key_loses_its_role(
+    has_spoken: bool, is_demoted: bool
+) -> None:
+    """One that has never spoken may have taken the identity of an earlier connection."""
+    server, kept, gone = (KeyPair(*zmq.curve_keypair()) for _ in range(3))
+    keys = NodeKeys(server, server, (), (), frozenset({kept.public}), frozenset({gone.public}))
+    with zmq.Context() as context, closing(Poller()) as poller, ExitStack() as stack:
+        port = ClientPort(
+            NodeSettings(credentials=Path("unread")), context, poller, keys, Counter()
+        )
+        stack.callback(port.close)
+        port.on_request = Mock()
+        number = port.socket.bind_to_random_port("tcp://127.0.0.1")
+
+        def connect(name: bytes, pair: KeyPair, speaks: bool) -> zmq.Socket[bytes]:
+            client = stack.enter_context(context.socket(zmq.DEALER))
+            tune(client, pair, server.public)
+            client.routing_id, client.reconnect_ivl = name, -1
+            client.connect(f"tcp://127.0.0.1:{number}")
+            wait_until(lambda: is_connected(name), "it has connected")
+            assert client.poll(120_000)
+            client.recv()
+            port.count_connections(0.0)
+            if speaks:
+                client.send(b"request")
+                assert port.socket.poll(120_000)
+                port.receive()
+            return client
+
+        def is_connected(name: bytes) -> bool:
+            port.socket.poll(0)
+            with suppress(zmq.ZMQError):
+                port.socket.send_multipart([name, b"push"], zmq.NOBLOCK)
+                return True
+            return False
+
+        stays, leaves = connect(b"kept", kept, True), connect(b"gone", gone, has_spoken)
+        clients = keys.clients | ({gone.public} if is_demoted else set())
+        port.use_keys(replace(keys, clients=clients, admins=frozenset()))
+        for name in (b"gone", b"kept"):
+            port.send(name, [b"late"], 0.0)
+        assert stays.poll(120_000)
+        assert not leaves.poll(50)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from functools import partial
 from unittest.mock import Mock, call, patch
 
@@ -14,6 +15,7 @@ from tests.harness.ports import free_ports
 from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Reply, Status, StatusQuery
+from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.node.workers import peer_links
 from tiercluster.node.workers.peer_links import PeerLinks
 from tiercluster.node.workers.poller import Poller
@@ -96,3 +98,21 @@ def test_links_do_not_wait_for_the_kernel_after_a_partition(
         f"tcp://127.0.0.1:{n}" for n in dialled
     ]
     assert timeouts == {CONNECT_TIMEOUT_MS}
+
+
+def test_there_is_no_link_to_the_shards_of_a_revoked_node(
+    context: zmq.Context[zmq.Socket[bytes]],
+) -> None:
+    pair, poller = KeyPair(*zmq.curve_keypair()), Poller()
+    nodes = tuple((node, pair.public) for node in ("n1", "n2", "n3"))
+    keys = NodeKeys(pair, pair, (pair.public,), nodes, frozenset(), frozenset())
+    links = PeerLinks(context, poller, "n1", keys, Mock(), Mock())
+    members = (Member(id_, f"127.0.0.1:{n}") for n, id_ in enumerate(("n2", "n3", "n3.1"), 1))
+    links.use_map(TierMap(members=tuple(members)))
+    assert len(links.receivers) == 3
+    links.use_keys(replace(keys, nodes=nodes[:2]))
+    assert [socket.last_endpoint for socket in links.receivers] == [b"tcp://127.0.0.1:1"]
+    links.use_keys(keys)
+    assert len(links.receivers) == 3
+    links.close()
+    poller.close()
