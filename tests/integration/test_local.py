@@ -16,7 +16,8 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
@@ -27,8 +28,10 @@ from tests.harness.process import PATIENCE_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
 from tiercluster.cluster import local_directory
-from tiercluster.cluster.client.local.node import MAX_LINGER_S, MAX_STARTS
-from tiercluster.cluster.local_directory import LocalDirectory
+from tiercluster.cluster.client.local.node import MAX_LINGER_S, MAX_STARTS, LocalNode
+from tiercluster.cluster.client.setup import connection_of
+from tiercluster.cluster.local_directory import TAGS, LocalDirectory, Serving
+from tiercluster.cluster.net.curve_keys import renewed
 from tiercluster.codec import PROTOCOL
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.node.workers.local import MAX_LOG_BYTES
@@ -309,6 +312,58 @@ def test_a_directory_of_another_user_is_refused(place: Path) -> None:
     os.chown(LocalDirectory(place).path, NOBODY, NOBODY)
     with pytest.raises(Unavailable, match="another user"):
         local(place)
+
+
+def swap(place: Path) -> Path:
+    """Do what another user could: put a directory with other keys in the place of ours."""
+    home, other = LocalDirectory(place).path, LocalDirectory(place / "other")
+    other.prepare()
+    other.path.chmod(0o777)
+    home.rename(place / "aside")
+    return other.path.rename(home)
+
+
+def test_a_node_refuses_a_directory_that_was_swapped_after_its_client_has_checked_it(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def swap_and_run(*args: Any, **options: Any) -> Any:
+        swap(place)
+        return run(*args, **options)
+
+    run = subprocess.run
+    monkeypatch.setattr(subprocess, "run", swap_and_run)
+    with pytest.raises(Unavailable, match="accessible to other users"):
+        local(place)
+    assert {file.name for file in LocalDirectory(place).path.iterdir()} == {"keys", *TAGS}
+
+
+def test_a_client_takes_neither_keys_nor_an_address_from_a_swapped_directory(place: Path) -> None:
+    client = tiercluster.async_local(place)
+    keys = connection_of(client).keys
+    assert keys is not None
+    serving = Serving("127.0.0.1:1", 1, "", PROTOCOL, "", "", {}, began_empty=False)
+    (swap(place) / "serving").write_text(json.dumps(asdict(serving)))
+    assert renewed(keys) is keys
+    assert not list(LocalNode.of(place))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_shared_parent_is_allowed_and_an_opened_directory_stays_the_same(place: Path) -> None:
+    place.chmod(0o777)
+    (named := LocalDirectory(place)).prepare()
+    with named.opened() as directory:
+        swap(place)
+        assert directory.keys.samefile(place / "aside/keys")
+
+
+@pytest.mark.parametrize(("mode", "is_safe"), [(0o755, True), (0o1777, True), (0o775, False)])
+def test_without_proc_no_ancestor_may_be_open_to_other_users(
+    place: Path, monkeypatch: pytest.MonkeyPatch, mode: int, is_safe: bool
+) -> None:
+    monkeypatch.setattr(local_directory, "OWN_PROCESS", Path("/nowhere"))
+    place.chmod(mode)
+    with nullcontext() if is_safe else pytest.raises(Unavailable, match="can replace"):
+        tiercluster.async_local(place / "below")
 
 
 def test_a_file_and_the_data_of_another_node_are_refused(place: Path) -> None:

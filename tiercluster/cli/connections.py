@@ -82,7 +82,8 @@ def join_local(directory: Path) -> Iterator[tuple[str, Path]]:
     node = LocalNode.of(directory)
     run(node.join(monotonic() + START_S), sleep)
     try:
-        yield ",".join(node), node.directory.keys
+        with node.directory.opened() as opened:
+            yield ",".join(node), opened.keys
     finally:
         node.leave()
 

@@ -12,6 +12,10 @@
 All locks are those of flock(2): they end with their process, however it ends, and the child of a
 fork shares them. Different versions of tiercluster meet here, so names and fields must not change.
 What touches the disk raises OSError.
+
+Another user may be able to rename DIRECTORY or its entries, and so put a directory with other keys
+at this path. Files are therefore used only through `LocalDirectory.opened`, which checks the
+directory that it has opened, and not its path.
 """
 
 from __future__ import annotations
@@ -23,15 +27,16 @@ import stat
 import tempfile
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
 from .errors import Unavailable
-from .net.curve_keys import CLIENT, SERVER, make_keys
+from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_keys
 
 START_S = 120.0  # for a node to start, or to save its entries and stop
 MAX_TEXT_BYTES = 64 * 1024  # that are read of a file
 SPARE_PARENT = Path("/var/tmp")
+OWN_PROCESS = Path("/proc/self")
 MOUNTS = Path("/proc/self/mountinfo")
 NETWORK_FILE_SYSTEMS = frozenset(
     {"nfs", "nfs4", "cifs", "smb3", "afs", "lustre", "gpfs", "beegfs", "ceph", "panfs", "wekafs"}
@@ -46,7 +51,7 @@ class LockFile:
 
     def __init__(self, path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> None:
         self.path, self._open = path, list[int]()
-        self.descriptor = os.open(path, flags | os.O_NOFOLLOW, 0o600)
+        self.descriptor = os.open(path, flags, 0o600)
         self._open.append(self.descriptor)
 
     def close(self) -> None:
@@ -117,21 +122,21 @@ class Serving:
 
     @classmethod
     def read(cls, file: LockFile) -> Serving | None:
-        """None if the file is damaged, or another user's."""
+        """None if the file is damaged."""
         try:
             found = json.loads(file.read())
-            serving = cls(*(found[field.name] for field in fields(cls)))
+            return cls(*(found[field.name] for field in fields(cls)))
         except (ValueError, KeyError, TypeError):
             return None
-        return serving if file.stat().st_uid == os.geteuid() else None
 
 
 class LocalDirectory:
-    """``parent``: the directory that the user has named."""
+    """``parent``: the directory that the user has named. ``name``: the usual path of this one, for
+    messages. ``path``: the one by which its files are reached."""
 
-    def __init__(self, parent: Path) -> None:
-        self.parent = parent
-        self.path = path = parent / f"tiercluster-{os.geteuid()}"
+    def __init__(self, parent: Path, path: Path | None = None) -> None:
+        self.parent, self.name = parent, parent / f"tiercluster-{os.geteuid()}"
+        self.path = path = path or self.name
         self.keys, self.log = path / "keys", path / "log"
         self.users, self.starting = path / "users", path / "starting"
         self.running, self.serving = path / "running", path / "serving"
@@ -150,22 +155,69 @@ class LocalDirectory:
             )
         self.parent.mkdir(0o700, parents=True, exist_ok=True)
         self.path.mkdir(0o700, exist_ok=True)
-        self._check_private()
-        if not self.keys.exists():
-            self._furnish()
+        with self.opened() as directory:
+            if not directory.keys.exists():
+                directory._furnish()
 
-    def _check_private(self) -> None:
-        found = self.path.lstat()
+    @contextmanager
+    def opened(self) -> Iterator[LocalDirectory]:
+        """This directory, with paths that lead to it during the block, whatever is renamed
+        meanwhile. Unavailable unless it is private."""
+        self._check_private(self.name.lstat())  # for a better error than that of `open`
+        held = LockFile(self.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            self._check_private(found := held.stat())
+            yield self._by_link(OWN_PROCESS / "fd" / str(held.descriptor), found)
+        except OSError as error:
+            if isinstance(error.filename, str) and error.filename.startswith(str(OWN_PROCESS)):
+                error.filename = str(self.name.joinpath(*Path(error.filename).parts[5:]))
+            raise
+        finally:
+            held.close()
+
+    def enter(self) -> LocalDirectory:
+        """Like `opened`, for the life of this process and its children. It becomes their current
+        directory."""
+        with self.opened() as directory:
+            os.chdir(directory.path)
+        return self._by_link(OWN_PROCESS / "cwd", os.stat("."))
+
+    def _by_link(self, link: Path, found: os.stat_result) -> LocalDirectory:
+        """Without such links, as on macOS, the usual path must be safe from other users."""
+        with suppress(OSError):
+            if os.path.samestat(link.stat(), found):
+                return LocalDirectory(self.parent, link)
+        for folder in reversed(self.name.parents):
+            above = folder.lstat()
+            is_shared = above.st_mode & 0o022 and not above.st_mode & stat.S_ISVTX
+            if is_shared or above.st_uid not in (0, os.geteuid()) or folder.is_symlink():
+                raise Unavailable(
+                    f"other users can replace the contents of {folder}: run `chmod +t {folder}` "
+                    "if it is yours, or choose another directory"
+                )
+        self._check_private(self.name.lstat())
+        return self
+
+    def _check_private(self, found: os.stat_result) -> None:
         if not stat.S_ISDIR(found.st_mode) or found.st_uid != os.geteuid():
             raise Unavailable(
-                f"{self.path} is a link, or belongs to another user: remove it, or choose another "
+                f"{self.name} is a link, or belongs to another user: remove it, or choose another "
                 "directory"
             )
         if found.st_mode & 0o077:
             raise Unavailable(
-                f"{self.path} is accessible to other users: remove it, or run `chmod -R go= "
-                f"{self.path}` if you trust them"
+                f"{self.name} is accessible to other users: remove it, or run `chmod -R go= "
+                f"{self.name}` if you trust them"
             )
+
+    def client_keys(self) -> CurveKeys:
+        """ValueError if they are unusable, or the directory is."""
+        try:
+            with self.opened() as directory:
+                keys = load_client_keys(directory.keys)
+        except (OSError, Unavailable) as error:
+            raise ValueError(str(error)) from error
+        return replace(keys, directory=str(self.keys), reload=self.client_keys)
 
     def _furnish(self) -> None:
         """Many processes may do this at once: the keys of the first one stay."""

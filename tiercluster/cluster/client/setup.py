@@ -59,7 +59,7 @@ class Handle(StandsFor, Generic[C]):
         options = make_options(
             nodes, namespace, default_ttl, serializer, timeout, on_error, near_cache
         )
-        curve = load_client_keys(path) if path is not None else None
+        curve = self._load_keys(path) if path is not None else None
         near = (
             NearCache(options.near_cache, options.seeds, curve, options.values)
             if near_cache
@@ -74,6 +74,9 @@ class Handle(StandsFor, Generic[C]):
             weakref.finalize(self._connection, stop).atexit = False
         self._setup(options, swallowed, options.namespace, near)
         self._owns_connection = True
+
+    def _load_keys(self, directory: str) -> CurveKeys:
+        return load_client_keys(directory)
 
     def _connect(self, options: Options, curve: CurveKeys | None) -> C:
         raise NotImplementedError

@@ -15,9 +15,10 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 import zmq
@@ -36,15 +37,15 @@ KEY_BYTES = 32
 @dataclass(frozen=True, slots=True)
 class CurveKeys:
     """A client's key pair and the cluster's public key (Z85 text). ``others``: further public keys
-    that a member may present during a rotation; ``directory`` and ``name``: where the keys were
-    read."""
+    that a member may present during a rotation; ``directory``: where the keys were read;
+    ``reload`` reads them again, or raises ValueError."""
 
     public: bytes
     secret: bytes = field(repr=False)
     server: bytes
     others: tuple[bytes, ...] = ()
     directory: str = ""
-    name: str = ""
+    reload: Callable[[], CurveKeys] | None = field(default=None, repr=False, compare=False)
 
 
 def make_keys(directory: str | os.PathLike[str], name: str) -> Path:
@@ -85,16 +86,18 @@ def load_client_keys(directory: str | os.PathLike[str], name: str = CLIENT) -> C
     directory = os.path.expanduser(directory)
     public, secret = read_pair(Path(directory) / f"{name}.key_secret")
     server, *others = server_keys(Path(directory))
-    return CurveKeys(public, secret, server, tuple(others), os.path.abspath(directory), name)
+    absolute = os.path.abspath(directory)
+    reload = partial(load_client_keys, absolute, name)
+    return CurveKeys(public, secret, server, tuple(others), absolute, reload)
 
 
 def renewed(keys: CurveKeys) -> CurveKeys:
     """Reload the keys from their directory. Returns the same object if they are unchanged,
     unreadable (a rotation may be under way), or did not come from a directory."""
-    if not keys.directory:
+    if keys.reload is None:
         return keys
     try:
-        found = load_client_keys(keys.directory, keys.name)
+        found = keys.reload()
     except ValueError:
         return keys
     return keys if found == keys else found

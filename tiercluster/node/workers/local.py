@@ -2,7 +2,7 @@
 
     waits for its predecessor to end --> starts --> serves --no client for the linger--> stops
                                                            --SIGTERM, SIGINT, SIGHUP--> stops
-    any --its directory is removed--> exits at once: the path may be another node's by now
+    any --its directory is removed or moved--> exits at once: clients cannot find it any more
 
 It is a cluster of one with keys, on free loopback ports, without an HTTP or a Redis port.
 `cluster/local_directory.py` describes the files.
@@ -27,6 +27,7 @@ import structlog
 
 from tiercluster import __version__
 from tiercluster.clock import monotonic
+from tiercluster.cluster.errors import Unavailable
 from tiercluster.cluster.local_directory import (
     START_S,
     LocalDirectory,
@@ -58,12 +59,14 @@ def main(parent: str, sizes: str) -> int:
     file ``starting``, which the client has locked for us."""
     signal.pthread_sigmask(signal.SIG_SETMASK, ())
     os.environ.pop("NOTIFY_SOCKET", None)  # that of the client's service
-    start = _Start()
+    start, directory = _Start(), LocalDirectory(Path(parent))
     try:
-        return _run(LocalDirectory(Path(parent)), json.loads(sizes), start)
-    except (StartError, OSError) as error:
-        start.end(str(error))
-        log.error("local_node_failed", error=str(error))
+        directory = directory.enter()
+        return _run(directory, json.loads(sizes), start)
+    except (StartError, OSError, Unavailable) as error:
+        text = str(error).replace(str(directory.path), str(directory.name))
+        start.end(text)
+        log.error("local_node_failed", error=text)
         return 1
     finally:
         start.end("it exited before it was ready; see its log")
@@ -153,7 +156,9 @@ class _Attendant:
     ) -> None:
         self._directory, self._serving, self._start = directory, serving, start
         self._users = LockFile(directory.users)
-        self._needed = [running, self._users, LockFile(directory.keys, os.O_RDONLY)]
+        itself = LockFile(directory.path, os.O_RDONLY)
+        itself.path = directory.name
+        self._needed = [itself, running, self._users, LockFile(directory.keys, os.O_RDONLY)]
         self._is_ready = threading.Event()
         self._signal = ""
         self._used_at, self._joined_ns = 0.0, 0
@@ -179,7 +184,8 @@ class _Attendant:
         while not self._is_ready.wait(POLL_S):
             self._look_around()
             if monotonic() > until:
-                self._start.end(f"it did not become ready; see {self._directory.log}")
+                named = LocalDirectory(self._directory.parent)
+                self._start.end(f"it did not become ready; see {named.log}")
                 os._exit(1)
         try:
             self._serve()

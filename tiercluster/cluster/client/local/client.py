@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from copy import copy
+from pathlib import Path
 from typing import Any, TypedDict, Unpack
 
 from tiercluster.clock import monotonic
@@ -12,8 +13,8 @@ from tiercluster.cluster.client.client import Client
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.client.setup import Handle
 from tiercluster.cluster.errors import Unavailable
-from tiercluster.cluster.local_directory import START_S
-from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.cluster.local_directory import START_S, LocalDirectory
+from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.serialization import TTL, Serializer
 
 from .node import LINGER_S, LocalNode, Size, sleep
@@ -95,14 +96,17 @@ class LocalHandle(Handle[Any]):
     """The common part of both local clients. A copy made by pickling joins at its first call."""
 
     def __init__(self, nodes: LocalNode, **options: Any) -> None:
-        node, keys = copy(nodes), nodes.directory.keys  # a copied client is closed by itself
+        node = copy(nodes)  # a copied client is closed by itself
         node.prepare()
-        try:
-            load_client_keys(keys)
-        except ValueError as error:
-            raise Unavailable(f"corrupt credentials in {keys}: remove that directory") from error
-        options["credentials"] = keys
+        options["credentials"] = node.directory.keys
         super().__init__(node, **options)
+
+    def _load_keys(self, directory: str) -> CurveKeys:
+        try:
+            return LocalDirectory(Path(directory).parents[1]).client_keys()
+        except ValueError as error:
+            text = f"corrupt credentials in {directory}: remove that directory"
+            raise Unavailable(text) from error
 
     @property
     def _node(self) -> LocalNode:

@@ -102,9 +102,10 @@ class LocalNode(ChangingSeeds):
     def __iter__(self) -> Iterator[str]:
         """The address is read each time: every node has another port, and the threads of a client
         must find the node that another process has started."""
-        with suppress(OSError):
-            if last := self.directory.last_serving():
-                yield last[1].address
+        last = None
+        with suppress(OSError, Unavailable), self.directory.opened() as directory:
+            last = directory.last_serving()
+        return iter([last[1].address] if last else [])
 
     @property
     def is_joined(self) -> bool:
@@ -122,12 +123,12 @@ class LocalNode(ChangingSeeds):
         it cannot be reached, ProtocolError if it is of a version that this one cannot talk to."""
         self._check_open()
         self.prepare()  # the directory may have been removed
-        with self._on_disk():
-            file, serving = yield from self._find(until)
+        with self._on_disk(), self.directory.opened() as directory:
+            file, serving = yield from self._find(directory, until)
             if self._objection(serving) or self._other_sizes(serving):
                 self.leave()
                 yield from _end_if_unused(self.directory, until)
-                file, serving = yield from self._find(until)
+                file, serving = yield from self._find(directory, until)
         if (error := self._objection(serving)) is not None:
             self.leave()
             raise error
@@ -137,14 +138,14 @@ class LocalNode(ChangingSeeds):
         if self._is_closed:  # meanwhile, by another thread
             self.leave()
 
-    def _find(self, until: float) -> Script[tuple[LockFile, Serving]]:
+    def _find(self, directory: LocalDirectory, until: float) -> Script[tuple[LockFile, Serving]]:
         # A node stops for want of clients only while it has the lock of `users` to itself, and it
         # unlocks `serving` before it gives that up. So one that serves after `_enter` stays.
-        while not self._enter():
+        while not self._enter(directory):
             yield from self._pause(until)
         starts = 0
-        while (found := self._find_serving()) is None:
-            starts += self._start(starts)
+        while (found := _find_serving(directory)) is None:
+            starts += self._start(directory, starts)
             yield from self._pause(until)
         if starts and found[1].began_empty:
             _log.warning(
@@ -155,9 +156,9 @@ class LocalNode(ChangingSeeds):
             )
         return found
 
-    def _enter(self) -> bool:
+    def _enter(self, directory: LocalDirectory) -> bool:
         """Become one of the clients; False if that must be tried again."""
-        users = LockFile(self.directory.users)
+        users = LockFile(directory.users)
         if not users.take(fcntl.LOCK_SH):
             return False
         users.write(_linger_text(self._linger_s))
@@ -167,18 +168,14 @@ class LocalNode(ChangingSeeds):
             _without_linger.add(self.directory.parent)
         return True
 
-    def _find_serving(self) -> tuple[LockFile, Serving] | None:
-        last = self.directory.last_serving()
-        return last if last is not None and last[0].is_held else None
-
-    def _start(self, earlier: int) -> bool:
+    def _start(self, directory: LocalDirectory, earlier: int) -> bool:
         """Start a node, unless somebody has. Unavailable if one has just failed to start, or too
         many ``earlier`` ones have."""
-        starting = LockFile(self.directory.starting)
+        starting = LockFile(directory.starting)
         try:
             if not starting.take(fcntl.LOCK_EX):
                 return False
-            if self._find_serving() is not None:  # it became ready a moment ago
+            if _find_serving(directory) is not None:  # it became ready a moment ago
                 starting.release()
                 return False
             if why := _recent_failure(starting) or (SILENT if earlier >= MAX_STARTS else ""):
@@ -265,14 +262,20 @@ class LocalNode(ChangingSeeds):
             ) from None
 
 
+def _find_serving(directory: LocalDirectory) -> tuple[LockFile, Serving] | None:
+    last = directory.last_serving()
+    return last if last is not None and last[0].is_held else None
+
+
 def _recent_failure(starting: LockFile) -> str:
     is_recent = abs(time.time() - starting.stat().st_mtime) < FAILED_S
     return starting.read().strip().rpartition("\n")[2] if is_recent else ""
 
 
-def _end_if_unused(directory: LocalDirectory, until: float) -> Script[None]:
+def _end_if_unused(named: LocalDirectory, until: float) -> Script[None]:
     """Cut the node's linger short, and wait until it has ended or has a client."""
-    with suppress(OSError):  # the directory was removed, which ends the node, too
+    # If the directory was removed or replaced, that ends the node, too.
+    with suppress(OSError, Unavailable), named.opened() as directory:
         existing = partial(LockFile, flags=os.O_RDWR)  # a new file would make its removal fail
         users, locks = existing(directory.users), (directory.starting, directory.running)
         while monotonic() < until and any(existing(path).is_held for path in locks):
