@@ -1,8 +1,8 @@
 """Values to bytes and back; the flags byte of an entry names its encoding.
 
 Integers of up to 64 bits are stored as ASCII decimals under INT, whatever the serializer, so that
-the owner can increment them. The stored flag, not the reader's own serializer, decides how a value
-is read. Pickle is read only by clients that were created with it.
+the owner can increment them. The stored flag decides how a value is read, but the writer chooses
+that flag. So a client reads only the encodings that `_READABLE` lists for its serializer.
 
 A value with arrays is stored in `sections`, and has an encoding of its own.
 
@@ -47,6 +47,9 @@ MAX_INT: Final = 2**63 - 1
 MIN_INT: Final = -(2**63)
 _ALL_BYTES = frozenset((bytes,))
 _DECIMAL = re.compile(rb"-?[0-9]{1,20}")
+_ESCAPE = re.compile(rb'\\["\\]')
+_SQUARE_BRACKETS = bytes.maketrans(b"{}", b"[]")
+_NOT_MARKS = bytes(set(range(256)) - set(b'[]{}"'))
 
 
 class Default(Enum):
@@ -138,7 +141,22 @@ class _Json:
         return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
 
     def loads(self, data: bytes) -> Any:
-        return json.loads(data)
+        _check_json_depth(data)
+        return json.loads(data.decode())
+
+
+def _check_json_depth(data: bytes) -> None:
+    """The parser recurses, and overflows the stack if the program has raised Python's limit."""
+    if len(data) <= shapes.MAX_DEPTH:
+        return
+    if b"\\" in data:
+        data = _ESCAPE.sub(b"", data)
+    marks = data.translate(_SQUARE_BRACKETS, _NOT_MARKS).replace(b'""', b"")
+    brackets = b"".join(marks.split(b'"')[::2])  # those outside of strings
+    for _ in range(shapes.MAX_DEPTH):
+        if not (brackets := brackets.replace(b"[]", b"")):  # removes the innermost level
+            return
+    raise ValueError(f"JSON that is cut off, or nested more than {shapes.MAX_DEPTH} levels deep")
 
 
 # Anyone who may write a key controls the bytes that others decode. So tags that we never write are
@@ -245,9 +263,19 @@ _BUILT_IN: dict[str, tuple[Encoding, Serializer | _Cbor | _Pickle]] = {
     "json": (Encoding.JSON, _Json()),
     "pickle": (Encoding.PICKLE, _Pickle()),
 }
-_READ_BY_ALL: dict[int, Callable[[Any], Any]] = {
-    **{int(flags): one.loads for flags, one in _BUILT_IN.values() if flags is not Encoding.PICKLE},
-    int(Encoding.CBOR_SECTIONS): _load_cbor_sections,
+_READERS: dict[Encoding, Callable[[Any], Any]] = {
+    **{flags: one.loads for flags, one in _BUILT_IN.values()},
+    Encoding.CBOR_SECTIONS: _load_cbor_sections,
+    Encoding.PICKLE_SECTIONS: _load_pickle_sections,
+}
+_WITHOUT_PICKLE = (Encoding.RAW, Encoding.JSON, Encoding.CBOR, Encoding.CBOR_SECTIONS)
+# What a client reads besides integers, by the encoding that it writes.
+_READABLE: dict[Encoding, tuple[Encoding, ...]] = {
+    Encoding.RAW: (Encoding.RAW,),
+    Encoding.JSON: (Encoding.JSON,),
+    Encoding.CBOR: _WITHOUT_PICKLE,
+    Encoding.PICKLE: (*_WITHOUT_PICKLE, Encoding.PICKLE, Encoding.PICKLE_SECTIONS),
+    Encoding.CUSTOM: (*_WITHOUT_PICKLE, Encoding.CUSTOM),
 }
 
 
@@ -276,9 +304,8 @@ class ValueCodec:
             self.name = type(serializer).__name__
             self._encoding, chosen = Encoding.CUSTOM, serializer
         self._dumps: Callable[[Any], bytes | _InSections] = chosen.dumps
-        self._readers = {**_READ_BY_ALL, int(self._encoding): chosen.loads}
-        if self._encoding is Encoding.PICKLE:
-            self._readers[int(Encoding.PICKLE_SECTIONS)] = _load_pickle_sections
+        readers = {**_READERS, Encoding.CUSTOM: chosen.loads}
+        self._readers = {int(flags): readers[flags] for flags in _READABLE[self._encoding]}
         self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
 
     def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes | Large, int]:
@@ -330,7 +357,7 @@ class ValueCodec:
         starts at a multiple of 16, as a `bytearray` does. Of other data they are copies."""
         if type(data) is not bytes and flags not in IN_SECTIONS:
             data = bytes(data)
-        if flags == RAW:
+        if flags == RAW and RAW in self._readers:
             return data
         if flags == INT:
             if not _DECIMAL.fullmatch(data):
@@ -339,6 +366,7 @@ class ValueCodec:
         reader = self._readers.get(flags)
         if reader is None:
             name = Encoding(flags).name.lower() if flags in list(Encoding) else f"flags {flags}"
+            name = "bytes" if flags == RAW else name.removesuffix("_sections")
             raise SerializationError(
                 f"the value was written with {name}; this client reads {self.name}"
             )
@@ -357,7 +385,7 @@ class ValueCodec:
     ) -> Iterable[tuple[K, Any]]:
         """`decode` for each item that is not None, with its key. If one cannot be read,
         SerializationError comes at the end."""
-        if flags.count(RAW) == len(flags) and all(datas):
+        if flags.count(RAW) == len(flags) and RAW in self._readers and all(datas):
             return zip(keys, datas, strict=True)
         return self._decode_each(keys, datas, flags, wires)
 

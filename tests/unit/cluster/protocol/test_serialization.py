@@ -120,6 +120,30 @@ def test_pickle_is_not_read_unless_asked_for() -> None:
             ValueCodec(name).decode(data, flags)
 
 
+@pytest.mark.parametrize(("name", "own"), [("json", Encoding.JSON), ("bytes", Encoding.RAW)])
+def test_a_json_or_bytes_client_reads_only_its_own_encoding_and_integers(
+    name: str, own: Encoding
+) -> None:
+    values = ValueCodec(name)
+    for flags in set(Encoding) - {own, Encoding.INT}:
+        with pytest.raises(SerializationError, match=f"this client reads {name}"):
+            values.decode(b"1", flags)  # valid as CBOR, too
+        with pytest.raises(SerializationError, match=f"this client reads {name}"):
+            list(values.decode_many("k", [b"1"], bytes([flags]), [b"k"]))
+    assert values.decode(b"1", INT) == 1
+
+
+@pytest.mark.parametrize("text", ["", "]]", '"]', "\\", '\\"[{'])
+def test_json_is_read_up_to_the_depth_at_which_it_is_written(text: str) -> None:
+    values, value = ValueCodec("json"), [text]
+    for level in range(MAX_DEPTH - 1):
+        value = [text, value, []] if level % 2 else {text: value}  # type: ignore[assignment]
+    data, flags = values.encode(value)
+    assert values.decode(data, flags) == value
+    with pytest.raises(SerializationError, match="levels deep"):
+        values.decode(b"[%b]" % data, flags)
+
+
 def test_the_limit_of_an_entry_counts_its_serialized_bytes() -> None:
     assert ValueCodec("bytes").encode(bytes(MAX_VALUE_BYTES))[1] == RAW
     assert isinstance(ValueCodec("bytes").encode(bytes(MAX_VALUE_BYTES + 1))[0], Large)
