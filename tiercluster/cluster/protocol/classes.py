@@ -5,13 +5,14 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping
 from functools import lru_cache
-from types import BuiltinFunctionType, MemberDescriptorType
+from types import BuiltinFunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final
 
 MAX_CLASSES: Final = 1024  # whose layout is remembered
 SCRIPT: Final = "__main__"
 SCRIPTS: Final = (SCRIPT, "__mp_main__")  # its name in a process that `multiprocessing` starts
 _IMMUTABLE_TYPE, _HEAP_TYPE = 1 << 8, 1 << 9  # of ``__flags__``
+_CLASS_DICT, _MODULE_DICT = vars(type)["__dict__"], vars(ModuleType)["__dict__"]
 
 
 def module_of(thing: Any) -> str:
@@ -29,12 +30,23 @@ def name_of(kind: type) -> str:
 
 
 def class_named(name: str) -> type | None:
-    """Look the class up in dicts only: a module's ``__getattr__`` could import others."""
+    """Look the class up in the dicts of a module and of classes only. Any attribute of a lazy
+    module or of a proxy, even ``__dict__`` or ``__class__``, could run code or import a module."""
     module, _, path = name.partition(":")
     found: Any = sys.modules.get(module)
     for part in path.split("."):
-        found = getattr(found, "__dict__", {}).get(part)
-    return found if isinstance(found, type) else None
+        if issubclass(type(found), type):
+            found = _CLASS_DICT.__get__(found).get(part)
+        elif issubclass(type(found), ModuleType):
+            found = _MODULE_DICT.__get__(found).get(part)
+        else:
+            return None
+    return found if issubclass(type(found), type) else None
+
+
+def definitions(kind: type) -> dict[str, Any]:
+    """What the class and its bases define, without asking a metaclass's ``__getattr__``."""
+    return {name: one for base in reversed(kind.__mro__) for name, one in vars(base).items()}
 
 
 def derives_from(kind: type, name: str) -> bool:
@@ -72,14 +84,14 @@ def attributes(item: Any) -> dict[str, Any]:
 
 
 def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:
-    """The object that has these `attributes`. TypeError if it has no room for one."""
+    """The object that has these `attributes`. AttributeError if it has no room for one."""
     made: Any = object.__new__(kind)
     slots = _slots(kind)
     for name, value in values.items():
         if name in slots:
             slots[name].__set__(made, value)
-        else:
-            vars(made)[name] = value
+        else:  # not ``vars``, which would call the class's ``__getattribute__``
+            object.__getattribute__(made, "__dict__")[name] = value
     return made
 
 

@@ -24,11 +24,11 @@ import pickle
 import re
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from datetime import timedelta
+from datetime import date, datetime, timedelta
 from enum import Enum, IntEnum
 from fractions import Fraction
 from functools import partial
-from typing import Any, ClassVar, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, ClassVar, Final, NamedTuple, NoReturn, Protocol, TypeVar
 from uuid import UUID
 
 import cbor2
@@ -37,6 +37,7 @@ from xxhash import xxh3_128_digest
 from tiercluster.cluster.errors import CannotWrite, SerializationError
 
 from . import sections, shapes
+from .allowed import checked_keys, checked_text, exactly
 from .keys import Key, encode_key
 from .messages import MAX_TTL_S, MAX_VALUE_BYTES
 from .sections import Buffer, Section
@@ -159,16 +160,8 @@ def _check_json_depth(data: bytes) -> None:
     raise ValueError(f"JSON that is cut off, or nested more than {shapes.MAX_DEPTH} levels deep")
 
 
-# Anyone who may write a key controls the bytes that others decode. So tags that we never write are
-# rejected: with references, a few bytes can double a value again and again, and a regular
-# expression or a mail can take a second for each kilobyte. Other values that cost more to decode
-# than their size suggests are limited.
-MAX_BIG_INT_BYTES: Final = 1024
+MAX_BIG_INT_BYTES: Final = 1024  # arithmetic on an integer takes the square of its length
 _LONG_INT_HEADS = (b"\xc2\x59", b"\xc3\x59", b"\xc2\x5a", b"\xc3\x5a")  # of 256 bytes or more
-
-
-def _refuse_tag(item: Any, immutable: bool) -> Any:
-    raise ValueError("references, regular expressions and MIME messages are not allowed in a value")
 
 
 def _big_int(item: Any, immutable: bool) -> int:
@@ -181,32 +174,45 @@ def _negative_big_int(item: Any, immutable: bool) -> int:
     return -1 - _big_int(item, immutable)
 
 
-def _fraction(item: Any, immutable: bool) -> Fraction:
-    if not isinstance(item, list | tuple) or [*map(type, item)] != [int, int]:
-        raise ValueError("a fraction is two integers")
-    return Fraction(*item)
+def _pair_of(kind: type, item: Any) -> tuple[Any, Any]:
+    first, second = exactly(list, item)
+    return exactly(kind, first), exactly(kind, second)
 
 
-def _uuid(item: Any, immutable: bool) -> UUID:
-    return UUID(bytes=shapes.exactly(bytes, item))  # it would compare each cell of a frame to None
+class _Tags(dict[int, Callable[[Any, bool], Any]]):
+    """The decoders of the allowed tags. After a KeyError cbor2 would use a decoder of its own: with
+    references, a few bytes can double a value again and again, and a regular expression or a mail
+    can take a second for each kilobyte."""
+
+    def __missing__(self, tag: int) -> NoReturn:
+        raise ValueError(f"the CBOR tag {tag} is not allowed in a value")
 
 
-_DECODERS: dict[int, Callable[[Any, bool], Any]] = {
-    2: _big_int,
-    3: _negative_big_int,
-    30: _fraction,
-    37: _uuid,
-    shapes.NAMED: shapes.read_named,
-    **dict.fromkeys((25, 28, 29, 35, 36, 256), _refuse_tag),
-}
-
-
-_WITHOUT_NAMED = {**_DECODERS, shapes.NAMED: lambda item, immutable: None}
+_DECODERS = _Tags(
+    {
+        0: lambda item, _: datetime.fromisoformat(checked_text(item)),
+        2: _big_int,
+        3: _negative_big_int,
+        shapes.NAMED: shapes.read_named,
+        30: lambda item, _: Fraction(*_pair_of(int, item)),
+        37: lambda item, _: UUID(bytes=exactly(bytes, item)),
+        258: lambda item, _: set(checked_keys(exactly(list, item))),
+        1004: lambda item, _: date.fromisoformat(checked_text(item)),
+        43000: lambda item, _: complex(*_pair_of(float, item)),
+    }
+)
+_WITHOUT_NAMED = _Tags({**_DECODERS, shapes.NAMED: lambda item, _: None})
 MIN_PICKLE_SECTION_BYTES: Final = 64 * 1024  # a smaller buffer is cheaper to copy
 
 
-def _load_cbor(data: Buffer, decoders: dict[int, Callable[[Any, bool], Any]] = _DECODERS) -> Any:
-    return cbor2.loads(data, semantic_decoders=decoders, max_depth=shapes.MAX_CONTAINERS)
+def _load_cbor(data: Buffer, decoders: _Tags = _DECODERS) -> Any:
+    return cbor2.loads(
+        data,
+        semantic_decoders=decoders,
+        max_depth=shapes.MAX_CONTAINERS,
+        allow_indefinite=False,
+        strict_hashable_types=True,  # the keys of a map are strings or bytes
+    )
 
 
 class _Cbor:
@@ -229,7 +235,7 @@ class _Cbor:
 def _load_cbor_sections(data: Buffer) -> Any:
     found = sections.split(data)
     named = partial(shapes.read_named_with, found)
-    return _load_cbor(bytes(next(found)), {**_DECODERS, shapes.NAMED: named})
+    return _load_cbor(bytes(next(found)), _Tags({**_DECODERS, shapes.NAMED: named}))
 
 
 class _Pickle:

@@ -3,7 +3,8 @@
 So types are matched exactly, never by a base class. Those that CBOR lacks are stored under tag 27,
 as a name and its parts; a class of the application is named ``module:class``. Anyone who may write
 a key controls the names that others read. So the reader finds only classes that are already loaded,
-and makes their objects without running their code, except to check a flag or a URL.
+makes their objects without calling them, and checks the type of each part before using it. The
+rules for texts, attributes and keys are in `allowed`.
 
 The shapes of arrays and tables are in `arrays`, and named ``library.class``. Their data is not in
 the CBOR, but in `sections` that follow it.
@@ -11,9 +12,10 @@ the CBOR, but in `sections` that follow it.
 
 from __future__ import annotations
 
+import re
 from collections import Counter, OrderedDict, defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import fields, is_dataclass
+from dataclasses import fields
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
@@ -30,16 +32,28 @@ from ipaddress import (
 )
 from itertools import chain
 from pathlib import PosixPath, PurePosixPath
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import cbor2
 
+from .allowed import (
+    MAX_NAME_CHARS,
+    MAX_TEXT_CHARS,
+    MODEL,
+    URL,
+    are_texts,
+    attribute_check,
+    checked_keys,
+    checked_text,
+    exactly,
+)
 from .classes import (
     MAX_CLASSES,
     attributes,
     class_named,
+    definitions,
     derives_from,
     module_of,
     name_of,
@@ -56,7 +70,8 @@ _SECTION = "section"  # the name of what stands in the CBOR for the next section
 _JSON_LEAVES: frozenset[type] = frozenset((str, int, float, bool, type(None)))
 _LEAVES = _JSON_LEAVES | {bytes}
 _IN_CBOR: frozenset[type] = frozenset((date, Fraction, complex, UUID))
-_TEXT: frozenset[type] = frozenset((str,))
+_STRINGS: frozenset[type] = frozenset((str, bytes))
+_ZONE_NAME = re.compile(r"[\w+-]+(/[\w+-]+){0,3}", re.ASCII)
 _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself"
 
 
@@ -81,12 +96,12 @@ def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
         raise ValueError(_TOO_DEEP)
     if kind is list:
         return _each(value, levels - 1, sections)
-    # Other keys and members go by name: within those of CBOR, cbor2 reads a list as a tuple.
-    if kind is dict and _are_leaves(value):
+    # Other keys and members go by name: cbor2 would hash them before the reader has checked them.
+    if kind is dict and _are_strings(value):
         if _are_leaves(value.values()):
             return value
         return dict(zip(value, _each(value.values(), levels - 1, sections), strict=True))
-    if kind in _IN_CBOR or (kind is set and _are_leaves(value)):
+    if kind in _IN_CBOR or (kind is set and _are_strings(value)):
         return value
     if kind is datetime and value.tzinfo is UTC and not value.fold:
         return value
@@ -95,7 +110,7 @@ def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
         return cbor2.CBORTag(NAMED, [_SECTION])
     parts = _each(_shape(kind).parts(value), levels - 1, sections)
     name = kind.__name__ if kind in _SHAPES else library_name(kind) or name_of(kind)
-    return cbor2.CBORTag(NAMED, [name, *parts])
+    return cbor2.CBORTag(NAMED, [checked_text(name), *parts])
 
 
 def _each(items: Collection[Any], levels: int, sections: list[Section]) -> Collection[Any]:
@@ -106,11 +121,15 @@ def _are_leaves(items: Collection[Any]) -> bool:
     return _LEAVES.issuperset(map(type, items))
 
 
+def _are_strings(items: Collection[Any]) -> bool:
+    return _STRINGS.issuperset(map(type, items))
+
+
 def read_named(item: Any, immutable: bool) -> Any:
     """Decode the content of tag 27. Raises for anything that we do not write."""
-    if not isinstance(item, list | tuple) or not item or type(item[0]) is not str:
+    if type(item) is not list or not item or type(item[0]) is not str:
         raise ValueError("a named value without a name")
-    kind = _BY_NAME.get(item[0]) or class_named(item[0]) or _library_class(item[0])
+    kind = _BY_NAME.get(item[0]) or class_named(checked_text(item[0])) or _library_class(item[0])
     if kind is None:
         raise ValueError(f"{item[0]} is not loaded here; import its module first")
     return _shape(kind).make(kind, *item[1:])
@@ -118,16 +137,8 @@ def read_named(item: Any, immutable: bool) -> Any:
 
 def read_named_with(sections: Iterator[memoryview], item: Any, immutable: bool) -> Any:
     """`read_named` for a value that has sections."""
-    is_section = isinstance(item, list | tuple) and len(item) == 1 and type(item[0]) is str
+    is_section = type(item) is list and len(item) == 1 and type(item[0]) is str
     return next(sections) if is_section and item[0] == _SECTION else read_named(item, immutable)
-
-
-def exactly(kind: type, part: Any) -> Any:
-    """The part that was read; ValueError if it is of another type. Whoever wrote it may have put a
-    range of 2**60 numbers where a list is expected."""
-    if type(part) is not kind:
-        raise ValueError(f"expected {kind.__name__}, found {type(part).__name__}")
-    return part
 
 
 def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
@@ -141,7 +152,7 @@ def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
         raise TypeError(
             f"JSON cannot represent {kind.__qualname__}; convert it, or use serializer='cbor'"
         )
-    if kind is dict and not _TEXT.issuperset(map(type, value)):
+    if kind is dict and not are_texts(value):
         raise TypeError("JSON keys must be strings; convert them, or use serializer='cbor'")
     for item in value.values() if kind is dict else value:
         check_json(item, levels - 1)
@@ -154,8 +165,24 @@ def _flat(mapping: Mapping[Any, Any]) -> list[Any]:
     return list(chain.from_iterable(mapping.items()))
 
 
+def _member_parts(members: Collection[Any]) -> list[Any]:
+    parts = list(members)
+    set(checked_keys(parts))  # as the reader will
+    return parts
+
+
+def _of_members(kind: type, *parts: Any) -> Any:
+    return kind(checked_keys(parts))
+
+
+def _item_parts(mapping: Mapping[Any, Any]) -> list[Any]:
+    parts = _flat(_bare(mapping))
+    _paired(parts)  # as the reader will
+    return parts
+
+
 def _paired(parts: Sequence[Any]) -> dict[Any, Any]:
-    return dict(zip(parts[::2], parts[1::2], strict=True))
+    return dict(zip(checked_keys(parts[::2]), parts[1::2], strict=True))
 
 
 def _bare(item: Any) -> Any:
@@ -164,17 +191,34 @@ def _bare(item: Any) -> Any:
     return item
 
 
-def _of_text(kind: type, text: Any) -> Any:
-    if type(text) is not str:
-        raise ValueError(f"a {kind.__name__} is written as text")
-    return kind(text)
+def _as_text(max_chars: int) -> Shape:
+    return Shape(
+        lambda item: [checked_text(str(item), max_chars)],
+        lambda kind, text: kind(checked_text(text, max_chars)),
+    )
+
+
+def _as_arguments(parts: Callable[[Any], Sequence[Any]], *signatures: tuple[type, ...]) -> Shape:
+    """For a class that is called with its parts, whose types must be one of the ``signatures``."""
+
+    def checked(arguments: Sequence[Any]) -> Sequence[Any]:
+        if (found := tuple(map(type, arguments))) not in signatures:
+            expected, given = ([one.__name__ for one in both] for both in (signatures[-1], found))
+            raise ValueError(f"expected parts of the types {expected}, found {given!s:.100}")
+        return arguments
+
+    return Shape(lambda item: checked(parts(item)), lambda kind, *found: kind(*checked(found)))
 
 
 def _defaultdict_parts(item: defaultdict[Any, Any]) -> list[Any]:
     for name, factory in _FACTORIES.items():
         if item.default_factory is factory:
-            return [name, *_flat(item)]
+            return [name, *_item_parts(item)]
     raise TypeError("the factory of this defaultdict cannot be stored; store dict() of it")
+
+
+def _of_defaultdict(kind: type, factory: Any, *parts: Any) -> Any:
+    return kind(None if factory is None else _FACTORIES[checked_text(factory)], _paired(parts))
 
 
 def _clock_parts(item: datetime | time) -> list[Any]:
@@ -182,47 +226,48 @@ def _clock_parts(item: datetime | time) -> list[Any]:
     return [text] if item.tzinfo is None and not item.fold else [text, item.tzinfo, item.fold]
 
 
-def _of_clock(kind: Any, text: str, zone: Any = None, fold: int = 0) -> Any:
-    return kind.fromisoformat(text).replace(tzinfo=zone, fold=fold)
+def _of_clock(kind: Any, text: Any, zone: Any = None, fold: Any = 0) -> Any:
+    found = kind.fromisoformat(checked_text(text))
+    return found.replace(tzinfo=zone, fold=exactly(int, fold))
 
 
 def _zone_parts(zone: ZoneInfo) -> list[str]:
     if zone.key is None:
         raise TypeError("a time zone loaded from a file has no name; use ZoneInfo(name)")
-    return [zone.key]
+    return [_zone_name(zone.key)]
 
 
-def _called(kind: type, *parts: Any) -> Any:
-    return kind(*parts)
+def _zone_name(name: Any) -> str:
+    """`ZoneInfo` opens the file of this name, and imports its folders from ``tzdata``."""
+    if not _ZONE_NAME.fullmatch(text := checked_text(name)):
+        raise ValueError(f"{text!r:.100} is not the name of an IANA time zone")
+    return text
 
 
 _FACTORIES: dict[str | None, type | None] = {
     None: None,
     **{kind.__name__: kind for kind in (list, set, dict, tuple, int, float, bool, str, bytes)},
 }
-_AS_TEXT = Shape(lambda item: [str(item)], _of_text)
 _SHAPES: dict[type, Shape] = {
+    tuple: Shape(lambda item: item, lambda kind, *parts: parts),
+    **dict.fromkeys((set, frozenset), Shape(_member_parts, _of_members)),
+    dict: Shape(_item_parts, lambda kind, *parts: _paired(parts)),
     **dict.fromkeys(
-        (tuple, set, frozenset), Shape(lambda item: item, lambda kind, *parts: kind(parts))
+        (OrderedDict, Counter), Shape(_item_parts, lambda kind, *parts: kind(_paired(parts)))
     ),
-    **dict.fromkeys(
-        (dict, OrderedDict, Counter),
-        Shape(lambda item: _flat(_bare(item)), lambda kind, *parts: kind(_paired(parts))),
-    ),
-    defaultdict: Shape(
-        _defaultdict_parts, lambda kind, factory, *parts: kind(_FACTORIES[factory], _paired(parts))
-    ),
-    # Not ``kind(data)``: a number in its place would make that many bytes.
-    bytearray: Shape(lambda item: [bytes(item)], lambda kind, data: kind(memoryview(data))),
+    defaultdict: Shape(_defaultdict_parts, _of_defaultdict),
+    bytearray: _as_arguments(lambda item: [bytes(item)], (bytes,)),
     **dict.fromkeys((datetime, time), Shape(_clock_parts, _of_clock)),
-    timedelta: Shape(lambda item: [item.days, item.seconds, item.microseconds], _called),
-    range: Shape(lambda item: [item.start, item.stop, item.step], _called),
-    timezone: Shape(lambda zone: zone.__getinitargs__(), _called),
-    cbor2.CBORTag: Shape(lambda tag: [tag.tag, tag.value], _called),  # so no reader interprets it
-    ZoneInfo: Shape(_zone_parts, _of_text),
-    **dict.fromkeys((Decimal, PosixPath, PurePosixPath), _AS_TEXT),
-    **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _AS_TEXT),
-    **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _AS_TEXT),
+    timedelta: _as_arguments(lambda it: [it.days, it.seconds, it.microseconds], (int, int, int)),
+    range: _as_arguments(lambda item: [item.start, item.stop, item.step], (int, int, int)),
+    timezone: _as_arguments(lambda zone: zone.__getinitargs__(), (timedelta,), (timedelta, str)),
+    cbor2.CBORTag: Shape(  # by name, so that no reader interprets it
+        lambda tag: [tag.tag, tag.value], lambda kind, tag, value: kind(exactly(int, tag), value)
+    ),
+    ZoneInfo: Shape(_zone_parts, lambda kind, name: kind(_zone_name(name))),
+    **dict.fromkeys((Decimal, PosixPath, PurePosixPath), _as_text(MAX_TEXT_CHARS)),
+    **dict.fromkeys((IPv4Address, IPv4Interface, IPv4Network), _as_text(MAX_NAME_CHARS)),
+    **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _as_text(MAX_NAME_CHARS)),
 }
 _BY_NAME = {kind.__name__: kind for kind in _SHAPES}
 
@@ -275,20 +320,23 @@ def _shape(kind: type) -> Shape:
         return _SHAPES[kind]
     if library_name(kind):
         return library_shape(kind)
+    defined = definitions(kind)
     if issubclass(kind, Flag):
-        return Shape(lambda item: [item.value], _of_flags)
+        return Shape(lambda item: [_flag_bits(kind, item.value)], _of_flags)
     if issubclass(kind, Enum):
-        return Shape(_member_parts, _of_member)
-    if issubclass(kind, tuple) and hasattr(kind, "_fields"):
+        return Shape(_enum_parts, _of_enum)
+    if "__del__" in defined:  # it would run with the attributes that the writer has chosen
+        raise TypeError(f"{kind.__qualname__} has a __del__ method; store its data instead")
+    if issubclass(kind, tuple) and "_fields" in defined:
         return Shape(lambda item: [" ".join(item._fields), *_bare(item)], _of_named_tuple)
-    if is_dataclass(kind):
-        return _with_fields(kind, [field.name for field in fields(kind)])
-    if derives_from(kind, "pydantic.main:BaseModel"):
+    if "__dataclass_fields__" in defined:
+        return _with_fields(kind, [field.name for field in fields(cast(Any, kind))])
+    if derives_from(kind, MODEL):
         return _with_fields(kind, list(getattr(kind, "model_fields", ())))
-    if derives_from(kind, "pydantic.networks:AnyUrl"):
-        return _AS_TEXT
-    if derives_from(kind, "pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
-        return Shape(lambda zone: [zone.utcoffset(None).total_seconds()], _called)
+    if derives_from(kind, URL):
+        return _as_text(MAX_TEXT_CHARS)
+    if kind is class_named("pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
+        return _as_arguments(lambda zone: [zone.utcoffset(None).total_seconds()], (float,))
     raise TypeError(
         f"{kind.__qualname__} cannot be serialized without changing its type; use plain values, a "
         "dataclass or a pydantic model, or create the client with serializer='pickle'"
@@ -299,20 +347,28 @@ def _changed(kind: type) -> ValueError:
     return ValueError(f"{kind.__qualname__} has changed since this was written")
 
 
-def _of_flags(kind: type, value: Any) -> Any:
-    if type(value) is not int:
+def _flag_bits(kind: Any, bits: Any) -> int:
+    """A class makes a value that has no name in ``_missing_``, which must be Python's own."""
+    if type(bits) is not int:
         raise _changed(kind)
-    return kind(value)
+    is_standard = getattr(kind._missing_, "__module__", None) == Flag.__module__
+    if not is_standard and all(one.value != bits for one in kind.__members__.values()):
+        raise ValueError(f"{kind.__qualname__} overrides _missing_; store the value of this flag")
+    return bits
 
 
-def _member_parts(member: Enum) -> list[str]:
+def _of_flags(kind: type[Flag], bits: Any) -> Any:
+    return exactly(kind, Enum.__new__(kind, _flag_bits(kind, bits)))  # without its metaclass
+
+
+def _enum_parts(member: Enum) -> list[str]:
     if type(member).__members__.get(member.name) is not member:
         raise TypeError(f"{member!r} is not a member of its enum; store its value")
     return [member.name]
 
 
-def _of_member(kind: type[Enum], *parts: Any) -> Enum:
-    if len(parts) != 1 or parts[0] not in kind.__members__:
+def _of_enum(kind: type[Enum], *parts: Any) -> Enum:
+    if len(parts) != 1 or type(parts[0]) is not str or parts[0] not in kind.__members__:
         raise _changed(kind)
     return kind.__members__[parts[0]]
 
@@ -330,17 +386,20 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
         raise TypeError(f"{kind.__qualname__} has state besides its fields")
     declared, listed = set(names), " ".join(names)
     words = set(listed.split())  # a field of a pydantic model may have a space in its name
+    check = attribute_check(kind, names)
 
     def parts(item: Any) -> list[Any]:
-        values = attributes(item)
+        check(values := attributes(item))
         return _flat(values) if values.keys() == declared else [*_flat(values), listed]
 
     def make(kind: type, *parts: Any) -> Any:
-        has_list = len(parts) % 2
-        values = _paired(parts[:-1] if has_list else parts)
-        is_same = set(parts[-1].split()) == words if has_list else values.keys() == declared
+        if not are_texts(parts[::2]):
+            raise ValueError("the name of an attribute is not a string")
+        values = dict(zip(parts[::2], parts[1::2], strict=False))
+        is_same = set(parts[-1].split()) == words if len(parts) % 2 else values.keys() == declared
         if not is_same:
             raise _changed(kind)
+        check(values)
         return with_attributes(kind, values)
 
     return Shape(parts, make)

@@ -17,8 +17,9 @@ from typing import Any, Final
 import numpy
 from numpy.lib.format import descr_to_dtype, dtype_to_descr
 
+from tiercluster.cluster.protocol.allowed import exactly
 from tiercluster.cluster.protocol.sections import ALIGNMENT, Buffer, Section, digest
-from tiercluster.cluster.protocol.shapes import Shape, exactly
+from tiercluster.cluster.protocol.shapes import Shape
 
 MAX_DTYPE_CHARS: Final = 32 * 1024  # about 1,500 fields
 MAX_DTYPES: Final = 64  # whose reading is remembered

@@ -18,9 +18,10 @@ from pandas import arrays
 from pandas.api.extensions import ExtensionArray
 from pandas.tseries.frequencies import to_offset
 
+from tiercluster.cluster.protocol.allowed import checked_keys, checked_text, exactly
 from tiercluster.cluster.protocol.classes import class_named, derives_from
 from tiercluster.cluster.protocol.sections import Buffer, Section, digest
-from tiercluster.cluster.protocol.shapes import Shape, exactly
+from tiercluster.cluster.protocol.shapes import Shape
 
 from .of_numpy import elements, header, read_npy
 
@@ -102,11 +103,11 @@ def _piece(run: Any) -> Any:
 
 
 def _series_parts(series: Any) -> list[Any]:
-    return [_notes(series), _axis_part(series.index), series.name, _values(series)]
+    return [_notes(series), _axis_part(series.index), _name(series.name), _values(series)]
 
 
 def _of_series(kind: Any, notes: Any, rows: Any, name: Any, values: Any) -> Any:
-    series = kind(_column(values), dtype=values.dtype, name=name, copy=False)
+    series = kind(_column(values), dtype=values.dtype, name=_name(name), copy=False)
     series.index = _axis(rows)
     return _with_notes(series, *exactly(tuple, notes))
 
@@ -115,6 +116,8 @@ def _notes(item: Any) -> tuple[Any, ...]:
     for name in vars(item):
         if not name.startswith("_") and not hasattr(type(item), name):
             raise TypeError(f"its attribute {name!r} would be lost; put it in .attrs")
+    if not item.flags.allows_duplicate_labels:
+        _check_unique(item.axes)
     return (item.attrs, item.flags.allows_duplicate_labels)
 
 
@@ -159,14 +162,14 @@ class _Zeros(Section):
 
 def _axis_part(index: Any) -> Any:
     """A range needs no `_Zeros` here: it is as long as the columns that it labels."""
-    return (_range(index), index.name) if type(index) is pandas.RangeIndex else index
+    return (_range(index), _name(index.name)) if type(index) is pandas.RangeIndex else index
 
 
 def _axis(part: Any) -> Any:
     if type(part) is not tuple:
         return _index(part)
     labels, name = part
-    return pandas.RangeIndex(exactly(range, labels), name=name)
+    return pandas.RangeIndex(exactly(range, labels), name=_name(name))
 
 
 def _range(index: Any) -> range:
@@ -200,9 +203,17 @@ def _labels(values: Any) -> Any:
     return values
 
 
+def _name(name: Any) -> Any:
+    """pandas hashes the name of an index or a series."""
+    checked_keys([name])
+    return name
+
+
 def _of_index(kind: type, values: Any, name: Any) -> Any:
     labels = _labels(_column(values))
-    index = pandas.Index(labels, dtype=labels.dtype, name=name, copy=False, tupleize_cols=False)
+    index = pandas.Index(
+        labels, dtype=labels.dtype, name=_name(name), copy=False, tupleize_cols=False
+    )
     return exactly(kind, index)
 
 
@@ -214,13 +225,39 @@ def _levels(levels: list[Any]) -> list[Any]:
 
 
 def _check_unique(indexes: Iterable[Any]) -> None:
-    """Before pandas does: its error spells out every label, and codes can repeat a long one."""
-    if not all(index.is_unique for index in indexes):
-        raise ValueError("labels that must be unique are not")
+    """In place of pandas's own check. Its hash table compares any two labels, even if their hashes
+    differ, and labels can be chosen to collide in it. Its error spells out every label."""
+    for index in indexes:
+        if not _is_unique(index):
+            raise ValueError("labels that must be unique are not")
+        index._cache["is_unique"] = True  # where pandas remembers the answer
+
+
+def _is_unique(index: Any) -> bool:
+    if type(index) is pandas.RangeIndex:
+        return True
+    columns = _sort_keys(index)
+    if columns is None:
+        labels = index.tolist()
+        return len(set(checked_keys(labels))) == len(labels)
+    order = numpy.lexsort(columns)
+    repeats = [one[order[1:]] == one[order[:-1]] for one in columns]
+    return not numpy.logical_and.reduce(repeats).any()
+
+
+def _sort_keys(index: Any) -> list[Any] | None:
+    """Arrays of numbers that tell the labels apart, if there are any."""
+    if isinstance(index, pandas.MultiIndex):
+        return [*index.codes]
+    if isinstance(index, pandas.CategoricalIndex):
+        return [index.codes]
+    if isinstance(index, pandas.DatetimeIndex | pandas.TimedeltaIndex | pandas.PeriodIndex):
+        return [index.asi8]
+    return [index.to_numpy()] if _is_plain(index.dtype) else None
 
 
 def _multi_parts(index: Any) -> list[Any]:
-    return [_levels([*index.levels]), [*index.codes], [*index.names], index.sortorder]
+    return [_levels([*index.levels]), [*index.codes], [*map(_name, index.names)], index.sortorder]
 
 
 def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) -> Any:
@@ -228,7 +265,7 @@ def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) ->
         _levels(exactly(list, levels)),
         [_vector(one, "i") for one in exactly(list, codes)],
         sortorder=None if sortorder is None else exactly(int, sortorder),
-        names=exactly(list, names),
+        names=[*map(_name, exactly(list, names))],
     )
 
 
@@ -244,12 +281,12 @@ def _times_parts(index: Any) -> list[Any]:
         freq = None
     if freq != index.freq:
         raise TypeError(f"the frequency {index.freq} would be lost; set the index's freq to None")
-    return [moments, _zone_part(zone), index.freqstr, index.name]
+    return [moments, _zone_part(zone), index.freqstr, _name(index.name)]
 
 
 def _of_times(kind: type, moments: Any, zone: Any, freq: Any, name: Any) -> Any:
     index = _times(_vector(moments, "mM"), _zone(zone), freq)
-    index.name = name
+    index.name = _name(name)
     return exactly(kind, index)
 
 
@@ -276,7 +313,7 @@ def _zone_part(zone: Any) -> Any:
 
 def _zone(part: Any) -> Any:
     if type(part) is str:
-        return import_module("pytz").timezone(part)
+        return import_module("pytz").timezone(checked_text(part))
     if part is not None and not isinstance(part, tzinfo):
         raise ValueError(f"expected a time zone, found {type(part).__name__}")
     return part
@@ -294,8 +331,13 @@ def _of_periods(kind: Any, ordinals: Any, dtype: Any) -> Any:
 # --- other arrays ---------------------------------------------------------------------------------
 
 
+def _categories(part: Any) -> Any:
+    _check_unique([_flat(part)])
+    return part
+
+
 def _of_categorical(kind: Any, codes: Any, categories: Any, is_ordered: Any) -> Any:
-    dtype = pandas.CategoricalDtype(_flat(categories), exactly(bool, is_ordered))
+    dtype = pandas.CategoricalDtype(_categories(categories), exactly(bool, is_ordered))
     return kind.from_codes(_vector(codes, "i"), dtype=dtype)
 
 
@@ -342,13 +384,14 @@ SHAPES: Final[dict[type, Shape]] = {
     pandas.Series: Shape(_series_parts, _of_series),
     **dict.fromkeys(
         (pandas.Index, pandas.CategoricalIndex, pandas.PeriodIndex, pandas.IntervalIndex),
-        Shape(lambda index: [_labels(_values(index)), index.name], _of_index),
+        Shape(lambda index: [_labels(_values(index)), _name(index.name)], _of_index),
     ),
     **dict.fromkeys((pandas.DatetimeIndex, pandas.TimedeltaIndex), Shape(_times_parts, _of_times)),
     pandas.RangeIndex: Shape(lambda index: [_axis_part(index), _Zeros(len(index))], _of_range),
     pandas.MultiIndex: Shape(_multi_parts, _of_multi),
     pandas.Categorical: Shape(
-        lambda array: [array.codes, _flat(array.categories), bool(array.ordered)], _of_categorical
+        lambda array: [array.codes, _categories(array.categories), bool(array.ordered)],
+        _of_categorical,
     ),
     **dict.fromkeys(
         (arrays.IntegerArray, arrays.FloatingArray, arrays.BooleanArray),

@@ -11,8 +11,9 @@ import pyarrow
 import pyarrow.compute
 from pyarrow import types
 
+from tiercluster.cluster.protocol.allowed import exactly
 from tiercluster.cluster.protocol.sections import Buffer, Section, digest
-from tiercluster.cluster.protocol.shapes import Shape, exactly
+from tiercluster.cluster.protocol.shapes import Shape
 
 from .ipc import padding_needed
 

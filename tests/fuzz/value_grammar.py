@@ -1,0 +1,387 @@
+"""Builds stored values from the grammar of the format, as a hostile writer could.
+
+A value is a tree of CBOR items. The rule for each type is learnt from the real writer: a sample is
+encoded, and parsed into a tree. The string ``HOLE`` in a sample stands for any value. Other rules
+combine trees in ways that no writer would: any value as a key, keys with equal hashes, any
+attribute on an object, any tag, extreme numbers and texts, and very wide or deep values.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from fractions import Fraction
+from functools import cache
+from ipaddress import ip_address, ip_interface, ip_network
+from pathlib import Path
+from random import Random
+from sys import hash_info
+from typing import Any
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import cbor2
+import numpy
+import pandas
+import pyarrow
+import pydantic
+
+from tests.harness.tables import all_values
+from tiercluster.cluster.errors import SerializationError
+from tiercluster.cluster.protocol import sections
+from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
+
+from . import value_classes as app
+
+CBOR = ValueCodec("cbor")
+HOLE, NAMED, SET = "<hole>", 27, 258
+TAGS = (*range(40), 52, 54, 100, 256, SET, 260, 261, 1004, 43000, 55799, 99_999)
+NUMBERS = (0, 1, -1, -2, 2, 8, 255, 10**4, 10**7, 10**9, 2**31, 2**40, 2**63 - 1, -(2**63), 2**8191)
+FLOATS = (0.0, -0.0, 1.0, 0.5, 1e308, 5e-324, float("inf"), float("nan"))
+TEXTS = ("", "a", "é", "1e999999999", "-1e-999999999", "sNaN", "../x", "a/", "(a+)+", "::/0", "\0")
+DISTINCT = "".join(map(chr, range(0x4E00, 0x4E00 + 30_000)))
+UNITS = ("Y", "M", "W", "D", "h", "s", "ms", "ns", "as")
+FREQUENCIES = ("D", "B", "C", "h", "bh", "cbh", "W", "ME", "SME", "CBME", "QE", "YE", "WOM-1MON")
+
+
+@dataclass(frozen=True)
+class Tag:
+    number: int
+    item: Any
+
+
+@dataclass(frozen=True)
+class Map:
+    """Its keys and values, alternating. Unlike a dict, it hashes nothing."""
+
+    items: list[Any]
+
+
+@dataclass(frozen=True)
+class Section:
+    data: bytes
+
+
+def named(name: str, *parts: Any) -> Tag:
+    return Tag(NAMED, [name, *parts])
+
+
+def stored(tree: Any) -> tuple[bytes, int]:
+    """The bytes and the flags of the entry."""
+    files: list[bytes] = []
+    pieces, left = [], [tree]
+    while left:
+        match one := left.pop():
+            case Section(data):
+                files.append(data)
+                left.append(named("section"))
+            case Tag(number, item):
+                pieces.append(_head(6, number))
+                left.append(item)
+            case Map(items) | [*items]:
+                is_map = type(one) is Map
+                pieces.append(_head(5, len(items) // 2) if is_map else _head(4, len(items)))
+                left += reversed(items)
+            case _:
+                pieces.append(cbor2.dumps(one))
+    if not files:
+        return b"".join(pieces), Encoding.CBOR
+    return b"".join(sections.join([pieces, *([one] for one in files)])), Encoding.CBOR_SECTIONS
+
+
+def _head(major: int, number: int) -> bytes:
+    first, *others = cbor2.dumps(number)
+    return bytes((major << 5 | first, *others))
+
+
+def tree_of(value: Any) -> Any:
+    """The value as the real writer stores it."""
+    buffers, flags = CBOR.encode_buffers([value])
+    data = b"".join(buffers)
+    files = sections.split(data) if flags == Encoding.CBOR_SECTIONS else iter([memoryview(data)])
+
+    def decoder(number: int) -> Callable[[Any, bool], Any]:
+        def decode(item: Any, immutable: bool) -> Any:
+            is_section = number == NAMED and item == ["section"]
+            return Section(bytes(next(files))) if is_section else Tag(number, item)
+
+        return decode
+
+    return cbor2.loads(
+        next(files),
+        semantic_decoders={number: decoder(number) for number in TAGS if number not in (2, 3)},
+        object_hook=lambda found, _: Map([one for pair in found.items() for one in pair]),
+    )[0]
+
+
+def rewritten(tree: Any, change: Callable[[Any], Any]) -> Any:
+    """Apply ``change`` to each item, from the leaves up."""
+    match tree:
+        case Tag(number, item):
+            tree = Tag(number, rewritten(item, change))
+        case Map(items):
+            tree = Map([rewritten(one, change) for one in items])
+        case list():
+            tree = [rewritten(one, change) for one in tree]
+    return change(tree)
+
+
+# --- Samples --------------------------------------------------------------------------------------
+
+
+def _scalars() -> Iterator[Any]:
+    moment, zone = datetime(2026, 1, 2, 3), ZoneInfo("Europe/Berlin")
+    yield from (moment, moment.replace(tzinfo=UTC), moment.replace(tzinfo=zone), date(2026, 1, 2))
+    yield from (time(1), timedelta(1), timezone(timedelta(hours=1), "CET"), zone, range(3))
+    yield from (Decimal("1.5"), Fraction(1, 3), 1j, UUID(int=1), Path("a/b"), bytearray(b"a"))
+    yield from (ip_address("::1"), ip_network("10.0.0.0/8"), ip_interface("fe80::1/8"))
+    yield from (app.Colour.RED, app.Level.LOW, app.Right(3), app.Mode.FAST)
+    yield pydantic.AnyUrl("https://example.org/a")
+    yield pydantic.TypeAdapter(datetime).validate_python("2026-01-01T00:00:00+01:00")
+    yield from (numpy.ones((), code)[()] for code in ("?", "i1", "u8", "f2", "f8", "c8", "i1,f4"))
+    yield from (numpy.str_("a"), numpy.bytes_(b"a"), numpy.ones((2, 3)), numpy.zeros((0, 2)))
+    yield from (numpy.datetime64(1, "s"), numpy.timedelta64(1, "s"), pandas.NA, pandas.NaT)
+    yield from (pandas.Timestamp(moment, tz=zone), pandas.Timedelta(1), pandas.Period("2026-01"))
+    yield pandas.Interval(0, 1)
+
+
+def _objects() -> Iterator[Any]:
+    yield from (one(HOLE) for one in (app.Frozen, app.ByIdentity, app.Vector, app.Guarded))
+    yield from (app.Slotted(HOLE, HOLE), app.Model(item=HOLE), app.Model(other=HOLE))
+
+
+def _containers() -> Iterator[Any]:
+    yield from ([HOLE, HOLE], (HOLE,), (HOLE, HOLE), {"a": HOLE}, app.Pair(HOLE, HOLE))
+    yield from (OrderedDict(a=HOLE), Counter({HOLE: 1}), defaultdict(list, {HOLE: HOLE}))
+    yield from (cbor2.CBORTag(1, HOLE), numpy.array([HOLE, HOLE], object))
+
+
+def _labelled(count: int) -> Iterator[Any]:
+    """The objects of pandas in which labels are hashed."""
+    labels = pandas.Index([f"{HOLE}{at}" for at in range(count)], dtype=object, name=HOLE)
+    categories = pandas.Categorical(labels, labels)
+    series = pandas.Series(range(count), labels, name=HOLE)
+    levels = pandas.MultiIndex([labels, labels], [range(count)] * 2)
+    yield from (labels, categories, pandas.CategoricalIndex(categories), levels, series)
+    yield from (pandas.Series(categories), series.set_flags(allows_duplicate_labels=False))
+    yield pandas.Series(range(count), levels).set_flags(allows_duplicate_labels=False)
+    yield pandas.DataFrame({"a": categories, "b": labels}, labels)
+
+
+def _tables() -> Iterator[Any]:
+    yield from all_values().values()
+    yield from (pandas.date_range("2026", periods=3, tz="UTC"), pyarrow.nulls(777))
+    yield pyarrow.RunEndEncodedArray.from_arrays([777], ["a"])
+    yield pyarrow.ListViewArray.from_arrays([0, 0], [2, 2], [1, 2])
+
+
+@cache
+def _trees(samples: Callable[..., Iterator[Any]], *arguments: Any) -> list[Any]:
+    return [tree_of(sample) for sample in samples(*arguments)]
+
+
+@cache
+def _attributes() -> list[list[tuple[str, Any]]]:
+    """What objects of the libraries and the application have, since an object may imitate any of
+    them. Grouped by the kind of name, and into data and methods. A method's value is a hole."""
+    groups = defaultdict(list)
+    for sample in (numpy.zeros(()), numpy.int64(1), pandas.Timestamp(0), app.Guarded(1)):
+        for name in dir(sample):
+            with suppress(Exception):
+                value = getattr(sample, name)
+                tree = HOLE if callable(value) else tree_of(value)
+                groups[name.startswith("__"), tree == HOLE].append((name, tree))
+    return [*groups.values()]
+
+
+# --- Rules ----------------------------------------------------------------------------------------
+
+
+class Grammar:
+    def __init__(self, random: Random) -> None:
+        self._random, self._pick = random, random.choice
+        # Kept alive: an object that took the address of one would collide only by that chance.
+        self._hashed: list[Any] = []
+
+    def value(self, depth: int = 3) -> Any:
+        if depth <= 0:
+            return self._pick((self.leaf, self.scalar))()
+        rules = {
+            self.container: 4,
+            self.instance: 4,
+            self.keyed: 8,
+            self.labelled: 1,
+            self.table: 1,
+            self.tagged: 1,
+            self.class_of_any_name: 0.5,
+            self.deep: 0.1,
+            self.wide: 0.03,
+            lambda depth: self.value(0): 4,
+        }
+        return self._random.choices([*rules], [*rules.values()])[0](depth - 1)
+
+    def _chance(self, probability: float) -> bool:
+        return self._random.random() < probability
+
+    def number(self) -> int:
+        return self._pick(NUMBERS) + self._pick((0, 0, self._random.randrange(-9, 999)))
+
+    def text(self, like: str = "") -> str:
+        count, at = self._pick((1, 1, 9, 1000, 30_000)), self._random.randrange(len(like) + 1)
+        piece = self._pick((*TEXTS, like[at : at + 2], like[at : at + 1]))
+        times = self._pick(("", "2", "-1", "0", "99999", "999999999"))
+        return self._pick(
+            (
+                piece,
+                like[:at] + piece * count + like[at:],
+                like[:at] + DISTINCT[:count] + like[at:],
+                times + self._pick(FREQUENCIES),
+                f"'<{self._pick('mM')}8[{times}{self._pick(UNITS)}]'",
+            )
+        )
+
+    def leaf(self) -> Any:
+        others = (None, True, b"", b"a", *FLOATS)
+        return self._pick((self.number, self.number, self.text, lambda: self._pick(others)))()
+
+    def scalar(self) -> Any:
+        return self._varied(self._pick(_trees(_scalars)), 0.3)
+
+    def _varied(self, tree: Any, probability: float) -> Any:
+        """Some leaves replaced by others of their type, and rarely an item by any value."""
+
+        def change(item: Any) -> Any:
+            if not self._chance(probability):
+                return item
+            if self._chance(0.1):
+                return self.value(1)
+            match item:
+                case bool():
+                    return not item
+                case int():
+                    return self.number()
+                case float():
+                    return self._pick(FLOATS)
+                case bytes():
+                    return self._pick((self._random.randbytes(len(item)), self._with_word(item)))
+                case Section(data):
+                    return Section(self._with_word(data))
+                case Tag(number, [str(name), *parts]) if number == NAMED:
+                    return named(name, *(self._retyped(part) for part in parts))
+            return item
+
+        return rewritten(tree, change)
+
+    def _retyped(self, part: Any) -> Any:
+        return self.text(part) if type(part) is str and self._chance(0.5) else part
+
+    def _with_word(self, data: bytes) -> bytes:
+        """One aligned word replaced: a length, an offset, a code or an element."""
+        size = self._pick((4, 8))
+        at = size * self._random.randrange(len(data) // size or 1)
+        word = struct.pack("<Q", self.number() % 2**64)[:size]
+        return (data[:at] + word + data[at + size :])[: len(data)]
+
+    def _filled(self, tree: Any, fill: Callable[[], Any]) -> Any:
+        return rewritten(tree, lambda one: fill() if one == HOLE else one)
+
+    def container(self, depth: int) -> Any:
+        return self._filled(self._pick(_trees(_containers)), lambda: self.value(depth))
+
+    def instance(self, depth: int) -> Any:
+        """An object of the application, often with attributes that its class lacks."""
+        name, *parts = self._pick(_trees(_objects)).item
+        if self._chance(0.5):
+            fields = parts.pop() if len(parts) % 2 else " ".join(parts[::2])
+            extra = self._random.choices(self._pick(_attributes()), k=self._pick((1, 3, 10)))
+            added = [one for key, tree in extra for one in (key, self._varied(tree, 0.2))]
+            if "__pydantic_extra__" in parts and self._chance(0.5):
+                parts[parts.index("__pydantic_extra__") + 1], added = Map(added), []
+            parts += [*self._filled(added, self.leaf), fields]
+        return self._filled(named(name, *parts), lambda: self.value(depth))
+
+    def keys(self, depth: int) -> list[Any]:
+        """Any values, mostly beside numbers that have the same hash."""
+        rule = self._pick((self.value, self.instance, self.container))
+        for _ in range(4):
+            first = rule(self._random.randint(0, max(depth, 0)))
+            if twins := self._twins(first):
+                break
+        found = [first, *twins, *(self.value(0) for _ in range(self._pick((0, 0, 2))))]
+        if self._chance(0.3):  # the same wrapping keeps equal hashes equal
+            wrapping = self._wrapping()
+            found = [wrapping(one) for one in found]
+        self._random.shuffle(found)
+        return found
+
+    def _twins(self, tree: Any) -> list[Any]:
+        try:
+            (key,) = CBOR.decode(*stored(named("set", tree)))
+        except SerializationError:
+            return []
+        self._hashed.append(key)
+        number = hash(key)
+        if hash(number) != number:  # too large for any number to have
+            return []
+        other = number + hash_info.modulus * (-1 if number < 0 else 1)
+        twins = (numpy.int64(number), numpy.int64(other % 2**63), numpy.float64(number), other)
+        twins += (Decimal(other), Fraction(other), numpy.timedelta64(number))
+        return [tree_of(one) for one in self._random.sample(twins, 2)]
+
+    def _wrapping(self) -> Callable[[Any], Any]:
+        samples = (*_trees(_objects), named("tuple", HOLE), named("frozenset", HOLE), [HOLE])
+        tree = self._pick(samples)
+        return lambda inner: self._filled(tree, lambda: inner)
+
+    def keyed(self, depth: int) -> Any:
+        return self._collection(self.keys(depth))
+
+    def _collection(self, keys: list[Any]) -> Any:
+        items = [one for key in keys for one in (key, None)]
+        of_keys = (Tag(SET, keys), named("set", *keys), named("frozenset", *keys))
+        of_items = (Map(items), named("dict", *items), named("defaultdict", "int", *items))
+        return self._pick((*of_keys, *of_items, named("OrderedDict", *items)))
+
+    def labelled(self, depth: int) -> Any:
+        keys = self.keys(depth)
+
+        def change(item: Any) -> Any:
+            is_label = type(item) is str and item.startswith(HOLE) and item != HOLE
+            return keys[int(item.removeprefix(HOLE))] if is_label else item
+
+        tree = self._pick(_trees(_labelled, len(keys)))
+        tree = self._filled(tree, lambda: self.value(depth) if self._chance(0.2) else None)
+        return rewritten(tree, change)
+
+    def table(self, depth: int) -> Any:
+        return self._varied(self._pick(_trees(_tables)), self._pick((0.01, 0.05, 0.3)))
+
+    def tagged(self, depth: int) -> Any:
+        pair = [self._pick((self.number, self.scalar))() for _ in range(2)]
+        return Tag(self._pick(TAGS), self._pick((pair, self.text(), self.value(depth))))
+
+    def class_of_any_name(self, depth: int) -> Any:
+        module = self._pick((app, app, numpy, pandas, pydantic, cbor2))
+        path = self._pick(sorted(vars(module))) + self._pick(("", "", ".item"))
+        parts = self._pick(([], ["item"]))
+        return named(f"{module.__name__}:{path}", *parts, self.value(depth))
+
+    def deep(self, depth: int) -> Any:
+        tree, name = self.value(0), self._pick(("tuple", "frozenset"))
+        for _ in range(self._pick((50, 190))):
+            tree = named(name, tree)
+        return self._collection([tree])
+
+    def wide(self, depth: int) -> Any:
+        """Many keys with the same hash, in one set or in sets of sets."""
+        count, levels = self._pick(((100, 1), (10_000, 1), (100, 2), (8, 4), (2, 12)))
+        numbers = (hash_info.modulus * at for at in range(1, count**levels + 1))
+        keys = [*map(self._pick((self._wrapping(), lambda one: one)), numbers)]
+        for _ in range(levels - 1):
+            keys = [named("frozenset", *keys[at : at + count]) for at in range(0, len(keys), count)]
+        return self._collection(keys)

@@ -1,0 +1,309 @@
+"""What a stored value may contain: lengths of texts, attributes of objects, and keys.
+
+Anyone who may write a key chooses the bytes that other clients decode. The writer and the reader
+call the same checks, so a value that cannot be read is not stored. Each check raises ValueError or
+TypeError. The reasons: docs/decisions/0055-what-a-value-may-contain.md.
+"""
+
+from __future__ import annotations
+
+import dis
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import is_dataclass
+from datetime import date, datetime, time, timedelta, tzinfo
+from decimal import Decimal
+from enum import Enum, auto
+from fractions import Fraction
+from functools import lru_cache
+from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
+from itertools import chain
+from pathlib import PurePath
+from time import thread_time
+from types import CodeType, FunctionType, MemberDescriptorType
+from typing import Any, Final
+from uuid import UUID
+
+from .classes import MAX_CLASSES, attributes, definitions, derives_from, module_of
+
+MODEL: Final = "pydantic.main:BaseModel"
+URL: Final = "pydantic.networks:AnyUrl"
+
+
+def exactly(kind: type, part: Any) -> Any:
+    """Return the part; ValueError if it is of another type. The writer may have put a range of
+    2**60 numbers where a list is expected."""
+    if type(part) is not kind:
+        raise ValueError(f"expected {kind.__name__}, found {type(part).__name__}")
+    return part
+
+
+# --- Texts ----------------------------------------------------------------------------------------
+
+MAX_NAME_CHARS: Final = 1024  # of a class, a time zone, a date or an IP address
+MAX_TEXT_CHARS: Final = 32 * 1024  # of a Decimal, a path or a URL
+
+
+def checked_text(text: Any, max_chars: int = MAX_NAME_CHARS) -> str:
+    """Return a text that is to be parsed. Strings that are only data have no limit."""
+    if type(text) is str and len(text) <= max_chars:
+        return text
+    start = exactly(str, text)[:30]
+    raise ValueError(f"{start!r}... has more than {max_chars} characters; store it as a string")
+
+
+# --- Attributes -----------------------------------------------------------------------------------
+
+_TEXT: frozenset[type] = frozenset((str,))
+_FIELDS_SET, _EXTRA, _PRIVATE = (
+    f"__pydantic_{one}__" for one in ("fields_set", "extra", "private")
+)
+
+
+def are_texts(items: Iterable[Any]) -> bool:
+    return _TEXT.issuperset(map(type, items))
+
+
+def attribute_check(kind: type, fields: Collection[str]) -> Callable[[Mapping[str, Any]], None]:
+    """The check of the attributes of an object of this class. It allows:
+
+    - the fields, slots and cached properties of the class, and a field's name after an underscore,
+      where descriptors keep their values;
+    - names that the methods of the class assign, unless they would hide a method or a property;
+    - public names that the class does not define.
+
+    Special names, such as ``__array_interface__``, are never allowed: Python and its libraries
+    follow them as instructions. The exception is the state of a pydantic model, checked below.
+    """
+    defined, is_model = definitions(kind), derives_from(kind, MODEL)
+    stores = [name for name, one in defined.items() if _is_storage(one)]
+    assigned = [*_assigned_names(kind), *(f"_{name}" for name in fields)]
+    own = [*fields, *stores, *(name for name in assigned if not _is_code(defined.get(name)))]
+    known = {name for name in own if not _is_special(name)}
+    known.update((_FIELDS_SET, _EXTRA, _PRIVATE) if is_model else ())
+
+    def check(values: Mapping[str, Any]) -> None:
+        for name in () if known.issuperset(values) else values.keys() - known:
+            if exactly(str, name).startswith("_") or name in defined:
+                raise _not_allowed(kind, name)
+        if is_model:
+            _check_model(kind, values)
+
+    return check
+
+
+def _check_model(kind: Any, values: Mapping[str, Any]) -> None:
+    """A model's ``__getattr__`` serves the items of its two dicts as attributes."""
+    if _FIELDS_SET in values and not are_texts(exactly(set, values[_FIELDS_SET])):
+        raise _not_allowed(kind, _FIELDS_SET)
+    if (extra := values.get(_EXTRA)) is not None:
+        for name in exactly(dict, extra):
+            if _is_special(exactly(str, name)) or kind.model_config.get("extra") != "allow":
+                raise _not_allowed(kind, name)
+    if (private := values.get(_PRIVATE)) is not None:
+        for name in exactly(dict, private):
+            if exactly(str, name) not in kind.__private_attributes__:
+                raise _not_allowed(kind, name)
+
+
+def _not_allowed(kind: type, name: str) -> ValueError:
+    return ValueError(
+        f"the attribute {name!r:.100} is not allowed on {kind.__qualname__}; make it a field with "
+        "an ordinary name, or delete it"
+    )
+
+
+def _is_special(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__")
+
+
+def _is_storage(definition: Any) -> bool:
+    kind = type(definition)  # Django and others have a `cached_property` of their own
+    return kind is MemberDescriptorType or kind.__name__ == "cached_property"
+
+
+def _is_code(definition: Any) -> bool:
+    return callable(definition) or "__get__" in definitions(type(definition))
+
+
+def _assigned_names(kind: type) -> Iterator[str]:
+    """The names in ``self.name = ...``, and strings: a frozen class assigns with ``setattr``."""
+    for base in kind.__mro__:
+        if not module_of(base).startswith("pydantic."):
+            for code in chain.from_iterable(map(_code_of, vars(base).values())):
+                steps = dis.get_instructions(code)
+                yield from (step.argval for step in steps if step.opname == "STORE_ATTR")
+                yield from (constant for constant in code.co_consts if type(constant) is str)
+
+
+def _code_of(definition: Any) -> Iterator[CodeType]:
+    """The code of a method, also within a decorator or a property."""
+    left, seen = [definition], set()
+    while left:
+        if id(one := left.pop()) in seen:
+            continue
+        seen.add(id(one))
+        if type(one) is FunctionType:
+            left += (one.__code__, vars(one).get("__wrapped__"))
+        elif type(one) is property:
+            left += (one.fget, one.fset)
+        elif type(one) in (classmethod, staticmethod):
+            left.append(one.__func__)
+        elif type(one) is CodeType:
+            left += one.co_consts
+            yield one
+
+
+# --- Keys of dicts and members of sets ------------------------------------------------------------
+
+MAX_EQUAL_HASHES: Final = 256  # ordinary keys have some: hash(-1) == hash(-2)
+# The CPU time for filling one set or dict. Ordinary keys need less than a hundredth of it.
+MAX_FILL_S: Final = 0.1
+MAX_FILL_S_PER_KEY: Final = 10e-6
+_HASH_PASSES = 20  # and the time for hashing the keys this many times: a key may be large
+_BATCH_KEYS = 256
+_SALTED: frozenset[type] = frozenset((str, bytes))  # their hashes differ in each process
+_WORDS: frozenset[type] = _SALTED | {bool, float, type(None)}  # at most 200-odd floats share a hash
+
+
+class _Role(Enum):
+    """What hashing or comparing an item of a key does."""
+
+    SCALAR = auto()  # looks at nothing else
+    BROADCASTING = auto()  # a scalar of numpy or pandas: turns the other side into an array
+    OPAQUE = auto()  # looks at nothing else, but must not be turned into an array
+    SEQUENCE = auto()  # hashes or compares its items
+    SET = auto()
+    DICT = auto()
+    OBJECT = auto()  # hashes or compares its attributes, in the application's code
+
+
+_ROLES: dict[type, _Role] = {
+    **dict.fromkeys((*_WORDS, int, complex, Decimal, Fraction, UUID), _Role.SCALAR),
+    **dict.fromkeys((date, datetime, time, timedelta), _Role.SCALAR),
+    **dict.fromkeys((tuple, list), _Role.SEQUENCE),
+    **dict.fromkeys((set, frozenset), _Role.SET),
+    **dict.fromkeys((dict, OrderedDict, Counter, defaultdict), _Role.DICT),
+    range: _Role.OPAQUE,
+}
+_COMPARISON = ("__hash__", "__eq__")
+_OPAQUE = (tzinfo, PurePath, IPv4Address, IPv4Network, IPv6Address, IPv6Network)
+_BROADCASTING = (
+    *(f"numpy:{name}" for name in ("bool_", "number", "character", "datetime64")),
+    *(f"pandas:{name}" for name in ("Timestamp", "Timedelta", "Period", "Interval")),
+    *(f"pandas.api.typing:{name}" for name in ("NAType", "NaTType")),
+)
+
+
+def checked_keys(keys: Sequence[Any]) -> Iterable[Any]:
+    """Return the keys, for filling one set or dict. Nothing is hashed before its type is known to
+    be allowed, and nothing is compared here."""
+    kinds = set(map(type, keys))
+    if kinds <= _SALTED:
+        return keys
+    if kinds <= _WORDS or (kinds == {int} and min(keys) >= -(2**64) and max(keys) <= 2**64):
+        return _timed(keys, 0)
+    _check_types(keys)
+    start_s = thread_time()
+    hashes = list(map(hash, keys))
+    hashing_s = thread_time() - start_s
+    if len(set(_timed(hashes, 0))) < len(hashes):
+        counts = Counter(_timed(hashes, 0))
+        colliding = [key for key, one in zip(keys, hashes, strict=True) if counts[one] > 1]
+        _check_comparisons(colliding, max(counts.values()))
+    return _timed(keys, hashing_s)
+
+
+@lru_cache(MAX_CLASSES)
+def _role(kind: type) -> _Role:
+    if kind in _ROLES:
+        return _ROLES[kind]
+    if issubclass(kind, Enum):
+        return _Role.SCALAR
+    if any(derives_from(kind, name) for name in _BROADCASTING):
+        return _Role.BROADCASTING
+    if issubclass(kind, _OPAQUE) or derives_from(kind, URL):
+        return _Role.OPAQUE
+    if issubclass(kind, tuple):
+        return _Role.SEQUENCE
+    if is_dataclass(kind) or derives_from(kind, MODEL):
+        by_identity = all(definitions(kind)[one] is vars(object)[one] for one in _COMPARISON)
+        return _Role.OPAQUE if by_identity else _Role.OBJECT
+    raise TypeError(
+        f"{kind.__qualname__} is not allowed within a key, a member of a set or a label; use plain "
+        "values there, or create the client with serializer='pickle'"
+    )
+
+
+# The keys of an inner set or dict have had a check of their own.
+_UNCHECKED: dict[_Role, Callable[[Any], Iterable[Any]]] = {
+    _Role.SEQUENCE: lambda item: tuple.__iter__(item) if type(item) is not list else item,
+    _Role.DICT: dict.values,
+    _Role.OBJECT: lambda item: attributes(item).values(),
+}
+_COMPARED: dict[_Role, Callable[[Any], Iterable[Any]]] = {
+    **_UNCHECKED,
+    _Role.SET: iter,
+    _Role.DICT: lambda item: chain(item, item.values()),
+}
+
+
+def _levels(
+    items: Sequence[Any], inner: Mapping[_Role, Callable[[Any], Iterable[Any]]]
+) -> Iterator[tuple[Sequence[Any], dict[type, _Role]]]:
+    """The items, then all that they contain, and so on; each level with the roles of its types."""
+    while items:
+        roles = {kind: _role(kind) for kind in set(map(type, items))}
+        yield items, roles
+        opens = {kind: inner[role] for kind, role in roles.items() if role in inner}
+        items = [one for it in items if type(it) in opens for one in opens[type(it)](it)]
+
+
+def _check_types(keys: Sequence[Any]) -> None:
+    for depth, (_, roles) in enumerate(_levels(keys, _UNCHECKED)):
+        if depth and range in roles:  # an application's ``__hash__`` might iterate over it
+            raise TypeError("a range is not allowed within a key, a member or a label; use a tuple")
+
+
+def _check_comparisons(colliding: Sequence[Any], repeats: int) -> None:
+    """Keys with equal hashes are compared with each other, level by level. ``repeats``: how often
+    one key is compared. Each comparison of two inner sets repeats the comparisons of their keys."""
+    for items, roles in _levels(colliding, _COMPARED):
+        found = set(roles.values())
+        if _Role.BROADCASTING in found and not found <= {_Role.BROADCASTING, _Role.SCALAR}:
+            raise ValueError(
+                "keys or members with equal hashes mix scalars of numpy or pandas with other "
+                "objects; convert the scalars to Python's types"
+            )
+        tables = (one for one in items if roles[type(one)] in (_Role.SET, _Role.DICT))
+        repeats *= max(map(_most_equal_hashes, tables), default=1)
+        if repeats > MAX_EQUAL_HASHES:
+            raise _too_many_collisions()
+
+
+def _most_equal_hashes(keys: Iterable[Any]) -> int:
+    return max(Counter(_timed(list(map(hash, keys)), 0)).values(), default=1)
+
+
+def _timed(keys: Sequence[Any], hashing_s: float) -> Iterable[Any]:
+    """The keys, as long as their consumer stays within `MAX_FILL_S`. Numbers with different hashes
+    can still be chosen to probe the same slots of Python's hash table, and only time shows that."""
+    if len(keys) <= 4 * _BATCH_KEYS:
+        return keys
+    allowed_s = MAX_FILL_S + MAX_FILL_S_PER_KEY * len(keys) + _HASH_PASSES * hashing_s
+    return chain.from_iterable(_batches(keys, allowed_s))
+
+
+def _batches(keys: Sequence[Any], allowed_s: float) -> Iterator[Sequence[Any]]:
+    start_s = last_s = thread_time()
+    longest_s = 0.0  # is not counted: the garbage collector may have run
+    for at in range(0, len(keys), _BATCH_KEYS):
+        yield keys[at : at + _BATCH_KEYS]
+        now_s = thread_time()
+        longest_s, last_s = max(longest_s, now_s - last_s), now_s
+        if now_s - start_s - longest_s > allowed_s:
+            raise _too_many_collisions()
+
+
+def _too_many_collisions() -> ValueError:
+    return ValueError("too many keys or members have colliding hashes; store them in a list")
