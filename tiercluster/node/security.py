@@ -9,7 +9,8 @@ The directory of keys, which `tiercluster keygen` makes:
 
 A node needs cluster.*, its own nodes/ID.key_secret and the .key files of all others. Each of these
 folders may hold ``next/`` and ``old/`` with files of the same names, for a key rotation. Their
-public keys are accepted as long as the current one is there, so deleting that revokes all three.
+public keys are accepted only beside the current one that they were made for, so deleting or
+replacing that revokes all three.
 A node itself uses only its current keys.
 
 The directory of the Redis port, with the names that Kubernetes gives to the files of a TLS secret:
@@ -23,23 +24,22 @@ from __future__ import annotations
 import hmac
 import os
 import ssl
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from tiercluster.cluster.net.curve_keys import (
     CLIENT,
     KEY_CHARACTERS,
-    NEXT,
     OLD,
     SERVER,
     CurveKeys,
     check_directory,
     files_in,
+    is_in_rotation,
     is_present,
     read_generations,
     read_pair,
-    read_public,
     server_keys,
 )
 from tiercluster.cluster.protocol.messages import Role
@@ -65,8 +65,8 @@ class NodeKeys:
     """The keys that a node presents and accepts. ``servers``: the public keys that other nodes may
     present, the current one first. ``nodes``: (id, public key) of all nodes including this one,
     sorted by id. During a rotation a node has several, the current one first.
-    ``old_folders``: the ``old/`` folders that admit somebody until a rotation's last step, and the
-    ``next/`` folders that a copy has left behind; relative to the directory of the keys."""
+    ``old_folders``: the ``old/`` folders that admit somebody until a rotation's last step, relative
+    to the directory of the keys."""
 
     server: KeyPair
     own: KeyPair
@@ -97,7 +97,10 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
     """Load the keys of this node; ValueError says which file is missing or unusable."""
     check_directory(directory)
     nodes = sorted(key_files(directory, directory / NODES), key=lambda file: file.stem)
-    clients = list(filter(is_present, map(_client, application_folders(directory))))
+    applications = application_folders(directory)
+    clients = list(filter(is_present, map(_client, applications)))
+    olds = (folder / OLD for folder in (directory, directory / NODES, *applications))
+    old = [one for one in olds if any(map(is_in_rotation, key_files(directory, one)))]
     return NodeKeys(
         server=KeyPair(*read_pair(directory / f"{SERVER}{SECRET}")),
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
@@ -105,12 +108,12 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         nodes=tuple((file.stem, key) for file in nodes for key in read_generations(file)),
         clients=frozenset(key for file in clients for key in read_generations(file)),
         admins=frozenset(read_generations(_client(directory))),
-        old_folders=tuple(str(old.relative_to(directory)) for old in _old_folders(directory)),
+        old_folders=tuple(str(one.relative_to(directory)) for one in old),
     )
 
 
 def application_folders(directory: Path) -> list[Path]:
-    return _at_most([one for one in files_in(directory / CLIENTS) if files_in(one)])
+    return _at_most([one for one in files_in(directory / CLIENTS) if key_files(directory, one)])
 
 
 def key_folders(directory: Path) -> list[Path]:
@@ -119,25 +122,12 @@ def key_folders(directory: Path) -> list[Path]:
 
 
 def key_files(directory: Path, folder: Path) -> list[Path]:
-    """The public keys in one folder of the directory; ValueError if it is unreadable. A file such
-    as ``tls.key`` is another program's secret."""
-    files = [file for file in files_in(folder) if file.suffix == PUBLIC]
-    is_of_nodes = folder.is_relative_to(directory / NODES)
-    return _at_most([file for file in files if is_of_nodes or file.stem in (SERVER, CLIENT)])
-
-
-def _old_folders(directory: Path) -> Iterator[Path]:
-    for folder in key_folders(directory):
-        if any(map(_is_left_over, key_files(directory, folder / NEXT))):
-            yield folder / NEXT
-        if key_files(directory, folder / OLD):
-            yield folder / OLD
-
-
-def _is_left_over(next_key: Path) -> bool:
-    """Such a key would stay valid when the current one is replaced."""
-    current = next_key.parents[1] / next_key.name
-    return not is_present(current) or read_public(current) == read_public(next_key)
+    """The public keys in one folder of the directory; ValueError if it is unreadable. Only the
+    folders of the nodes are listed: any other may be execute-only, or hold another program's
+    ``tls.key``."""
+    if folder.is_relative_to(directory / NODES):
+        return _at_most([file for file in files_in(folder) if file.suffix == PUBLIC])
+    return list(filter(is_present, (_client(folder), folder / f"{SERVER}{PUBLIC}")))
 
 
 def _client(folder: Path) -> Path:

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.cli.conftest import Run
 from tiercluster.cli.run.keygen import STEPS
-from tiercluster.cluster.net.curve_keys import load_client_keys, renewed, server_keys
+from tiercluster.cluster.net.curve_keys import (
+    load_client_keys,
+    read_generations,
+    renewed,
+    server_keys,
+)
 from tiercluster.node.security import load_node_keys
 
 
@@ -70,15 +76,50 @@ def test_a_rotation_of_one_key_ends_although_that_is_revoked(run: Run, keys: Pat
     assert run("keygen", "--out", str(keys), "--rotate", "finish").code == 0
 
 
-def test_next_keys_that_a_copy_has_left_behind_are_reported(run: Run, keys: Path) -> None:
+@pytest.mark.parametrize("stem", ["nodes/n3", "clients/web/client", "client", "cluster"])
+@pytest.mark.parametrize("done", [1, 2])
+def test_a_revoked_key_that_is_left_on_a_node_stays_out_when_its_name_is_reused(
+    run: Run, keys: Path, stem: str, done: int
+) -> None:
+    def accepted() -> set[bytes]:
+        found = load_node_keys(copy, "n1")
+        return {*found.known, *found.servers}
+
+    for step in STEPS[:done]:
+        run("keygen", "--out", str(keys), "--rotate", step)
+    copy = shutil.copytree(keys, keys.with_name("copy"))
+    revoked = set(read_generations((keys / stem).with_suffix(".key")))
+    assert len(revoked & accepted()) == 2
+    for suffix in (".key", ".key_secret"):
+        (keys / stem).with_suffix(suffix).unlink()
+    assert run("keygen", "--out", str(keys), "--node", "n3", "--client", "web").code == 0
+    shutil.copytree(keys, copy, dirs_exist_ok=True)
+    assert not revoked & accepted()
+
+
+def test_the_folder_of_an_application_need_not_be_listable(
+    run: Run, keys: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def iterdir(folder: Path) -> Iterator[Path]:
+        if folder.is_relative_to(keys / "clients/web"):  # modes would not stop root
+            raise PermissionError
+        return listed(folder)
+
+    for step in STEPS[:2]:
+        run("keygen", "--out", str(keys), "--rotate", step)
+    before, listed = load_node_keys(keys, "n1"), Path.iterdir
+    monkeypatch.setattr(Path, "iterdir", iterdir)
+    assert load_node_keys(keys, "n1") == before
+
+
+def test_old_keys_that_a_copy_has_left_behind_are_reported(run: Run, keys: Path) -> None:
     copy = keys.with_name("copy")
     for step in STEPS:
         run("keygen", "--out", str(keys), "--rotate", step, "--node", "n3")
         shutil.copytree(keys, copy, dirs_exist_ok=True)
-        assert "nodes/next" not in load_node_keys(keys, "n1").old_folders
-    assert load_node_keys(copy, "n1").old_folders == ("nodes/next", "nodes/old")
+    assert load_node_keys(copy, "n1").old_folders == ("nodes/old",)
     (copy / "nodes" / "n3.key").unlink()
-    assert load_node_keys(copy, "n1").old_folders == ("nodes/next", "nodes/old")
+    assert load_node_keys(copy, "n1").old_folders == ()
 
 
 def test_the_keys_of_other_programs_are_neither_changed_nor_exported(

@@ -22,7 +22,17 @@ import zmq
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.options import Location, file_name, json_flag
 from tiercluster.cli.rendering import print_json
-from tiercluster.cluster.net.curve_keys import CLIENT, GENERATIONS, NEXT, OLD, SERVER, make_keys
+from tiercluster.cluster.net.curve_keys import (
+    CLIENT,
+    GENERATIONS,
+    NEXT,
+    OLD,
+    SERVER,
+    is_in_rotation,
+    make_keys,
+    read_public,
+    write_for_rotation,
+)
 from tiercluster.node.security import (
     CLIENTS,
     NODES,
@@ -258,7 +268,11 @@ def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
     for stem in wanted:
         if not _public(stem).exists():
             raise OutOfOrder(f"there is no {_public(stem)} to rotate: create it without --rotate")
+    _forget_revoked(out)
     made = [stem for stem in wanted if _make(stem.parent / NEXT / stem.name)]
+    for stem in made:
+        file = _public(stem.parent / NEXT / stem.name)
+        write_for_rotation(file, read_public(file), current=read_public(_public(stem)))
     for folder in application_folders(out):
         _hand_server_keys(out, folder)
     return made
@@ -267,13 +281,16 @@ def _start_rotation(out: Path, wanted: Iterable[Path]) -> list[Path]:
 def _switch_keys(out: Path) -> list[Path]:
     """Put the next keys in place and return the stems of the changed keys."""
     _refuse_unfinished(out)
+    if _public(out / NEXT / SERVER).exists():  # the applications must not switch to it alone
+        read_public(_public(out / SERVER))
     _forget_revoked(out)
     changed = []
     for folder in key_folders(out):
         for file in key_files(out, folder / NEXT):
             stem = folder / file.stem
             (folder / OLD).mkdir(mode=0o700, exist_ok=True)
-            shutil.copyfile(_public(stem), _public(folder / OLD / file.stem))
+            old = read_public(_public(stem))
+            write_for_rotation(folder / OLD / file.name, old, current=read_public(file))
             for part in (*file.parent.glob(f"{file.stem}{PUBLIC}_secret"), file):
                 os.replace(part, folder / part.name)
             changed.append(stem)
@@ -295,12 +312,11 @@ def _finish_rotation(out: Path) -> list[Path]:
 
 
 def _forget_revoked(out: Path) -> None:
-    """Delete the next and old keys of whoever was revoked during a rotation. They would be valid
-    again as soon as that name has a current key."""
+    """Delete the next and old keys of whoever was revoked during a rotation. They admit nobody,
+    but a switch would make them current."""
     for folder in key_folders(out):
         for file in (*key_files(out, folder / NEXT), *key_files(out, folder / OLD)):
-            is_server = file.stem == SERVER and folder != out / NODES
-            if not is_server and not (folder / file.name).exists():
+            if not is_in_rotation(file):
                 _delete_pair(file)
 
 

@@ -8,7 +8,8 @@ A directory made by ``tiercluster keygen`` holds
     client.key           its public key
 
 During a rotation ``next/`` and ``old/`` hold the same files for the next and the previous keys.
-Their public keys are accepted, too (docs/security.md).
+Each of their public files names the current key that it belongs to, and is accepted only beside
+that key. So a file that is left behind does not become valid again when its name is reused.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from pathlib import Path
 import zmq
 import zmq.auth
 from zmq.utils import z85
+
+from tiercluster.files import replace_file
 
 SERVER = "cluster"
 CLIENT = "client"
@@ -111,7 +114,28 @@ def server_keys(directory: Path) -> tuple[bytes, ...]:
 def read_generations(file: Path) -> tuple[bytes, ...]:
     """The public key in this file, then those that follow or precede it in a rotation."""
     others = (file.parent / generation / file.name for generation in (NEXT, OLD))
-    return tuple(map(read_public, (file, *filter(is_present, others))))
+    return tuple(map(read_public, (file, *filter(is_in_rotation, others))))
+
+
+def is_in_rotation(file: Path) -> bool:
+    """Whether this public file in ``next/`` or ``old/`` exists, and belongs to the current key of
+    its name. ValueError if either is unreadable."""
+    current = file.parents[1] / file.name
+    if not (is_present(file) and is_present(current)):
+        return False
+    text = _rotation_text(read_public(file), read_public(current))
+    with _unless_absent(file):
+        return file.read_bytes().split() == text.split()
+    return False
+
+
+def write_for_rotation(file: Path, public: bytes, current: bytes) -> None:
+    """Write a public file for ``next/`` or ``old/`` that is valid beside the key ``current``."""
+    replace_file(file, _rotation_text(public, current))
+
+
+def _rotation_text(public: bytes, current: bytes) -> bytes:
+    return b'metadata\n    valid-beside = "%b"\ncurve\n    public-key = "%b"\n' % (current, public)
 
 
 def is_present(path: Path) -> bool:

@@ -674,8 +674,8 @@ def _of_credentials(node: str, status: NodeStatus) -> Iterator[Finding]:
     elif status.count("old_credentials"):
         text = f"{node} still accepts the old credentials of a rotation"
         advice = (
-            "finish the rotation, replace its directory so that no old/ or next/ folder "
-            "is left, and send it SIGHUP"
+            "finish the rotation, replace its directory so that no old/ folder is left, and send "
+            "it SIGHUP"
         )
         yield Finding(FindingKind.OLD_CREDENTIALS, node, text, advice)
 
