@@ -117,7 +117,7 @@ class Connections:
 
     def __init__(self, socket: Socket, places: Places) -> None:
         """Call this before the socket is bound."""
-        self._places, self.keys = places, places.keys
+        self._socket, self._places, self.keys = socket, places, places.keys
         self.hung_up = 0
         self.without_room: frozenset[int] = frozenset()
         self.monitor: Socket = socket.context.socket(zmq.PAIR)
@@ -145,8 +145,13 @@ class Connections:
         """Close the connections that are not known to have one of these keys. That includes those
         that have sent nothing yet; their peers connect again, if they still may."""
         self.read_monitor()
-        for fd in self._places:
-            if self.keys.get(fd, b"") not in keys:
+        port = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2]
+        for fd in tuple(self._places):
+            # The monitor does not report the connections that end when the port is bound anew
+            # (`Listener.show`). Their descriptors may now be any other socket of the process.
+            if _local_port(fd) != port:
+                self._places.gone(fd)
+            elif self.keys.get(fd, b"") not in keys:
                 shut(fd)
 
     def close(self) -> None:
@@ -163,6 +168,18 @@ def shut(fd: int) -> None:
             connection.shutdown(os_socket.SHUT_RDWR)
         finally:
             connection.detach()  # ZeroMQ closes the descriptor
+
+
+def _local_port(fd: int) -> str | None:
+    """None unless the descriptor is a TCP connection."""
+    with contextlib.suppress(OSError):
+        connection = os_socket.socket(fileno=fd)
+        try:
+            if isinstance(connection.getpeername(), tuple):
+                return str(connection.getsockname()[1])
+        finally:
+            connection.detach()
+    return None
 
 
 def hang_up(frame: zmq.Frame) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import socket
 import sys
 from collections import Counter
@@ -184,3 +185,23 @@ def test_a_silent_connection_is_closed_when_its_key_loses_its_role(
             port.send(name, [b"late"], 0.0)
         assert stays.poll(120_000)
         assert not leaves.poll(50)
+
+
+def test_a_revocation_spares_a_socket_that_has_the_descriptor_of_an_earlier_connection(
+    connected: World,
+) -> None:
+    connections = connected.port.connections
+    (descriptor,) = connections
+    connected.router.unbind(connected.router.getsockopt_string(zmq.LAST_ENDPOINT))
+
+    def is_free() -> bool:
+        connected.router.poll(0)
+        return not os.path.exists(f"/dev/fd/{descriptor}")
+
+    wait_until(is_free, "the connection has ended")
+    with ExitStack() as stack:
+        ends = [stack.enter_context(end) for _ in range(20) for end in socket.socketpair()]
+        (heir,) = (end for end in ends if end.fileno() == descriptor)
+        connections.keep_only(())
+        assert heir.send(b"x") == 1
+    assert not len(connections)
