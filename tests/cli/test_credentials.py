@@ -24,6 +24,7 @@ DIFFERENT = "are the same setting but have different values: use only one"
 def directory(tmp_path: Path) -> str:
     for name in ("cluster", "client"):
         make_keys(tmp_path, name)
+    make_keys(tmp_path / "nodes", "n1")
     return str(tmp_path)
 
 
@@ -117,6 +118,7 @@ def test_start_and_config_check_choose_the_same_directory(
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setenv("TIERCLUSTER_CREDENTIALS", "~/a")
     (file := tmp_path / "node.toml").touch()
+    run("keygen", "--out", str(tmp_path / meant))
     run(*flags, "start")
     assert found == [tmp_path / meant]
     assert f"{tmp_path / meant} " in run(*flags, "config", "check", str(file)).out

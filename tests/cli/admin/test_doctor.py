@@ -12,6 +12,8 @@ from tests.cli.conftest import Run
 from tests.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import doctor
+from tiercluster.cli.run.machine import RECORD
+from tiercluster.ports import reserved_ports
 from tiercluster.tiermap import Drain, Event, Tier
 
 
@@ -238,3 +240,44 @@ def test_a_wrong_setting_is_a_finding(run: Run, tmp_path: Path) -> None:
     assert ran.code == 1
     assert ran.json[0]["level"] == "fail"
     assert "did you mean listen?" in ran.json[0]["text"]
+
+
+@pytest.mark.parametrize(
+    ("lines", "check", "text"),
+    [
+        ('credentials = "nowhere"', "credentials", "cannot read"),
+        ('credentials = "keys"\nid = "n9"', "credentials", "n9.key_secret"),
+        ('credentials = "keys"\npeers = "n2=127.0.0.1:2,n9=127.0.0.1:9"', "credentials", "n9.key"),
+        ('credentials = "keys"\nredis = "127.0.0.1:3"', "Redis secrets", "bypass"),
+        ('redis = "127.0.0.1:3"\nredis_secrets = "keys"', "Redis secrets", "password"),
+        ('map = "etcd://10.0.0.1:1/app"', "etcd secrets", "not encrypted"),
+        ('map = "etcd://127.0.0.1:1/app"\nmap_secrets = "keys"', "etcd secrets", "ca.crt"),
+        ('data = "damaged"', "shards", "is corrupt"),
+        ('shards = 2\nlisten = "127.0.0.1:BELOW"', "port listen of n1.1", "127.0.0.1:"),
+    ],
+)
+def test_doctor_finds_what_start_refuses(
+    run: Run, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lines: str, check: str, text: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    run("keygen", "--out", "keys")
+    Path("damaged", RECORD).parent.mkdir(parents=True)
+    Path("damaged", RECORD).write_text("{")
+    with reserved_ports((0, 1, 100)) as first, socket.create_server(("127.0.0.1", first + 1)):
+        Path("node.toml").write_text(lines.replace("BELOW", str(first)))
+        said = run("doctor", "--config", "node.toml", "--json").json
+        refusal = run("start", "--config", "node.toml")
+    assert any(
+        (one["level"], one["check"]) == ("fail", check) and text in one["text"] for one in said
+    )
+    assert (refusal.code != 0, text in refusal.err) == (True, True)
+
+
+def test_the_credentials_of_the_command_are_not_checked_as_those_of_the_node(
+    run: Run, config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    run("keygen", "--out", str(keys := tmp_path / "keys"), "--client", "web")
+    monkeypatch.setenv("TIERCLUSTER_CREDENTIALS", str(keys / "clients/web"))
+    config.write_text(f'{config.read_text()}credentials = "{keys}"')
+    said = run("doctor", "--config", str(config), "--json").json
+    assert "credentials" not in {one["check"] for one in said}

@@ -77,7 +77,7 @@ def test_a_map_on_etcd_takes_the_place_of_raft(
 
 
 def test_every_flag_reaches_the_node(run: Run, started: list[NodeSettings], tmp_path: Path) -> None:
-    keys = tmp_path / "keys"
+    run("keygen", "--out", str(keys := tmp_path / "keys"))
     ran = run(
         "start",
         "--id",

@@ -8,7 +8,7 @@ import tempfile
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
+from dataclasses import asdict, dataclass
 from pathlib import Path
 
 import click
@@ -19,8 +19,10 @@ from tiercluster.cli.exit_codes import START_OR_NAME, Code, advice_on
 from tiercluster.cli.invocation import AdminLike, Invocation, invocation_of
 from tiercluster.cli.options import Location, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cli.run.config import ConfigError, exposed, load
+from tiercluster.cli.run import preflight
+from tiercluster.cli.run.config import ConfigError, load
 from tiercluster.cluster.errors import TierclusterError
+from tiercluster.credentials import VARIABLE, VARIABLE_ALIAS
 from tiercluster.node.health.findings import RULES, FindingKind, Level, Runbook, findings
 from tiercluster.node.health.machines import machines
 from tiercluster.node.health.view import View
@@ -68,8 +70,9 @@ def doctor(ctx: click.Context, file: Path | None, as_json: bool) -> None:
     Each check is reported as fail, warn or ok, with a suggested fix. Exits with 1 if any check
     fails.
 
-    To check a node's settings, data directory and ports, run this on its machine with --config, or
-    with its environment variables. If no cluster responds, the default settings are checked.
+    To run the checks of `start` on a node's settings, credentials, data directory and ports, run
+    this on its machine with --config, or with its environment variables. If no cluster responds,
+    the default settings are checked.
 
     \b
     Example:
@@ -114,35 +117,36 @@ def _diagnose_settings(
         yield Diagnosis(OK, "configuration", "none given; to check a node's, pass --config FILE")
         return
     yield Diagnosis(OK, "configuration", str(file) if file else "defaults and environment")
-    # The node's own come first: those of the command may be an application's.
-    credentials = effective.settings.credentials or invocation.credentials
-    if credentials and exposed(effective.settings):
-        text, advice = "the configuration names none", "set them there, or pass them to `start` too"
-        yield Diagnosis(WARN, "credentials", text, advice)
-    yield from diagnose_host(replace(effective.settings, credentials=credentials), admin)
+    # The credentials of this command may be an application's, also if a variable names them. They
+    # are checked as the node's only if nothing but variables describes the node.
+    settings = effective.settings
+    if file or not describes_node:
+        others = {k: v for k, v in os.environ.items() if k not in (VARIABLE, VARIABLE_ALIAS)}
+        with suppress(ConfigError):
+            settings = load(file, others).settings
+    for one in diagnose_host(settings, admin):
+        if one.check == "credentials" and invocation.credentials and not settings.credentials:
+            advice = "set them there, or pass them to `start` too"
+            yield Diagnosis(WARN, "credentials", "the configuration names none", advice)
+        else:
+            yield one
 
 
 def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosis]:
     """Check whether a node with these settings could run on this machine."""
-    for where in exposed(settings):
-        advice = "run `tiercluster keygen --out DIR`, then pass --credentials DIR"
-        yield Diagnosis(
-            FAIL, "credentials", f"{where} is open to the network and has no credentials", advice
-        )
-    yield _data(settings.data)
-    if settings.map:
+    problems = list(preflight.problems(settings))
+    for one in problems:
+        yield Diagnosis(FAIL, one.check, one.text, one.advice or "fix this, or `start` will fail")
+    failed = {one.check for one in problems}
+    if "data" not in failed:
+        yield _data(settings.data)
+    if settings.map and "etcd secrets" not in failed:  # it would send the password unencrypted
         yield _etcd(settings)
     running = _node_at(admin, settings.address)
-    wanted = (
-        ("listen", settings.listen),
-        ("direct", settings.direct),
-        ("raft", settings.raft),
-        ("http", settings.http),
-        ("redis", settings.redis),
-    )
-    for name, where in wanted:
-        if where:
-            yield _port(name, where, running)
+    for port in preflight.ports(settings):
+        is_first = port.shard in ("", settings.id)
+        name = port.name if is_first else f"{port.name} of {port.shard}"
+        yield _port(name, port.address, running)
 
 
 def _etcd(settings: NodeSettings) -> Diagnosis:

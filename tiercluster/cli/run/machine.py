@@ -59,14 +59,28 @@ SYSTEMD = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID")  # meant for the su
 log = structlog.get_logger("tiercluster.machine")
 
 
-def open_machine(settings: NodeSettings) -> Layout | None:
-    """Deal the shards to their disks, and record that. None if a single process will do: it has no
-    shards, and none are left over."""
+def read_layout(settings: NodeSettings) -> Layout | None:
+    """Deal the shards to their disks, without changing anything. None if the node has never had
+    shards or disks of its own. Stop if that is not possible."""
     try:
         if not (settings.shards or settings.cold_dirs or os.path.exists(settings.data / RECORD)):
             return None
+        return lay_out(settings, _read_record(settings.data))
+    except OSError as error:
+        raise _unusable(settings.data, error) from error
+    except ValueError as error:
+        raise Stop(Code.USAGE, str(error)) from error
+
+
+def open_machine(settings: NodeSettings) -> Layout | None:
+    """Deal the shards to their disks, and record that. None if a single process will do: it has no
+    shards, and none are left over."""
+    if read_layout(settings) is None:
+        return None
+    try:
         lock_directory((settings.data / RECORD).parent)  # until this process ends
-        layout = lay_out(settings, _read_record(settings.data))
+        layout = read_layout(settings)  # the last holder of the lock may have changed the record
+        assert layout is not None
         if not layout.is_supervised:
             _write_record(settings.data, layout.record)
     except BlockingIOError as error:
@@ -74,8 +88,6 @@ def open_machine(settings: NodeSettings) -> Layout | None:
         raise Stop(Code.FAILED, text) from error
     except OSError as error:
         raise _unusable(settings.data, error) from error
-    except ValueError as error:
-        raise Stop(Code.USAGE, str(error)) from error
     for warning in layout.warnings():
         print_note(f"warning: {warning}")
     return layout if layout.is_supervised else None
@@ -110,11 +122,7 @@ def supervise(layout: Layout, announce: Callable[[bool], None]) -> int:
     is a voter. Stop if any has failed to start or to stop, or if all were removed."""
     settings = layout.settings
     try:
-        if settings.credentials is not None:
-            load_node_keys(settings.credentials, settings.id)
         _write_record(settings.data, layout.record)
-    except ValueError as error:
-        raise Stop(Code.USAGE, str(error)) from error
     except OSError as error:
         raise _unusable(settings.data, error) from error
     raise_limit()

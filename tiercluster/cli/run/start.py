@@ -16,9 +16,10 @@ from tiercluster.cli.exit_codes import Code, Stop, drop_output
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, credentials_flag
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.workers.process import END_OF_INPUT, StartError, WrongSettings, run_node
+from tiercluster.node.workers.process import END_OF_INPUT, StartError, run_node
 
-from .config import exposed, load_or_stop, open_to_etcd, open_to_redis_clients
+from . import preflight
+from .config import load_or_stop
 from .machine import open_machine, supervise
 
 ON_QUORUM_LOSS = ("serve", "read_only", "fence")
@@ -180,23 +181,17 @@ def start(ctx: click.Context, /, file: Path | None, until_eof: bool, **params: A
     """
     params["credentials"] = invocation_of(ctx).credentials
     settings = load_or_stop(file, _flags(params)).settings
-    _refuse_exposed(settings)
-    _refuse_open_etcd(settings)
-    _refuse_open_redis(settings)
+    for problem in preflight.problems(settings):
+        raise problem.stop()
     machine = open_machine(settings)
-    if machine is not None:
-        for shard in machine.shards.values():
-            _check_ports(shard)
-        _check_ports(settings)
-        _watch_input(until_eof)
-        ctx.exit(supervise(machine, partial(_print_ready, settings, f" shards={machine.count}")))
     _check_ports(settings)
     _watch_input(until_eof)
+    if machine is not None:
+        ctx.exit(supervise(machine, partial(_print_ready, settings, f" shards={machine.count}")))
     try:
         code = run_node(settings, partial(_print_ready, settings, ""))
     except StartError as error:
-        code = Code.USAGE if isinstance(error, WrongSettings) else Code.FAILED
-        raise Stop(code, str(error)) from error
+        raise Stop(preflight.code_of(error), str(error)) from error
     ctx.exit(code)
 
 
@@ -218,50 +213,11 @@ def ready_line(settings: NodeSettings, is_voter: bool) -> str:
     )
 
 
-def _refuse_exposed(settings: NodeSettings) -> None:
-    open_to_all = exposed(settings)
-    if open_to_all:
-        raise Stop(
-            Code.REFUSED,
-            f"{' and '.join(open_to_all)} can be reached from other machines and there are no "
-            "credentials: create them with `tiercluster keygen --out DIR` and add `--credentials "
-            "DIR` (or --insecure, if the network is trusted)",
-        )
-
-
-def _refuse_open_etcd(settings: NodeSettings) -> None:
-    try:
-        found = open_to_etcd(settings)
-    except ValueError as error:
-        raise Stop(Code.USAGE, f"--map-secrets: {error}") from error
-    if found:
-        raise Stop(
-            Code.REFUSED,
-            f"the connection to etcd at {', '.join(found)} is not encrypted: add `--map-secrets "
-            "DIR`, with the file ca.crt (or --insecure, if the network is trusted)",
-        )
-
-
-def _refuse_open_redis(settings: NodeSettings) -> None:
-    why = open_to_redis_clients(settings)
-    if why:
-        raise Stop(
-            Code.REFUSED,
-            f"redis {settings.redis} {why}: add `--redis-secrets DIR`, with the files password, "
-            "tls.crt and tls.key (or --insecure, if the network is trusted)",
-        )
-
-
 def _check_ports(settings: NodeSettings) -> None:
-    wanted = {"--listen": settings.listen, "--http": settings.http, "--redis": settings.redis}
-    wanted["--direct"] = settings.direct
-    if settings.has_vote:
-        wanted["--raft"] = settings.raft
-    for flag, where in wanted.items():
-        problem = port_problem(where) if where else ""
-        if problem:
-            whose = f" of shard {settings.id}" if settings.shard_of else ""
-            raise Stop(Code.FAILED, f"{flag} {where}{whose}: {problem}")
+    for port in preflight.ports(settings):
+        if problem := port_problem(port.address):
+            whose = f" of shard {port.shard}" if port.shard else ""
+            raise Stop(Code.FAILED, f"--{port.name} {port.address}{whose}: {problem}")
 
 
 def _watch_input(until_eof: bool) -> None:

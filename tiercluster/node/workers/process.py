@@ -7,7 +7,7 @@ import os
 import signal
 import sys
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -28,7 +28,14 @@ from tiercluster.node.heap import keep_free_pages, return_free_pages, share_one_
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import KeysNotRenewed, LendDisk, UseKeys, UseRedisSecrets
 from tiercluster.node.resources import raise_limit
-from tiercluster.node.security import NodeKeys, Stamp, load_node_keys, load_redis_secrets, stamp
+from tiercluster.node.security import (
+    NodeKeys,
+    RedisSecrets,
+    Stamp,
+    load_node_keys,
+    load_redis_secrets,
+    stamp,
+)
 from tiercluster.node.settings import NodeSettings
 from tiercluster.signals import accept_reloads
 from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_shard_of
@@ -241,8 +248,7 @@ class Node:
             found = stamp(settings.redis_secrets)
             if found == self._redis_stamp and not is_first:
                 return
-            needs_tls = not is_loopback(split(settings.redis)[0]) and not settings.insecure
-            secrets = load_redis_secrets(settings.redis_secrets, needs_tls=needs_tls)
+            secrets = _read_redis_secrets(settings, settings.redis_secrets)
         except (OSError, ValueError) as error:
             if is_first:
                 raise WrongSettings(f"--redis-secrets: {error}") from error
@@ -351,13 +357,48 @@ def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMa
         log.warning("voters_shut_out", voters=missing, remedy=remedy)
 
 
-def _load_keys(settings: NodeSettings) -> NodeKeys | None:
+def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
+    """What the files of a node would make its start fail with, by subject. Only reads them."""
+    try:
+        settings = _with_stored_voters(settings)
+    except StartError as error:
+        yield "data", error
+    except OSError as error:
+        yield "data", StartError(f"cannot use --data {settings.data}: {error.strerror or error}")
+    try:
+        _check_keys(settings, _read_keys(settings))
+    except StartError as error:
+        yield "credentials", error
+    try:
+        if settings.map:
+            load_secrets(settings.map_secrets)
+    except ValueError as error:
+        yield "etcd secrets", WrongSettings(f"--map-secrets: {error}")
+    try:
+        if settings.redis and settings.redis_secrets is not None:
+            _read_redis_secrets(settings, settings.redis_secrets)
+    except (OSError, ValueError) as error:
+        yield "Redis secrets", WrongSettings(f"--redis-secrets: {error}")
+
+
+def _read_redis_secrets(settings: NodeSettings, directory: Path) -> RedisSecrets:
+    needs_tls = not is_loopback(split(settings.redis)[0]) and not settings.insecure
+    return load_redis_secrets(directory, needs_tls=needs_tls)
+
+
+def _read_keys(settings: NodeSettings) -> NodeKeys | None:
     if settings.credentials is None:
         return None
     try:
-        keys = load_node_keys(settings.credentials, settings.key_name)
+        return load_node_keys(settings.credentials, settings.key_name)
     except ValueError as error:
         raise WrongSettings(str(error)) from error
+
+
+def _load_keys(settings: NodeSettings) -> NodeKeys | None:
+    keys = _read_keys(settings)
+    if keys is None or settings.credentials is None:
+        return None
     if folders := [str(settings.credentials / folder) for folder in keys.old_folders]:
         remedy = "after `keygen --rotate finish`, delete these folders and send SIGHUP"
         log.warning("old_keys_still_accepted", folders=folders, remedy=remedy)

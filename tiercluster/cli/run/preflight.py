@@ -1,0 +1,87 @@
+"""The checks before a node starts: `start` stops at the first problem, and `doctor` lists them all.
+
+They change nothing, and may run beside the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import NamedTuple
+
+from tiercluster.cli.exit_codes import Code, Stop
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers.process import StartError, WrongSettings, start_errors
+
+from .config import exposed, open_to_etcd, open_to_redis_clients
+from .machine import read_layout
+
+_OR_INSECURE = "(or --insecure, if the network is trusted)"
+
+
+class Problem(NamedTuple):
+    """``check``: its subject. ``code``: the exit code of `start`. ``advice`` is empty if the text
+    includes it."""
+
+    check: str
+    code: Code
+    text: str
+    advice: str = ""
+
+    def stop(self) -> Stop:
+        return Stop(self.code, f"{self.text}: {self.advice}" if self.advice else self.text)
+
+
+class Port(NamedTuple):
+    """``name``: that of its setting. ``shard``: the id of the shard that binds it, if any."""
+
+    name: str
+    address: str
+    shard: str
+
+
+def problems(settings: NodeSettings) -> Iterator[Problem]:
+    """Why a node with these settings cannot start, apart from its `ports`."""
+    yield from _unprotected(settings)
+    try:
+        layout = read_layout(settings)
+    except Stop as error:
+        yield Problem("shards", error.code, error.message)
+        return
+    for check, failure in start_errors(layout.shards[0] if layout else settings):
+        yield Problem(check, code_of(failure), str(failure))
+
+
+def code_of(error: StartError) -> Code:
+    return Code.USAGE if isinstance(error, WrongSettings) else Code.FAILED
+
+
+def _unprotected(settings: NodeSettings) -> Iterator[Problem]:
+    if open_to_all := " and ".join(exposed(settings)):
+        text = f"{open_to_all} would be open to the network, and there are no credentials"
+        advice = "create them with `tiercluster keygen --out DIR` and add `--credentials DIR`"
+        yield Problem("credentials", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
+    with suppress(ValueError):  # `start_errors` reports unusable secrets
+        if endpoints := ", ".join(open_to_etcd(settings)):
+            text = f"the connection to etcd at {endpoints} is not encrypted"
+            advice = "add `--map-secrets DIR`, with the file ca.crt"
+            yield Problem("etcd secrets", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
+    if why := open_to_redis_clients(settings):
+        text = f"redis {settings.redis} {why}"
+        advice = "add `--redis-secrets DIR`, with the files password, tls.crt and tls.key"
+        yield Problem("Redis secrets", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
+
+
+def ports(settings: NodeSettings) -> list[Port]:
+    """The ports that must be free: those of the shards, then the machine's."""
+    shards: list[NodeSettings] = []
+    with suppress(Stop):  # `problems` reports it
+        if (layout := read_layout(settings)) and layout.is_supervised:
+            shards += layout.shards.values()
+    found: dict[str, Port] = {}
+    for one in (*shards, settings):
+        wanted = {"listen": one.listen, "http": one.http, "redis": one.redis, "direct": one.direct}
+        for name, where in (wanted | {"raft": one.raft if one.has_vote else ""}).items():
+            if where and not where.endswith(":0"):  # any free port
+                found.setdefault(where, Port(name, where, one.id if one.shard_of else ""))
+    return list(found.values())
