@@ -466,15 +466,16 @@ def test_a_tag_lives_as_long_as_its_last_key(tagged: Any, expires: Any, left: in
     _run(use)
 
 
-def test_a_tag_drops_the_keys_that_ended_long_ago(
+def test_a_tag_drops_only_keys_without_a_value_whatever_the_clock_says(
     tagged: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     from tiercluster.contrib import cashews
 
     async def use() -> None:
-        cache, later = tagged(), time.time() + 100 + cashews.CLOCK_SLACK_S
+        cache, later = tagged(), time.time() + 3600
         await cache.set("short", "old", expire=50, tags=["pages"])
         await cache.set("long", "old", expire=200, tags=["pages"])
+        await cache.set_raw("short", "ended", ttl=0)
         monkeypatch.setattr(cashews, "time", SimpleNamespace(time=lambda: later))
         await cache.set("new", "old", tags=["pages"])
         assert sorted(await cache.set_pop("_tag:pages")) == ["long", "new"]
@@ -608,6 +609,30 @@ def test_many_threads_get_no_more_than_the_limit(nodes: str, namespace: str, str
     for thread in threads:
         thread.join()
     assert sum(allowed) == 7
+
+
+@pytest.mark.parametrize("step_s", [-3600, 3600])
+@pytest.mark.parametrize(
+    "strategy",
+    ["FixedWindowRateLimiter", "MovingWindowRateLimiter", "SlidingWindowCounterRateLimiter"],
+)
+def test_a_step_of_the_wall_clock_neither_resets_nor_prolongs_a_limit(
+    nodes: str, namespace: str, strategy: str, step_s: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    limits = pytest.importorskip("limits")
+    from limits import strategies
+
+    from tiercluster.contrib import limits as adapter
+
+    storage = adapter.TierclusterStorage(f"tier://{nodes}/{namespace}", timeout=PATIENCE_S)
+    limiter, limit = getattr(strategies, strategy)(storage), limits.parse("3 per 10 minutes")
+    assert [limiter.hit(limit, "ada") for _ in range(2)] == [True, True]
+    stepped = SimpleNamespace(time=lambda: time.time() + step_s)
+    for module in (adapter, strategies):
+        monkeypatch.setattr(module, "time", stepped)
+    assert limiter.get_window_stats(limit, "ada").remaining == 1
+    assert [limiter.hit(limit, "ada") for _ in range(2)] == [True, False]
+    assert 0 < limiter.get_window_stats(limit, "ada").reset_time - stepped.time() <= 601
 
 
 def test_hundreds_of_tasks_share_a_moving_window(nodes: str, namespace: str) -> None:

@@ -38,12 +38,13 @@ from .updates import Updates
 
 T = TypeVar("T")
 BATCH = 1000  # keys deleted at once
-CLOCK_SLACK_S = 600.0  # a set keeps a member this long after its end, as clocks differ
+PRUNE_AFTER_S = 600.0  # ended members are removed together, once the first has ended so long ago
 NO_EFFECT = ("size", "check_interval")  # of the memory backend
 _BITS = "bits"
 _TAG = "_tag:"  # how cashews begins the key of a tag's set
 
-# For each member: when it expires by the wall clock, and a number that each `set_add` changes.
+# For each member: when it expires by its writer's wall clock, and a number that each `set_add`
+# changes. Clocks may differ, so the time is only a hint.
 Members = dict[str, list[float]]
 
 
@@ -278,13 +279,17 @@ class TierclusterBackend(Backend):
     async def set_add(self, key: str, *values: str, expire: float | None = None) -> None:
         """Add members. The set lives as long as the one that lives longest."""
         try:
-            await _translated(self._update(key, lambda draft: _enter(draft, values, expire or inf)))
+            enter = self._update(key, lambda draft: _enter(draft, values, expire or inf))
+            ended = await _translated(enter)
         except (CacheBackendInteractionError, TierclusterError) as error:
             # The values are stored already, and `delete_tags` would not find them.
             is_safe = not key.startswith(_TAG) or await self._delete(values) == len(values)
             if not is_safe or isinstance(error, TierclusterError):
                 raise
             self._failed(error)
+        else:
+            if ended:  # a tag keeps those that have a value after all
+                await self.set_remove(key, *ended)
 
     async def set_remove(self, key: str, *values: str) -> None:
         """Remove members; from a tag only those without a value.
@@ -342,15 +347,20 @@ def _removable(api: Api, key: str, values: Sequence[str]) -> Script[Members]:
     return {name: members[name] for name in names}
 
 
-def _enter(draft: Draft, values: Sequence[str], expire_s: float) -> None:
-    members, now = _members(draft.value), time.time()
-    if not draft.is_changed:  # once a round
-        members = {name: one for name, one in members.items() if one[0] + CLOCK_SLACK_S > now}
+def _enter(draft: Draft, values: Sequence[str], expire_s: float) -> list[str]:
+    """Add members, and return the members to prune."""
+    members, now, is_first = _members(draft.value), time.time(), not draft.is_changed
     left_s = 0.0 if not members else inf if draft.ttl_s is None else draft.ttl_s
     for value in values:
         known_end = members[value][0] if value in members else 0.0
         members[value] = [max(known_end, now + expire_s), random.getrandbits(32)]
     draft.put(members, max(left_s, expire_s))
+    return _ended(members, now) if is_first else []  # once a round
+
+
+def _ended(members: Members, now: float) -> list[str]:
+    is_due = any(end + PRUNE_AFTER_S <= now for end, _ in members.values())
+    return [name for name, (end, _) in members.items() if end <= now] if is_due else []
 
 
 def _remove(draft: Draft, seen: Members) -> None:

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from contextlib import suppress
-from math import floor
 from typing import Any
 
 from limits.aio.storage import base as aio
@@ -17,6 +15,7 @@ from limits.storage import base
 from tiercluster import AsyncClient, Client
 from tiercluster.cluster.client.calls.api import Api
 from tiercluster.cluster.client.calls.cluster import fetch_map
+from tiercluster.cluster.client.calls.rate_limits import count_call, windows
 from tiercluster.cluster.client.calls.steps import Script
 from tiercluster.errors import TierclusterError
 
@@ -27,14 +26,16 @@ from .updates import Updates
 
 Windows = tuple[int, float, int, float]  # count and seconds left of the previous and current window
 Hits = list[tuple[float, int]]
-_window_keys = base.TimestampedSlidingWindow.sliding_window_keys
+
+# A smaller difference between two clocks may be a request's delay. To correct it would make all
+# hits younger by that delay, with every hit.
+MIN_SKEW_S = 1.0
 
 
 class TierclusterStorage(
     base.Storage,
     base.MovingWindowSupport,
     base.SlidingWindowCounterSupport,
-    base.TimestampedSlidingWindow,
 ):
     """A storage backend for limits, Flask-Limiter and SlowAPI that supports all strategies.
 
@@ -87,17 +88,16 @@ class TierclusterStorage(
         return run(self._client, _acquire_sliding, key, limit, expiry, amount)
 
     def get_sliding_window(self, key: str, expiry: int) -> Windows:
-        return run(self._client, _get_sliding, key, expiry, time.time())
+        return run(self._client, _get_sliding, key, expiry)
 
     def clear_sliding_window(self, key: str, expiry: int) -> None:
-        self._client.delete_many(_sliding_keys(key, expiry, time.time()))
+        self._client.delete_many(_sliding_keys(key))
 
 
 class AsyncTierclusterStorage(
     aio.Storage,
     aio.MovingWindowSupport,
     aio.SlidingWindowCounterSupport,
-    base.TimestampedSlidingWindow,
 ):
     """Like `TierclusterStorage`, for ``limits.aio``. Its scheme is ``async+tier://``."""
 
@@ -142,10 +142,10 @@ class AsyncTierclusterStorage(
         return await run_async(self._client, _acquire_sliding, key, limit, expiry, amount)
 
     async def get_sliding_window(self, key: str, expiry: int) -> Windows:
-        return await run_async(self._client, _get_sliding, key, expiry, time.time())
+        return await run_async(self._client, _get_sliding, key, expiry)
 
     async def clear_sliding_window(self, key: str, expiry: int) -> None:
-        await self._client.delete_many(_sliding_keys(key, expiry, time.time()))
+        await self._client.delete_many(_sliding_keys(key))
 
 
 def _arguments(uri: str, options: dict[str, Any]) -> dict[str, Any]:
@@ -187,7 +187,7 @@ def _check(api: Api) -> Script[bool]:
 def _hit(limit: int, expiry: int, amount: int) -> Callable[[Draft], bool]:
     def hit(draft: Draft) -> bool:
         now = time.time()
-        hits = _within(draft.value, now - expiry)
+        hits = _within(draft.value, draft.ttl_s, expiry, now)
         if _count(hits) + amount > limit:
             return False
         draft.put([(now, amount), *hits], expiry)
@@ -197,46 +197,49 @@ def _hit(limit: int, expiry: int, amount: int) -> Callable[[Draft], bool]:
 
 
 def _get_moving(api: Api, key: str, expiry: int) -> Script[tuple[float, int]]:
+    item = yield from api.or_miss(api.gets(fit(key)), None)
     now = time.time()
-    hits = _within((yield from api.or_miss(api.get(fit(key), None), None)), now - expiry)
+    hits = _within(item.value, item.ttl, expiry, now) if item else []
     return (hits[-1][0] if hits else now), _count(hits)
 
 
-def _within(hits: Hits | None, since: float) -> Hits:
-    return [(at, amount) for at, amount in hits or () if at >= since]
+def _within(hits: Hits | None, ttl_s: float | None, expiry: int, now: float) -> Hits:
+    """The hits of the last ``expiry`` seconds, dated by our wall clock.
+
+    The newest hit has set the entry's TTL, so ``ttl_s`` tells its true age, and thereby how far
+    our clock is from its writer's."""
+    if not hits:
+        return []
+    skew_s = 0.0 if ttl_s is None else now - (hits[0][0] + expiry - ttl_s)
+    if abs(skew_s) < MIN_SKEW_S:
+        skew_s = 0.0
+    return [(at + skew_s, amount) for at, amount in hits if at + skew_s >= now - expiry]
 
 
 def _count(hits: Hits) -> int:
     return sum(amount for _, amount in hits)
 
 
-# --- sliding window: two counters, the older one weighted by what it has left ---------------------
+# --- sliding window: the two counters of `Client.rate_limit`, which need no clock -----------------
 
 
 def _acquire_sliding(api: Api, key: str, limit: int, expiry: int, amount: int) -> Script[bool]:
-    now = time.time()
-    previous, left, current, _ = yield from _get_sliding(api, key, expiry, now)
-    weighted = previous * left / expiry
-    if floor(weighted + current) + amount > limit:
-        return False
-    window = _sliding_keys(key, expiry, now)[1]
-    current = yield from _incr(api, window, 2 * expiry, amount)
-    if floor(weighted + current) <= limit:
-        return True
-    with suppress(KeyError):  # another hit was faster, or the window has ended since
-        yield from api.incr(window, -amount, None, None)
-    return False
+    allowance = yield from count_call(api, _sliding_wires(api, key), limit, expiry, amount)
+    return allowance.is_allowed
 
 
-def _get_sliding(api: Api, key: str, expiry: int, now: float) -> Script[Windows]:
-    previous, current = _sliding_keys(key, expiry, now)
-    found: dict[str, int] = {}
-    yield from api.or_miss(api.get_many((previous, current), found), found)
-    left = expiry - now % expiry
-    count = found.get(previous, 0)
-    return count, left if count else 0.0, found.get(current, 0), left + expiry
+def _get_sliding(api: Api, key: str, expiry: int) -> Script[Windows]:
+    reading = windows(_sliding_wires(api, key), expiry, api.end_of_call())
+    if (found := (yield from api.or_miss(reading, None))) is None:
+        return 0, 0.0, 0, 0.0
+    earlier, this = found
+    return earlier.calls, earlier.left_s, this.calls, this.left_s if this.calls else 0.0
 
 
-def _sliding_keys(key: str, expiry: int, now: float) -> tuple[str, str]:
-    previous, current = _window_keys(key, expiry, now)
-    return fit(previous), fit(current)
+def _sliding_wires(api: Api, key: str) -> tuple[bytes, bytes]:
+    first, second = api.space.wires(_sliding_keys(key))
+    return first, second
+
+
+def _sliding_keys(key: str) -> tuple[str, str]:
+    return fit(f"{key}/0"), fit(f"{key}/1")

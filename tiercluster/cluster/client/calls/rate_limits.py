@@ -46,20 +46,16 @@ def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Script[A
     # Each window has two counters of its own. A shared hash tag puts both on one node.
     digest = xxh3_128_hexdigest(b"%r:%s" % (float(per_s), encode_key(name)))
     tagged = api.space.rates().prefix + b"{%s}" % digest.encode()
-    counting = _count_call(api, (tagged + b"0", tagged + b"1"), limit, per_s, cost)
+    counting = count_call(api, (tagged + b"0", tagged + b"1"), limit, per_s, cost)
     return (yield from api.or_miss(counting, Allowance(True, limit, 0)))
 
 
-def _count_call(
+def count_call(
     api: Api, wires: tuple[bytes, bytes], limit: int, per_s: float, cost: int
 ) -> Script[Allowance]:
+    """As `rate_limit`, with the counters at these keys."""
     until = api.end_of_call()
-    get = GetOp(wires, meta=True)
-    get.until = until
-    yield get
-    earlier, this = sorted(map(_counter, wires, map(get.found, range(2))), key=lambda c: c.left_s)
-    if this.left_s <= per_s:  # its window has ended, and the other counter is gone
-        earlier, this = this, WindowCount(earlier.wire, 0, 2 * per_s)
+    earlier, this = yield from windows(wires, per_s, until)
     before = _still_counting(earlier, limit, per_s)
     if before + this.calls + cost <= limit:
         incr = IncrOp(Incr(this.wire, cost, 0, 2 * per_s, most=limit - before))
@@ -70,6 +66,19 @@ def _count_call(
             return Allowance(True, limit - before - incr.counter.value, 0.0)
         this = this._replace(calls=incr.counter.value - cost)  # others were faster
     return Allowance(False, 0, _wait_s(earlier, this, limit, cost, per_s))
+
+
+def windows(
+    wires: tuple[bytes, bytes], per_s: float, until: float
+) -> Script[tuple[WindowCount, WindowCount]]:
+    """The counters of the earlier window and of this one."""
+    get = GetOp(wires, meta=True)
+    get.until = until
+    yield get
+    earlier, this = sorted(map(_counter, wires, map(get.found, range(2))), key=lambda c: c.left_s)
+    if this.left_s <= per_s:  # its window has ended, and the other counter is gone
+        earlier, this = this, WindowCount(earlier.wire, 0, 2 * per_s)
+    return earlier, this
 
 
 def _counter(wire: bytes, found: Fetched | None) -> WindowCount:
