@@ -119,6 +119,7 @@ nav:
       - Consistency guarantees: consistency.md
       - Reliability: reliability.md
       - What survives a restart: restarts.md
+      - Clocks: clocks.md
       - Behavior under overload: overload.md
       - Scalability: scale.md
       - Security: security.md

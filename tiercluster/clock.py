@@ -11,9 +11,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 
 # Where CLOCK_BOOTTIME does not exist (macOS), CLOCK_MONOTONIC includes sleep.
 _CLOCK_ID: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 monotonic: Callable[[], float] = partial(time.clock_gettime, _CLOCK_ID)
 """Seconds since the machine booted. All processes of a machine read the same value."""
+
+
+def boot_id() -> str:
+    """A name for this boot of the machine, and so for the origin of `monotonic`. Empty where the
+    system has none (macOS)."""
+    try:
+        return Path("/proc/sys/kernel/random/boot_id").read_text().strip()
+    except OSError:
+        return ""

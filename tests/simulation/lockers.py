@@ -101,8 +101,10 @@ class Lockers:
 
     @property
     def _is_planned(self) -> bool:
-        """A node that stops while its disk is drained forgets, like one that crashes."""
-        return not self._has_faults and all(node.has_saved_always for node in self._nodes)
+        """A node that stops while its disk is drained forgets, like one that crashes. After a
+        reboot a node doubts the locks that it has saved."""
+        remember = all(node.has_saved_always and not node.reboots for node in self._nodes)
+        return not self._has_faults and remember
 
     def finish(self) -> None:
         """All release their locks. After a lease every lock must be granted."""

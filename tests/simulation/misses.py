@@ -136,9 +136,11 @@ class Misses:
         touches = [c for c in calls if c.kind == "touch" and c.number and _is_sure(c)]
         touched_at = max((c.began for c in touches if c.ended < miss.began), default=-INF)
         until = miss.ended + self._promises.ttl_slack_s
+        firm_since = self._promises.ttls_firm_since
         return any(
-            call.ttl is not None and call.began + call.ttl <= until and call.latest >= touched_at
+            (call.began + call.ttl <= until or call.began < firm_since)
             for call in calls
+            if call.ttl is not None and call.latest >= touched_at
         )
 
     # --- the status -----------------------------------------------------------------------------

@@ -72,6 +72,9 @@ class SimNode:
         self._offset = loop.uniform(10.0, 1000.0)
         self._rate = 1.0 + loop.uniform(-1e-4, 1e-4)
         self._wall_skew = loop.uniform(-0.05, 0.05)
+        self.wall_error_s = 0.0
+        self.reboots = 0  # of its machine
+        self.before_start: Callable[[SimNode], None] = lambda node: None
         self._random = Random(repr(self._offset))
         self.core: ShardCore | None = None
         self.control: ControlSeat | None = None
@@ -85,12 +88,19 @@ class SimNode:
         return self._offset + self._loop.now * self._rate
 
     def wall(self) -> float:
-        return WALL + self._loop.now + self._wall_skew
+        return WALL + self._loop.now + self._wall_skew + self.wall_error_s
+
+    def reboot(self, uptime_s: float) -> None:
+        """Between two processes: the machine gets a new boot id and a new monotonic clock."""
+        self._loop.note(self.name, "is rebooted")
+        self.reboots += 1
+        self._offset = uptime_s - self._loop.now * self._rate
 
     # --- life -----------------------------------------------------------------------------------
 
     def start(self) -> None:
         """A new process on the same data directory."""
+        self.before_start(self)
         self.boot += 1
         self._loop.note(self.name, f"starts, process {self.boot}")
         self.is_up = self.is_running = True
@@ -115,7 +125,7 @@ class SimNode:
         self.core.reports.direct_port = self.direct_port
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
         self.control = ControlSeat(settings, self, self._consensus, self._loop)
-        self.shard.loop.start()
+        self.shard.loop.start(f"boot {self.reboots}")
         self._consensus.restarted(self.name)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._tick, self.boot)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._control_tick, self.boot)

@@ -162,6 +162,8 @@ class Plan:
     has_large_values: bool = False  # clients write and read values in chunks (`large_users`)
     evicts_large_values: bool = False  # the disks are too small for them
     work: tuple[str, ...] = ()  # what operators do by the book, one thing after the other
+    has_clock_steps: bool = False  # wall clocks jump by hours (`clock_steps`)
+    has_reboots: bool = False  # also, machines reboot between two processes
     loses_domain: bool = False  # that of the victims, at the end (`lost_domain`)
     places: tuple[str, ...] = ()  # "ZONE/HOST" of each node; none: each has a machine of its own
     has_shards: bool = False  # the further nodes of a host are named like the shards of its first
@@ -464,6 +466,25 @@ def with_transactions(plan: Plan) -> Plan:
     return replace(
         plan, has_transactions=True, call_every_s=0.2, is_starved=False, ends_apart=False
     )
+
+
+def clocks_plan(plan: Plan) -> Plan:
+    """Wall clocks are stepped, while nodes run and between their processes. By turns: nodes crash
+    again and again; the cluster is stopped by the book; all faults and stops; clients use locks.
+    In every other four of these worlds, machines also reboot."""
+    seed = plan.seed
+    match seed % 4:
+        case 0:
+            plan = rough_plan(seed, "crash", "kill", "pause", "isolate")
+            plan = replace(plan, victims=("n2",), fault_every_s=0.5, call_every_s=0.1, rough_s=10.0)
+        case 1:
+            plan = replace(stops_plan(plan), work=("stop_all", "stop_all", "restart"))
+            plan = replace(plan, keys=numbered_keys(MANY // 2), call_every_s=0.03, counts=0.05)
+        case 2:
+            plan = replace(rough_plan(seed), faults=ALL_STOP, touches=True, rough_s=5.0)
+        case _:
+            plan = replace(locks_plan(plan_of(seed // 8 + 1)), seed=seed)
+    return replace(plan, has_clock_steps=True, has_reboots=seed % 8 >= 4)
 
 
 def full_plan(plan: Plan) -> Plan:

@@ -33,6 +33,7 @@ from tiercluster.tiermap import machine
 from .checkers import NO_LEASE
 from .copies import OLDER
 from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
+from .planted_clocks import CLOCK_BUGS
 from .planted_copies import COPY_BUGS
 from .planted_domains import DOMAIN_BUGS
 from .planted_large import LARGE_BUGS
@@ -156,6 +157,7 @@ BUGS: dict[str, Bug] = (
     | DOMAIN_BUGS
     | RETURN_BUGS
     | STOP_BUGS
+    | CLOCK_BUGS
     | VOTER_BUGS
     | OBSERVER_BUGS
     | TRANSACTION_BUGS

@@ -17,6 +17,7 @@ from .plan import (
     MANY,
     SMALL_TIER_BYTES,
     Plan,
+    clocks_plan,
     domains_plan,
     full_plan,
     idle_plan,
@@ -121,6 +122,7 @@ class Bug(NamedTuple):
     has_returns: bool = False  # likewise
     has_stops: bool = False  # likewise
     has_moves: bool = False  # likewise
+    has_clock_steps: bool = False  # likewise
     has_transactions: bool = False  # in the rough world
     changes: Mapping[str, Any] = MappingProxyType({})  # to the plan, of whichever kind
 
@@ -132,6 +134,8 @@ class Bug(NamedTuple):
             return moves_plan(plan_of(seed))
         if self.has_stops:
             return stops_plan(plan_of(seed))
+        if self.has_clock_steps:
+            return clocks_plan(plan_of(seed))
         if self.has_domains:
             return domains_plan(plan_of(seed))
         if self.has_returns:

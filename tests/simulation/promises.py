@@ -116,6 +116,7 @@ class Promises:
 
     def __init__(self) -> None:
         self.ttl_slack_s = TTL_SLACK_S
+        self.ttls_firm_since = -INF  # TTLs that were set before this time may end early
         # By key: writes acknowledged before this time may be lost (`losses`).
         self.firm_since: dict[bytes, float] = {}
         # Without replicas no retry names its first attempt, so a write may be applied again.

@@ -13,6 +13,7 @@ from tiercluster.cluster.protocol.messages import Kind as RequestKind
 from .caps import CAPS
 from .plan import (
     Plan,
+    clocks_plan,
     direct_plan,
     domains_plan,
     etcd_plan,
@@ -60,6 +61,7 @@ def main() -> int:
     parser.add_argument("--mixed", action="store_true", help="all kinds of calls, and of faults")
     parser.add_argument("--idle", action="store_true", help="tiers fail while nobody calls")
     parser.add_argument("--locks", action="store_true", help="clients take and extend locks")
+    parser.add_argument("--clocks", action="store_true", help="wall clocks jump, machines reboot")
     parser.add_argument("--large", action="store_true", help="values in chunks")
     parser.add_argument("--returns", action="store_true", help="nodes return with their disks")
     parser.add_argument("--domains", action="store_true", help="whole hosts and zones fail")
@@ -80,6 +82,7 @@ def main() -> int:
         arguments.mixed: lambda plan: sometimes_in_domains(mixed_plan(plan)),
         arguments.idle: idle_plan,
         arguments.locks: locks_plan,
+        arguments.clocks: clocks_plan,
         arguments.large: large_plan,
         arguments.returns: lambda plan: sometimes_in_domains(returns_plan(plan)),
         arguments.stops: stops_plan,

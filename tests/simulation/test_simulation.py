@@ -16,6 +16,7 @@ from typing import NamedTuple
 import pytest
 
 from .plan import (
+    clocks_plan,
     domains_plan,
     etcd_plan,
     full_plan,
@@ -42,6 +43,7 @@ KINDS = {
     "locks": locks_plan,
     "large": large_plan,
     "returns": returns_plan,
+    "clocks": clocks_plan,
     "domains": domains_plan,
     "transactions": transactions_plan,
 }
@@ -88,6 +90,11 @@ def run_kind(kind: str, seed: int) -> None:
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_cluster_keeps_its_promises_in_each_special_kind_of_world(kind: str) -> None:
     run_kind(kind, 0)
+
+
+@pytest.mark.parametrize("seed", [8, 19, 45, 87])  # each fails with a bug of the clocks
+def test_a_cluster_keeps_its_promises_while_wall_clocks_jump(seed: int) -> None:
+    run_kind("clocks", seed)
 
 
 @pytest.mark.slow

@@ -25,6 +25,7 @@ from .busy_host import HELD_UP_S
 from .caps import small_caps
 from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
+from .clock_steps import ClockSteps
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
 from .idle import IdleCluster
 from .large_users import LargeUsers, scaled_down
@@ -171,6 +172,8 @@ class World:
             rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
             lockers, large_users = self._lockers(), self._large_users()
             transactors = self._transactors()
+            if self.plan.has_clock_steps:
+                ClockSteps(self.loop, self.plan, self.nodes, self.checkers.promises)
             nemesis.start()
             self.loop.run(self.loop.now + self.plan.rough_s)
             self._wait(
@@ -192,6 +195,8 @@ class World:
                 large_users.finish()
             if transactors is not None:
                 transactors.audit_all()
+            if self.plan.has_clock_steps:  # read what has expired, before it is overwritten
+                self._call_all((1,))
             self._prove()
             if self.plan.ends_apart:
                 self._prove_apart()

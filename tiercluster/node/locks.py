@@ -15,7 +15,7 @@ LOCK_GRACE_S (`cluster/client/calls/holds.py`). Versions grow across owners, and
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from math import inf
 from typing import NamedTuple, TypeGuard
 
@@ -52,6 +52,7 @@ from tiercluster.tiermap import Member, NodeState, process_of
 from .effects import Answer, Origin
 from .map_view import MapView
 from .peer_requests import PeerRequests
+from .wall_clock import Stamp, WallClock
 
 _VERBS = Store, Delete, Peek
 _MALFORMED = Status.BAD_REQUEST, Refusal("not a way to take, extend or renew a lock"), b""
@@ -156,14 +157,25 @@ class LockRequests:
 
         self._peers.send(node, Kind.LOCKS_QUERY, LocksQuery(slot), b"", finish, now)
 
-    def saved(self, now: float, wall_offset_s: float) -> bytes:
-        """What the next process must know. ``wall_offset_s``: the wall clock minus ``now``."""
+    def saved(self, now: float, wall: WallClock) -> bytes:
+        """What the next process must know."""
         report, at = self.table.for_successor(now)
-        return cbor2.dumps([at + wall_offset_s, *(getattr(report, f.name) for f in fields(report))])
+        return cbor2.dumps([wall.stamp(at), *(getattr(report, f.name) for f in fields(report))])
 
-    def restore(self, saved: bytes, now: float, wall_offset_s: float) -> None:
-        wall, *report = cbor2.loads(saved)
-        self.table.succeed(Locks(*report), wall - wall_offset_s, now)
+    def restore(self, saved: bytes, now: float, wall: WallClock) -> None:
+        plain_stamp, *plain_report = cbor2.loads(saved)
+        stamp, report = Stamp(*plain_stamp), Locks(*plain_report)
+        if not wall.is_same_boot(stamp, now):
+            report = _with_doubt(report)
+        self.table.succeed(report, stamp.monotonic + wall.shift_s(stamp, now), now)
+
+
+def _with_doubt(report: Locks) -> Locks:
+    """The report with each slot that has a lock in doubt, as after a crash. A wrong wall clock may
+    have ended those locks early, so their holders get the time to put them back."""
+    locked = set(map(slot_of, report.keys))
+    rows = zip(report.slots, report.clear_ms, strict=True)
+    return replace(report, clear_ms=tuple([0 if slot in locked else ms for slot, ms in rows]))
 
 
 def _is_well_formed(args: Store) -> bool:

@@ -1,22 +1,35 @@
 """The wall clock as the shard knows it: a steady offset from the monotonic clock.
 
-Entries expire by the monotonic clock. The offset only translates: for expiry times that outlive the
-process, and for those that a Redis client gives or asks for as Unix times.
+Entries expire by the monotonic clock. The offset only translates: for expiry times that outlive a
+reboot, and for those that a Redis client gives or asks for as Unix times (docs/clocks.md).
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 Times = tuple[float | None, ...]  # seconds; None: never
+
+MAX_DOWNTIME_S = 366 * 86_400.0  # assumed if no clock can tell how long a node was stopped
+
+
+class Stamp(NamedTuple):
+    """A moment by both clocks, saved for a later process."""
+
+    boot_id: str
+    monotonic: float
+    wall: float
 
 
 @dataclass(slots=True)
 class WallClock:
-    """``offset_s``: the wall clock minus the monotonic one."""
+    """``offset_s``: the wall clock minus the monotonic one. ``boot_id``: names the machine's
+    boot, within which all processes share the monotonic clock; empty if unknown."""
 
     offset_s: float = 0.0
+    boot_id: str = ""
 
     def adjust(self, wall: float, earliest: float, latest: float) -> None:
         """The wall clock showed ``wall`` between these two monotonic times."""
@@ -25,6 +38,22 @@ class WallClock:
         # 2. A busy host holds up this thread for 5 ms between its readings of the two clocks.
         # 3. The client asks for the expiry time, and is told one that is 5 ms off.
         self.offset_s = min(max(self.offset_s, wall - latest), wall - earliest)
+
+    def stamp(self, now: float) -> Stamp:
+        return Stamp(self.boot_id, now, now + self.offset_s)
+
+    def is_same_boot(self, stamp: Stamp, now: float) -> bool:
+        """Whether the monotonic clock has run on since the stamp."""
+        return stamp.boot_id == self.boot_id != "" and stamp.monotonic <= now
+
+    def shift_s(self, stamp: Stamp, now: float) -> float:
+        """What to add to the monotonic times of the process that made the stamp, to get ours."""
+        if self.is_same_boot(stamp, now):
+            return 0.0
+        downtime_s = now + self.offset_s - stamp.wall
+        if downtime_s < 0.0:  # the wall clock was set back, so any TTL may have ended meanwhile
+            downtime_s = MAX_DOWNTIME_S
+        return now - downtime_s - stamp.monotonic
 
     def ttls(self, unix_times: Iterable[float | None], now: float) -> Times:
         return _shifted(unix_times, -self.offset_s - now)

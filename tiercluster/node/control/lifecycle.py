@@ -19,7 +19,7 @@ have the only copies meanwhile. That time does not count: both steps are planned
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Sequence
 from enum import StrEnum
 
 from tiercluster.node.messages import (
@@ -100,14 +100,15 @@ class Lifecycle:
         self._settings = settings
         self._token, self._joins = token, 1
         self.stage = JoinStage.OUTSIDE
-        self._rejoin_at = 0.0
+        self._rejoin_at = self._held_down_until = 0.0
+        self._last_loss: Event | None = None  # for which the hold-down was set
         self._counters = counters
         self.cold: ColdReady | None = None
         self.awaits_cold_until = now
         self._started_at = self._behind_at = now
         self._turned_at: float | None = None  # the shard's last turn
         self._joined_at: float | None = None
-        self.is_ready = self._is_held_down = False
+        self.is_ready = False
         self._is_abandoned = False  # by a recovery of the voters, since this process last joined
         self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
         self._lacking: dict[str, tuple[int, int]] = {}  # by member: a map, and its fewest slots
@@ -216,21 +217,23 @@ class Lifecycle:
         elif self.is_stopping and self._me is not None:
             proposal = self._stop_proposal(self._me)
         elif is_caught_up and may_join and self._may_join(now):
-            longest_s = self._settings.detector.rejoin_max_s
-            wait_s = hold_down_s(self._settings.id, state.events, wall, longest_s)
-            was_held_down, self._is_held_down = self._is_held_down, wait_s > 0.0
-            if not self._is_held_down:
-                proposal = self._join_proposal(state.map) if now >= self._rejoin_at else None
-            elif not was_held_down:
-                actions.append(
-                    log(
-                        "warning",
-                        "waits_to_join",
-                        seconds=round(wait_s, 1),
-                        because="it failed several times recently",
-                    )
-                )
+            actions += self._hold_down(state.events, now, wall)
+            if now >= max(self._rejoin_at, self._held_down_until):
+                proposal = self._join_proposal(state.map)
         return [proposal] if proposal is not None else [], actions
+
+    def _hold_down(self, events: Iterable[Event], now: float, wall: float) -> list[Action]:
+        """Set the wait before the next join, once for each loss of this node. The wait runs on the
+        monotonic clock, so no wall clock can prolong it."""
+        losses = losses_of(self._settings.id, events)
+        if not losses or losses[-1] == self._last_loss:
+            return []
+        wait_s = hold_down_s(losses, wall, self._settings.detector.rejoin_max_s)
+        self._last_loss, self._held_down_until = losses[-1], now + wait_s
+        if not wait_s:
+            return []
+        because = "it failed several times recently"
+        return [log("warning", "waits_to_join", seconds=round(wait_s, 1), because=because)]
 
     def _may_join(self, now: float) -> bool:
         # A join that is on its way is seen through. If it took effect after the store was closed,
@@ -498,14 +501,22 @@ def _keeps_quorum(tier_map: TierMap) -> bool:
     return tier_map.is_on_etcd or 2 * staying > len(tier_map.raft_voters or tier_map.voters)
 
 
-def hold_down_s(node: str, events: Iterable[Event], wall: float, longest_s: float) -> float:
+def hold_down_s(losses: Sequence[Event], wall: float, longest_s: float) -> float:
     """How long a node has to wait before it joins. The wait doubles with each recent loss of the
-    node, because each return costs all members work. A clean stop does not count."""
-    lost = [e.time for e in events if e.ref == node and wall - e.time < LATELY_S and _is_loss(e)]
-    if len(lost) <= FREE_LOSSES:
+    node, because each return costs all members work. Other machines have dated the losses, so the
+    result is only an estimate, from 0 to ``longest_s``."""
+    last = losses[-1].time
+    present = max(wall, last)  # our clock may be behind
+    recent = sum(abs(present - loss.time) < LATELY_S for loss in losses)
+    if recent <= FREE_LOSSES:
         return 0.0
-    whole_s = min(2.0 ** (len(lost) - FREE_LOSSES - 1), longest_s)
-    return min(whole_s, max(0.0, lost[-1] + whole_s - wall))  # clocks may differ
+    whole_s = min(2.0 ** (recent - FREE_LOSSES - 1), longest_s)
+    return max(0.0, whole_s - (present - last))
+
+
+def losses_of(node: str, events: Iterable[Event]) -> list[Event]:
+    """The events in which the node was lost, oldest first. A clean stop does not count."""
+    return [event for event in events if event.ref == node and _is_loss(event)]
 
 
 def _is_loss(event: Event) -> bool:

@@ -60,7 +60,7 @@ from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.replication.stream import Op
 from tiercluster.node.replication.tail import Change
 from tiercluster.node.tiers.entry import COLD, HOT
-from tiercluster.node.wall_clock import WallClock
+from tiercluster.node.wall_clock import Stamp, WallClock
 from tiercluster.tiermap import Tier, TierMap, decode_map, encode_map
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
@@ -239,8 +239,8 @@ class Shutdown:
 
     def _to_save(self, now: float) -> tuple[tuple[str, int] | None, bytes]:
         """The marker and the index. That does not know the blocks of a write under way."""
-        store, holding, offset_s = self._store, self._holding, self._wall.offset_s
-        cold, locks = store.tier_health.tiers[COLD], self._locks.saved(now, offset_s)
+        store, holding = self._store, self._holding
+        cold, locks = store.tier_health.tiers[COLD], self._locks.saved(now, self._wall)
         found = self._startup.undecided
         if found is not None and found.marker is not None and not cold.is_barred:
             return found.marker, _with_locks(found.index, locks)  # stopped while it was starting
@@ -250,7 +250,7 @@ class Shutdown:
         lacking = holding.slots if store.held > on_disk else store.completeness.incomplete
         holding = replace(holding, incomplete=holding.incomplete | lacking, entries=on_disk)
         marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
-        return marker, saved(store, holding, self._unsettled, offset_s, locks)
+        return marker, saved(store, holding, self._unsettled, self._wall.stamp(now), locks)
 
 
 class Startup:
@@ -304,7 +304,7 @@ class Startup:
             return
         self.undecided = answer
         if locks := locks_in(answer.index):
-            self._locks.restore(locks, now, self._wall.offset_s)
+            self._locks.restore(locks, now, self._wall)
             self.entries = holding_in(answer.index).entries
         # This takes seconds for millions of entries, so the join waits for it. Otherwise:
         # 1. The node joins, and its shard unpacks the index. It pings nobody meanwhile.
@@ -350,7 +350,7 @@ class Startup:
         store, every = self._store, range(SLOTS)
         is_of_use = self._may_be_checked(opened) and store.tier_health.tiers[COLD].is_usable
         # A key that is in hot must have no row. One may be there if the disk has opened late.
-        if is_of_use and not store.held and self._restore(opened, every):
+        if is_of_use and not store.held and self._restore(opened, every, now):
             store.doubt(every)
         else:
             self.wipe(now)
@@ -374,7 +374,7 @@ class Startup:
         self.adopt(opened, range(SLOTS), now)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
         store.packed.unchecked |= holding.incomplete & store.packed.index.parts.keys()  # as before
-        self._go_on(holding, _unsettled_in(opened.index, self._wall.offset_s), [0] * SLOTS)
+        self._go_on(holding, _unsettled_in(opened.index, self._wall, now), [0] * SLOTS)
 
     def _counts(self, holding: Holding) -> bool:
         """False if this node had to begin anew after the seal, in a map that it has skipped."""
@@ -424,14 +424,14 @@ class Startup:
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
         """Restore the index of the entries on disk, in these slots. Call this before anything is
         stored."""
-        if self._restore(opened, slots):
+        if self._restore(opened, slots, now):
             self._close_if_drained(now)
         else:
             self.wipe(now)
 
-    def _restore(self, opened: ColdOpened, slots: Container[int]) -> bool:
+    def _restore(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
         found, self._unpacked = self._unpacked or unpacked(self._store, opened.index), None
-        if not restore(self._store, found, slots, self._wall.offset_s):
+        if not restore(self._store, found, slots, self._wall.shift_s(Stamp(*found["stamp"]), now)):
             return False
         disk = self._store.packed.disk
         if disk.oldest < opened.oldest <= disk.end:  # those blocks have made room for the marker
@@ -467,10 +467,10 @@ _FIGURES = *_SIZES, "count", "first", "oldest", "hand"
 
 
 def saved(
-    store: EntryStore, holding: Holding, unsettled: Unsettled, wall_offset_s: float, locks: bytes
+    store: EntryStore, holding: Holding, unsettled: Unsettled, stamp: Stamp, locks: bytes
 ) -> bytes:
-    """The serialized index. ``wall_offset_s``: the wall clock minus the monotonic clock, which
-    expiry times use. ``locks``: kept with it, for `locks_in`.
+    """The serialized index. ``stamp``: the present time, by which the next process translates
+    expiry times. ``locks``: kept with it, for `locks_in`.
 
     It is a map in CBOR, followed by all columns. So they are copied only once, which sets how long
     the shard stands still, and how much memory a stop needs."""
@@ -483,10 +483,11 @@ def saved(
     head = cbor2.dumps(
         {
             "locks": locks,
+            "stamp": stamp,
             "holding": _plain_holding(holding),
-            "unsettled": _plain_unsettled(unsettled, wall_offset_s),
+            "unsettled": _plain_unsettled(unsettled),
             "version": store.directory.version,
-            "wall": wall_offset_s + index.shift_s,
+            "shift": index.shift_s,
             "last": packed.numbers.last,
             "figures": [getattr(disk, name) for name in _FIGURES],
             "columns": list(map(len, table)),
@@ -512,12 +513,13 @@ def holding_in(data: bytes) -> Holding:
     return Holding(decode_map(encoded), incarnation, held, owned, incomplete, entries)
 
 
-def _unsettled_in(data: bytes, wall_offset_s: float) -> Unsettled:
+def _unsettled_in(data: bytes, wall: WallClock, now: float) -> Unsettled:
+    shift_s = wall.shift_s(Stamp(*_early(data, "stamp")), now)
     plain, gapped = _early(data, "unsettled")
     changes: list[Change] = [
         (
             source,
-            tuple(op._replace(expires=op.expires - wall_offset_s) for op in map(Op._make, ops)),
+            tuple(op._replace(expires=op.expires + shift_s) for op in map(Op._make, ops)),
             (clear[0], tuple(clear[1]), clear[2]) if clear else None,
         )
         for source, ops, clear in plain
@@ -561,11 +563,9 @@ def unpacked(store: EntryStore, data: bytes) -> Unpacked:
     return found
 
 
-def restore(
-    store: EntryStore, found: Unpacked, slots: Container[int], wall_offset_s: float
-) -> bool:
+def restore(store: EntryStore, found: Unpacked, slots: Container[int], shift_s: float) -> bool:
     """Restore the previous process's entries in these slots. False, with nothing restored, if there
-    are none."""
+    are none. ``shift_s``: see `WallClock.shift_s`."""
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
     store.directory.version = max(store.directory.version, found["version"])
     others = [slot for slot in found["parts"] if slot not in slots]
@@ -579,7 +579,7 @@ def restore(
     disk.restored()
     for prefix, covered, version in found["marks"]:
         store.clears.add(Mark(prefix, bytearray(covered), version))
-    index.shift_s = found["wall"] - wall_offset_s  # each process has its own monotonic clock
+    index.shift_s = found["shift"] + shift_s
     index.parts = found["parts"]
     index.count = sum(len(part.words) for parts in index.parts.values() for part in parts)
     packed.unreleased += found["dead"]
@@ -595,9 +595,9 @@ def _plain_holding(holding: Holding) -> tuple[object, ...]:
     return encode_map(holding.map), holding.incarnation, plain, holding.entries
 
 
-def _plain_unsettled(unsettled: Unsettled, wall_offset_s: float) -> tuple[object, ...]:
+def _plain_unsettled(unsettled: Unsettled) -> tuple[object, ...]:
     def plain(op: Op) -> tuple[object, ...]:
-        return tuple(op._replace(expires=op.expires + wall_offset_s, value=bytes(op.value)))
+        return tuple(op._replace(value=bytes(op.value)))
 
     changes, gapped = unsettled
     return [(source, list(map(plain, ops)), clear) for source, ops, clear in changes], sorted(

@@ -319,7 +319,8 @@ class ShardCore:
                 self._not_sent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
                 self._replies.send(Origin(identity, rid, kind), status, fields, b"", now)
-            case events.Started():
+            case events.Started(boot_id):
+                self.engine.wall.boot_id = boot_id
                 self.engine.startup.begin()
             case _:
                 assert isinstance(event, ShardOrder)

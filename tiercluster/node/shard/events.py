@@ -15,7 +15,9 @@ from tiercluster.node.messages import ShardOrder
 
 @dataclass(slots=True)
 class Started:
-    """The process has started."""
+    """The process has started. ``boot_id``: see `WallClock`."""
+
+    boot_id: str = ""
 
 
 @dataclass(slots=True)

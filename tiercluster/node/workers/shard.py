@@ -20,7 +20,7 @@ from typing import Any
 import structlog
 import zmq
 
-from tiercluster.clock import monotonic
+from tiercluster.clock import boot_id, monotonic
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply, Welcome
@@ -148,7 +148,7 @@ class ShardWorker:
         memory = MemoryWatch(
             core.engine.store, RetiredPools(), resident_bytes, return_holes, monotonic
         )
-        loop.start()
+        loop.start(boot_id())
         while not core.is_stopped:
             due = self._redis_due = redis.due if redis is not None else math.inf
             if direct.due < due:

@@ -7,7 +7,7 @@ import pytest
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import WALL, World, vote_out
 from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
-from tiercluster.node.control.lifecycle import LATELY_S, READY_PATIENCE_S, hold_down_s
+from tiercluster.node.control.lifecycle import LATELY_S, READY_PATIENCE_S, hold_down_s, losses_of
 from tiercluster.node.messages import ShardStopped
 from tiercluster.tiermap import (
     STOPPED,
@@ -30,15 +30,13 @@ def event(
 
 
 def test_the_rejoin_wait_doubles_from_the_third_loss_up_to_its_limit() -> None:
-    waits = [hold_down_s("n1", [event()] * losses, NOW, LONGEST_S) for losses in range(9)]
-    assert waits == [0, 0, 0, 1, 2, 4, 8, 16, LONGEST_S]
+    waits = [hold_down_s([event()] * losses, NOW, LONGEST_S) for losses in range(1, 9)]
+    assert waits == [0, 0, 1, 2, 4, 8, 16, LONGEST_S]
 
 
-@pytest.mark.parametrize(("ago_s", "wait_s"), [(0.25, 0.75), (2.0, 0.0), (-3600.0, 1.0)])
-def test_the_rejoin_wait_counts_from_the_last_loss_and_ignores_a_wrong_clock(
-    ago_s: float, wait_s: float
-) -> None:
-    assert hold_down_s("n1", [event(20), event(10), event(ago_s)], NOW, LONGEST_S) == wait_s
+@pytest.mark.parametrize(("ago_s", "wait_s"), [(0.25, 0.75), (2.0, 0.0), (-0.5, 1.0)])
+def test_the_rejoin_wait_counts_from_the_last_loss(ago_s: float, wait_s: float) -> None:
+    assert hold_down_s([event(20), event(10), event(ago_s)], NOW, LONGEST_S) == wait_s
 
 
 @pytest.mark.parametrize(
@@ -49,23 +47,32 @@ def test_the_rejoin_wait_counts_from_the_last_loss_and_ignores_a_wrong_clock(
         event(change="DOWN UP"),
         event(node="n2"),
         event(LATELY_S),
+        event(-3600.0),
     ],
 )
 def test_only_recent_unplanned_losses_of_this_node_delay_its_rejoin(other: Event) -> None:
-    assert hold_down_s("n1", [other, event(), event()], NOW, LONGEST_S) == 0
+    assert hold_down_s(losses_of("n1", [other, event(), event()]), NOW, LONGEST_S) == 0
 
 
-def test_a_node_does_not_join_while_it_has_to_wait() -> None:
+def test_old_losses_do_not_count_as_recent_when_the_clock_is_behind() -> None:
+    losses = [event(ago_s) for ago_s in (3000, 2000, 1000, 20, 10, 0)]
+    assert hold_down_s(losses, NOW - 3600, LONGEST_S) == 1.0
+
+
+@pytest.mark.parametrize("ahead_s", [0.0, 3600.0])
+def test_a_node_joins_after_its_wait_even_if_its_losses_are_dated_in_its_future(
+    ahead_s: float,
+) -> None:
     world = World("n2", "n3")
     for number in range(1, 4):
-        for peer in world.others:
-            world.commit(
-                ReportUnreachable(
-                    id=f"{peer}-{number}", by=peer, time=WALL, node="n1", incarnation=f"t#{number}"
-                )
-            )
         world.run(1.2)
+        for peer in world.others:
+            by = {"id": f"{peer}-{number}", "by": peer, "time": WALL + ahead_s}
+            world.commit(ReportUnreachable(**by, node="n1", incarnation=f"t#{number}"))
+    world.run(0.9)
     assert len(world.of(NodeJoined)) == 3
+    world.run(0.2)
+    assert len(world.of(NodeJoined)) == 4
     assert [line["seconds"] for line in world.logged("waits_to_join")] == [1.0]
 
 

@@ -37,12 +37,12 @@ def unsaved(world: World) -> int:
     return closed.lost
 
 
-def restarted(world: World, wall_offset: float = WALL) -> World:
+def restarted(world: World, wall_offset: float = WALL, boot_id: str = "") -> World:
     """``wall_offset``: the wall clock minus the new process's own."""
     world.shard = world.start("boot-2")
     world.shard.use_map(MapState(world.map), world.now)
     wall = world.now + wall_offset
-    world.shard.wall.offset_s = wall - world.now
+    world.shard.wall.offset_s, world.shard.wall.boot_id = wall - world.now, boot_id
     world.shard.startup.adopt(world.cold.opened(), range(SLOTS), world.now)
     return world
 
@@ -161,6 +161,31 @@ def test_entries_expire_by_the_wall_clock_through_any_number_of_processes() -> N
         restarted(world, offset)
         values, _ = world.get_meta("k", meta=True)
         assert values.ttls[0] == pytest.approx(WALL + 200.0 - wall, abs=0.1)
+
+
+@pytest.mark.parametrize(
+    ("boot_id", "step_s", "left_s"),
+    [
+        ("first", -3600.0, {"minute": None, "day": 86_300.0}),
+        ("first", 3600.0, {"minute": None, "day": 86_300.0}),
+        ("second", 0.0, {"minute": None, "day": 86_300.0}),
+        ("second", 3600.0, {"minute": None, "day": 82_700.0}),
+        ("second", -3600.0, {"minute": None, "day": None}),
+    ],
+)
+def test_a_step_of_the_wall_clock_during_a_stop_brings_no_expired_entry_back(
+    boot_id: str, step_s: float, left_s: dict[str, float | None]
+) -> None:
+    world = only(Tier.COLD)
+    world.shard.wall.boot_id = "first"
+    for name, ttl in ("minute", 60.0), ("day", 86_400.0), ("ever", None):
+        world.store(name, b"v", ttl=ttl)
+    stop(world)
+    world.now += 98.0  # the stop took 2 s
+    restarted(world, WALL + step_s, boot_id)
+    assert world.get("ever") == b"v"
+    found = {n: world.get(n) and world.get_meta(n, meta=True)[0].ttls[0] for n in left_s}
+    assert found == pytest.approx(left_s, abs=1.0)
 
 
 def test_the_next_process_knows_whose_chunks_it_has() -> None:

@@ -19,8 +19,9 @@ from tiercluster.tiermap import Health, Tier, TierFailed
 
 JUMPS = (1e9, 1e9 + 3600, 0.0, 4e9, -5.0, 1e9 - 86_400)
 PACKAGE = Path(tiercluster.__file__).parent
+# A new use of the wall clock needs a line in docs/clocks.md.
 # The uses of the wall clock: evidence in commands and events, the expiry of cold rows that outlive
-# the process, the numbers of Raft sessions (which grow even if it was set back, see
+# a reboot, the numbers of Raft sessions (which grow even if it was set back, see
 # raft/test_links), times shown to people, the windows of the limits library, when a tag of
 # cashews may forget a key that has expired (decision 0032), and the age of a file, whose time is a
 # wall clock's: one that fsspec may still be writing, or the note of a local node's failed start.
