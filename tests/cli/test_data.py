@@ -7,8 +7,10 @@ import re
 from types import SimpleNamespace
 from typing import Any
 
+import numpy
 import pytest
 
+from tests.fuzz.value_classes import ByIdentity
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES, Kind
@@ -119,6 +121,15 @@ def test_get_json_includes_the_metadata(
         "node": "n1",
         "degraded": False,
     }
+
+
+def test_get_names_arrays_and_objects_without_printing_what_is_in_them(
+    run: Run, client: Client
+) -> None:
+    empty = numpy.zeros((9, 9, 0))
+    client.set("k", {(ByIdentity(empty), 1): [empty, numpy.int8(3), range(9)]})
+    shown = ["<numpy.ndarray of shape (9, 9, 0)>", "3", "range(0, 9)"]
+    assert run("get", "k").json == {'["<ByIdentity>", 1]': shown}
 
 
 def test_set_exits_1_if_no_tier_takes_the_value(

@@ -17,8 +17,10 @@ from typing import Any
 import click
 
 from tiercluster.cluster.client.calls.files import NotBytes
+from tiercluster.cluster.protocol.allowed import is_scalar
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.cluster.protocol.serialization import ValueCodec
+from tiercluster.cluster.protocol.shapes import library_name
 
 from .connections import open_client
 from .exit_codes import Code, Stop, print_note
@@ -45,7 +47,8 @@ def get(
     """Print the value of KEY, or exit with 1 if it does not exist.
 
     Text and bytes are printed unchanged and other values as JSON, followed by a newline. Add `-`
-    after the key to write the exact bytes without a newline.
+    after the key to write the exact bytes without a newline. Of an array or a table, only the type
+    and the shape are printed.
 
     --json also shows the version, the remaining TTL and the location; binary values appear as
     {"base64": ...}. Without --json, binary values of any size are streamed.
@@ -124,12 +127,27 @@ def _plain(value: Any) -> Any:
     if isinstance(value, bytes):
         return {"base64": base64.b64encode(value).decode()}
     if isinstance(value, dict):
-        return {str(name): _plain(inner) for name, inner in value.items()}
+        return {_name(name): _plain(inner) for name, inner in value.items()}
     if isinstance(value, list | tuple | set | frozenset):
         return [_plain(inner) for inner in value]
     if isinstance(value, float) and not math.isfinite(value):
         return str(value)
-    return value if isinstance(value, str | int | float | bool | None) else str(value)
+    return value if isinstance(value, str | int | float | bool | None) else _text(value)
+
+
+def _name(key: Any) -> str:
+    return json.dumps(_plain(key)) if isinstance(key, tuple | frozenset) else _text(key)
+
+
+def _text(value: Any) -> str:
+    """An array, a table or an object is only named. The writer chooses what is in it, and printing
+    an empty array with the shape (999, 999, 999, 0) can keep its library busy for minutes."""
+    kind = type(value)
+    if is_scalar(kind) or kind is bytearray:
+        return str(value)
+    name = library_name(kind)
+    shape = f" of shape {value.shape}" if name and hasattr(value, "shape") else ""
+    return f"<{name or kind.__name__}{shape}>"
 
 
 def _item_document(key: str, item: ItemLike) -> dict[str, Any]:

@@ -162,6 +162,7 @@ MAX_FILL_S: Final = 0.1
 MAX_FILL_S_PER_KEY: Final = 10e-6
 _HASH_PASSES = 20  # and the time for hashing the keys this many times: a key may be large
 _BATCH_KEYS = 256
+_CONVERSION_COST = 8  # in comparisons: a Decimal converts the integer that it is compared with
 _SALTED: frozenset[type] = frozenset((str, bytes))  # their hashes differ in each process
 _WORDS: frozenset[type] = _SALTED | {bool, float, type(None)}  # at most 200-odd floats share a hash
 
@@ -172,6 +173,7 @@ class _Role(Enum):
     SCALAR = auto()  # looks at nothing else
     BROADCASTING = auto()  # a scalar of numpy or pandas: turns the other side into an array
     OPAQUE = auto()  # looks at nothing else, but must not be turned into an array
+    IDENTITY = auto()  # an object that is equal only to itself; likewise
     SEQUENCE = auto()  # hashes or compares its items
     SET = auto()
     DICT = auto()
@@ -214,6 +216,14 @@ def checked_keys(keys: Sequence[Any]) -> Iterable[Any]:
     return _timed(keys, hashing_s)
 
 
+def is_scalar(kind: type) -> bool:
+    """Whether this is a supported type whose objects contain no other values."""
+    try:
+        return _role(kind) in (_Role.SCALAR, _Role.BROADCASTING, _Role.OPAQUE)
+    except TypeError:
+        return False
+
+
 @lru_cache(MAX_CLASSES)
 def _role(kind: type) -> _Role:
     if kind in _ROLES:
@@ -228,7 +238,7 @@ def _role(kind: type) -> _Role:
         return _Role.SEQUENCE
     if is_dataclass(kind) or derives_from(kind, MODEL):
         by_identity = all(definitions(kind)[one] is vars(object)[one] for one in _COMPARISON)
-        return _Role.OPAQUE if by_identity else _Role.OBJECT
+        return _Role.IDENTITY if by_identity else _Role.OBJECT
     raise TypeError(
         f"{kind.__qualname__} is not allowed within a key, a member of a set or a label; use plain "
         "values there, or create the client with serializer='pickle'"
@@ -277,6 +287,8 @@ def _check_comparisons(colliding: Sequence[Any], repeats: int) -> None:
             )
         tables = (one for one in items if roles[type(one)] in (_Role.SET, _Role.DICT))
         repeats *= max(map(_most_equal_hashes, tables), default=1)
+        if Decimal in roles and (int in roles or Fraction in roles):
+            repeats *= _CONVERSION_COST
         if repeats > MAX_EQUAL_HASHES:
             raise _too_many_collisions()
 

@@ -236,6 +236,11 @@ def test_the_collisions_of_sets_within_sets_multiply() -> None:
     assert_refused_as_keys(sets, "colliding")
 
 
+def test_fewer_decimals_may_have_the_hash_of_an_integer() -> None:
+    assert there_and_back({Decimal(-1), -2}) == {-1, -2}
+    assert_refused_as_keys([Decimal(0), *(MODULUS << at for at in range(40))], "colliding")
+
+
 def probing_alike(bits: int) -> list[int]:
     """Different hashes, for a dict with ``2**bits`` slots. The first half of the slots on the
     path that all probing ends on are taken, and the other keys find no free slot before it."""
