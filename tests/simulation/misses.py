@@ -138,9 +138,10 @@ class Misses:
         until = miss.ended + self._promises.ttl_slack_s
         firm_since = self._promises.ttls_firm_since
         return any(
-            (call.began + call.ttl <= until or call.began < firm_since)
+            (call.began + call.ttl <= until and call.latest >= touched_at)
+            or call.began < firm_since  # a later touch does not revive a copy that has ended
             for call in calls
-            if call.ttl is not None and call.latest >= touched_at
+            if call.ttl is not None
         )
 
     # --- the status -----------------------------------------------------------------------------
