@@ -142,7 +142,7 @@ def _name(key: Any) -> str:
 def _text(value: Any) -> str:
     """An array, a table or an object is only named. The writer chooses what is in it, and printing
     an empty array with the shape (999, 999, 999, 0) can keep its library busy for minutes."""
-    kind = type(value)
+    kind: type = type(value)
     if is_scalar(kind) or kind is bytearray:
         return str(value)
     name = library_name(kind)
