@@ -23,7 +23,7 @@ import math
 import pickle
 import re
 import struct
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import date, datetime, timedelta
 from enum import Enum, IntEnum
 from fractions import Fraction
@@ -164,14 +164,14 @@ MAX_BIG_INT_BYTES: Final = 1024  # arithmetic on an integer takes the square of 
 _LONG_INT_HEADS = (b"\xc2\x59", b"\xc3\x59", b"\xc2\x5a", b"\xc3\x5a")  # of 256 bytes or more
 
 
-def _big_int(item: Any, immutable: bool) -> int:
+def _big_int(item: Any) -> int:
     if type(item) is not bytes or len(item) > MAX_BIG_INT_BYTES:
         raise ValueError(f"an integer of more than {MAX_BIG_INT_BYTES} bytes")
     return int.from_bytes(item, "big")
 
 
-def _negative_big_int(item: Any, immutable: bool) -> int:
-    return -1 - _big_int(item, immutable)
+def _negative_big_int(item: Any) -> int:
+    return -1 - _big_int(item)
 
 
 def _pair_of(kind: type, item: Any) -> tuple[Any, Any]:
@@ -179,7 +179,7 @@ def _pair_of(kind: type, item: Any) -> tuple[Any, Any]:
     return exactly(kind, first), exactly(kind, second)
 
 
-class _Tags(dict[int, Callable[[Any, bool], Any]]):
+class _Tags(dict[int, Any]):
     """The decoders of the allowed tags. After a KeyError cbor2 would use a decoder of its own: with
     references, a few bytes can double a value again and again, and a regular expression or a mail
     can take a second for each kilobyte."""
@@ -187,21 +187,30 @@ class _Tags(dict[int, Callable[[Any, bool], Any]]):
     def __missing__(self, tag: int) -> NoReturn:
         raise ValueError(f"the CBOR tag {tag} is not allowed in a value")
 
+    def plus(self, readers: Mapping[int, Callable[[Any], Any]]) -> _Tags:
+        """A copy with these functions, each of which takes the content of its tag."""
+        return _Tags({**self, **{tag: _decoder(read) for tag, read in readers.items()}})
 
-_DECODERS = _Tags(
+
+def _decoder(read: Callable[[Any], Any]) -> Any:
+    """cbor2 calls a decoder of this form half a microsecond faster than a plain function."""
+    return cbor2.shareable_decoder(lambda immutable: (None, read))
+
+
+_DECODERS = _Tags().plus(
     {
-        0: lambda item, _: datetime.fromisoformat(checked_text(item)),
+        0: lambda item: datetime.fromisoformat(checked_text(item)),
         2: _big_int,
         3: _negative_big_int,
         shapes.NAMED: shapes.read_named,
-        30: lambda item, _: Fraction(*_pair_of(int, item)),
-        37: lambda item, _: UUID(bytes=exactly(bytes, item)),
-        258: lambda item, _: set(checked_keys(exactly(list, item))),
-        1004: lambda item, _: date.fromisoformat(checked_text(item)),
-        43000: lambda item, _: complex(*_pair_of(float, item)),
+        30: lambda item: Fraction(*_pair_of(int, item)),
+        37: lambda item: UUID(bytes=exactly(bytes, item)),
+        258: lambda item: set(checked_keys(exactly(list, item))),
+        1004: date.fromisoformat,  # takes only a string of at most ten characters
+        43000: lambda item: complex(*_pair_of(float, item)),
     }
 )
-_WITHOUT_NAMED = _Tags({**_DECODERS, shapes.NAMED: lambda item, _: None})
+_WITHOUT_NAMED = _DECODERS.plus({shapes.NAMED: lambda item: None})
 MIN_PICKLE_SECTION_BYTES: Final = 64 * 1024  # a smaller buffer is cheaper to copy
 
 
@@ -235,7 +244,7 @@ class _Cbor:
 def _load_cbor_sections(data: Buffer) -> Any:
     found = sections.split(data)
     named = partial(shapes.read_named_with, found)
-    return _load_cbor(bytes(next(found)), _Tags({**_DECODERS, shapes.NAMED: named}))
+    return _load_cbor(bytes(next(found)), _DECODERS.plus({shapes.NAMED: named}))
 
 
 class _Pickle:

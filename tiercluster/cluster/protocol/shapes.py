@@ -125,7 +125,7 @@ def _are_strings(items: Collection[Any]) -> bool:
     return _STRINGS.issuperset(map(type, items))
 
 
-def read_named(item: Any, immutable: bool) -> Any:
+def read_named(item: Any) -> Any:
     """Decode the content of tag 27. Raises for anything that we do not write."""
     if type(item) is not list or not item or type(item[0]) is not str:
         raise ValueError("a named value without a name")
@@ -135,10 +135,10 @@ def read_named(item: Any, immutable: bool) -> Any:
     return _shape(kind).make(kind, *item[1:])
 
 
-def read_named_with(sections: Iterator[memoryview], item: Any, immutable: bool) -> Any:
+def read_named_with(sections: Iterator[memoryview], item: Any) -> Any:
     """`read_named` for a value that has sections."""
     is_section = type(item) is list and len(item) == 1 and type(item[0]) is str
-    return next(sections) if is_section and item[0] == _SECTION else read_named(item, immutable)
+    return next(sections) if is_section and item[0] == _SECTION else read_named(item)
 
 
 def check_json(value: Any, levels: int = MAX_DEPTH) -> None:
@@ -393,9 +393,9 @@ def _with_fields(kind: type, names: list[str]) -> Shape:
         return _flat(values) if values.keys() == declared else [*_flat(values), listed]
 
     def make(kind: type, *parts: Any) -> Any:
-        if not are_texts(parts[::2]):
+        if not are_texts(given := parts[::2]):
             raise ValueError("the name of an attribute is not a string")
-        values = dict(zip(parts[::2], parts[1::2], strict=False))
+        values = dict(zip(given, parts[1::2], strict=False))
         is_same = set(parts[-1].split()) == words if len(parts) % 2 else values.keys() == declared
         if not is_same:
             raise _changed(kind)
