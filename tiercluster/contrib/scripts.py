@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.calls.api import NO_ROOM, NOT_CACHED, Api
-from tiercluster.cluster.client.calls.steps import Make, Pause, Script, with_deadline
+from tiercluster.cluster.client.calls.api import NOT_CACHED, Api
+from tiercluster.cluster.client.calls.steps import Make, Pause, Script
 from tiercluster.cluster.client.session.operations import GetOp
 from tiercluster.cluster.client.setup import api_of, runner_of
 from tiercluster.cluster.errors import (
@@ -20,7 +20,14 @@ from tiercluster.cluster.errors import (
 )
 from tiercluster.cluster.protocol.keys import Key
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.protocol.serialization import NO_NOTES, TTL, Notes, checked_tags
+from tiercluster.cluster.protocol.serialization import (
+    NO_NOTES,
+    TTL,
+    Large,
+    Notes,
+    checked_tags,
+    seal,
+)
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -103,23 +110,22 @@ def _whole(api: Api, key: str) -> Script[tuple[Any, TTL, Notes] | None]:
 def add(api: Api, key: str, value: Any, ttl: TTL, tags: Iterable[Key] = ()) -> Script[bool]:
     """`Client.add`, which also takes the place of a value that this client cannot decode.
     Otherwise each read would miss, and each `add` fail, until that value expires."""
-    until = api.end_of_call()
-    notes = (yield from api.tags.notes(tags, until)) if tags else NO_NOTES
-    if notes is None:
-        raise Unavailable(NO_ROOM)
-    return (yield from with_deadline(until, _add(api, key, value, ttl, notes)))
+    wire = api.space.wire(key)
+    data, flags = yield from api.encode_with_tags(wire, value, tags)
+    return (yield from _add(api, wire, data, flags, ttl))
 
 
-def _add(api: Api, key: str, value: Any, ttl: TTL, notes: Notes) -> Script[bool]:
-    if (yield from api.store_once(Mode.ADD, key, value, ttl, 0, notes)):
+def _add(api: Api, wire: bytes, data: bytes | Large, flags: int, ttl: TTL) -> Script[bool]:
+    if (yield from api.store_encoded_once(Mode.ADD, wire, data, flags, ttl)):
         return True
-    broken = yield from _undecodable_version(api, key)
-    return bool(broken and (yield from api.store_once(Mode.CAS, key, value, ttl, broken, notes)))
+    if not (broken := (yield from _undecodable_version(api, wire))):
+        return False
+    return bool((yield from api.store_encoded_once(Mode.CAS, wire, data, flags, ttl, broken)))
 
 
-def _undecodable_version(api: Api, key: str) -> Script[int]:
+def _undecodable_version(api: Api, wire: bytes) -> Script[int]:
     """The version of an entry that cannot be decoded; 0 for any other."""
-    read = GetOp((api.space.wire(key),), meta=True)
+    read = GetOp((wire,), meta=True)
     yield from api.fetch(read)
     try:
         read.value(api.values, None)
@@ -134,11 +140,11 @@ def get_or_add(api: Api, key: str, make: Any, ttl: TTL, tags: Iterable[Key]) -> 
     if (found := (yield from api.cached(wire))) is not None:
         return found.value
     # Read the tags first, so that an invalidation during the computation affects the value.
-    notes = yield from api.best_effort(api.tags.notes(tags, api.end_of_call()), None)
+    notes = yield from api.best_effort(api.tags.notes(tags), None)
     value = (yield Make(make)) if callable(make) else make
     try:
         if notes is not None and not (
-            yield from with_deadline(api.end_of_call(), _add(api, key, value, ttl, notes))
+            yield from _add(api, wire, *seal(*api.values.encode(value, wire), notes), ttl)
         ):
             found = yield from api.cached(wire)
     except CannotWrite:

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import threading
+import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -300,3 +302,16 @@ def test_a_callback_that_raises_still_gets_the_next_event(triple: ServedCluster)
         assert [await asyncio.wait_for(told.get(), 5) for _ in versions] == versions
 
     run(triple, test)
+
+
+@pytest.mark.slow
+def test_calls_that_start_together_do_not_count_each_others_encoding(triple: ServedCluster) -> None:
+    def dumps(value: str) -> bytes:
+        time.sleep(2.1 if value == "slow" else 0)
+        return value.encode()
+
+    async def test(client: AsyncClient) -> None:
+        calls = client.set("a", "quick"), client.set("b", "quick", tags=["t"])
+        assert await asyncio.gather(*calls, client.set("c", "slow", tags=["t"])) == [True] * 3
+
+    run(triple, test, timeout=2.0, serializer=SimpleNamespace(dumps=dumps, loads=bytes.decode))

@@ -58,8 +58,8 @@ class Client(Handle[Pool]):
         default_ttl: Time to live for writes that specify none, in seconds or as a timedelta. None
             never expires.
         serializer: ``"cbor"``, ``"json"``, ``"pickle"``, ``"bytes"``, or a custom `Serializer`.
-        timeout: Seconds allowed for one call, including all retries. For a value above 8 MiB, the
-            seconds allowed without progress.
+        timeout: Seconds that one call may wait for the cluster, including all retries. For a value
+            above 8 MiB, the seconds allowed without progress. Serialization does not count.
         on_error: What to do when the cluster fails. ``"raise"`` raises the error. With ``"miss"``,
             reads return their default and writes return False; a failed delete or overwrite is
             retried in the background, as a delete, until it is confirmed.

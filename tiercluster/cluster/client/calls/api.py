@@ -7,6 +7,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from math import inf
 from typing import Any, NamedTuple, TypeVar, cast
 
 from tiercluster.clock import monotonic
@@ -60,7 +61,7 @@ from tiercluster.cluster.protocol.serialization import (
 from . import large_values
 from .holds import Holds
 from .large_values import ChunkGone, Download, NotKept
-from .steps import Just, Script, with_deadline
+from .steps import Just, Script, with_deadline, with_one_timeout
 from .unconfirmed import Unconfirmed
 
 T = TypeVar("T")
@@ -286,13 +287,13 @@ class Api:
 
     def ttl(self, key: Key) -> Script[float | None]:
         """Fetches the entry only if it is in an envelope, to check that it is still valid."""
-        until, wires = self.end_of_call(), (self.space.wire(key),)
+        wires = (self.space.wire(key),)
         peek = PeekOp(wires)
         yield peek
         is_there, left = peek.versions[0] != 0, peek.ttls[0]
         if peek.flags[0] == ENVELOPE:
             read = GetOp(wires, meta=True)
-            is_valid = (yield from with_deadline(until, self.head(read))) is not None
+            is_valid = (yield from with_deadline(peek.until, self.head(read))) is not None
             found = read.found(0) if is_valid else None
             is_there, left = found is not None, found.ttl if found else None
         if not is_there:
@@ -306,29 +307,28 @@ class Api:
     ) -> Script[bool]:
         if not tags:
             return self.put(key, value, ttl, NO_NOTES)
-        return self._set_tagged(key, value, ttl, tags)
+        return with_one_timeout(self._set_tagged(key, value, ttl, tags))
 
     def _set_tagged(
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
     ) -> Script[bool]:
-        until = self.end_of_call()
-        notes = yield from self._notes_to_overwrite((key,), tags, until)
+        wire = self.space.wire(key)
+        data, flags = self.values.encode(value, wire)
+        notes = yield from self._notes_to_overwrite((key,), tags)
         return notes is not None and (
-            yield from with_deadline(until, self.put(key, value, ttl, notes))
+            yield from self._put_encoded(wire, *seal(data, flags, notes), ttl, is_fill=False)
         )
 
-    def _notes_to_overwrite(
-        self, keys: Sequence[Key], tags: Iterable[Key], until: float
-    ) -> Script[Notes | None]:
+    def _notes_to_overwrite(self, keys: Sequence[Key], tags: Iterable[Key]) -> Script[Notes | None]:
         """`Tags.notes`. As at a node, a value that cannot be stored ends the old one."""
         wires = self.space.wires(keys)
         try:
-            notes = yield from self.tags.notes(tags, until)
+            notes = yield from self.tags.notes(tags)
         except TierclusterError as error:
             self.unconfirmed.owe(error, wires)
             raise
         if notes is None:
-            yield from with_deadline(until, self.delete_many(keys))
+            yield from self.delete_many(keys)
         return notes
 
     def put(
@@ -339,6 +339,11 @@ class Api:
         data, flags = self.values.encode(value, wire)
         if notes is not NO_NOTES:
             data, flags = seal(data, flags, notes)
+        return (yield from self._put_encoded(wire, data, flags, ttl, is_fill=is_fill))
+
+    def _put_encoded(
+        self, wire: bytes, data: bytes | Large, flags: int, ttl: TTL | Default, *, is_fill: bool
+    ) -> Script[bool]:
         if isinstance(data, Large):
             return (yield from self.put_large(wire, data, self.ttl_of(ttl), is_fill=is_fill))
         operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), self.ttl_of(ttl))
@@ -377,25 +382,18 @@ class Api:
         self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key] = ()
     ) -> Script[list[Any]]:
         if not tags or not items:
-            return self._put_many(items, ttl, NO_NOTES)
-        return self._set_many_tagged(items, ttl, tags)
-
-    def _set_many_tagged(
-        self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key]
-    ) -> Script[list[Any]]:
-        until = self.end_of_call()
-        notes = yield from self._notes_to_overwrite(tuple(items), tags, until)
-        if notes is None:
-            return list(items)
-        return (yield from with_deadline(until, self._put_many(items, ttl, notes)))
+            return self._put_many(items, ttl, ())
+        return with_one_timeout(self._put_many(items, ttl, tags))
 
     def _put_many(
-        self, items: Mapping[Any, Any], ttl: TTL | Default, notes: Notes
+        self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key]
     ) -> Script[list[Any]]:
         keys = tuple(items)
         wires = self.space.wires(keys)
         datas, flags = self.values.encode_many(items.values(), wires)
-        if notes is not NO_NOTES:
+        if tags:
+            if (notes := (yield from self._notes_to_overwrite(keys, tags))) is None:
+                return list(keys)
             sealed = [seal(data, kind, notes) for data, kind in zip(datas, flags, strict=True)]
             datas, flags = [data for data, _ in sealed], bytes([kind for _, kind in sealed])
         if ENVELOPE in flags:
@@ -445,6 +443,18 @@ class Api:
         not hold. Unavailable if it held but the value could not be stored."""
         wire = self.space.wire(key)
         data, flags = seal(*self.values.encode(value, wire), notes)
+        return (yield from self.store_encoded_once(mode, wire, data, flags, ttl, expected))
+
+    def store_encoded_once(
+        self,
+        mode: Mode,
+        wire: bytes,
+        data: bytes | Large,
+        flags: int,
+        ttl: TTL | Default,
+        expected: int = 0,
+    ) -> Script[int]:
+        """`store_once` for a value that is encoded already."""
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         if isinstance(data, Large):
             return (yield from self.store_large_once(mode, wire, data, ttl_s, expected))
@@ -456,26 +466,40 @@ class Api:
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
     ) -> Script[bool]:
         if not tags:
-            return (yield from self.stored_once(Mode.ADD, key, value, ttl))
-        until = self.end_of_call()
-        if (notes := (yield from self.tags.notes(tags, until))) is None:
+            return self.stored_once(Mode.ADD, key, value, ttl)
+        return with_one_timeout(self._add_tagged(key, value, ttl, tags))
+
+    def _add_tagged(
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
+    ) -> Script[bool]:
+        wire = self.space.wire(key)
+        data, flags = yield from self.encode_with_tags(wire, value, tags)
+        return bool((yield from self.store_encoded_once(Mode.ADD, wire, data, flags, ttl)))
+
+    def encode_with_tags(
+        self, wire: bytes, value: Any, tags: Iterable[Key]
+    ) -> Script[tuple[bytes | Large, int]]:
+        """The bytes and flags of an entry. Unavailable if the tags' tokens cannot be stored."""
+        data, flags = self.values.encode(value, wire)
+        if (notes := (yield from self.tags.notes(tags))) is None:
             raise Unavailable(NO_ROOM)
-        add = self.store_once(Mode.ADD, key, value, ttl, 0, notes)
-        return bool((yield from with_deadline(until, add)))
+        return seal(data, flags, notes)
 
     def add_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
         """Store an entry unless a read would find one. Returns its version, or 0.
 
         The owner cannot tell that a tag was invalidated, or a chunk lost, so it refuses an ADD. If
         we left it at that, `get` would miss and `add` fail until the entry expires."""
-        until = self.end_of_call()
+        return with_one_timeout(self._add_entry(wire, ttl_s, flags, data))
+
+    def _add_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
         version = yield from _store_if(Mode.ADD, wire, ttl_s, 0, flags, data)
         for _ in range(0 if version else ADD_TRIES):
-            dead = yield from with_deadline(until, self._dead_version(wire))
+            dead = yield from self._dead_version(wire)
             if dead is None:
                 break
             store = _store_if(Mode.CAS if dead else Mode.ADD, wire, ttl_s, dead, flags, data)
-            if version := (yield from with_deadline(until, store)):
+            if version := (yield from store):
                 break
         return version
 
@@ -643,7 +667,7 @@ def _version(version: int | None) -> int | None:
 
 class Tags:
     """The tags of one namespace: an entry is valid while each of its tags has the token that was
-    stored with the entry. ``until``: a deadline in monotonic seconds.
+    stored with the entry.
 
     The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
     failure) invalidates all entries that name it, because the next token is a new one. Why this
@@ -653,29 +677,30 @@ class Tags:
         self._unconfirmed = unconfirmed
         self._prefix = space.tags().prefix
 
-    def notes(self, tags: Iterable[Key], until: float) -> Script[Notes | None]:
+    def notes(self, tags: Iterable[Key]) -> Script[Notes | None]:
         """The notes to store with an entry that has these tags; call this before computing the
         value. None if no tier can store the tokens, or the tags keep being invalidated."""
+        return with_one_timeout(self._notes(tags))
+
+    def _notes(self, tags: Iterable[Key]) -> Script[Notes | None]:
         ids = tag_ids(tags)
-        known = yield from self._tokens(ids, until)
+        known = yield from self._tokens(ids)
         for _ in range(TAG_TRIES):
             missing = [one for one in ids if one not in known]
             if not missing:
                 return Notes(tuple((one, known[one]) for one in ids))
-            yield from self._make(missing, until)
-            known.update((yield from self._tokens(missing, until)))
+            yield from self._make(missing)
+            known.update((yield from self._tokens(missing)))
         return None
 
-    def _make(self, ids: Collection[bytes], until: float) -> Script[None]:
+    def _make(self, ids: Collection[bytes]) -> Script[None]:
         tokens = [os.urandom(TOKEN_BYTES) for _ in ids]
-        add = OnceStoreOp(Mode.ADD, self.wires(ids), tokens, RAW_FLAGS * len(tokens), None)
-        add.until = until
-        yield add
+        yield OnceStoreOp(Mode.ADD, self.wires(ids), tokens, RAW_FLAGS * len(tokens), None)
 
     def wires(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
         return tuple(self._prefix + one for one in ids)
 
-    def _tokens(self, ids: Collection[bytes], until: float) -> Script[dict[bytes, bytes]]:
+    def _tokens(self, ids: Collection[bytes], until: float = inf) -> Script[dict[bytes, bytes]]:
         """The existing tokens, always read from their owners: a near cache may lag."""
         if not ids:
             return {}
@@ -692,7 +717,8 @@ class Tags:
     # --- reads ----------------------------------------------------------------------------------
 
     def valid(self, sealed: Mapping[int, bytes], until: float) -> Script[dict[int, Envelope]]:
-        """Open the envelopes, and return those whose tags are valid."""
+        """Open the envelopes, and return those whose tags are valid. ``until``: a deadline in
+        monotonic seconds."""
         opened = {index: _opened(data) for index, data in sealed.items()}
         ids = {one for envelope in opened.values() for one, _ in envelope.notes.tokens}
         known = yield from self._tokens(ids, until)

@@ -50,7 +50,7 @@ from .making import (
     maker_lock,
     try_lock,
 )
-from .steps import Make, Script, with_deadline
+from .steps import Make, Script, with_one_timeout
 
 T = TypeVar("T")
 
@@ -303,7 +303,7 @@ class ClaimedMaking(Making):
         mark, flags = in_envelope(b"", RAW, notes), ENVELOPE
         self._version, self._is_ours = 0, False
         try:
-            claim = with_deadline(api.end_of_call(), self._claim(mark, flags))
+            claim = with_one_timeout(self._claim(mark, flags))
             if not (yield from api.best_effort(claim, False)):
                 return (yield from otherwise)
             value = yield from then
@@ -361,7 +361,7 @@ class ClaimedMaking(Making):
 
     def _withdraw(self, mark: bytes) -> Script[None]:
         with suppress(TierclusterError):  # the claim will expire
-            yield from with_deadline(self.api.end_of_call(), self._delete(mark))
+            yield from with_one_timeout(self._delete(mark))
 
     def _delete(self, mark: bytes) -> Script[None]:
         if not self._version:  # interrupted before the answer came

@@ -51,7 +51,7 @@ def open_file(
     if mode == "rb":
         return (yield from _open_to_read(api, key))
     wire, ttl_s, size = api.space.wire(key), api.ttl_of(ttl), integer("size", size, 0)
-    notes = (yield from api.tags.notes(tags, api.end_of_call())) if tags else NO_NOTES
+    notes = (yield from api.tags.notes(tags)) if tags else NO_NOTES
     if notes is None:
         raise Unavailable(NO_ROOM)
     upload = Upload(wire, api.options.timeout, MAX_PAUSE_S)

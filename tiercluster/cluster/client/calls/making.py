@@ -189,7 +189,7 @@ class Making:
 
     def _notes(self) -> Script[Notes | None]:
         """None: the value cannot be cached, because its tags cannot be read."""
-        notes = self.api.tags.notes(self._tags, self.api.end_of_call())
+        notes = self.api.tags.notes(self._tags)
         return (yield from self.api.best_effort(notes, None))
 
 

@@ -47,24 +47,39 @@ Step = Operation | Pause | Make
 Script = Generator[Step, Any, T]
 
 
-def with_deadline(until: float, script: Script[T]) -> Script[T]:
-    """Run a script with one deadline (monotonic seconds) for all its operations. It ends where a
-    large value begins to move, which may take as long as it makes progress."""
+def with_one_timeout(script: Script[T]) -> Script[T]:
+    """Run a script whose operations share the client's timeout, which starts with the first.
+
+    The timeout limits the wait for the cluster, not the application's own work. So the script must
+    encode values before its first operation, and decode them after its last."""
+    return with_deadline(None, script)
+
+
+def with_deadline(until: float | None, script: Script[T]) -> Script[T]:
+    """Run a script with one deadline (monotonic seconds) for all its operations; None: that of the
+    first. It ends where a large value begins to move, which may take as long as it makes
+    progress."""
     try:
         step = next(script)
         while True:
             if isinstance(step, Operation):
                 until = inf if step.is_transfer else until
-                step.until = min(step.until, until)
+                step.until = step.until if until is None else min(step.until, until)
             try:
                 answer = yield step
             except BaseException as error:  # noqa: BLE001 - the script handles it
+                until = _shared(until, step)
                 step = script.throw(error)
             else:
+                until = _shared(until, step)
                 step = script.send(answer)
     except StopIteration as stop:
         result: T = stop.value
         return result
+
+
+def _shared(until: float | None, done: Step) -> float | None:
+    return done.until if until is None and isinstance(done, Operation) else until
 
 
 def run(

@@ -20,7 +20,7 @@ from enum import Enum
 from typing import Any, Final, NamedTuple, Protocol
 
 from tiercluster.cluster.errors import SerializationError
-from tiercluster.cluster.protocol.serialization import ENVELOPE, RAW
+from tiercluster.cluster.protocol.serialization import ENVELOPE, INT, RAW, Encoding
 
 MAX_ENTRIES = 10_000_000
 MAX_COPY_BYTES = 256 * 1024  # a larger value is not kept
@@ -28,6 +28,8 @@ MAX_DECODED_BYTES = 4096  # a larger one is decoded each time
 MAX_SPARED = 8  # recently used copies skipped per eviction
 RECENT_KEYS = 4096  # invalidated or locally written keys that are tracked individually
 FOREVER = float("inf")
+# A copy is made within the timeout of a read, so pickle and custom serializers must not run then.
+_DECODED_EARLY = frozenset((INT, RAW, int(Encoding.CBOR), int(Encoding.JSON)))
 _IMMUTABLE = frozenset((bytes, str, int, float, bool, type(None)))
 
 
@@ -188,7 +190,8 @@ class Copies:
     def _kept_as(self, read: Read) -> tuple[Any, bool]:
         """The value to keep, and whether it is decoded. Mutable objects stay encoded, because
         callers must not share them."""
-        if len(read.data) > MAX_DECODED_BYTES and read.flags != RAW:
+        is_long = len(read.data) > MAX_DECODED_BYTES and read.flags != RAW
+        if is_long or read.flags not in _DECODED_EARLY:
             return read.data, False
         try:
             value = self._decoder.decode(read.data, read.flags, read.key)

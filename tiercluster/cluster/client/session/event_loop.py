@@ -40,10 +40,12 @@ class _Call:
     """An operation that a task waits for. ``done`` gets its error, if any; ``attempt`` carries it
     out, perhaps with others."""
 
-    __slots__ = ("attempt", "done", "operation")
+    __slots__ = ("attempt", "done", "operation", "timeout")
 
-    def __init__(self, operation: Operation, loop: asyncio.AbstractEventLoop) -> None:
-        self.operation = operation
+    def __init__(
+        self, operation: Operation, timeout: float, loop: asyncio.AbstractEventLoop
+    ) -> None:
+        self.operation, self.timeout = operation, timeout
         self.done: asyncio.Future[TierclusterError | None] = loop.create_future()
         self.attempt: Attempt | None = None
 
@@ -74,8 +76,7 @@ class LoopSession:
         """Run the operation within ``timeout`` seconds; raises its error, if any."""
         if self.session.is_closed:
             raise Unavailable("the client is closed")
-        operation.until = min(monotonic() + timeout, operation.until)
-        call = _Call(operation, self.loop)
+        call = _Call(operation, timeout, self.loop)
         self._fresh.append(call)
         self._pump_soon()
         try:
@@ -183,6 +184,8 @@ class LoopSession:
         fresh, self._fresh = self._fresh, []
         router = self.session.feed.router
         calls = [call for call in fresh if not call.done.done()]
+        for call in calls:  # only now: other tasks of this turn may have taken long to encode
+            call.operation.until = min(now + call.timeout, call.operation.until)
         if len(calls) > 1 and router is not None:
             reads = [call for call in calls if may_merge(call.operation)]
             calls = [call for call in calls if not may_merge(call.operation)]
@@ -243,7 +246,7 @@ class SharedLoopSession:
     async def call(self, operation: Operation, timeout: float) -> None:
         """Run the operation within ``timeout`` seconds; raises its error, if any."""
         loop = asyncio.get_running_loop()
-        ours = _Call(operation, loop)
+        ours = _Call(operation, timeout, loop)
 
         def finish(error: TierclusterError | None) -> None:
             with contextlib.suppress(RuntimeError):  # the loop has ended

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import cbor2
@@ -300,3 +301,13 @@ def test_the_copies_that_may_be_served_are_shown_with_their_versions() -> None:
     near.keep(read(L, expires=NOW))
     assert list(near.copies(NOW)) == [(K, 5, "n1")]
     assert list(near.copies(UNTIL)) == []
+
+
+def test_the_serializer_of_the_application_does_not_run_while_a_copy_is_made() -> None:
+    """That happens within the timeout of a read, which may have tags to check afterwards."""
+    decoded: list[bytes] = []
+    near = Copies(10, ValueCodec(SimpleNamespace(dumps=bytes, loads=decoded.append)))
+    assert near.granted("n1", 7, 3, UNTIL)
+    assert near.keep(read(flags=int(Encoding.CUSTOM)))
+    assert not decoded
+    assert (near.find(K, NOW), decoded) == (None, [b"1"])
