@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import struct
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from functools import lru_cache
 from types import BuiltinFunctionType, MemberDescriptorType, ModuleType
 from typing import Any, Final
@@ -11,8 +12,9 @@ from typing import Any, Final
 MAX_CLASSES: Final = 1024  # whose layout is remembered
 SCRIPT: Final = "__main__"
 SCRIPTS: Final = (SCRIPT, "__mp_main__")  # its name in a process that `multiprocessing` starts
-_IMMUTABLE_TYPE, _HEAP_TYPE = 1 << 8, 1 << 9  # of ``__flags__``
 _CLASS_DICT, _MODULE_DICT = vars(type)["__dict__"], vars(ModuleType)["__dict__"]
+_MANAGED_DICT, _IMMUTABLE_TYPE, _HEAP_TYPE, _BASE_TYPE = 1 << 4, 1 << 8, 1 << 9, 1 << 10  # flags
+_POINTER_BYTES = struct.calcsize("P")
 
 
 def module_of(thing: Any) -> str:
@@ -56,18 +58,33 @@ def derives_from(kind: type, name: str) -> bool:
 
 @lru_cache(MAX_CLASSES)
 def native_base(kind: type) -> type:
-    """The nearest class that is not written in Python. Unless it is `object`, it has state that
-    `attributes` does not show."""
-    while kind.__base__ is not None and not _is_native(kind):
+    """The nearest class that is not known to be written in Python. Unless it is `object`, it may
+    have state that `attributes` does not show."""
+    while kind.__base__ is not None and _adds_only_attributes(kind, kind.__base__):
         kind = kind.__base__
     return kind
 
 
-def _is_native(kind: type) -> bool:
+def _adds_only_attributes(kind: type, base: type) -> bool:
+    """Whether the class is what a ``class`` statement makes. Python has no flag for that, and the
+    classes of PyO3, pybind11 and nanobind look the same from outside. But their state takes room:
+    so every byte that the class adds to an object must be accounted for."""
     if kind.__basicsize__ == object.__basicsize__ and kind.__module__ == "typing":
-        return False  # `Generic`, which has no state
-    is_fixed = kind.__flags__ & (_IMMUTABLE_TYPE | _HEAP_TYPE) != _HEAP_TYPE
-    return is_fixed or isinstance(vars(kind).get("__new__"), BuiltinFunctionType)
+        return True  # `Generic`, which has no state
+    return (
+        kind.__flags__ & (_IMMUTABLE_TYPE | _HEAP_TYPE | _BASE_TYPE) == _HEAP_TYPE | _BASE_TYPE
+        and not isinstance(vars(kind).get("__new__"), BuiltinFunctionType)
+        and kind.__itemsize__ == base.__itemsize__
+        and kind.__basicsize__ == base.__basicsize__ + _added_pointers(kind, base) * _POINTER_BYTES
+    )
+
+
+def _added_pointers(kind: type, base: type) -> int:
+    """Its slots, and its ``__dict__`` and ``__weakref__`` unless Python keeps them elsewhere."""
+    has_dict = bool(kind.__dictoffset__) and not kind.__flags__ & _MANAGED_DICT
+    adds_dict = has_dict and not base.__dictoffset__
+    adds_weakref = kind.__weakrefoffset__ > 0 and not base.__weakrefoffset__
+    return len(_own_slots(kind)) + adds_dict + adds_weakref
 
 
 def attributes(item: Any) -> dict[str, Any]:
@@ -81,6 +98,14 @@ def attributes(item: Any) -> dict[str, Any]:
         except AttributeError:  # never set
             continue
     return found
+
+
+def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: str) -> None:
+    """TypeError if the application has set an attribute on this object of a library. ``is_own``:
+    whether the library itself uses a name that the class does not define."""
+    for name in vars(item):
+        if not is_own(name) and not hasattr(type(item), name):
+            raise TypeError(f"its attribute {name!r} would be lost; {advice}")
 
 
 def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:
@@ -97,10 +122,13 @@ def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:
 
 @lru_cache(MAX_CLASSES)
 def _slots(kind: type) -> Mapping[str, MemberDescriptorType]:
-    return {
-        name: slot
-        for base in reversed(kind.__mro__)
-        if "__slots__" in vars(base)
-        for name, slot in vars(base).items()
-        if isinstance(slot, MemberDescriptorType)
-    }
+    return {name: slot for base in reversed(kind.__mro__) for name, slot in _own_slots(base)}
+
+
+def _own_slots(kind: type) -> list[tuple[str, MemberDescriptorType]]:
+    return [
+        (name, slot)
+        for name, slot in (vars(kind).items() if "__slots__" in vars(kind) else ())
+        if type(slot) is MemberDescriptorType and slot.__objclass__ is kind
+        if name == slot.__name__  # not a second name for it
+    ]

@@ -14,7 +14,8 @@ import marshal
 import os
 import re
 import sys
-from collections import OrderedDict, defaultdict
+from array import array
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import is_dataclass
@@ -23,7 +24,7 @@ from decimal import Decimal
 from enum import Enum, Flag
 from functools import cache, lru_cache, partial
 from hashlib import sha256
-from pathlib import PurePath
+from pathlib import Path, PurePath
 from types import (
     BuiltinFunctionType,
     CellType,
@@ -33,6 +34,7 @@ from types import (
     MethodType,
     ModuleType,
     NoneType,
+    SimpleNamespace,
 )
 from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
@@ -265,8 +267,11 @@ def _state(value: Any) -> tuple[Any, ...]:
                 value._name_,
                 value._value_ if isinstance(value, Flag) or not is_named else None,
             )
-        case PurePath():  # its slots are caches
-            return (str(value), getattr(value, "__dict__", None))
+        case PurePath():  # pathlib's own slots are caches
+            added = {
+                name: one for name, one in attributes(value).items() if not hasattr(Path, name)
+            }
+            return (str(value), added)
         case ModuleType():
             return (value.__name__,)
         case MethodType():
@@ -276,30 +281,52 @@ def _state(value: Any) -> tuple[Any, ...]:
         case partial():
             return (value.func, value.args, value.keywords, attributes(value))
         case ZoneInfo() if value.key is not None:
-            return (value.key,)
+            ZoneInfo.__reduce__(value)  # raises for a zone from a file, whose key may be any text
+            return (value.key, attributes(value))
         case _ if type(value) is _LRU_CACHE:
             return (value.__wrapped__,)
     kind: Any = type(value)
     if kind.__eq__ is object.__eq__ and not is_dataclass(kind):
         raise TypeError(f"{kind.__qualname__} objects are compared by identity")
-    base = native_base(kind)
-    content = _CONTENTS[base](value) if base in _CONTENTS else _reduced(base, value)
-    return (content, attributes(value))
+    return (_native_state(native_base(kind), value), attributes(value))
 
 
-def _reduced(base: Any, value: Any) -> list[Any]:
-    """What a class that is not written in Python would pickle."""
-    reduced = base.__reduce_ex__(value, 4)
-    return [list(part) if isinstance(part, Iterator) else part for part in reduced]
+def _native_state(base: Any, value: Any) -> Any:
+    """What the object holds besides its attributes. TypeError unless that is known."""
+    if base.__basicsize__ == object.__basicsize__ and not base.__itemsize__:
+        return None  # it has no room for state
+    if base in _CONTENTS:
+        return _CONTENTS[base](value)
+    if _FULLY_PICKLED.fullmatch(f"{base.__module__}.{base.__qualname__}"):
+        return base.__reduce__(value)
+    if base.__module__ == "pydantic_core._pydantic_core" and base.__name__.endswith("Url"):
+        return base.__str__(value)
+    raise TypeError(f"{base.__qualname__} is an extension class whose state cannot be inspected")
 
 
+# Classes whose ``__reduce__`` is known to return all of their state. That of others may leave out
+# whatever their authors found not worth keeping.
+_FULLY_PICKLED = re.compile(
+    r"builtins\.(range|slice)|datetime\.(date|timedelta|timezone)|time\.struct_time"
+    r"|os\.(stat_result|terminal_size)|sys\.version_info|types\.GenericAlias"
+    r"|numpy\.(ndarray|void|c?longdouble|dtypes\.\w+)"
+    r"|pandas\._libs\.tslibs\.offsets\.\w+"
+    r"|pydantic_core\._pydantic_core\.TzInfo"
+)
 # By the base's own methods, as those of a subclass may hide something.
 _CONTENTS: dict[type, Callable[[Any], Any]] = {
-    object: lambda value: None,
+    SimpleNamespace: lambda value: None,
     int: int.__int__,
     float: float.__float__,
+    complex: complex.__complex__,
+    Decimal: lambda value: tuple(Decimal.as_tuple(value)),
+    datetime: lambda value: datetime.__reduce_ex__(value, 4)[1],
+    time: lambda value: time.__reduce_ex__(value, 4)[1],
     str: str.__str__,
     bytes: bytes.hex,
+    bytearray: bytearray.hex,
+    array: lambda value: (value.typecode, array.tobytes(value)),
+    deque: lambda value: (value.maxlen, list(deque.__iter__(value))),
     tuple: lambda value: list(tuple.__iter__(value)),
     list: list.copy,
     dict: lambda value: list(dict.items(value)),

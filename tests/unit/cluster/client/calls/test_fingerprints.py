@@ -2,27 +2,37 @@
 
 from __future__ import annotations
 
+import array
+import ctypes
 import functools
+import io
 import re
 import threading
 import time
 from collections import deque
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import date, datetime, timedelta, timezone
 from datetime import time as time_of_day
 from decimal import Decimal
 from enum import IntEnum
 from importlib.machinery import SourceFileLoader
+from importlib.resources import files
+from pathlib import PurePosixPath
 from types import SimpleNamespace
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import numpy
+import pandas
+import pydantic
 import pytest
 
 from tiercluster import Client
 from tiercluster.cluster.client.calls.fingerprints import MAX_DEPTH, fingerprint
 from tiercluster.cluster.client.calls.function_keys import FunctionKeys
 from tiercluster.cluster.errors import SerializationError
+from tiercluster.cluster.protocol.serialization import ValueCodec
 
 
 def defined(source: str, **names: Any) -> Any:
@@ -97,6 +107,45 @@ def holiday(name: str) -> Holiday:
     return day
 
 
+class Forgetful:
+    """Leaves the state of its other base out of its pickle."""
+
+    __slots__ = ()
+
+    def __reduce__(self) -> Any:
+        return type(self), ()
+
+
+class ForgetfulDate(Forgetful, date): ...
+
+
+class ForgetfulDeque(Forgetful, deque[int]): ...
+
+
+class ForgetfulArray(Forgetful, numpy.ndarray): ...
+
+
+class RemotePath(PurePosixPath):
+    __slots__ = ("host",)
+
+
+def remote_path(host: int) -> RemotePath:
+    path = RemotePath("/a")
+    path.host = host
+    return path
+
+
+@dataclass(slots=True, weakref_slot=True)
+class Slotted:
+    n: int
+
+
+class Opened(Slotted): ...
+
+
+class Pair(tuple[int, int]): ...
+
+
 MAKERS: dict[str, Callable[[int], Any]] = {
     "closure": times,
     "closure of a closure": lambda n: times(times(n)),
@@ -147,6 +196,25 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "trailing zeros": lambda n: Decimal("1." + "0" * n),
     "pattern": lambda n: re.compile("a" * n),
     "namespace": lambda n: SimpleNamespace(n=n),
+    "date that pickles less": lambda n: ForgetfulDate(2026, 1, n),
+    "deque that pickles less": lambda n: ForgetfulDeque([n]),
+    "array that pickles less": lambda n: numpy.full(1, n).view(ForgetfulArray),
+    "slot of a path": remote_path,
+    "slots": Slotted,
+    "slots and a dict": Opened,
+    "subclass of tuple": lambda n: Pair((0, n)),
+    "bytearray": bytearray,
+    "array of the standard library": lambda n: array.array("iI"[n - 1], [1]),
+    "slice": slice,
+    "struct_time": lambda n: time.struct_time((*[0] * 9, "UTC", n)),
+    "alias": lambda n: list[(int, str)[n - 1]],
+    "dtype alone": lambda n: numpy.dtype(f"i{n}"),
+    "offset": lambda n: pandas.offsets.BusinessHour(start=f"0{n}:00"),
+    "relative offset": lambda n: pandas.DateOffset(days=n),
+    "url": lambda n: pydantic.AnyUrl(f"http://host/{n}"),
+    "zone of pydantic": lambda n: pydantic.TypeAdapter(datetime).validate_python(
+        f"2026-01-01T00:00+0{n}:00"
+    ),
 }
 
 
@@ -207,6 +275,58 @@ def test_a_value_without_a_fingerprint_is_refused_with_advice(value: Any, why: s
     for function, argument in ((times(1), value), (times(value), 1)):
         with pytest.raises(SerializationError, match=rf"{why}.*give cached\(\) a key"):
             FunctionKeys(function, None, (), None).key((argument,), {})
+
+
+class TypeSpec(ctypes.Structure):
+    _fields_ = (
+        ("name", ctypes.c_char_p),
+        ("basicsize", ctypes.c_int),
+        ("itemsize", ctypes.c_int),
+        ("flags", ctypes.c_uint),
+        ("slots", ctypes.c_void_p),
+    )
+
+
+NAME = f"{__name__}.Extension".encode()  # the class keeps a pointer to it
+
+
+def extension_class() -> Any:
+    """As binding generators make them: mutable, without a constructor, with one word of state."""
+    no_slots, is_base_type = ctypes.create_string_buffer(16), 1 << 10
+    spec = TypeSpec(NAME, object.__basicsize__ + 8, 0, is_base_type, ctypes.addressof(no_slots))
+    make = ctypes.PYFUNCTYPE(ctypes.py_object, ctypes.c_void_p)
+    kind = make(("PyType_FromSpec", ctypes.pythonapi))(ctypes.addressof(spec))
+    kind.__eq__ = lambda self, other: True
+    return kind
+
+
+Extension = extension_class()
+
+
+class Subclass(Extension): ...
+
+
+class Pickled(Forgetful, Extension): ...
+
+
+@dataclass
+class WithFields(Extension):
+    n: int = 0
+
+
+@pytest.mark.parametrize("kind", [Extension, Subclass, Pickled, WithFields])
+def test_an_object_with_state_in_an_extension_class_is_refused(kind: type) -> None:
+    with pytest.raises(TypeError, match="Extension is an extension class"):
+        fingerprint([kind()])
+    with pytest.raises(SerializationError):
+        ValueCodec("cbor").encode(kind())
+
+
+def test_a_zone_from_a_file_is_not_taken_for_the_zone_whose_name_it_has() -> None:
+    tokyo = files("tzdata").joinpath("zoneinfo/Asia/Tokyo").read_bytes()
+    zone = ZoneInfo.from_file(io.BytesIO(tokyo), key="UTC")
+    with pytest.raises(TypeError, match="from a file"):
+        fingerprint(zone)
 
 
 def test_the_key_that_a_refusal_suggests_names_all_arguments() -> None:
