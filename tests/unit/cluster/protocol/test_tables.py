@@ -5,6 +5,7 @@ import struct
 import subprocess
 import sys
 import tracemalloc
+from datetime import datetime
 
 import cbor2
 import numpy
@@ -12,8 +13,10 @@ import pandas
 import polars
 import pyarrow
 import pytest
+import pytz
 
 from tests.harness.tables import BERLIN, all_values, assert_same
+from tiercluster.cluster.client.calls.fingerprints import fingerprint
 from tiercluster.cluster.protocol import sections
 from tiercluster.cluster.protocol.arrays import of_polars
 from tiercluster.cluster.protocol.arrays.ipc import MAX_DICTIONARY_READS, MAX_TYPE_DEPTH
@@ -43,6 +46,40 @@ def test_dictionaries_that_differ_only_in_the_sign_of_zero_stay_apart(is_nested)
 def test_a_column_of_text_may_hold_the_strings_of_numpy():
     series = pandas.Series([numpy.str_("a"), None], dtype="string[python]")
     assert_same(CBOR.decode(*CBOR.encode(series)), series)
+
+
+def back(value):
+    return CBOR.decode(*CBOR.encode(value))
+
+
+def test_a_fixed_offset_of_pytz_is_kept_and_counts_in_a_key():
+    east, west = (BERLIN.tz_convert(pytz.FixedOffset(minutes)) for minutes in (330, -300))
+    for value in (east, east[0], pandas.Series(west)):
+        assert_same(back(value), value)
+    assert fingerprint(east) != fingerprint(west)
+
+
+def test_the_missing_group_of_a_groupby_still_aligns():
+    frame = pandas.DataFrame({"a": ["x", None, None], "b": [1, 2, 1], "n": [1.0, 2.0, 3.0]})
+    sums = frame.groupby(["a", "b"], dropna=False)["n"].sum()
+    assert back(sums).equals(sums)
+    assert (back(sums) + sums).tolist() == [2.0, 6.0, 4.0]
+
+
+@pytest.mark.parametrize("dtype", [polars.String, polars.Categorical, polars.Enum(["b", "a"])])
+@pytest.mark.parametrize("is_descending", [False, True])
+@pytest.mark.parametrize("nulls_last", [False, True])
+def test_a_sorted_column_of_polars_keeps_its_flag(dtype, is_descending, nulls_last):
+    column = polars.Series(["b", None, "a", "b"], dtype=dtype)
+    column = column.sort(descending=is_descending, nulls_last=nulls_last)
+    assert back(column).flags == column.flags
+    assert back(column.to_frame()).flags == column.to_frame().flags
+
+
+def test_the_column_of_an_arrow_table_keeps_its_name():
+    column = pyarrow.table({"rain": [1]})["rain"]
+    assert back(column).to_pandas().name == "rain"
+    assert back(pyarrow.chunked_array([[1]])).to_pandas().name is None
 
 
 def test_every_cell_of_a_frame_can_be_written_and_no_other_reader_sees_it():
@@ -93,10 +130,9 @@ def watched():
     return pyarrow.table({"w": Watched().wrap_array(pyarrow.array([1], "int8"))})
 
 
-def named_frame():
-    frame = pandas.DataFrame({"a": [1]})
-    frame.source = "x"
-    return frame
+def with_attribute(table, name):
+    setattr(table, name, "x")
+    return table
 
 
 def nested(levels):
@@ -112,7 +148,13 @@ def shared_dictionary():
 
 
 REFUSED = {
-    "put it in .attrs": named_frame,
+    "put it in .attrs": lambda: with_attribute(pandas.DataFrame({"a": [1]}), "source"),
+    "'_source' would be lost": lambda: with_attribute(pandas.Series([1]), "_source"),
+    "store it separately": lambda: with_attribute(polars.DataFrame({"a": [1]}), "source"),
+    "flagged as sorted": lambda: polars.Series([2, 1]).set_sorted(),
+    "does not exist in": lambda: pandas.Timestamp(
+        datetime(2026, 1, 1, tzinfo=pytz.timezone("Europe/Berlin"))  # with the offset of 1893
+    ),
     "SparseArray cannot be serialized": lambda: pandas.Series([0, 1], dtype="Sparse[int]"),
     "object cannot be serialized": lambda: pandas.Series([object()]),
     "Sub cannot be serialized": lambda: type("Sub", (pandas.DataFrame,), {})(),
@@ -263,6 +305,36 @@ HOSTILE_VALUES = {
         named("pandas.Categorical", ARRAY, named("pandas.Index", ARRAY, None), False),
         npy(numpy.array([9])),
         npy(numpy.zeros(1)),
+    ),
+    **{
+        f"the codes {codes} for one label": (
+            named(
+                "pandas.MultiIndex",
+                [named("pandas.Index", ARRAY, None)],
+                [ARRAY] * len(codes),
+                [None],
+                None,
+            ),
+            npy(numpy.zeros(1)),
+            *(npy(numpy.array([code])) for code in codes),
+        )
+        for codes in ([1], [-2], [256], [0, 0], [])
+    },
+    **{
+        f"{cells} flagged as sorted": (
+            named("polars.Series", SECTION, b"\1"),
+            stream(polars.DataFrame({"a": cells}, {"a": dtype}).to_arrow()),
+        )
+        for cells, dtype in (
+            ([2, 1], polars.Int8),
+            ([1, None, 2], polars.Int8),
+            (["a", "b", "a"], polars.Categorical),
+            ([[2], [1]], polars.List(polars.Int8)),
+        )
+    },
+    "an offset of years": (
+        named("pandas.DatetimeIndex", ARRAY, 2**40, None, None),
+        npy(numpy.zeros(1, "M8[s]")),
     ),
     "a file as a zone": (
         named("pandas.DatetimeIndex", ARRAY, "dateutil//dev/zero", None, None),

@@ -7,7 +7,7 @@ back follows instructions in the table's metadata. See docs/decisions/0037-array
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from datetime import tzinfo
+from datetime import timedelta, timezone, tzinfo
 from importlib import import_module
 from itertools import groupby
 from typing import Any, Final
@@ -19,7 +19,11 @@ from pandas.api.extensions import ExtensionArray
 from pandas.tseries.frequencies import to_offset
 
 from tiercluster.cluster.protocol.allowed import checked_keys, checked_text, exactly
-from tiercluster.cluster.protocol.classes import class_named, derives_from
+from tiercluster.cluster.protocol.classes import (
+    check_no_added_attributes,
+    class_named,
+    derives_from,
+)
 from tiercluster.cluster.protocol.sections import Buffer, Section, digest
 from tiercluster.cluster.protocol.shapes import Shape
 
@@ -31,7 +35,8 @@ SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one
 MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
 _CONCAT_COPIES = pandas.__version__.startswith("2.")
 _PLAIN = "biufcmM"  # kinds of dtypes
-_PYTZ = "pytz.tzinfo:BaseTzInfo"
+_PYTZ = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
+_OWN_ATTRIBUTES = frozenset((*vars(pandas.Series()), *pandas.DataFrame._internal_names_set))
 
 
 # --- frames and series ----------------------------------------------------------------------------
@@ -113,9 +118,7 @@ def _of_series(kind: Any, notes: Any, rows: Any, name: Any, values: Any) -> Any:
 
 
 def _notes(item: Any) -> tuple[Any, ...]:
-    for name in vars(item):
-        if not name.startswith("_") and not hasattr(type(item), name):
-            raise TypeError(f"its attribute {name!r} would be lost; put it in .attrs")
+    check_no_added_attributes(item, _OWN_ATTRIBUTES.__contains__, "put it in .attrs")
     if not item.flags.allows_duplicate_labels:
         _check_unique(item.axes)
     return (item.attrs, item.flags.allows_duplicate_labels)
@@ -257,15 +260,28 @@ def _sort_keys(index: Any) -> list[Any] | None:
 
 
 def _multi_parts(index: Any) -> list[Any]:
-    return [_levels([*index.levels]), [*index.codes], [*map(_name, index.names)], index.sortorder]
+    levels = _levels([*index.levels])
+    return [levels, _codes([*index.codes], levels), [*map(_name, index.names)], index.sortorder]
+
+
+def _codes(codes: list[Any], levels: list[Any]) -> list[Any]:
+    """In place of pandas's own check, which turns the codes of a level's NaN into -1. The missing
+    group of ``groupby(dropna=False)`` has such codes, and would no longer align."""
+    if len(codes) != len(levels) or len({len(_vector(one, "i")) for one in codes}) != 1:
+        raise ValueError("the codes of a MultiIndex do not fit its levels")
+    for one, level in zip(codes, levels, strict=True):
+        if len(one) and not -1 <= one.min() <= one.max() < len(level):
+            raise ValueError("a code of a MultiIndex has no label")
+    return codes
 
 
 def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) -> Any:
     return kind(
         _levels(exactly(list, levels)),
-        [_vector(one, "i") for one in exactly(list, codes)],
+        _codes(exactly(list, codes), levels),
         sortorder=None if sortorder is None else exactly(int, sortorder),
         names=[*map(_name, exactly(list, names))],
+        verify_integrity=False,
     )
 
 
@@ -307,16 +323,33 @@ def _in_zone(utc: Any, zone: tzinfo | None) -> Any:
 
 
 def _zone_part(zone: Any) -> Any:
-    """pandas 2 takes its zones from pytz. They go by name."""
-    return zone.zone if derives_from(type(zone), _PYTZ) else zone
+    """pandas 2 takes its zones from pytz. They go by name, or a fixed offset by its minutes."""
+    if not any(derives_from(type(zone), name) for name in _PYTZ):
+        return zone
+    part = zone.zone or zone.utcoffset(None) // timedelta(minutes=1)
+    found = _zone(part)
+    if type(found) is not type(zone) or (not zone.zone and repr(found) != repr(zone)):
+        raise TypeError(f"pytz cannot look up the zone {zone!r}; convert it with tz_convert()")
+    return part
 
 
 def _zone(part: Any) -> Any:
     if type(part) is str:
         return import_module("pytz").timezone(checked_text(part))
+    if type(part) is int:
+        return import_module("pytz").FixedOffset(part)
     if part is not None and not isinstance(part, tzinfo):
         raise ValueError(f"expected a time zone, found {type(part).__name__}")
     return part
+
+
+def _timestamp_parts(moment: Any) -> list[Any]:
+    parts = [moment.asm8, _zone_part(moment.tz), moment.fold]
+    if moment.tz is not None and type(moment.tz) is not timezone:
+        found = _of_timestamp(type(moment), *parts)
+        if found.isoformat() != moment.isoformat():
+            raise TypeError(f"{moment} does not exist in {moment.tz}; make it with tz_localize()")
+    return parts
 
 
 def _of_timestamp(kind: Any, utc: Any, zone: Any, fold: Any) -> Any:
@@ -367,6 +400,10 @@ def _of_arrow_texts(kind: type, column: Any, has_na: Any) -> Any:
     return _text_dtype("pyarrow", has_na).__from_arrow__(column)
 
 
+def _arrow_part(array: Any) -> Any:
+    return array.__arrow_array__().slice(0)  # without the name that it had in an Arrow table
+
+
 def _arrow(part: Any) -> Any:
     if type(part) is not class_named("pyarrow:ChunkedArray"):
         raise ValueError(f"expected an Arrow column, found {type(part).__name__}")
@@ -415,12 +452,12 @@ SHAPES: Final[dict[type, Shape]] = {
         lambda array: [array.to_numpy(object, na_value=None), _has_na(array)], _of_texts
     ),
     arrays.ArrowStringArray: Shape(
-        lambda array: [array.__arrow_array__(), _has_na(array)], _of_arrow_texts
+        lambda array: [_arrow_part(array), _has_na(array)], _of_arrow_texts
     ),
     arrays.ArrowExtensionArray: Shape(
-        lambda array: [array.__arrow_array__()], lambda kind, column: kind(_arrow(column))
+        lambda array: [_arrow_part(array)], lambda kind, column: kind(_arrow(column))
     ),
-    pandas.Timestamp: Shape(lambda one: [one.asm8, _zone_part(one.tz), one.fold], _of_timestamp),
+    pandas.Timestamp: Shape(_timestamp_parts, _of_timestamp),
     pandas.Timedelta: Shape(
         lambda one: [one.asm8], lambda kind, span: kind(exactly(numpy.timedelta64, span))
     ),

@@ -12,6 +12,8 @@ from typing import Any, Final
 import polars
 from pyarrow import types
 
+from tiercluster.cluster.protocol.allowed import exactly
+from tiercluster.cluster.protocol.classes import check_no_added_attributes
 from tiercluster.cluster.protocol.shapes import Shape
 
 from .of_pyarrow import Stream, read_stream
@@ -24,9 +26,11 @@ _VERSION = tuple(map(int, re.findall(r"\d+", polars.__version__)))
 # What polars writes. Other types it would convert, which may multiply their size.
 _FLAT = (types.is_primitive, types.is_decimal128, types.is_large_string, types.is_large_binary)
 _NESTED = (types.is_struct, types.is_large_list, types.is_fixed_size_list)
+_UNSORTED, _ASCENDING, _DESCENDING = range(3)
 
 
 def _frame_parts(frame: Any) -> list[Any]:
+    _check_attributes(frame)
     if _VERSION < SOUND_VERSION and "Array(" in repr(frame.dtypes):
         raise TypeError(
             "the Array dtype requires a newer polars: pip install 'tiercluster[polars]'"
@@ -41,16 +45,65 @@ def _frame_parts(frame: Any) -> list[Any]:
             "Arrow does not support one of its dtypes, such as Object or Int128; convert it with "
             f"cast(): {frame.schema!s:.200}"
         )
-    return [Stream(table)]
+    orders = bytes(map(_order_of, frame.get_columns()))
+    return [Stream(table), orders] if any(orders) else [Stream(table)]
 
 
-def _frame(table: Any) -> Any:
+def _series_parts(series: Any) -> list[Any]:
+    _check_attributes(series)
+    return _frame_parts(series.to_frame())
+
+
+def _check_attributes(item: Any) -> None:
+    check_no_added_attributes(item, ("_df", "_s").__contains__, "store it separately")
+
+
+def _order_of(column: Any) -> int:
+    """The column's sorted flag. That of a nested column is left out: it is costly to check."""
+    flags = column.flags
+    if column.dtype.is_nested() or not (flags["SORTED_ASC"] or flags["SORTED_DESC"]):
+        return _UNSORTED
+    _check_sorted(column, is_descending=flags["SORTED_DESC"])
+    return _DESCENDING if flags["SORTED_DESC"] else _ASCENDING
+
+
+def _with_order(column: Any, order: int) -> Any:
+    if order == _UNSORTED:
+        return column
+    if order > _DESCENDING or column.dtype.is_nested():
+        raise ValueError("this sorted flag was not written by polars")
+    _check_sorted(column, is_descending=order == _DESCENDING)
+    return column.set_sorted(descending=order == _DESCENDING)
+
+
+def _check_sorted(column: Any, *, is_descending: bool) -> None:
+    """polars trusts the flag: `max`, joins and groups give wrong results if it is false."""
+    name, is_text = column.name, column.dtype == polars.Categorical
+    if is_text:  # compare each category once, as many cells may have the same long one
+        codes = column.to_physical()
+        column = column.filter(codes.ne_missing(codes.shift(1)))
+    # `is_sorted` would trust the flag too, so the cells are compared with their neighbours.
+    nulls = column.null_count()
+    cells = column.slice(nulls) if column.head(1).null_count() else column.head(len(column) - nulls)
+    is_sorted = not cells.null_count() and not (is_text and cells.n_unique() < len(cells))
+    if is_sorted and len(cells) > 1:
+        cells = cells.cast(polars.String) if is_text else cells.to_physical()
+        earlier, later = cells.head(-1), cells.slice(1)
+        is_sorted = (earlier >= later if is_descending else earlier <= later).all()
+    if not is_sorted:
+        raise ValueError(f"the column {name!r:.100} is flagged as sorted, but is not; sort() it")
+
+
+def _frame(table: Any, orders: bytes = b"") -> Any:
     if not _are_native(table.schema) or any(column.num_chunks > 1 for column in table.columns):
         raise ValueError("this table was not written by polars")
     if names := table.column_names:  # it would make up a name for a column whose name is empty
         table = table.rename_columns([str(at) for at in range(len(names))])
     try:
         frame = polars.from_arrow(table, rechunk=False)
+        if exactly(bytes, orders):
+            pairs = zip(frame.get_columns(), orders, strict=True)
+            frame = polars.DataFrame([_with_order(column, order) for column, order in pairs])
         frame.columns = names
     except polars.exceptions.PanicException as error:  # not an `Exception`
         raise ValueError(f"polars cannot read this table: {error}") from None
@@ -69,12 +122,16 @@ def _is_native(kind: Any) -> bool:
     return types.is_null(kind) or any(is_it(kind) for is_it in _FLAT)
 
 
-def _of_series(kind: type, section: Any) -> Any:
-    (series,) = _frame(read_stream(section)).get_columns()
+def _of_frame(kind: type, section: Any, orders: Any = b"") -> Any:
+    return _frame(read_stream(section), orders)
+
+
+def _of_series(kind: type, section: Any, orders: Any = b"") -> Any:
+    (series,) = _of_frame(kind, section, orders).get_columns()
     return series
 
 
 SHAPES: Final[dict[type, Shape]] = {
-    polars.DataFrame: Shape(_frame_parts, lambda kind, section: _frame(read_stream(section))),
-    polars.Series: Shape(lambda series: _frame_parts(series.to_frame()), _of_series),
+    polars.DataFrame: Shape(_frame_parts, _of_frame),
+    polars.Series: Shape(_series_parts, _of_series),
 }

@@ -175,9 +175,17 @@ def _window(chunk: Any, item_bytes: int, count: int) -> memoryview:
 # --- shapes ---------------------------------------------------------------------------------------
 
 
-def _of_column(kind: type, section: Any) -> Any:
-    (column,) = read_stream(section).columns
-    return column
+def _column_parts(column: Any) -> list[Any]:
+    """The column of a table remembers its name, and gives it to the result of `to_pandas`."""
+    return [Stream(_as_table(column)), *([] if column._name is None else [column._name])]
+
+
+def _of_column(kind: type, section: Any, name: Any = None) -> Any:
+    table = read_stream(section)
+    (column,) = table.columns
+    if name is None:
+        return pyarrow.chunked_array(column.chunks, column.type)
+    return table.rename_columns([exactly(str, name)]).column(0)
 
 
 def _of_array(kind: type, section: Any) -> Any:
@@ -196,6 +204,6 @@ SHAPES: Final[dict[type, Shape]] = {
         lambda batch: [Stream(pyarrow.Table.from_batches([batch]))],
         lambda kind, section: _as_batch(read_stream(section)),
     ),
-    pyarrow.ChunkedArray: Shape(lambda column: [Stream(_as_table(column))], _of_column),
+    pyarrow.ChunkedArray: Shape(_column_parts, _of_column),
     **dict.fromkeys(_ARRAYS, Shape(lambda array: [Stream(_as_table(array))], _of_array)),
 }
