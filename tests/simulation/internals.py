@@ -20,7 +20,8 @@ from tiercluster.tiermap import TIERS
 if TYPE_CHECKING:
     from .node_model import SimNode
 
-SPILLS = ("not_admitted", "dropped", "dropped_disk_too_slow")  # entries that memory has let go
+# Entries that memory has let go.
+SPILLS = ("not_admitted", "dropped", "dropped_disk_too_slow", "dropped_too_large")
 _PACKER = Packer()
 
 Judge = Callable[[int], None]  # receives the place (`node/tiers/entry.py`) that was read from

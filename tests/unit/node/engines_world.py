@@ -44,11 +44,15 @@ class Node:
 
 
 class Cluster:
-    """Messages for which ``holds`` is true wait in ``held``; so do replies, by ``holds_reply``."""
+    """Messages for which ``holds`` is true wait in ``held``; so do replies, by ``holds_reply``.
+    ``colds``: the nodes whose disk has another size than ``cold``."""
 
-    def __init__(self, count: int = 3, replicas: int = 2, cold: int = 64 * MiB) -> None:
+    def __init__(
+        self, count: int = 3, replicas: int = 2, cold: int = 64 * MiB, **colds: int
+    ) -> None:
         self.now = 100.0
-        self.nodes = {f"n{i + 1}": Node(f"n{i + 1}", cold) for i in range(count)}
+        names = (f"n{i + 1}" for i in range(count))
+        self.nodes = {name: Node(name, colds.get(name, cold)) for name in names}
         self.holds: Callable[[ToPeer], bool] = lambda message: False
         self.holds_reply: Callable[[Reply], bool] = lambda reply: False
         self.held: list[Callable[[], None]] = []

@@ -205,6 +205,7 @@ class Coordinator:
             case ColdReady():
                 self._lifecycle.cold = event
             case ShardStats():
+                self._log_oversized(event)
                 self._stats = event
                 self._tiers.stats(event, now)
                 self._slow.measured(event.paces, self._lifecycle.incarnation, now)
@@ -261,6 +262,14 @@ class Coordinator:
         is_asked = new.voter_change.since != before.voter_change.since
         if is_next or is_asked or new.raft_voters != before.raft_voters:
             self._actions.append(UseVoters(state, is_ours))
+
+    def _log_oversized(self, stats: ShardStats) -> None:
+        """Log the first entry that was too large, and then each time that their number doubles."""
+        before = dict(self._stats.counters if self._stats else ()).get("dropped_too_large", 0)
+        count = dict(stats.counters).get("dropped_too_large", 0)
+        if count.bit_length() > before.bit_length():
+            remedy = "increase --cold, or reduce --shards"
+            self._log("warning", "dropped_too_large", entries=count, remedy=remedy)
 
     def _ping_received(self, ping: PingReceived) -> None:
         mine = self._state.map

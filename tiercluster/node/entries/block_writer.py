@@ -60,7 +60,7 @@ class BlockWriter:
             size += len(one[1])
             if size >= most:
                 break
-        disk.longest = max(disk.longest, size)
+        disk.longest, disk.next_bytes = max(disk.longest, size), size
         if chosen and not disk.waits_for_hand:
             self.blocks_under_way, first = len(chosen), disk.reserve(len(chosen))
             blocks = tuple(enumerate([data for _, data, _ in chosen], first))
@@ -90,6 +90,7 @@ class BlockWriter:
 
     def _finish(self, chosen: _Chosen, first: int, answer: ColdResult, now: float) -> None:
         store, disk, self.blocks_under_way = self._store, self._packed.disk, 0
+        disk.next_bytes = 0
         if not isinstance(answer, ColdWritten):
             self._pause_until = now + PAUSE_S
         if first < disk.oldest:

@@ -7,7 +7,7 @@ list chunks that have gone. `Collector` finds out which values have ended.
 from __future__ import annotations
 
 from collections import OrderedDict, deque
-from collections.abc import Container, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 
@@ -126,7 +126,7 @@ class ChunkTable:
             self._packed.forget(chunk, slot_of(chunk))
             self.removed += 1
 
-    def evict(self, owned: bytes, incomplete: Container[int]) -> int:
+    def evict(self, owned: bytes, may_lack: Callable[[int], bool]) -> int:
         """Remove the values of which the disk gives up a chunk that clients would read here, and
         return how many they are. ``owned``: 1 for each slot that this node owns."""
         # The rest of such a value is of no use, and the disk must know that before it goes on:
@@ -140,7 +140,7 @@ class ChunkTable:
             place, serial = self._locate(chunk)
             if place != GONE and not 0 < serial < packed.disk.hand:
                 break
-            if owned[slot] and (place != GONE or slot not in incomplete):
+            if owned[slot] and (place != GONE or not may_lack(slot)):
                 count += self.values.get(value.lease) is value
                 self.remove(value)
             self._strike(chunk)

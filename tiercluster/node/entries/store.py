@@ -30,7 +30,15 @@ from .packed import PackedEntries
 # A replica keeps an expired entry this long: a touch that came in time may still be on its way.
 GRACE_S = 10.0
 # Why entries leave, other than by expiry or a client. Only the first two leave a slot complete.
-REASONS = "evicted", "not_admitted", "dropped", "dropped_disk_too_slow", "unreadable", "tier_lost"
+REASONS = (
+    "evicted",
+    "not_admitted",
+    "dropped",
+    "dropped_disk_too_slow",
+    "dropped_too_large",
+    "unreadable",
+    "tier_lost",
+)
 
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 
@@ -174,7 +182,8 @@ class EntryStore:
     def is_all_in_hot(self) -> bool:
         """Whether a key that `read_hot` misses is absent."""
         is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
-        return is_hot_well and not (self.packed.index.count or self.completeness.incomplete)
+        may_lack = self.completeness.incomplete or self.completeness.oversized
+        return is_hot_well and not (self.packed.index.count or may_lack)
 
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
         """The key's entry, if `read_hot` would find it. This does not count as a read."""
@@ -199,7 +208,7 @@ class EntryStore:
         return self._absent(slot)
 
     def _absent(self, slot: int) -> Unknown | None:
-        return LACKING if slot in self.completeness.incomplete else None
+        return LACKING if self.completeness.may_lack(slot) else None
 
     def _find_in_hot(self, entry: Entry, slot: int, now: float) -> LookupResult:
         value = self.hot.read(entry)
@@ -363,6 +372,11 @@ class EntryStore:
         self.left["dropped"] += 1
         self.completeness.postpone(slot, now + NO_ROOM_S)
 
+    def drop_oversized(self, slot: int) -> None:
+        """An entry of this slot is too large for this node, so waiting for it would never end."""
+        self.left["dropped_too_large"] += 1
+        self.completeness.note_oversized(slot)
+
     def discard(self, slot: int, address: int) -> None:
         """Give up a packed entry that cannot be read."""
         self.lose((slot,), "unreadable", self.packed.release(address))
@@ -452,7 +466,11 @@ class Completeness:
 
     ``ticket``: the number of the newest loss. ``postponed``: slots, with the monotonic time before
     which a refill would not make them complete. ``fillable``: slots in which one is of use all the
-    same, as they lack more than what no tier took; each with the number of that loss."""
+    same, as they lack more than what no tier took; each with the number of that loss.
+
+    ``oversized``: slots that lack an entry too large for this node, with the number of that loss.
+    They count as complete, so that no refill or hand-over waits for the entry. But another holder
+    may have it, so a miss there still asks the replicas."""
 
     def __init__(self) -> None:
         self._losses: dict[int, dict[int, int]] = {GONE: {}}  # by place: the newest of each slot
@@ -460,6 +478,7 @@ class Completeness:
         self.incomplete: set[int] = set()
         self.postponed: dict[int, float] = {}
         self.fillable: dict[int, int] = {}
+        self.oversized: dict[int, int] = {}
         self._written_off: set[int] = set()
         self.never_complete: set[int] = set()  # since this node began to keep them
         self.ticket = 0
@@ -473,6 +492,14 @@ class Completeness:
         """The slot lacks an entry that no tier takes."""
         self._note((slot,), GONE)
         self.postponed[slot] = until
+
+    def note_oversized(self, slot: int) -> None:
+        self.ticket += 1
+        self.oversized[slot] = self.ticket
+
+    def may_lack(self, slot: int) -> bool:
+        """Whether another holder may have entries of the slot that this node has not."""
+        return slot in self.incomplete or slot in self.oversized
 
     def _note(self, slots: Iterable[int], place: int) -> dict[int, int]:
         self.ticket += 1
@@ -499,7 +526,11 @@ class Completeness:
 
     def complete(self, slots: Iterable[int], ticket: int | None = None) -> None:
         """Make up for the losses in these slots: all, or those up to ``ticket``."""
-        for slot in self.incomplete.intersection(slots):
+        slots = set(slots)
+        for slot in self.oversized.keys() & slots:
+            if ticket is None or self.oversized[slot] <= ticket:
+                del self.oversized[slot]
+        for slot in self.incomplete & slots:
             newest = max(losses.get(slot, 0) for losses in self._losses.values())
             # 1. A refill of this slot begins, and brings x.
             # 2. A tier fails, and x is lost again.

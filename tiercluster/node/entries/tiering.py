@@ -5,6 +5,8 @@
 
 The chunks of large values go straight to cold, and stay there.
 If no lower tier takes an entry, it is dropped, and its slot is incomplete.
+A client's write must be within the `largest` of some tier. An entry that the cluster has already
+accepted may exceed that of the disk, if the disk has room for it.
 The index of the packed entries is charged to the memory tiers: first to warm, then to hot.
 
 Writers may outrun a disk, this node's or a replica's:
@@ -157,22 +159,26 @@ class Tiering:
         key's old value is gone either way."""
         if self.put_in_hot(Batch.of(record, slot, expires)):
             return HOT
-        self._store.invalidation.invalidate(record.key, slot)
-        self._store.forget(record.key, slot)
+        self._forget(record.key, slot)
         return self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
+
+    def _forget(self, key: bytes, slot: int) -> None:
+        self._store.invalidation.invalidate(key, slot)
+        self._store.forget(key, slot)
 
     def place_own(self, record: Record, slot: int, expires: float, now: float) -> int:
         """`place` for a client's write. While the disk is out, replicas alone may keep it."""
         store, size = self._store, len(record.value)
-        place = self.place(record, slot, expires, now)
-        if place != GONE or COLD in store.tier_health.writable:
-            return place
         needs_disk = record.flags == CHUNK or size > max(
             store.hot.largest, self._packed.warm.largest
         )
-        if not self._replicas.can_keep(slot, needs_disk) or (
-            needs_disk and size > store.packed.disk.largest
-        ):
+        if needs_disk and size > store.packed.disk.largest:
+            self._forget(record.key, slot)
+            return GONE
+        place = self.place(record, slot, expires, now)
+        if place != GONE or COLD in store.tier_health.writable:
+            return place
+        if not self._replicas.can_keep(slot, needs_disk):
             return GONE
         store.drop(slot, now)
         return REMOTE
@@ -180,7 +186,19 @@ class Tiering:
     def place_copy(self, record: Record, slot: int, expires: float, now: float) -> None:
         """`place` for the copy of an entry that another node has."""
         if self.place(record, slot, expires, now) == GONE:
+            self._drop(record, slot, now)
+
+    def _drop(self, record: Record, slot: int, now: float) -> None:
+        """No tier took this entry. A later refill helps, unless a working disk has refused it."""
+        if COLD in self._tier_health.writable and not self._fits_disk(record):
+            self._store.drop_oversized(slot)
+        else:
             self._store.drop(slot, now)
+
+    def _fits_disk(self, record: Record) -> bool:
+        """An entry above the disk's `largest` must not displace others."""
+        disk, size = self._packed.disk, len(record.value)
+        return size <= disk.largest or disk.has_room(self._packed.leaving.size_bytes + size)
 
     # --- down -------------------------------------------------------------------------------------
 
@@ -266,7 +284,7 @@ class Tiering:
         """Pack an entry that has left its place; False if it is lost, as no tier takes it."""
         is_moved = self._put_first(record, slot, expires, now, to or (WARM, COLD)) != GONE
         if not is_moved:
-            self._store.drop(slot, now)
+            self._drop(record, slot, now)
         return is_moved
 
     def _put_first(
@@ -299,7 +317,7 @@ class Tiering:
         if place == COLD:
             packed = self._packed
             has_room = packed.leaving.size_bytes < MOST_LENT_BYTES
-            is_taken = has_room and len(record.value) <= packed.disk.largest
+            is_taken = has_room and self._fits_disk(record)
             return is_taken and not packed.add(record, slot, expires, is_for_disk=True)
         failure = self._try(place, record, slot, expires)
         # Retry as long as recovery makes room. This ends because shrinks are rate-limited.
@@ -455,7 +473,7 @@ class SecondChance:
     def _evict_large_values(self) -> None:
         store, before = self._store, self._disk.count
         if store.chunks:
-            self.broken += store.chunks.evict(store.directory.owned, store.completeness.incomplete)
+            self.broken += store.chunks.evict(store.directory.owned, store.completeness.may_lack)
             store.left["evicted"] += before - self._disk.count
 
     def _due(self) -> tuple[_Wanted, int, int]:

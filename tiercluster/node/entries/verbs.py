@@ -251,7 +251,7 @@ class Verbs:
                 if isinstance(one, Found):
                     gathering.fill(at, one._replace(value=b""))
                 elif one is None and store.place_of(key, slot, now) == GONE:
-                    is_sure = slot not in store.completeness.incomplete
+                    is_sure = not store.completeness.may_lack(slot)
                     gathering.sizes[at] = MISS if is_sure else LEFT_OUT
             return gathering.answer(now, MAX_READ_BYTES)
 

@@ -129,11 +129,12 @@ class Walk:
         def arrived(now: float) -> None:
             mine = self._own_keys(listing, now)
             incomplete.update(completeness.lost_since(ticket))
+            lacking = incomplete | completeness.oversized.keys()
             doubtful = [
                 slot
-                for slot in (listing.slots if everywhere or incomplete else ())
+                for slot in (listing.slots if everywhere or lacking else ())
                 if listing.first >> WORD_BITS <= slot and slot << WORD_BITS < listing.end
-                if (everywhere or slot in incomplete) and self._replicas.exist(slot)
+                if (everywhere or slot in lacking) and self._replicas.exist(slot)
             ]
             if mine is None or not doubtful:
                 finish(None if mine is None else (mine, listing.end), now)

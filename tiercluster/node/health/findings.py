@@ -74,6 +74,7 @@ class FindingKind(StrEnum):
     NODE_DRAINED = auto()
     TIER_DRAINED = auto()
     DROPPED = auto()
+    TOO_LARGE = auto()
     LOST = auto()
     WEAK_WRITES = auto()
     COPIES_TOGETHER = auto()
@@ -147,6 +148,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.NODE_DRAINED: Rule(Level.NOTE, "node {}", Runbook.NOT_SERVING),
     FindingKind.TIER_DRAINED: Rule(Level.NOTE, "tier {}", None, is_awaited=False),
     FindingKind.DROPPED: Rule(Level.NOTE, "disk of {}", Runbook.SLOW_DISK, is_awaited=False),
+    FindingKind.TOO_LARGE: Rule(Level.NOTE, "sizes of {}", Runbook.COPIES, is_awaited=False),
     FindingKind.LOST: Rule(Level.NOTE, "losses at {}", Runbook.COPIES, is_awaited=False),
     FindingKind.WEAK_WRITES: Rule(Level.NOTE, "write_ack", None, is_awaited=False),
     FindingKind.COPIES_TOGETHER: Rule(Level.NOTE, "domains", Runbook.DOMAINS, is_awaited=False),
@@ -704,6 +706,13 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
         )
         advice = "if the number grows, check `df` and `iostat -x 1` on that machine"
         yield Finding(FindingKind.DROPPED, node, text, advice)
+    if dropped := status.count("dropped_too_large"):
+        text = (
+            f"{node} has dropped {dropped:,} entries since it started, because they were too large "
+            "for its tiers"
+        )
+        advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
+        yield Finding(FindingKind.TOO_LARGE, node, text, advice)
     if lost := status.count("slots_lost"):
         text = f"{lost:,} slots have lost their last complete replica since {node} started"
         advice = (

@@ -150,7 +150,7 @@ class Shutdown:
         store, directory = self._store, self._store.directory
         slots = frozenset(slot for slot, floor in enumerate(directory.floors) if floor != NOBODYS)
         owned = frozenset(slot for slot in slots if directory.owned[slot])
-        lacking = frozenset(store.completeness.incomplete)
+        lacking = frozenset(filter(store.completeness.may_lack, range(SLOTS)))
         self._holding = Holding(tier_map, incarnation, slots, owned, lacking)
         self._unsettled, self._left_before = unsettled, store.left.total()
         store.seal()
@@ -247,8 +247,12 @@ class Shutdown:
         if not cold.is_readable:
             return None, b""
         on_disk = store.packed.disk.count
-        lacking = holding.slots if store.held > on_disk else store.completeness.incomplete
-        holding = replace(holding, incomplete=holding.incomplete | lacking, entries=on_disk)
+        lacking = (
+            holding.slots
+            if store.held > on_disk
+            else filter(store.completeness.may_lack, range(SLOTS))
+        )
+        holding = replace(holding, incomplete=holding.incomplete.union(lacking), entries=on_disk)
         marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
         return marker, saved(store, holding, self._unsettled, self._wall.stamp(now), locks)
 

@@ -165,7 +165,7 @@ class ReplicaState:
             kept_by = self.table[slot]
             if self._node in was:
                 is_void = has_gap and was[0] != self._node
-                lacks = (is_void or slot in self._completeness.incomplete) and self._node in kept_by
+                lacks = (is_void or self._completeness.may_lack(slot)) and self._node in kept_by
             else:
                 lacks = kept_by[:1] == (self._node,)
             is_second_fault = len(was) > (copies == 1)

@@ -26,8 +26,9 @@ GROUP_BLOCKS = 1024  # whose versions are remembered in one array
 class ColdTier:
     """A row for each block, from the serial ``first`` on: ``live`` and ``read`` have a bit for each
     entry. Runs of consecutive blocks lead from numbers to serials. ``ahead_bytes`` lie after the
-    hand; ``longest`` is the largest write. ``segments``: (serial, size), the sizes falling. No
-    segment of the store is larger than the first size, until that serial has been evicted."""
+    hand; ``longest`` is the largest write, ``next_bytes`` the one that is due. ``segments``:
+    (serial, size), the sizes falling. No segment of the store is larger than the first size, until
+    that serial has been evicted."""
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity = capacity_bytes  # in force now
@@ -35,6 +36,7 @@ class ColdTier:
         self._lent = self._most_lent = self._fitted = 0
         self.largest = capacity_bytes // LARGEST_SHARE
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
+        self.next_bytes = 0
         self.first = self.oldest = self.hand = 1
         self.segments: list[tuple[int, int]] = []
         self.live, self.read, self.stored = array("Q"), array("Q"), array("I")
@@ -225,7 +227,11 @@ class ColdTier:
         # 2. The hand keeps ahead by two segments of the new size, 8 MiB.
         # 3. A write needs one byte, and the store evicts 64 MiB, with all that is alive in them.
         margin, oldest = self._margin, self.segments[0][1] if self.segments else 0
-        return self.ahead_bytes + margin + max(margin, oldest) - self.capacity
+        return self.ahead_bytes + max(margin, self.next_bytes) + max(margin, oldest) - self.capacity
+
+    def has_room(self, size_bytes: int) -> bool:
+        """Whether so many more live bytes stay within CROWDED_SHARE of the disk."""
+        return self.live_bytes + size_bytes < self.capacity * CROWDED_SHARE
 
     @property
     def is_full(self) -> bool:

@@ -205,7 +205,7 @@ class _Count:
         self.big: tuple[tuple[bytes, int], ...] = ()
         self._slots = list(compress(range(SLOTS), store.directory.owned))
         out = [place for place, live in enumerate(store.tier_health.live) if live == NOT_LIVE]
-        is_complete = store.completeness.incomplete.isdisjoint(self._slots)
+        is_complete = not any(map(store.completeness.may_lack, self._slots))
         self._is_lacking = not is_complete or any(map(store.count, out))
         self._stride = ceil(store.packed.index.count / SAMPLE_ROWS) or 1
         self._is_sampled = self._stride > 1

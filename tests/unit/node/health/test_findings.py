@@ -114,6 +114,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"counters": {"old_credentials": 3}}), "old_credentials n2", False),
     (view(says={"counters": {"credentials_not_reloaded": 1}}), "old_credentials n2", False),
     (view(says={"counters": {"dropped_disk_too_slow": 1}}), "dropped n2", False),
+    (view(says={"counters": {"dropped_too_large": 1}}), "too_large n2", False),
     (view(says={"counters": {"slots_lost": 1}}), "lost n2", False),
     (view(says={"counters": {"redis_unknown:HSET": 1}}), "unknown_commands", False),
     (view(says={"counters": {"redis_unknown:SLOWLOG": 1, "redis_unknown:(other)": 1}}), "", False),
