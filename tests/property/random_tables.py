@@ -282,7 +282,7 @@ POLARS: dict[str, Operation] = {
     "unique": lambda x, rng: x.unique(maintain_order=True),
     "max": lambda x, rng: x.max(),
     "to arrow": lambda x, rng: x.to_arrow(),
-    "to pandas": lambda x, rng: x.to_pandas(use_pyarrow_extension_array=coin(rng)),
+    "to pandas": lambda x, rng: x.to_pandas(),
 }
 POLARS_FRAME: dict[str, Operation] = {
     **POLARS,

@@ -32,6 +32,7 @@ from ipaddress import (
 )
 from itertools import chain
 from pathlib import PosixPath, PurePosixPath
+from pickle import PicklingError
 from typing import Any, Final, NamedTuple, cast
 from uuid import UUID
 from zoneinfo import ZoneInfo
@@ -231,8 +232,16 @@ def _of_clock(kind: Any, text: Any, zone: Any = None, fold: Any = 0) -> Any:
     return found.replace(tzinfo=zone, fold=exactly(int, fold))
 
 
+def has_true_key(zone: ZoneInfo) -> bool:
+    """False for a zone from a file, which has no key or any that its maker chose."""
+    try:
+        return bool(ZoneInfo.__reduce__(zone))
+    except PicklingError:
+        return False
+
+
 def _zone_parts(zone: ZoneInfo) -> list[str]:
-    if zone.key is None:
+    if not has_true_key(zone):
         raise TypeError("a time zone loaded from a file has no name; use ZoneInfo(name)")
     return [_zone_name(zone.key)]
 

@@ -82,6 +82,19 @@ def test_the_column_of_an_arrow_table_keeps_its_name():
     assert back(pyarrow.chunked_array([[1]])).to_pandas().name is None
 
 
+def test_a_sorted_column_of_polars_may_be_named_like_a_pattern():
+    column = polars.Series("^a$", [2, 1]).sort()
+    assert (back(column).name, back(column).flags) == (column.name, column.flags)
+
+
+@pytest.mark.parametrize("name", ["zoned", "naive", "span", "period", "interval", "category"])
+def test_a_series_or_its_array_can_be_written_to(name):
+    column = VALUES["pandas frame"][name]
+    for found in (back(column), back(column.array)):
+        found[0] = column[1]
+        assert repr(found[0]) == repr(column[1])
+
+
 def test_every_cell_of_a_frame_can_be_written_and_no_other_reader_sees_it():
     frame = VALUES["pandas frame"].drop(columns="arrow list")
     stored = CBOR.encode(frame)
@@ -151,6 +164,8 @@ REFUSED = {
     "put it in .attrs": lambda: with_attribute(pandas.DataFrame({"a": [1]}), "source"),
     "'_source' would be lost": lambda: with_attribute(pandas.Series([1]), "_source"),
     "store it separately": lambda: with_attribute(polars.DataFrame({"a": [1]}), "source"),
+    "'unit' would be lost": lambda: with_attribute(pandas.Index([1]), "unit"),
+    "'a', Array": lambda: polars.Series("a", [[]], polars.Array(polars.Int8, 0)),
     "flagged as sorted": lambda: polars.Series([2, 1]).set_sorted(),
     "does not exist in": lambda: pandas.Timestamp(
         datetime(2026, 1, 1, tzinfo=pytz.timezone("Europe/Berlin"))  # with the offset of 1893

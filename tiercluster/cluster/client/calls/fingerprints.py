@@ -49,7 +49,7 @@ from tiercluster.cluster.protocol.classes import (
     native_base,
 )
 from tiercluster.cluster.protocol.sections import Section
-from tiercluster.cluster.protocol.shapes import library_name, library_shape
+from tiercluster.cluster.protocol.shapes import has_true_key, library_name, library_shape
 
 MAX_DEPTH: Final = 100
 MAX_CODES: Final = 4096  # code objects whose reading is remembered
@@ -280,8 +280,7 @@ def _state(value: Any) -> tuple[Any, ...]:
             return (value.__module__, value.__qualname__, value.__self__)
         case partial():
             return (value.func, value.args, value.keywords, attributes(value))
-        case ZoneInfo() if value.key is not None:
-            ZoneInfo.__reduce__(value)  # raises for a zone from a file, whose key may be any text
+        case ZoneInfo() if has_true_key(value):
             return (value.key, attributes(value))
         case _ if type(value) is _LRU_CACHE:
             return (value.__wrapped__,)

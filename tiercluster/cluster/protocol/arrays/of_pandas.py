@@ -165,7 +165,7 @@ class _Zeros(Section):
 
 def _axis_part(index: Any) -> Any:
     """A range needs no `_Zeros` here: it is as long as the columns that it labels."""
-    return (_range(index), _name(index.name)) if type(index) is pandas.RangeIndex else index
+    return (_range(index), *_names(index)) if type(index) is pandas.RangeIndex else index
 
 
 def _axis(part: Any) -> Any:
@@ -210,6 +210,16 @@ def _name(name: Any) -> Any:
     """pandas hashes the name of an index or a series."""
     checked_keys([name])
     return name
+
+
+def _names(index: Any) -> list[Any]:
+    """The names of an index that is to be written."""
+    check_no_added_attributes(index, _is_own_to_index, "store it separately")
+    return [*map(_name, index.names)]
+
+
+def _is_own_to_index(attribute: str) -> bool:
+    return attribute.startswith("_") or attribute == "sortorder"
 
 
 def _of_index(kind: type, values: Any, name: Any) -> Any:
@@ -261,7 +271,7 @@ def _sort_keys(index: Any) -> list[Any] | None:
 
 def _multi_parts(index: Any) -> list[Any]:
     levels = _levels([*index.levels])
-    return [levels, _codes([*index.codes], levels), [*map(_name, index.names)], index.sortorder]
+    return [levels, _codes([*index.codes], levels), _names(index), index.sortorder]
 
 
 def _codes(codes: list[Any], levels: list[Any]) -> list[Any]:
@@ -297,7 +307,7 @@ def _times_parts(index: Any) -> list[Any]:
         freq = None
     if freq != index.freq:
         raise TypeError(f"the frequency {index.freq} would be lost; set the index's freq to None")
-    return [moments, _zone_part(zone), index.freqstr, _name(index.name)]
+    return [moments, _zone_part(zone), index.freqstr, *_names(index)]
 
 
 def _of_times(kind: type, moments: Any, zone: Any, freq: Any, name: Any) -> Any:
@@ -421,7 +431,7 @@ SHAPES: Final[dict[type, Shape]] = {
     pandas.Series: Shape(_series_parts, _of_series),
     **dict.fromkeys(
         (pandas.Index, pandas.CategoricalIndex, pandas.PeriodIndex, pandas.IntervalIndex),
-        Shape(lambda index: [_labels(_values(index)), _name(index.name)], _of_index),
+        Shape(lambda index: [_labels(_values(index)), *_names(index)], _of_index),
     ),
     **dict.fromkeys((pandas.DatetimeIndex, pandas.TimedeltaIndex), Shape(_times_parts, _of_times)),
     pandas.RangeIndex: Shape(lambda index: [_axis_part(index), _Zeros(len(index))], _of_range),
@@ -441,7 +451,7 @@ SHAPES: Final[dict[type, Shape]] = {
         (arrays.DatetimeArray, arrays.TimedeltaArray),
         Shape(
             lambda array: [pandas.Index(array, copy=False)],
-            lambda kind, index: exactly(kind, _flat(index).array),
+            lambda kind, index: exactly(kind, _flat(index)._data),  # ``array`` may be read-only
         ),
     ),
     arrays.PeriodArray: Shape(lambda array: [array.asi8, str(array.dtype)], _of_periods),

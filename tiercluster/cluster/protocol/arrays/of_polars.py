@@ -79,6 +79,7 @@ def _with_order(column: Any, order: int) -> Any:
 def _check_sorted(column: Any, *, is_descending: bool) -> None:
     """polars trusts the flag: `max`, joins and groups give wrong results if it is false."""
     name, is_text = column.name, column.dtype == polars.Categorical
+    column = column.alias("cells")  # polars would take a name such as ``^a$`` for a pattern
     if is_text:  # compare each category once, as many cells may have the same long one
         codes = column.to_physical()
         column = column.filter(codes.ne_missing(codes.shift(1)))
@@ -117,6 +118,8 @@ def _are_native(fields: Iterable[Any]) -> bool:
 def _is_native(kind: Any) -> bool:
     if types.is_dictionary(kind):
         return bool(types.is_large_string(kind.value_type))
+    if types.is_fixed_size_list(kind) and not kind.list_size:  # polars 1 cannot read it back
+        return False
     if any(is_it(kind) for is_it in _NESTED):
         return _are_native(map(kind.field, range(kind.num_fields)))
     return types.is_null(kind) or any(is_it(kind) for is_it in _FLAT)

@@ -325,8 +325,10 @@ def test_an_object_with_state_in_an_extension_class_is_refused(kind: type) -> No
 def test_a_zone_from_a_file_is_not_taken_for_the_zone_whose_name_it_has() -> None:
     tokyo = files("tzdata").joinpath("zoneinfo/Asia/Tokyo").read_bytes()
     zone = ZoneInfo.from_file(io.BytesIO(tokyo), key="UTC")
-    with pytest.raises(TypeError, match="from a file"):
+    with pytest.raises(TypeError, match="by identity"):
         fingerprint(zone)
+    with pytest.raises(SerializationError, match="from a file"):
+        ValueCodec("cbor").encode(zone)
 
 
 def test_the_key_that_a_refusal_suggests_names_all_arguments() -> None:
