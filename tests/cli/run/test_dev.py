@@ -133,7 +133,7 @@ def next_event(nodes: Nodes) -> object:
 def test_a_node_is_ready_and_stops_when_asked(nodes: Nodes, tmp_path: Path) -> None:
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert next_event(nodes) == Ready("n1")
+    assert next_event(nodes) == Ready("n1", "id=x")
     assert nodes.stop_all() == []
     assert next_event(nodes) == Ended("n1", 0)
 
@@ -141,7 +141,7 @@ def test_a_node_is_ready_and_stops_when_asked(nodes: Nodes, tmp_path: Path) -> N
 def test_a_node_ends_when_our_end_of_its_input_is_closed(nodes: Nodes, tmp_path: Path) -> None:
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert next_event(nodes) == Ready("n1")
+    assert next_event(nodes) == Ready("n1", "id=x")
     stdin = nodes.running["n1"].stdin
     assert stdin is not None
     stdin.close()  # the kernel does this for us when we are killed
@@ -240,7 +240,7 @@ def test_a_node_that_does_not_stop_is_killed(
     nodes = Nodes(command=(sys.executable, "-c", deaf))
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    assert next_event(nodes) == Ready("n1")
+    assert next_event(nodes) == Ready("n1", "id=x")
     assert nodes.stop_all() == ["n1"]
     assert next_event(nodes) == Ended("n1", -signal.SIGKILL)
 
