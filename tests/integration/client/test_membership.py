@@ -156,6 +156,25 @@ def test_a_whole_cluster_recreated_is_accepted(triple: ServedCluster) -> None:
             assert client.explain("k").version == new.map.version < triple.map.version
 
 
+def test_seeds_of_different_clusters_are_refused_until_one_is_left(triple: ServedCluster) -> None:
+    with (
+        ServedCluster(life="z") as other,
+        Client(f"{other.address},{triple.address}", timeout=10) as client,
+    ):
+        with pytest.raises(errors.Unavailable, match="belong to different clusters"):
+            client.set("k", 1)
+        assert not other["n1"].asked(Kind.STORE)
+        other.close()
+        assert eventually(lambda: client.set("k", 1)) is True
+
+
+def test_a_seed_that_never_answers_does_not_fail_the_first_call(triple: ServedCluster) -> None:
+    triple["n3"].script(Kind.HELLO, lambda _: None)
+    triple["n3"].script(Kind.SUBSCRIBE, lambda _: None)
+    with Client(triple.address, timeout=10) as client:
+        assert client.set(triple.key_of("n1"), 1)
+
+
 def test_a_map_of_another_cluster_is_ignored_while_ours_lives(
     triple: ServedCluster, caller: Client
 ) -> None:

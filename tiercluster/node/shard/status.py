@@ -60,8 +60,7 @@ class StatusReports:
                 return Status.BAD_REQUEST, Refusal(f"no answer to {request.kind.name}")
 
     def _welcome(self) -> Welcome:
-        me = self._view.me
-        incarnation = me.incarnation if me else self._token
+        incarnation = self._view.incarnation or self._token
         return Welcome(self._settings.id, incarnation, self._view.encoded, self.direct_port)
 
     def report(self, stats: ShardStats, serving: ServingChanged, now: float) -> Result:

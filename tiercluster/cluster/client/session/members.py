@@ -6,6 +6,7 @@ Times are monotonic seconds.
 
 from __future__ import annotations
 
+import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
@@ -45,6 +46,7 @@ from tiercluster.tiermap import (
     decode_delta,
     decode_map,
     patch,
+    process_of,
 )
 
 from .attempt import SILENCE_S, Attempt
@@ -54,6 +56,9 @@ RENEW_S = 2.0  # between renewals of the subscription to map changes
 HURRIED_RENEW_S = 0.1  # while an answer is overdue
 ELSEWHERE_S = 0.5  # between questions to other members, while one refuses calls
 GREETING_S = 0.3  # until a greeting is repeated
+MAX_SEEDS_S = 0.5  # after the first seed's answer, for the others to say which cluster they are of
+SEEDS_SHARE = 0.25  # of a call's time, if that is less
+BEHIND_S = 1.0  # between greetings to a member whose map stays older than ours
 SEARCH_S = 0.005  # between checks whether a name has resolved
 KEYS_S = 5.0  # between checks of the key directory for new keys
 KEYS_HURRIED_S = 0.1  # the same, when a member has rejected our key
@@ -67,6 +72,10 @@ ANYBODY = ""  # instead of a node: the whole cluster
 PATIENCE_S = 5.0  # for one node: the others may need this long to take over its keys
 
 _decoded = lru_cache(1)(decode_map)  # every member's welcome brings the same map
+
+
+class DifferentClusters(Unavailable):
+    """The seeds are not all of one cluster."""
 
 
 class Members:
@@ -102,6 +111,10 @@ class Members:
         self._dialled_in = 0  # the version of the last map that `route` has seen
         self._own: dict[int, Link] = {}  # our own pending requests: greetings, subscriptions
         self._strangers: set[str] = set()  # addresses where another cluster answered last
+        self._offers: dict[Link, TierMap] = {}  # the seeds' maps, until one of them is chosen
+        self._choose_by = math.inf
+        self._seeds_s = MAX_SEEDS_S
+        self.conflict: TierclusterError | None = None  # the seeds are of different clusters
         self._subscribed: Link | None = None
         self.renew_at = 0.0
         self._elsewhere_at, self._elsewhere_turn = 0.0, 0
@@ -191,6 +204,9 @@ class Members:
         if isinstance(reply.fields, Welcome):
             link.offer = offer_in(reply.fields, reply.body, has_keys=self._keys is not None)
             self._apply_welcome(link, reply.fields)
+        elif isinstance(reply.fields, MapUpdate) and before is None:
+            if reply.fields.base == 0:
+                self._offer(link, _read_map(reply.fields.data))
         elif isinstance(reply.fields, MapUpdate):
             is_applied = self.feed.apply(reply.fields, reply.map_version)
             if not is_applied:
@@ -199,17 +215,16 @@ class Members:
             self.has_changed = True
 
     def _apply_welcome(self, link: Link, welcome: Welcome) -> None:
-        """Apply a member's map. Another cluster's map is accepted only if none of our members is
-        left, which means that the whole cluster, not just this member, was recreated."""
-        try:
-            tier_map = _decoded(welcome.map)
-        except ValueError as error:
-            raise ProtocolError(f"cannot decode the tier map: {error}") from None
+        """Apply a member's map. One that does not continue ours is accepted only if none of our
+        members is left, which means that the whole cluster, not just this member, was recreated or
+        put back from a copy."""
+        tier_map = _read_map(welcome.map)
         link.node, link.cluster = welcome.node, tier_map.identity
         self.has_changed = True
-        ours = self.feed.cluster
-        is_foreign = ours is not None and bool(tier_map.cluster) and tier_map.identity != ours
-        if is_foreign:
+        if self.feed.router is None:
+            self._offer(link, tier_map)
+            return
+        if is_foreign := _is_other_history(welcome, tier_map, self.feed.router.tier_map):
             self._strangers.add(link.address)
             if not all(map(self._is_gone, self._up_addresses())):
                 self._close(link)
@@ -218,9 +233,54 @@ class Members:
             self._strangers.clear()
         self._strangers.discard(link.address)
         self.feed.use(tier_map, another_cluster=is_foreign)
+        self._check_node(link)
+
+    def _check_node(self, link: Link) -> None:
+        """Reconnect if another node answers than the one that the map has at this address."""
         there = {m.id for m in self._up() if m.address == link.address}
-        if there and welcome.node not in there:
+        if there and link.node not in there:
             link.reconnect_later(link.greeted_at)
+
+    def limit_seed_wait(self, call_s: float) -> None:
+        """A call with this much time waits for the first map."""
+        self._seeds_s = min(self._seeds_s, SEEDS_SHARE * call_s)
+
+    def _offer(self, link: Link, tier_map: TierMap) -> None:
+        link.cluster, self._offers[link] = tier_map.identity, tier_map
+
+    def _choose_cluster(self, now: float) -> None:
+        """Take the first map once every seed has answered or failed, or the time for that is over.
+        If the seeds are of different clusters, take none: clients that chose differently would
+        miss each other's writes."""
+        self._offers = {
+            link: tier_map
+            for link, tier_map in self._offers.items()
+            if tier_map.members and link.cluster == tier_map.identity  # None after a disconnect
+        }
+        had_conflict, self.conflict = self.conflict, _conflict_among(self._offers)
+        self.has_changed |= (had_conflict is None) != (self.conflict is None)
+        if not self._offers or self.conflict is not None:
+            self._choose_by = math.inf
+            return
+        self._choose_by = min(self._choose_by, now + self._seeds_s)
+        is_open = any(not (link.cluster or link.failed_at or link.refusal) for link in self)
+        if is_open and now < self._choose_by:
+            return
+        offers, self._offers, self.has_changed = self._offers, {}, True
+        self._choose_by, self.renew_at = math.inf, now
+        self.feed.use(max(offers.values(), key=attrgetter("version")))
+        for link in offers:
+            self._check_node(link)
+
+    @property
+    def due(self) -> float:
+        """When `follow` has to be called, even if nothing arrives."""
+        return min(self.renew_at, self._choose_by)
+
+    def note_behind(self, link: Link, now: float) -> None:
+        """This member's map is older than ours. Its welcome shows whether it only lags."""
+        if now >= link.greeted_at + BEHIND_S:
+            self._greet(link, now)
 
     def _is_gone(self, address: str) -> bool:
         """Whether our member at this address is gone: nobody answers there, or another cluster
@@ -247,8 +307,9 @@ class Members:
             link.greeted_at = now
 
     def ask_for_map(self, link: Link) -> None:
-        """Ask this member for its newer map, unless a request of ours to it is pending."""
-        if link not in self._own.values():
+        """Ask this member for its newer map, unless a request of ours to it is pending. Before
+        the first map is chosen, every member seems to have a newer one."""
+        if self.feed.router is not None and link not in self._own.values():
             self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
 
     def ask_others_for_map(self, refusing: Link, now: float) -> None:
@@ -266,6 +327,8 @@ class Members:
         """Keep a subscription at a member that answers; renew it sooner if a call waits for the
         map."""
         self._reload_keys(now)
+        if self._offers:
+            self._choose_cluster(now)
         self.route()
         link = self._subscribed
         if link is None or not link.is_ready or _is_silent(link, now):
@@ -434,6 +497,39 @@ class Members:
 
 def _ignore(link: Link) -> None:
     pass
+
+
+def _read_map(data: bytes) -> TierMap:
+    try:
+        return _decoded(data)
+    except ValueError as error:
+        raise ProtocolError(f"cannot decode the tier map: {error}") from None
+
+
+def _is_other_history(welcome: Welcome, theirs: TierMap, ours: TierMap) -> bool:
+    """Whether the map of a welcome is of another cluster, or of ours after a rollback."""
+    if not theirs.cluster or theirs.identity != ours.identity:
+        return bool(theirs.cluster)
+    # A lower version alone only means that the member lags, or is still reading its log. But a
+    # process that our map does not know can have joined only in a later version than ours.
+    joined, known = theirs.member(welcome.node), ours.member(welcome.node)
+    has_joined = joined is not None and joined.incarnation == welcome.incarnation
+    is_new = known is None or known.process != process_of(welcome.incarnation)
+    return has_joined and is_new and theirs.version <= ours.version
+
+
+def _conflict_among(offers: dict[Link, TierMap]) -> TierclusterError | None:
+    clusters = defaultdict[tuple[str, str], list[str]](list)
+    for link, tier_map in offers.items():
+        clusters[tier_map.identity].append(link.address)
+    if len(clusters) < 2:
+        return None
+    parties = " and ".join(sorted(",".join(sorted(addresses)) for addresses in clusters.values()))
+    return DifferentClusters(
+        f"the addresses {parties} belong to different clusters: list the nodes of only one. If a "
+        "node has lost its data and started a cluster of its own, empty its --data and start it "
+        "with --join"
+    )
 
 
 def _spread(members: list[Member]) -> list[Member]:

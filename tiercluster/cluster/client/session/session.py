@@ -405,6 +405,8 @@ class Session:
     ) -> Attempt:
         """Start a call and, if ``pumps``, send what can be sent now. End it with `end`."""
         attempt = self._new_attempt(operation, now, deadline)
+        if self.feed.router is None:
+            self.members.limit_seed_wait(deadline - now)
         if isinstance(operation, MapOp):
             operation.asked_after = self.members.last_rid
             self.members.renew_by(now)
@@ -487,7 +489,7 @@ class Session:
 
     def wake_at(self) -> float:
         """When to pump again if nothing arrives."""
-        return min(self._step_at, self.members.renew_at)
+        return min(self._step_at, self.members.due)
 
     def _awaits_map(self) -> bool:
         return any(isinstance(a.operation, MapOp) for a in self._attempts.values())
@@ -524,6 +526,8 @@ class Session:
             self.counts.late_answers += 1
         if reply.map_version > self.feed.version:
             self.members.ask_for_map(link)
+        elif reply.map_version < self.feed.version:
+            self.members.note_behind(link, now)
 
     def _handle_answer(
         self, link: Link, reply: Reply, attempt: Attempt, subcall: Subcall, now: float
@@ -598,7 +602,9 @@ class Session:
         if self._outages.current and (error := self._outage_error(attempt, now)) is not None:
             _give_up(attempt, error)
             return
-        if self.members.all_failed_since(attempt.began):
+        if self.members.conflict is not None:
+            _give_up(attempt, self.members.conflict)
+        elif self.members.all_failed_since(attempt.began):
             _give_up(attempt, self.members.unreachable_error([ANYBODY]))
         elif now >= attempt.deadline and (error := self.members.refusal(attempt)) is not None:
             _give_up(attempt, error)

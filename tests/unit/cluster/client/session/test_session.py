@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import Any, cast
 from unittest import mock
 
@@ -94,6 +95,28 @@ def test_a_member_that_had_no_map_when_it_was_greeted_is_greeted_again() -> None
     assert session.feed.router.tier_map == recreated
     session.pump(10.5)
     assert len(sent(link, Kind.HELLO)) == 2
+
+
+@pytest.mark.parametrize(
+    ("joined", "answering", "is_taken"),
+    [
+        ("new#1", "new#1", True),
+        ("earlier#1", "new", False),  # it is still reading its log
+        (MEMBERS[0].incarnation, MEMBERS[0].incarnation, False),  # it lags
+    ],
+)
+def test_an_older_map_is_taken_only_from_a_new_process_that_has_joined_it(
+    joined: str, answering: str, is_taken: bool
+) -> None:
+    """The only node was put back from a copy of its directory."""
+    link, n1 = FakeConnection("n1", "a:1"), MEMBERS[0]
+    session = connected(Router(replace(OLD, members=(n1,))), link)
+    older = replace(OLD, version=2, members=(replace(n1, incarnation=joined),))
+    deliver(session, link, Reply(Kind.GET, 99, 2, 0, Status.RETRY, Refusal("behind")), 9.0)
+    welcome = Welcome("n1", answering, encode_map(older))
+    rid = sent(link, Kind.HELLO)[-1].rid
+    deliver(session, link, Reply(Kind.HELLO, rid, 2, 0, Status.OK, welcome), 9.1)
+    assert session.feed.version == (2 if is_taken else OLD.version)
 
 
 def test_a_retry_keeps_the_deadline_of_the_request_that_it_repeats() -> None:
