@@ -108,6 +108,20 @@ tests:
               summary: a reports that members disagree, which should never happen
               what_to_do: docs/operations.md#members-disagree
 
+  - name: Another cluster at the address of a member
+    interval: 1m
+    input_series:
+      - series: 'tiercluster_finding{instance="a",kind="stranger",subject="n2"}'
+        values: "1x5"
+    alert_rule_test:
+      - alertname: TierclusterTwoClusters
+        eval_time: 1m
+        exp_alerts:
+          - exp_labels: {subject: n2, severity: critical}
+            exp_annotations:
+              summary: a node of another cluster has answered at the address of n2
+              what_to_do: docs/operations.md#two-clusters-share-an-address
+
   - name: What a node turns away, lacks or had to give up
     interval: 1m
     input_series:

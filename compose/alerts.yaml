@@ -48,6 +48,14 @@ groups:
           summary: "{{ $labels.instance }} reports that members disagree, which should never happen"
           what_to_do: docs/operations.md#members-disagree
 
+      - alert: TierclusterTwoClusters
+        expr: max by (subject) (tiercluster_finding{kind="stranger"})
+        labels:
+          severity: critical
+        annotations:
+          summary: "a node of another cluster has answered at the address of {{ $labels.subject }}"
+          what_to_do: docs/operations.md#two-clusters-share-an-address
+
       - alert: TierclusterNoMetrics
         expr: up{job="tiercluster"} == 0
         for: 5m

@@ -269,8 +269,7 @@ def test_a_voter_returns_to_a_cluster_that_was_founded_again(cluster: ClusterUnd
     cluster.launch("n3")
     assert cluster.processes["n3"].wait() == 1
     assert "n1, n2 have started another cluster with this name" in cluster.log("n3")
-    for path in cluster.data("n3").glob("raft*"):
-        shutil.rmtree(path)
+    cluster.wipe("n3")
     cluster.restart("n3")
     survives_the_loss_of(cluster, "n1")
 

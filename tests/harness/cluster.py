@@ -27,7 +27,7 @@ from tiercluster.cli.main import cli
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.testing import Cluster
-from tiercluster.testing.nodes import NodePorts
+from tiercluster.testing.nodes import ALONE, NodePorts
 from tiercluster.tiermap import Member
 
 from .forked import PROGRAM
@@ -79,7 +79,7 @@ class ClusterUnderTest(Cluster):
         limits = [f"--{tier}={size}" for tier, size in {**SIZES, **sizes}.items()]
         self._flags = (*limits, *(self._flags if faults else ()), *flags)
         self._program = tuple(program)
-        self._env = environment(**(env or {}))
+        self._env = environment(**ALONE | (env or {}))
         self._followers: set[str] = set()
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:

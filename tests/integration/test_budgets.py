@@ -236,7 +236,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.NODE_FAULT: lambda: plain(wire.NodeFault(TEXT)),
     Kind.PEER_PING: lambda: plain(wire.Ping("n2", TEXT, 0, 0, "", False)),
     Kind.PEER_PACE: lambda: plain(wire.Paced("n2", TEXT, "hot", 1, 1, 1, 1)),
-    Kind.PEER_RECOVERED: lambda: plain(wire.Recovered("n2", "", 1, TEXT, 1)),
+    Kind.PEER_CLUSTER: lambda: plain(wire.ClusterInfo("n2", "", 1, TEXT, 1)),
     Kind.REPLICATE: replicate,
     Kind.FILL: lambda: plain(wire.Fill("n2", "", "", SLOTS * 9)),
     Kind.REPLICA_VERSIONS: lambda: plain(wire.ReplicaVersions(SLOTS * 9, 0, 0)),

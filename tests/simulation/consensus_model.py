@@ -15,6 +15,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Protocol
 
+from tiercluster.node.control.identity import DataFound
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     Barrier,
@@ -45,6 +46,7 @@ class Voter(Protocol):
 
     name: str
     boot: int
+    settings: NodeSettings
 
     @property
     def is_up(self) -> bool: ...
@@ -283,24 +285,25 @@ class Consensus:
                     seat.voter.on_consensus_event(Applied(state))
                 before = state
         while seat.barriers and seat.barriers[0][1] <= seat.applied:
-            token, _ = seat.barriers.pop(0)
+            token, index = seat.barriers.pop(0)
             if token in seat.waiting:
                 del seat.waiting[token]
-                seat.voter.on_consensus_event(BarrierDone(token, ok=True))
+                version = self.states[index].map.version
+                seat.voter.on_consensus_event(BarrierDone(token, True, version))
 
     def _barrier_late(self, seat: Seat, boot: int, token: str) -> None:
         if seat.voter.boot == boot and token in seat.waiting:
             del seat.waiting[token]
             seat.voter.on_consensus_event(BarrierDone(token, ok=False))
 
-    def _on_disk(self, seat: Seat) -> int:
+    def _on_disk(self, seat: Seat, saved: MapState) -> int:
         """How much a new process has applied by its snapshot and a part of its journal."""
         return self._loop.random.randint(0, seat.applied)
 
-    def restarted(self, name: str) -> None:
-        """A process starts, and then catches up."""
+    def restarted(self, name: str, saved: MapState) -> None:
+        """A process starts with the map ``saved``, and then catches up."""
         seat = self.seats[name]
-        seat.applied = self._on_disk(seat)
+        seat.applied = self._on_disk(seat, saved)
         seat.told, seat.heard_at, seat.lags_until = None, self._loop.now, 0.0
         seat.barriers, seat.waiting = [], {}
         if seat.applied:
@@ -308,9 +311,9 @@ class Consensus:
 
     # --- voters, who never change here ------------------------------------------------------------
 
-    def settings_of(self, settings: NodeSettings) -> NodeSettings:
-        """The voters that a new process of this node starts with."""
-        return settings
+    def files_of(self, settings: NodeSettings) -> DataFound:
+        """What the Raft files tell a new process of this node."""
+        return DataFound(peers=settings.peers)
 
     def may_be_apart(self) -> list[str]:
         """Members of which no two need each other. A member that does not hear the leader follows

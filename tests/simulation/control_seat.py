@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING, Any
 
 from tiercluster.node.control.actions import Log
 from tiercluster.node.control.coordinator import Coordinator
+from tiercluster.node.control.identity import Start
 from tiercluster.node.control.loop import ControlLoop
 from tiercluster.node.messages import ShardOrder
-from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import MapState
 
 from .consensus_model import Consensus
@@ -24,14 +24,14 @@ class ControlSeat:
 
     stalled_s = 0.0
 
-    def __init__(
-        self, settings: NodeSettings, node: SimNode, consensus: Consensus, world_loop: Loop
-    ) -> None:
+    def __init__(self, start: Start, node: SimNode, consensus: Consensus, world_loop: Loop) -> None:
         self._node, self._name, self._token = node, node.name, node.token
         self._consensus, self._note = consensus, world_loop.note
         self._count = 0
         jitter = Random(node.token).random
-        self.coordinator = Coordinator(settings, node.token, self._new_id, jitter, node.clock())
+        self.coordinator = Coordinator(
+            start.settings, node.token, self._new_id, jitter, node.clock(), start.saved
+        )
         both: Any = self
         self.loop = ControlLoop(self.coordinator, both, both)
 

@@ -17,12 +17,14 @@ from random import Random
 from typing import Any
 
 from tiercluster.node.control.actions import StopRequested
+from tiercluster.node.control.identity import Start, plan_start
 from tiercluster.node.control.loop import ControlMessage
 from tiercluster.node.membership.serving_lease import RELINK_S
 from tiercluster.node.messages import ShardReport, may_wait
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
-from tiercluster.tiermap import MapState, NodeState
+from tiercluster.node.workers.saved_map import PAUSE_S as SAVE_PAUSE_S
+from tiercluster.tiermap import NO_STATE, MapState, NodeState
 from tiercluster.tiermap.raft.events import ConsensusEvent
 
 from .checkers import Checkers
@@ -65,6 +67,10 @@ class SimNode:
         self.is_up = False
         self.is_running = False
         self.disk = Disk(evicted=checkers.excuses.evicted)
+        self.saved = NO_STATE  # beside the Raft files
+        self.damage = ""  # a file that cannot be read
+        self._saved_at = 0.0
+        self.refusal = ""  # with which the last process has ended
         self._loop, self._network, self._consensus = loop, network, consensus
         self._checkers = checkers
         self._uses_wire = uses_wire
@@ -99,14 +105,18 @@ class SimNode:
     # --- life -----------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """A new process on the same data directory."""
+        """A new process on the same data directory. ValueError if it refuses to start."""
+        if self._network.servers[self.settings.listen] is not self:  # the port is in use
+            return
         self.before_start(self)
+        start = self.plan_start()
+        self.saved = start.saved
         self.boot += 1
         self._loop.note(self.name, f"starts, process {self.boot}")
         self.is_up = self.is_running = True
         self._is_asked_to_stop = False
         self.running_since = self._loop.now - RELINK_S
-        token, settings = self.token, self._consensus.settings_of(self.settings)
+        token, settings = self.token, start.settings
         now = self.clock()
         self._to_control: deque[ControlMessage] = deque()
         self._control_due = self._is_held_up = False
@@ -124,11 +134,16 @@ class SimNode:
         )
         self.core.reports.direct_port = self.direct_port
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
-        self.control = ControlSeat(settings, self, self._consensus, self._loop)
+        self.control = ControlSeat(start, self, self._consensus, self._loop)
         self.shard.loop.start(f"boot {self.reboots}")
-        self._consensus.restarted(self.name)
+        self._consensus.restarted(self.name, start.saved)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._tick, self.boot)
         self._loop.after(self._loop.uniform(0.0, TICK_S), self._control_tick, self.boot)
+
+    def plan_start(self) -> Start:
+        files = self._consensus.files_of(self.settings)
+        found = replace(files, saved=self.saved, owner=self.name, damage=self.damage)
+        return plan_start(self.settings, found)
 
     @property
     def token(self) -> str:
@@ -243,6 +258,9 @@ class SimNode:
         """The process is done with its clean stop."""
         self._loop.note(self.name, f"has stopped, marker {self.disk.marker}")
         self.has_saved_always &= self.disk.marker is not None
+        assert self.control is not None
+        self.refusal = self.control.loop.finish.refusal if self.control.loop.finish else ""
+        self._save(self.clock())
         self._end()
 
     # --- threads --------------------------------------------------------------------------------
@@ -284,9 +302,18 @@ class SimNode:
         loop.turn(messages, now, self.wall())
         self._control_at = now + loop.pause_s(now)
         coordinator = self.control.coordinator
+        if now >= self._saved_at + SAVE_PAUSE_S:
+            self._save(now)
         self._is_asked_to_stop |= coordinator.is_stopping and coordinator.state.map.stop.ordered > 0
         if loop.finish is not None:
             self.ended()
+
+    def _save(self, now: float) -> None:
+        """As `node/workers/saved_map.py` does, but at once."""
+        assert self.control is not None
+        state = self.control.coordinator.state
+        if state.map.members and state.map is not self.saved.map:
+            self.saved, self.damage, self._saved_at = replace(state, outcomes=()), "", now
 
     # --- incoming messages ----------------------------------------------------------------------
 

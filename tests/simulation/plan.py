@@ -168,6 +168,7 @@ class Plan:
     places: tuple[str, ...] = ()  # "ZONE/HOST" of each node; none: each has a machine of its own
     has_shards: bool = False  # the further nodes of a host are named like the shards of its first
     has_transactions: bool = False  # Redis clients use MULTI, WATCH and scripts (`transactors`)
+    has_directories: bool = False  # they are emptied, damaged and put back (`directories`)
 
     @property
     def all_keys(self) -> tuple[bytes, ...]:
@@ -578,6 +579,31 @@ def voters_plan(plan: Plan) -> Plan:
     )
 
 
+def directories_plan(plan: Plan) -> Plan:
+    """Data directories are emptied, damaged and put back from copies, and nodes are started with
+    any flags. Even seeds have no other faults."""
+    random = Random(f"directories' plan {plan.seed}")
+    nodes, voters = random.choice(((3, 1), (4, 1), (4, 1), (3, 3), (4, 3)))
+    faults = ("crash", "stop", "pause", "isolate", "cut", "one_way", "kill_all", "depose")
+    return replace(
+        rough_plan(plan.seed, *faults),
+        has_directories=True,
+        nodes=nodes,
+        voters=voters,
+        clients=2,
+        replicas=plan.replicas,
+        on_quorum_loss=plan.on_quorum_loss,
+        uses_wire=plan.uses_wire,
+        rough_s=5.0,
+        fault_every_s=1.5,
+        call_every_s=0.1,
+        late=0,
+        is_starved=False,
+        ends_apart=False,
+        **({} if plan.seed % 2 else {"faults": (), "spikes": 0.0}),
+    )
+
+
 def idle_plan(plan: Plan) -> Plan:
     """A world without any other fault, in which tiers fail one at a time. In some the disks have
     room for all, and then nothing may be lost."""
@@ -653,6 +679,7 @@ def settings_of(plan: Plan, name: str) -> NodeSettings:
         stop_grace_s=plan.stop_grace_s,
         stop_together_s=0.5,
         start_wait_s=3.0,
+        discovery_wait_s=NodeSettings().discovery_wait_s * plan.has_directories,
         hot=tiers[0],
         warm=tiers[1],
         cold=tiers[2],

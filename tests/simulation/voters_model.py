@@ -16,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 
+from tiercluster.node.control.identity import DataFound
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import Command, MapState, RecoverVoters
 from tiercluster.tiermap.raft import Applied, Healed, LearnerStatus, Sick, groups
@@ -25,6 +26,7 @@ from .loop import Loop
 from .network import Network
 
 NO_VOTE_YET = Sick("it has no vote yet")
+NO_GROUP = -1  # of a process without a Raft directory, until it has a map
 TOLD = 0.8  # probability that the last leader tells a member of the end before it moves on
 FORGOTTEN = 3  # commands of the last second, of which a journal does not say that they are decided
 CONNECT_S = (0.02, 0.6)  # until a follower hears of the map through its member
@@ -59,6 +61,15 @@ class Part:
     @property
     def has_raft_worker(self) -> bool:
         return self.on_disk == self.group
+
+
+@dataclass(frozen=True, slots=True)
+class RaftFiles:
+    """A member's Raft directory, as in `Part`; by default there is none."""
+
+    on_disk: int | None = None
+    has_vote: bool = False
+    applied: int = 0
 
 
 class ConsensusOfGroups(Consensus):
@@ -264,6 +275,8 @@ class ConsensusOfGroups(Consensus):
         each change since."""
         seat = self.seats[name]
         others = self._reach(name, tuple(other for other in self.seats if other != name))
+        if not self.states[seat.applied].map.members:  # it knows no address but that of --join
+            others = [other for other in others if f"10.0.0.1:{other}" == seat.voter.settings.join]
         if not others or self._loop.now < seat.lags_until:
             return
         last = self.seats[self._loop.random.choice(others)].applied
@@ -284,6 +297,8 @@ class ConsensusOfGroups(Consensus):
         part.learns = change.since if change.learner == name else 0
         if group <= part.group:
             return
+        if group > self.states[self.seats[name].applied].map.voters_since:  # by the saved map
+            self.seats[name].applied = self._index_of(state)
         had_vote = part.has_raft_worker and part.has_vote
         new = groups.Participation(name, part.group).after(state.map, token, had_vote or is_ours)
         part.group = group
@@ -319,28 +334,45 @@ class ConsensusOfGroups(Consensus):
 
     # --- a process starts -------------------------------------------------------------------------
 
-    def settings_of(self, settings: NodeSettings) -> NodeSettings:
-        """Once voters were changed, the disk knows them, and not the settings."""
+    def files_of(self, settings: NodeSettings) -> DataFound:
         group = self._parts[settings.id].on_disk
-        if not group:
-            return settings
+        if group is None:
+            return DataFound()
         others = (name for name in self._logs[group].voters if name != settings.id)
-        return replace(settings, join="", peers=tuple((name, f"raft:{name}") for name in others))
+        return DataFound(group=group, peers=tuple((name, f"raft:{name}") for name in others))
 
-    def restarted(self, name: str) -> None:
-        super().restarted(name)
+    def copy_files(self, name: str) -> RaftFiles:
+        part = self._parts[name]
+        is_in_log = part.on_disk is not None
+        return RaftFiles(part.on_disk, part.has_vote, self.seats[name].applied * is_in_log)
+
+    def put_files(self, name: str, files: RaftFiles) -> None:
+        """Replace the Raft directory of a node that is not running."""
+        self._parts[name] = Part(files.on_disk, files.has_vote, NO_GROUP)
+        self.seats[name].applied = files.applied
+
+    def use_flags(self, settings: NodeSettings) -> None:
+        """A node that starts with --peer and no Raft directory makes an empty one."""
+        if settings.peers and self._parts[settings.id].on_disk is None:
+            self.put_files(settings.id, RaftFiles(0))
+
+    def restarted(self, name: str, saved: MapState) -> None:
+        super().restarted(name, saved)
         part = self._parts[name]
         if part.has_raft_worker and not part.has_vote:
             self.seats[name].voter.on_consensus_event(NO_VOTE_YET)
 
-    def _on_disk(self, seat: Seat) -> int:
+    def _on_disk(self, seat: Seat, saved: MapState) -> int:
         part = self._parts[seat.voter.name]
-        part.group, part.answered = part.on_disk or 0, set()
+        part.group, part.answered = NO_GROUP if part.on_disk is None else part.on_disk, set()
         part.learns, part.reached = 0, None
         part.is_following, part.has_map = part.on_disk is None, False
         if part.on_disk is None or not part.has_vote:
-            return part.known
+            return max(part.known, self._index_of(saved))
         log = self._logs[part.on_disk]
         applied = seat.applied if log.end is None else min(seat.applied, log.end)
         part.known = max(part.known, log.begin, applied - FORGOTTEN)
         return self._loop.random.randint(part.known, max(part.known, applied))
+
+    def _index_of(self, saved: MapState) -> int:
+        return next((at for at, state in enumerate(self.states) if state.map is saved.map), 0)

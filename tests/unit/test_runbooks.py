@@ -20,6 +20,7 @@ ELSEWHERE = {
         "integration/redis_port/test_cluster.py::test_a_new_certificate_and_password_are_used",
     ],
     "Start a cluster": ["integration/test_secrets.py::test_no_secret_is_shown_by_a_running"],
+    "Two clusters share an address": ["chaos/test_directories.py::test_a_stranger_is_critical"],
     "Add a node": [
         "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
         "integration/test_cluster_members.py::test_a_follower_joins_owns_keys_and_leaves",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from tiercluster.cluster.protocol.messages import Request, Result, Status
+from tiercluster.cluster.protocol.messages import ClusterInfo, Request, Result, Status
 from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
 
@@ -90,6 +90,15 @@ class Overruled:
 
     address: str
     version: int
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterHeard:
+    """Another node belongs to another cluster, or has a newer map of ours. ``member``: the member
+    at whose address it has answered; empty if it has called this node."""
+
+    info: ClusterInfo
+    member: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,6 +221,7 @@ ShardReport = (
     | PingReceived
     | Overruled
     | RivalMet
+    | ClusterHeard
     | PeerLatency
     | ShardTurn
     | AdminRequested
@@ -286,7 +296,7 @@ class ConsensusReport:
     member computed a different state from the same commands. ``latched``: this node's tiers that
     relapsed too often and are no longer probed. ``is_first_hand``: its own Raft worker reports the
     quorum, not a member that it follows. ``failed_frames``: committed commands that
-    its Raft worker could not apply. ``other_voters``: as in NodeStatus."""
+    its Raft worker could not apply. ``other_voters``, ``strangers``: as in NodeStatus."""
 
     leader: str | None
     quorum: bool
@@ -297,6 +307,7 @@ class ConsensusReport:
     is_first_hand: bool = False
     failed_frames: int = 0
     other_voters: str = ""
+    strangers: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

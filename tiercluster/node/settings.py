@@ -142,6 +142,7 @@ class NodeSettings:
     stop_together_s: float = 2.0  # for the others' signals, if leaving alone is costly
     stay_after_stop: bool = False  # `tiercluster stop` leaves the process running, until a signal
     start_wait_s: float = 60.0  # for late members, when a stopped cluster starts
+    discovery_wait_s: float = 1.0  # for other members to find the only voter, before it serves
     hot: TierSettings = field(default_factory=lambda: TierSettings(64 * MiB, 5))
     warm: TierSettings = field(default_factory=lambda: TierSettings(64 * MiB, 10))
     cold: TierSettings = field(default_factory=lambda: TierSettings(256 * MiB, 15))

@@ -16,6 +16,7 @@ from .processes import Process, environment, spawn, wait_ready
 
 PROGRAM = python_command("-m", "tiercluster")
 PORTS_EACH = 4
+ALONE = {"TIERCLUSTER_DISCOVERY_WAIT_S": "0"}  # no other cluster has a member at a reserved port
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,7 +59,7 @@ class Nodes:
         return self.directory / "data" / node
 
     def environment(self, node: str) -> dict[str, str]:
-        return python_environment(environment())
+        return python_environment(environment(**ALONE))
 
     def command(self, node: str) -> list[str]:
         mine, host = self.ports[node], self.host(node)

@@ -211,9 +211,10 @@ class RecoverVoters(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Overrule(CommandHeader):
-    """The history that was recovered in version ``since`` has met a rival, whose map has version
-    ``known``. It leaps past both. Each has missed the other's writes, so all members go DOWN, and
-    join again empty."""
+    """The history that was recovered in version ``since`` (0: never) has met a rival, whose map has
+    version ``known``. It leaps past both. Each has missed the other's writes, so all members go
+    DOWN, and join again empty. The rival is another recovery, or what the cluster had decided
+    before its voters' files were put back from an older copy."""
 
     since: Count
     known: Count

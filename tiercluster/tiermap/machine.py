@@ -1425,11 +1425,11 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
 
 
 def overrule(tier_map: TierMap, command: Overrule) -> Verdict:
-    if not command.since or command.since != tier_map.recovered_in:
+    if not tier_map.raft_voters or command.since != tier_map.recovered_in:
         return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
     if command.known > MAX_RIVAL_VERSION:
         return refused(f"no leap goes past version {MAX_RIVAL_VERSION}")
-    why = "emptied, because two parts of the cluster served independently (split brain)"
+    why = "emptied, because the cluster's history has forked (split brain, or a restored backup)"
     return _leap(tier_map, max(tier_map.version, command.known), command.id, (), why)
 
 

@@ -734,3 +734,6 @@ class MapState:
     map: TierMap = TierMap()
     events: Annotated[tuple[Event, ...], Size(MAX_EVENTS)] = ()
     outcomes: Annotated[tuple[Outcome, ...], Size(MAX_OUTCOMES)] = ()
+
+
+NO_STATE = MapState()  # of a node that has no cluster yet

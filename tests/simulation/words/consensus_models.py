@@ -7,6 +7,7 @@ from typing import Any
 from tests.simulation.consensus_model import Etcd, Seat
 from tests.simulation.voters_model import ConsensusOfGroups
 from tiercluster.cluster.protocol.node_status import decode_status
+from tiercluster.tiermap import MapState
 from tiercluster.tiermap.raft import Healed, LeaderStatus, Sick
 
 RENEW_S = 0.3
@@ -30,8 +31,8 @@ class EtcdWithFollowers(Etcd):
         super().__init__(*parts)
         self._asks_at: dict[str, float] = {}  # of the nodes that miss it
 
-    def restarted(self, name: str) -> None:
-        super().restarted(name)
+    def restarted(self, name: str, saved: MapState) -> None:
+        super().restarted(name, saved)
         self._asks_at.pop(name, None)
 
     def _stand(self, seat: Seat) -> None:

@@ -37,7 +37,7 @@ NODES = {
     Kind.FILL,
     Kind.LOCKS_QUERY,
     Kind.LOCKS_REPORT,
-    Kind.PEER_RECOVERED,
+    Kind.PEER_CLUSTER,
 }
 
 

@@ -17,6 +17,7 @@ from struct import Struct
 from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
 
 from tiercluster.codec import Form, Range, Size, Unsigned, other_protocol, packed
+from tiercluster.tiermap.types import Address
 
 REPLY = 128
 
@@ -347,7 +348,8 @@ class Count(Result):
 @message
 class Welcome(Result):
     """``map`` is a snapshot (tiermap.encoding); ``direct_port`` takes the same messages over plain
-    TCP (`framing`), 0: there is none. With keys the body may hold a `framing.Ticket` instead."""
+    TCP (`framing`), 0: there is none. With keys the body may hold a `framing.Ticket` instead.
+    ``incarnation`` is the one that ``map`` has for ``node`` only if this process has joined."""
 
     node: str
     incarnation: str
@@ -707,15 +709,21 @@ class Paced(Fields):
 
 
 @message
-class Recovered(Fields, Result):
-    """The history of the map (`tiermap.History`) that the member at ``address`` has, in the cluster
-    ``founded``. The answer says the same of the receiver."""
+class ClusterInfo(Fields, Result):
+    """Which cluster the node at ``address`` belongs to, and how far its map has come; the fields
+    are those of `TierMap`. A node sends it to the address of a member that it misses, and the
+    answer says the same of the receiver. ``is_member``: this process has joined the cluster.
+    ``is_expected``: the receiver has the address of a member that was not removed."""
 
-    address: str
+    address: Address
     founded: str
     recovered_in: Unsigned
     recovery: str
     version: Unsigned
+    voters_since: Unsigned = 0
+    is_member: bool = False
+    has_quorum: bool = False
+    is_expected: bool = False
 
 
 @message
@@ -919,7 +927,7 @@ class Kind(IntEnum):
     PEER_PACE = 46, Paced, Ack, Role.NODE, Route.HEARTBEATS
     LOCKS_QUERY = 47, LocksQuery, Locks, Role.NODE, Route.ENGINE
     LOCKS_REPORT = 48, Locks, Ack, Role.NODE, Route.ENGINE
-    PEER_RECOVERED = 49, Recovered, Recovered, Role.NODE, Route.HEARTBEATS
+    PEER_CLUSTER = 49, ClusterInfo, ClusterInfo, Role.NODE, Route.HEARTBEATS
 
     reply: type[Result]
     spec: Spec | None

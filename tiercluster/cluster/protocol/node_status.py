@@ -66,6 +66,7 @@ class NodeStatus:
     voting: bool = False
     note: str = ""  # why it does not vote
     other_voters: str = ""  # whom its replica counts, if that has long differed from its map
+    strangers: tuple[str, ...] = ()  # members at whose address another cluster has answered
     digest_mismatches: int = 0  # how often another member's state differed
     failed_frames: int = 0  # committed commands that it could not apply
     # Its keys.

@@ -7,6 +7,7 @@ the map does not show is proposed again, so a lost proposal does no harm.
 Each question has a part of its own, which returns its `Proposal`s at every tick:
 
     quorum              is there a leader, and has this node caught up with it?
+    identity            is this node's cluster the one that the other members expect?
     lifecycle           does this process join, stop or exit?
     resumption          does a stopped cluster serve again?
     failure_detector    which members are silent?
@@ -25,6 +26,7 @@ from dataclasses import replace
 from tiercluster.node.messages import (
     AdminAnswer,
     AdminRequested,
+    ClusterHeard,
     ColdAwaited,
     ColdReady,
     ConsensusReport,
@@ -46,6 +48,7 @@ from tiercluster.node.messages import (
 )
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
+    NO_STATE,
     MapState,
     RecoverVoters,
     Tier,
@@ -53,7 +56,7 @@ from tiercluster.tiermap import (
     are_strangers,
     encode_command,
 )
-from tiercluster.tiermap.raft import Applied, LearnerStatus, Superseded
+from tiercluster.tiermap.raft import Applied, BarrierDone, LearnerStatus, Superseded
 
 from .actions import (
     Action,
@@ -69,10 +72,11 @@ from .actions import (
 )
 from .admin_requests import AdminRequests, recover
 from .failure_detector import FailureDetector
+from .identity import Identity
 from .lifecycle import JoinStage, Lifecycle
 from .node_view import NodeView
 from .proposals import Proposal, Proposer, facts_of
-from .quorum import NextVoters, QuorumStatus
+from .quorum import NextVoters, QuorumStatus, overrule_proposals
 from .rebalance import Rebalancer
 from .replica_health import ReplicaHealth
 from .resumption import Resumption
@@ -86,7 +90,9 @@ REST_S = 2.0  # when all is well, only peers are watched for this long, unless a
 
 class Coordinator:
     """``token`` is unique to this process, ``new_id`` returns unique command ids, ``jitter`` random
-    numbers from 0 to 1. Times in seconds: ``now`` is monotonic, ``wall`` the wall clock."""
+    numbers from 0 to 1. ``saved``: the map that the node starts with (`identity.plan_start`).
+
+    Times in seconds: ``now`` is monotonic, ``wall`` the wall clock."""
 
     def __init__(
         self,
@@ -95,6 +101,7 @@ class Coordinator:
         new_id: Callable[[], str],
         jitter: Callable[[], float],
         now: float,
+        saved: MapState = NO_STATE,
     ) -> None:
         self._settings = settings
         self._jitter = jitter
@@ -102,6 +109,7 @@ class Coordinator:
         self._consensus = QuorumStatus(token, settings.follows, now, settings.join)
         self.counters: Counter[str] = Counter()
         self._lifecycle = Lifecycle(settings, token, self.counters, now)
+        self._identity = Identity(settings, token, saved.map, now)
         self._resumption = Resumption(settings)
         self._tiers = TierFailover(settings.id, settings.recovery)
         self._slow = SlowTiers(settings)
@@ -119,6 +127,8 @@ class Coordinator:
         self._differed_at = -1  # the last version at which a peer had another map
         self._stats: ShardStats | None = None
         self._actions: list[Action] = []
+        if saved.map.members:
+            self._applied(saved, now)
 
     # --- state ----------------------------------------------------------------------------------
 
@@ -149,9 +159,10 @@ class Coordinator:
     def _consensus_report(self) -> ConsensusReport:
         report = self._consensus.report(self.counters["digest_mismatches"])
         note = self._next_voters.obstacle(self._state.map) or report.note
-        latched = self._tiers.prober.latched
-        is_same = (note, latched) == (report.note, report.latched)  # `replace` is slow
-        return report if is_same else replace(report, note=note, latched=latched)
+        latched, strangers = self._tiers.prober.latched, self._identity.strangers
+        if note == report.note and not (latched or strangers):  # `replace` is slow
+            return report
+        return replace(report, note=note, latched=latched, strangers=strangers)
 
     # --- events ---------------------------------------------------------------------------------
 
@@ -183,6 +194,11 @@ class Coordinator:
                 self._actions += self._lifecycle.superseded(", ".join(voters), now)
             case Applied(state):
                 self._applied(state, now)
+            case ClusterHeard():
+                is_voting = self._consensus.is_voting
+                self._actions += self._identity.heard(event, self._state.map, is_voting)
+            case BarrierDone():
+                self._barrier_done(event, now)
             case LearnerStatus():
                 self._next_voters.reached = event
             case TierTripped():
@@ -224,6 +240,10 @@ class Coordinator:
                 self._actions += self._consensus.handle(event, self._state, now)
         return self.tick(now, wall)
 
+    def _barrier_done(self, done: BarrierDone, now: float) -> None:
+        self._actions += self._identity.barrier_done(done, self._state.map)
+        self._actions += self._consensus.handle(done, self._state, now)
+
     def _applied(self, state: MapState, now: float, is_ours: bool = False) -> None:
         if state.map.version < self._state.map.version:
             return  # from a Raft worker that is healing: the feed is ahead of it
@@ -244,6 +264,7 @@ class Coordinator:
         self._actions.append(TellShard(UseMap(state)))
         if state.map.version == before.version:
             return
+        self._identity.use_map(state.map)
         self._use_voters(before, state, is_ours)
         lifecycle, consensus = self._lifecycle, self._consensus
         was_joined = lifecycle.stage is JoinStage.JOINED
@@ -334,6 +355,7 @@ class Coordinator:
         """All actions due now. Call it after new events, and `pause_s` after the last call."""
         self._watch_peers(now)
         self._actions += self._consensus.follow(self._state, now)
+        self._check_identity(now)
         self._hand_over(now)
         self._update_shard()
         if now < self._rests_until and self._detector.is_idle:
@@ -365,9 +387,11 @@ class Coordinator:
             proposals += self._rebalance.proposals(map_)
             proposals += self._rebalance.hand_over_proposals(map_, self._lifecycle.may_leave(now))
             proposals += self._next_voters.proposals(map_, self._consensus.is_voting)
-        proposals += self._consensus.proposals(self._settings.id, map_)
+        for rival in (self._consensus.rival, self._identity.rollback):
+            proposals += overrule_proposals(self._settings.id, rival, map_)
+        may_join = self._identity.allows_join(map_, now) and not self._resumption.holds_join
         own_proposals, actions = self._lifecycle.proposals(
-            self._state, is_caught_up, now, wall, not self._resumption.holds_join
+            self._state, is_caught_up, now, wall, may_join
         )
         proposals += own_proposals
         self._actions += actions
@@ -420,6 +444,11 @@ class Coordinator:
             self.counters["stalls"] += 1
             self._log("warning", "stalled", worker=worker, seconds=round(stalled_s, 3))
 
+    def _check_identity(self, now: float) -> None:
+        self._actions += self._identity.tick(self._state.map, self._consensus.is_caught_up, now)
+        if self._identity.refusal:
+            self._actions += self._lifecycle.end(self._identity.refusal, now)
+
     def _hand_over(self, now: float) -> None:
         if self.is_stopping:
             others_lack = self._rebalance.has_to_hand_over(self._state.map)
@@ -430,7 +459,7 @@ class Coordinator:
     def _update_shard(self) -> None:
         """Call this before proposing: a member must get no more grants once it is reported."""
         is_ready = self._consensus.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
-        is_ready &= not self._consensus.overruled_in
+        is_ready &= not (self._consensus.overruled_in or self._lifecycle.is_superseded)
         withhold = Withhold(self._detector.withheld, is_ready, self._detector.patience)
         if withhold != self._sent_withhold:
             self._sent_withhold = withhold

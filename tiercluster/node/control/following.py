@@ -237,7 +237,7 @@ class Follower:
             if update.base > known.version and was_ours:
                 self._renewed_at = -math.inf  # a gap: request the missing versions at once
             return
-        self._is_ours = not known.members or new.identity == known.identity
+        self._is_ours = not known.members or _is_of_current_voters(new, known)
         if self._is_ours and new.version > known.version:
             self._followed.use_map(new, map(decode_event, update.events))
         if self._is_ours and not was_ours:  # resend proposals left unanswered
@@ -267,6 +267,13 @@ class Follower:
         # 3. If each repeated what it was told, they would assure each other of it for ever.
         if status.quorum:
             self._upstream.confirmed(status.id, now)
+
+
+def _is_of_current_voters(new: TierMap, known: TierMap) -> bool:
+    """Whether a member's map is of our cluster, and knows the voters that we know. Otherwise the
+    member lags, or runs on an older copy of its directory and decides by itself."""
+    is_current = (new.recovered_in, new.voters_since) >= (known.recovered_in, known.voters_since)
+    return is_current and new.identity == known.identity
 
 
 class FollowedMap:
@@ -334,7 +341,7 @@ class FollowedMap:
         for token, version in list(self._barriers.items()):
             if self._state.map.version >= version:
                 del self._barriers[token]
-                self._deliver(BarrierDone(token, ok=True))
+                self._deliver(BarrierDone(token, ok=True, version=version))
 
 
 class Upstream:

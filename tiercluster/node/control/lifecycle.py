@@ -76,11 +76,11 @@ NO_DISK = (
 )
 REPLACED = (
     "{node} was abandoned when the voters were recovered, and another {node} is now running at "
-    "{address}: remove {data}/raft* and start this node with --join and another --id"
+    "{address}: empty {data} and start this node with --join and another --id"
 )
 SUPERSEDED = (
     "{voters} have started another cluster with this name, without this node's history. If that "
-    "was intended, remove {data}/raft* and restart this node to join them"
+    "was intended, empty {data} and restart this node to join them"
 )
 
 
@@ -300,16 +300,22 @@ class Lifecycle:
 
     def superseded(self, voters: str, now: float) -> list[Action]:
         """Our cluster is no more. Only an operator can tell whether its history is still wanted."""
-        return self._end(SUPERSEDED.format(voters=voters, data=self._settings.data), now)
+        return self.end(SUPERSEDED.format(voters=voters, data=self._settings.data), now)
 
     def _end_if_replaced(self, tier_map: TierMap, now: float) -> list[Action]:
         """Two processes with one id would keep taking each other's place in the map."""
         settings, me = self._settings, tier_map.member(self._settings.id)
         if me is None or me.state is not NodeState.UP or me.address == settings.address:
             return []
-        return self._end(REPLACED.format(node=me.id, address=me.address, data=settings.data), now)
+        return self.end(REPLACED.format(node=me.id, address=me.address, data=settings.data), now)
 
-    def _end(self, remedy: str, now: float) -> list[Action]:
+    @property
+    def is_superseded(self) -> bool:
+        """Whether another cluster or process has this node's place, so that it must not serve."""
+        return bool(self._dismissal)
+
+    def end(self, remedy: str, now: float) -> list[Action]:
+        """Stop serving at once, and exit with ``remedy`` as the error."""
         if self._dismissal:
             return []
         self._dismissal = remedy

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from tiercluster.node.security import NodeKeys
-from tiercluster.tiermap import MapState, TierMap
+from tiercluster.tiermap import NO_STATE, MapState, TierMap
 
 
 class Source(Protocol):
@@ -52,7 +52,7 @@ class RaftWorkerMaker(Protocol):
 class Consensus:
     """For use by one thread, which waits for nothing before `stop`. ``worker`` is None on a
     follower. ``make_feed`` makes a feed from a state and the first address to try. ``node``: this
-    node's id."""
+    node's id. ``saved``: the map that the node starts with."""
 
     def __init__(
         self,
@@ -60,13 +60,14 @@ class Consensus:
         make_feed: Callable[[MapState, str], MemberFeed],
         workers: RaftWorkerMaker,
         node: str,
+        saved: MapState = NO_STATE,
     ) -> None:
         self._node = node
         self._worker = worker
         self._workers = workers
         self._make_feed = make_feed
         self._cut_until = 0.0
-        self._feed = make_feed(MapState(), "") if worker is None else None
+        self._feed = make_feed(saved, "") if worker is None else None
 
     def start(self) -> None:
         for source in (self._worker, self._feed):

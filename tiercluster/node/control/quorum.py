@@ -56,7 +56,7 @@ class QuorumStatus:
         self._is_stalled = False  # the Raft worker
         self.overruled_in = 0  # the version of a recovery that we lack
         self._obeyed_at = -math.inf
-        self._rival: RivalMet | None = None
+        self.rival: RivalMet | None = None
         self._differs_since: float | None = None
         self._other_voters = ""
 
@@ -79,7 +79,7 @@ class QuorumStatus:
             case Overruled(address, version) if version > state.map.version:
                 return self._overruled(address, version, state, now)
             case RivalMet(since, version):
-                is_news, self._rival = self._rival is None or self._rival.since != since, event
+                is_news, self.rival = self.rival is None or self.rival.since != since, event
                 return [log("critical", "rival_recovery_met", its_version=version)] * is_news
             case Sick(reason) if reason != self.sick:
                 self.sick = reason
@@ -97,13 +97,6 @@ class QuorumStatus:
         self.overruled_in, self._obeyed_at, self._barrier_due = version, now, now
         line = log("warning", "voters_were_recovered", map_version=version, at=address)
         return [line, FollowFeed(state, address, anew=True)]
-
-    def proposals(self, node: str, tier_map: TierMap) -> list[Proposal]:
-        """Overrule, until the map has leapt past the rival that this node has met."""
-        if self._rival is None or self._rival.since != tier_map.recovered_in:
-            return []
-        since, known = self._rival.since, min(self._rival.version, MAX_COUNT)
-        return [Proposal("rival", since, Overrule(id="", by=node, since=since, known=known))]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
         """Note for `report` if the Raft worker counts other voters than the map, and that lasts."""
@@ -279,6 +272,14 @@ class QuorumStatus:
             failed_frames=self.counted.failed_frames if self.counted else 0,
             other_voters=self._other_voters,
         )
+
+
+def overrule_proposals(node: str, rival: RivalMet | None, tier_map: TierMap) -> list[Proposal]:
+    """Overrule, until the map has leapt past the rival history that this node has met."""
+    if rival is None or rival.since != tier_map.recovered_in:
+        return []
+    since, known = rival.since, min(rival.version, MAX_COUNT)
+    return [Proposal("rival", since, Overrule(id="", by=node, since=since, known=known))]
 
 
 class NextVoters:

@@ -50,6 +50,7 @@ class FindingKind(StrEnum):
     STOPPED = auto()
     DISAGREE = auto()
     OTHER_VOTERS = auto()
+    STRANGER = auto()
     NODE_DOWN = auto()
     SILENT = auto()
     NO_VOTE = auto()
@@ -100,6 +101,7 @@ class Runbook(StrEnum):
     CREDENTIALS = "credentials-and-certificates"
     CLOCK = "a-clock-is-wrong"
     DIGESTS = "members-disagree"
+    TWO_CLUSTERS = "two-clusters-share-an-address"
     STOP = "the-cluster-is-stopped"
 
 
@@ -118,6 +120,7 @@ RULES: Mapping[FindingKind, Rule] = {
     # It is counted until the node restarts, so waiting would forbid the restart that ends it.
     FindingKind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
     FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}", Runbook.DIGESTS),
+    FindingKind.STRANGER: Rule(Level.CRITICAL, "address of {}", Runbook.TWO_CLUSTERS),
     FindingKind.STOPPED: Rule(Level.FAILURE, "start", Runbook.STOP),
     FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
     FindingKind.SILENT: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
@@ -208,6 +211,7 @@ class Finding:
 def findings(view: View) -> list[Finding]:
     """All that keeps the cluster from being entirely well, the worst first."""
     found = [*_of_cluster(view), *_of_votes(view), *_of_raft_members(view), *_of_digests(view)]
+    found += _of_strangers(view)
     found += _of_domains(view.map)
     found += _of_unknown_commands(view)
     for member in view.map.present:
@@ -411,7 +415,7 @@ def _of_raft_members(view: View) -> Iterator[Finding]:
                 f"the voters in the Raft log of {node} differ from those in its map: "
                 f"{status.other_voters}"
             )
-            advice = f"stop {node}, remove its DATA/raft*, and start it again with --join"
+            advice = f"stop {node}, remove its DATA/raft*, and start it again"
             yield Finding(FindingKind.OTHER_VOTERS, node, text, advice)
     for member in view.map.voters:
         status = view.statuses.get(member.id, NodeStatus())
@@ -419,6 +423,18 @@ def _of_raft_members(view: View) -> Iterator[Finding]:
             text = f"{member.id} has the Raft address {status.raft}, but the map says {member.raft}"
             advice = f"restart {member.id}: it announces its address when it joins"
             yield Finding(FindingKind.OTHER_VOTERS, member.id, text, advice)
+
+
+def _of_strangers(view: View) -> Iterator[Finding]:
+    reported = {node for status in view.statuses.values() for node in status.strangers}
+    for member in view.map.present:
+        if (node := member.id) in reported:
+            text = f"a node of another cluster has answered at {member.address}, in place of {node}"
+            advice = (
+                f"if that is {node}, empty its --data and start it with --join; otherwise run "
+                f"`tiercluster node remove {node}`, or start {node} at another address"
+            )
+            yield Finding(FindingKind.STRANGER, node, text, advice)
 
 
 def _of_digests(view: View) -> Iterator[Finding]:

@@ -116,6 +116,7 @@ def node_status(
         voting=consensus.voting,
         note=consensus.note,
         other_voters=consensus.other_voters,
+        strangers=consensus.strangers,
         digest_mismatches=consensus.digest_mismatches,
         failed_frames=consensus.failed_frames,
         serving=serving.serving,

@@ -21,12 +21,12 @@ from zlib import crc32
 from tiercluster.addresses import split
 from tiercluster.cluster.protocol.messages import (
     Ack,
+    ClusterInfo,
     Fields,
     Kind,
     Paced,
     Ping,
     Pong,
-    Recovered,
     Refusal,
     Result,
     Status,
@@ -34,11 +34,27 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.effects import Outbox, ToControl, ToPeer
 from tiercluster.node.latency import Pace
 from tiercluster.node.map_view import MapView
-from tiercluster.node.messages import Overruled, PeerLatency, PingReceived, RivalMet, ShardStats
+from tiercluster.node.messages import (
+    ClusterHeard,
+    Overruled,
+    PeerLatency,
+    PingReceived,
+    RivalMet,
+    ShardStats,
+)
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import DetectorSettings, NodeSettings
-from tiercluster.tiermap import TIERS, AdminState, History, Member, NodeState, Tier, are_strangers
+from tiercluster.tiermap import (
+    TIERS,
+    AdminState,
+    History,
+    Member,
+    NodeState,
+    Tier,
+    TierMap,
+    are_strangers,
+)
 from tiercluster.tiermap.types import LEAP
 
 from .grants import Grants
@@ -47,6 +63,7 @@ from .serving_lease import ServingLease, grants_needed
 from .slots import SlotOwnership
 
 MOST_ASKED = 16  # members at one heartbeat, by a node that waits for all to be whole
+MAX_CALLED = 16  # missing members at one heartbeat; more take turns
 IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
 COMPARED = 8  # members that get our latencies
 QUIET_S = 5.0
@@ -82,6 +99,8 @@ class Heartbeats:
         self._observers: list[str] = []  # the others that are UP
         self._apart: list[str] = []  # from this node
         self._neighbours: list[str] = []  # all others that are UP, the nearest first
+        self._out: list[str] = []  # the others that are not UP, but may come back
+        self._called = 0  # of those, so far
         self._is_waiting_for_all = self._tells_all = self.has_news = False
         self._in_turn_at = now + IN_TURN_S
         self._patience = 1.0
@@ -97,6 +116,7 @@ class Heartbeats:
         joined = [m for m in new.members if before.get(m.id) != m.incarnation]
         self._observers = [one for one in view.others_up if one in view.observers]
         self._apart = [one for one in view.others_up if node in view.members[one].apart]
+        self._out = [m.id for m in new.members if m.id != node and _is_missed(m, new)]
         self._neighbours = neighbours(node, view.others_up)
         self._is_waiting_for_all = self._waits_for_all()
         self._patience_of = {n: f for n, f in self._patience_of.items() if n in self._observers}
@@ -175,7 +195,7 @@ class Heartbeats:
         asked = self._least_known(count, asks) if count else []
         self._ping([node for node in due if node not in asked], now, is_whole)
         self._ping(asked, now, is_whole, asks)
-        self._announce_recovery_to_those_out()
+        self._call_the_missing(now)
 
     @property
     def _asks(self) -> bool:
@@ -207,21 +227,41 @@ class Heartbeats:
         others = (node for node in self._neighbours if asks or node not in self._observers)
         return nsmallest(count, others, key=rank)
 
-    def _announce_recovery_to_those_out(self) -> None:
-        if self._view.map.recovered_in and self._grants.is_observer:
-            for member in self._view.map.members:
-                if member.state is not NodeState.UP:
-                    self._announce_recovery(member.id)
+    def _call_the_missing(self, now: float) -> None:
+        """Tell whoever listens at the address of a missing member which cluster expects it there. A
+        node with an empty directory, an older copy, or a log that a recovery has given up can run
+        a cluster of its own, and would never ask (`control/identity.py`).
 
-    def _announce_recovery(self, node: str) -> None:
-        """Voters that were given up may come back with their log, and elect a leader in it. They
-        may never ask us, so we tell them."""
-        if self._view.me is not None and self._view.me.votes:
-            self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, self.history(), b"", 0))
+        The observers call the members that are out or silent. A node without a lease calls the
+        observers, because there may be none left to do the calling."""
+        missing = [*self._out, *sorted(self.withheld)] if self._grants.is_observer else []
+        if now >= self._lease.held_until:
+            missing += (node for node in self._view.observers if node != self._settings.id)
+        if len(missing) > MAX_CALLED:
+            first = self._called % len(missing)
+            missing = [*missing[first:], *missing[:first]][:MAX_CALLED]
+            self._called += MAX_CALLED
+        for node in dict.fromkeys(missing):
+            self._send_info(node)
 
-    def history(self) -> Recovered:
-        mine, address = self._view.map, self._settings.address
-        return Recovered(address, mine.founded, mine.recovered_in, mine.recovery, mine.version)
+    def _send_info(self, node: str) -> None:
+        if member := self._view.members.get(node):
+            info = self.info(is_expected=member.state is not NodeState.LEFT)
+            self._outbox.append(ToPeer(node, Kind.PEER_CLUSTER, info, b"", 0))
+
+    def info(self, is_expected: bool = False) -> ClusterInfo:
+        mine = self._view.map
+        return ClusterInfo(
+            self._settings.address,
+            mine.founded,
+            mine.recovered_in,
+            mine.recovery,
+            mine.version,
+            mine.voters_since,
+            is_member=bool(self._view.incarnation),
+            has_quorum=self._lease.has_quorum,
+            is_expected=is_expected,
+        )
 
     def _ping(self, nodes: list[str], now: float, is_whole: bool, asks: bool = False) -> None:
         me = self._ownership.incarnation
@@ -325,7 +365,7 @@ class Heartbeats:
             return
         if pong.map_version >= self._view.version + LEAP:
             # After a recovery our id may have another address, so nobody would tell us.
-            self._outbox.append(ToPeer(node, Kind.PEER_RECOVERED, self.history(), b"", 0))
+            self._send_info(node)
         elif self._view.map.recovered_in and pong.digest != self._view.map.digest:
             self._announce_recovery(node)
         trusted = node not in self.withheld
@@ -345,18 +385,29 @@ class Heartbeats:
             self._sender.resume_to(node, pong.incarnation, now)
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
-    def compare_history(self, other: Recovered) -> None:
-        """Tell control if our history has to give way to that one, or to overrule it."""
-        if are_strangers(other.founded, self._view.map.founded):
-            return
-        mine = self._view.map.history
-        theirs = History(other.recovered_in, other.recovery, other.version)
-        if mine.must_overrule(theirs):
+    def _announce_recovery(self, node: str) -> None:
+        """Voters that were given up may come back with their log, and elect a leader in it. They
+        may never ask us, so we tell them."""
+        if self._view.me is not None and self._view.me.votes:
+            self._send_info(node)
+
+    def info_received(self, other: ClusterInfo, member: str = "") -> None:
+        """Tell control if the other node belongs to another cluster, if one of the two histories
+        has to give way, or if its map is newer. ``member``: whose link the answer came on; empty
+        for a request."""
+        ours = self._view.map
+        mine, theirs = ours.history, History(other.recovered_in, other.recovery, other.version)
+        is_stranger = are_strangers(other.founded, ours.founded)
+        # A node without flags and without a map may be meant for a cluster of its own.
+        is_ours = not is_stranger and bool(ours.founded or len(self._settings.voters) != 1)
+        if is_ours and mine.must_overrule(theirs):
             self._outbox.append(ToControl(RivalMet(mine.recovered_in, theirs.version)))
-        elif mine.gives_way_to(theirs):
+        elif is_ours and mine.gives_way_to(theirs):
             with suppress(ValueError):
                 split(other.address)
                 self._outbox.append(ToControl(Overruled(other.address, theirs.recovered_in)))
+        elif is_stranger or (other.voters_since, other.version) > (ours.voters_since, ours.version):
+            self._outbox.append(ToControl(ClusterHeard(other, member)))
 
     def latency_received(self, paced: Paced) -> tuple[Status, Result]:
         """Forward a peer's latency report to control, unless it is invalid."""
@@ -365,6 +416,12 @@ class Heartbeats:
         except ValueError as error:
             return Status.BAD_REQUEST, Refusal(str(error))
         return Status.OK, Ack()
+
+
+def _is_missed(member: Member, tier_map: TierMap) -> bool:
+    """A removed member counts only after a recovery, because it may be one of the lost voters."""
+    is_removed = member.state is NodeState.LEFT
+    return member.state is NodeState.DOWN or (is_removed and tier_map.recovered_in > 0)
 
 
 def neighbours(node: str, others: list[str]) -> list[str]:

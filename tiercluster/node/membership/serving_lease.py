@@ -42,7 +42,7 @@ class ServingLease:
         self._settings = settings
         self._others: frozenset[str] = frozenset()
         self._needed = 1
-        self._is_on_etcd = self._has_quorum = False
+        self._is_on_etcd = self.has_quorum = False
         self._version = 0
         self._granted: dict[str, float] = {}  # by node: until when
         self._early: dict[str, tuple[int, float]] = {}  # grants under maps not applied here yet
@@ -88,7 +88,7 @@ class ServingLease:
 
     def use_quorum(self, has_quorum: bool) -> None:
         """``has_quorum``: this node receives every new map."""
-        self._has_quorum = has_quorum
+        self.has_quorum = has_quorum
         if self._is_on_etcd:
             self._recompute()
 
@@ -120,7 +120,7 @@ class ServingLease:
 
     def _enough_since(self, times: dict[str, float]) -> float:
         """The latest time that enough of the other observers have reached."""
-        needs_all = self._is_on_etcd and not self._has_quorum
+        needs_all = self._is_on_etcd and not self.has_quorum
         needed = max(self._needed, 1, len(self._others)) if needs_all else self._needed
         return _newest(times, self._others, needed)
 

@@ -14,13 +14,13 @@ from typing import Protocol
 
 from tiercluster.cluster.protocol.messages import (
     KINDS,
+    ClusterInfo,
     Confirmed,
     Fields,
     Kind,
     Paced,
     Ping,
     Pong,
-    Recovered,
     Replicate,
     Reply,
     Request,
@@ -288,9 +288,9 @@ class ShardCore:
                     self._heartbeats.ping_back(ping.node, now, self._is_whole(now))
                 self._pulse.join(now)
                 self.due = min(self.due, self._pulse.due)
-            case Recovered() as theirs:
-                self._heartbeats.compare_history(theirs)
-                self._replies.send(origin, Status.OK, self._heartbeats.history(), b"", now)
+            case ClusterInfo() as theirs:
+                self._heartbeats.info_received(theirs)
+                self._replies.send(origin, Status.OK, self._heartbeats.info(), b"", now)
             case Paced() as paced:
                 self._replies.send(origin, *self._heartbeats.latency_received(paced), b"", now)
 
@@ -330,8 +330,8 @@ class ShardCore:
         match reply.fields:
             case Pong() as pong:
                 self._heartbeats.pong_received(node, pong, reply.clock_ms, now)
-            case Recovered() as theirs:
-                self._heartbeats.compare_history(theirs)
+            case ClusterInfo() as theirs:
+                self._heartbeats.info_received(theirs, node)
             case Confirmed() as confirmed:
                 self._sender.confirmed(node, confirmed, now)
             case _:

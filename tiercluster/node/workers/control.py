@@ -27,6 +27,7 @@ from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import CutOff, ShardOrder, ShardReport, may_wait
 from tiercluster.node.page.monitoring import Life
 from tiercluster.node.settings import NodeSettings
+from tiercluster.tiermap import NO_STATE, MapState
 from tiercluster.tiermap.raft import ConsensusEvent
 
 INBOX_LIMIT = 20_000
@@ -36,7 +37,8 @@ log = structlog.get_logger("tiercluster.control")
 
 class ControlWorker:
     """``tell_shard`` and the consensus only enqueue; they return False if the message was not
-    taken. ``on_ready`` and ``on_end`` are called once, from this thread."""
+    taken. ``on_ready`` and ``on_end`` are called once, from this thread. ``saved``: the map that
+    the node starts with; ``save`` gets the newest after each turn, and must not wait."""
 
     def __init__(
         self,
@@ -46,14 +48,16 @@ class ControlWorker:
         make_consensus: Callable[[Callable[[ConsensusEvent[Any]], object]], Consensus],
         on_ready: Callable[[], None],
         on_end: Callable[[], object],
+        saved: MapState = NO_STATE,
+        save: Callable[[MapState], None] = lambda _: None,
     ) -> None:
         self.inbox: Inbox[ControlMessage] = Inbox(INBOX_LIMIT)
         self.tell_shard = tell_shard
         self.consensus = make_consensus(self.inbox.tell)
         self.become_ready = on_ready
-        self._on_end = on_end
+        self._on_end, self._save = on_end, save
         self._coordinator = Coordinator(
-            settings, token, _new_id, random.SystemRandom().random, monotonic()
+            settings, token, _new_id, random.SystemRandom().random, monotonic(), saved
         )
         self._loop = ControlLoop(self._coordinator, self.consensus, self)
         self._view = self._coordinator.view()
@@ -120,6 +124,7 @@ class ControlWorker:
             poll.poll(self._loop.pause_s(monotonic()) * 1000)
             self._loop.turn(self.inbox.drain(), monotonic(), time.time())
             self._view, self._turned_at = self._coordinator.view(), monotonic()
+            self._save(self._coordinator.state)
 
     def log(self, line: Log) -> None:
         self._log.log(logging.getLevelName(line.level.upper()), line.event, **dict(line.facts))

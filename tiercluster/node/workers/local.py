@@ -102,6 +102,7 @@ def _settings(directory: LocalDirectory, given: Mapping[str, int]) -> NodeSettin
         data=directory.path / f"data-{PROTOCOL}",
         credentials=directory.keys,
         stop_grace_s=STOP_GRACE_S,
+        discovery_wait_s=0.0,  # no other member has its address
         hot=replace(usual.hot, capacity_bytes=sizes["hot"]),
         warm=replace(usual.warm, capacity_bytes=sizes["warm"]),
         cold=replace(usual.cold, capacity_bytes=sizes["cold"], deadline_s=DISK_DEADLINE_S),

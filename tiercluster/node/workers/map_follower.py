@@ -167,4 +167,8 @@ class MapFollower:
         return self._is_cut_off() or self._link.send(encode_request(request))
 
     def report_foreign(self, address: str) -> None:
-        log.error("%s belongs to a different cluster than this node's --data", address)
+        log.error(
+            "%s belongs to a different cluster than this node's --data: to join that cluster "
+            "instead, stop this node and empty its --data",
+            address,
+        )

@@ -168,8 +168,10 @@ class PeerLinks:
             # 1. n2 dies, and n3 is started again at the address that n2 had.
             # 2. Our link to n2 reconnects, so our pings to both of them reach n3.
             # 3. n3 grants the lease on both links, and one member would count as two.
-            if parts[0].get("Identity") == node:
-                return decode_reply([part.bytes for part in parts])
+            # Only the question which cluster listens at that address is meant for anybody.
+            reply = decode_reply([part.bytes for part in parts])
+            if parts[0].get("Identity") == node or reply.kind is Kind.PEER_CLUSTER:
+                return reply
         except zmq.Again:
             pass
         except WireError:

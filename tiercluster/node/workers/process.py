@@ -23,6 +23,7 @@ from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Hello, Kind, Request, Welcome
+from tiercluster.node.control.identity import DataFound, Start, plan_start
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.heap import keep_free_pages, return_free_pages, share_one_heap
 from tiercluster.node.inbox import Inbox
@@ -39,7 +40,7 @@ from tiercluster.node.security import (
 from tiercluster.node.settings import NodeSettings
 from tiercluster.signals import accept_reloads
 from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_shard_of
-from tiercluster.tiermap.raft import ConsensusEvent, JournalError, lock_directory
+from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
 from .control import ControlWorker
 from .etcd_gateway import EtcdPlace, Gateway, load_secrets
@@ -47,7 +48,8 @@ from .http import HttpServer
 from .logs import log_to_stderr
 from .map_follower import MapFollower
 from .map_on_etcd import MapOnEtcd
-from .raft_groups import RaftWorkers, with_voters_on_disk
+from .raft_groups import RaftWorkers
+from .saved_map import MapSaver, examine, forget
 from .shard import ShardWorker
 from .supervisor import Supervisor
 
@@ -174,20 +176,28 @@ class Node:
 
     def __init__(self, settings: NodeSettings, on_ready: Callable[[], None]) -> None:
         self._lock = _lock(settings.data)
-        flags = settings.peers
-        self._settings = settings = _with_stored_voters(settings)
+        flags, found = settings.peers, examine(settings.data)
+        settings, saved = _plan_start(settings, found)
+        self._settings = settings
         keys = _load_keys(settings)
         _check_keys(settings, keys)
         _refuse_namesake(settings, keys)
+        if found.damage:
+            log.warning("damage_found", what=found.damage)
+        if not saved.map.members:
+            forget(settings.data)
         token = uuid.uuid4().hex
         self.inbox: Inbox[MainMessage] = Inbox(INBOX_LIMIT)  # for the main thread
+        self._saver = MapSaver(settings.data, settings.id, saved)
         self.control = ControlWorker(
             settings,
             token,
             tell_shard=lambda order: self._shard.orders.tell(order),
-            make_consensus=lambda tell: _make_consensus(settings, flags, token, keys, tell),
+            make_consensus=lambda tell: _make_consensus(settings, flags, saved, token, keys, tell),
             on_ready=on_ready,
             on_end=lambda: self.inbox.tell(MainMessage.ENDED),
+            saved=saved,
+            save=self._saver.save,
         )
         self._shard = ShardWorker(settings, token, self.control.report, keys)
         self._redis_stamp: Stamp = ()
@@ -207,6 +217,7 @@ class Node:
             where = " or ".join(filter(None, (self._settings.direct, self._settings.redis)))
             raise StartError(f"cannot listen on {where or 'a free port'}: {error}") from error
         self._shard.start()
+        self._saver.start()
         self.control.consensus.start()
         self.control.start()
         if self._http is not None:
@@ -275,6 +286,7 @@ class Node:
     def close(self) -> None:
         """Stop the remaining workers, after MainMessage.ENDED."""
         self.control.consensus.stop()
+        self._saver.close()
         self._shard.join(2.0)
         if self._http is not None:
             self._http.stop()
@@ -297,6 +309,7 @@ def _lock(data: Path) -> int:
 def _make_consensus(
     settings: NodeSettings,
     flags: Voters,
+    saved: MapState,
     token: str,
     keys: NodeKeys | None,
     tell: Callable[[ConsensusEvent[Any]], object],
@@ -310,7 +323,7 @@ def _make_consensus(
         return MapFollower(settings.id, settings.join, deliver, workers.keys, state, first)
 
     first = _map_on_etcd(settings, deliver) if settings.map else workers.first()
-    return Consensus(first, make_feed, workers, settings.id)
+    return Consensus(first, make_feed, workers, settings.id, saved)
 
 
 def _map_on_etcd(
@@ -324,11 +337,10 @@ def _map_on_etcd(
     return MapOnEtcd(settings.id, place.name, Gateway(place, settings.map_secrets), deliver)
 
 
-def _with_stored_voters(settings: NodeSettings) -> NodeSettings:
-    """The settings, with the voters from the disk."""
+def _plan_start(settings: NodeSettings, found: DataFound) -> Start:
     try:
-        return with_voters_on_disk(settings)
-    except JournalError as error:
+        return plan_start(settings, found)
+    except ValueError as error:
         raise StartError(str(error)) from error
 
 
@@ -360,7 +372,7 @@ def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMa
 def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
     """What the files of a node would make its start fail with, by subject. Only reads them."""
     try:
-        settings = _with_stored_voters(settings)
+        settings = _plan_start(settings, examine(settings.data)).settings
     except StartError as error:
         yield "data", error
     except OSError as error:

@@ -62,18 +62,6 @@ TIER_MAP: Application[MapState] = Application(
 )
 
 
-def with_voters_on_disk(settings: NodeSettings) -> NodeSettings:
-    """The settings, with the voters from the disk if they were changed at runtime, or if no --peer
-    names any. JournalError if the disk cannot be read."""
-    if settings.map:
-        return settings
-    group = groups.newest_group(settings.data)
-    peers = groups.peers_of(settings.data, group) if group or not settings.peers else None
-    if peers:
-        return replace(settings, peers=peers)
-    return replace(settings, join="", peers=()) if group and peers is not None else settings
-
-
 def _known_before(settings: RaftSettings) -> MapState | None:
     try:
         known = groups.known_before(settings.directory)

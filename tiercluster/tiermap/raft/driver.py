@@ -116,7 +116,8 @@ class RaftDriver(Generic[S]):
         keys, consensus.barriers = consensus.barriers, []
         for key in keys:
             if barrier := self._barriers.pop(key, None):
-                events.append(BarrierDone(barrier.token, ok=True))
+                version = self._application.version(consensus.state)
+                events.append(BarrierDone(barrier.token, ok=True, version=version))
         if now >= self._counters_due:
             self._counters_due = now + COUNTERS_EACH_S
             events += self._new_counters(self._closed_counters + member.counters())

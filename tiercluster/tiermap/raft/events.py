@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 S = TypeVar("S")
@@ -50,10 +50,12 @@ class RaftCounters:
 
 @dataclass(frozen=True, slots=True)
 class BarrierDone:
-    """``ok``: all entries committed before the barrier was requested have been applied here."""
+    """``ok``: all entries committed before the barrier was requested have been applied here.
+    ``version``: that of the state in which the log had the barrier, if the source can tell."""
 
     token: str
     ok: bool
+    version: int | None = field(default=None, compare=False)
 
 
 @dataclass(frozen=True, slots=True)

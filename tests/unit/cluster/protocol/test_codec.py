@@ -469,7 +469,7 @@ def test_a_touch_has_one_time_to_live_or_one_for_each_key() -> None:
 
 @pytest.mark.parametrize(("recovered_in", "version"), [(-1, 1), (1, -1)])
 def test_a_history_has_no_negative_versions(recovered_in: int, version: int) -> None:
-    told = wire.Recovered("a:1", "", recovered_in, "", version)
-    frames = encode_request(Request(Kind.PEER_RECOVERED, 1, 0, 0, bytes(8), False, told))
+    told = wire.ClusterInfo("a:1", "", recovered_in, "", version)
+    frames = encode_request(Request(Kind.PEER_CLUSTER, 1, 0, 0, bytes(8), False, told))
     with pytest.raises(WireError):
         decode_request(frames)

@@ -31,6 +31,7 @@ from tiercluster.node.messages import (
 )
 from tiercluster.node.settings import NodeSettings, RecoverySettings
 from tiercluster.tiermap import (
+    NO_STATE,
     Command,
     MapState,
     NodeJoined,
@@ -44,7 +45,7 @@ from tiercluster.tiermap import (
 from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus
 
 O = TypeVar("O")  # noqa: E741
-SETTINGS = NodeSettings(recovery=RecoverySettings(jitter=0.0))
+SETTINGS = NodeSettings(recovery=RecoverySettings(jitter=0.0), discovery_wait_s=0.0)
 LEADS = LeaderStatus("n1", True, True, 1)
 LOST = LeaderStatus(None, False, False, 1)
 OPEN = ColdReady(False, "", 0, None)
@@ -75,6 +76,8 @@ class World:
         cold: ColdReady | None = OPEN,
         leads: LeaderStatus = LEADS,
         token: str = "t",
+        settings: NodeSettings | None = None,
+        saved: MapState = NO_STATE,
     ) -> None:
         self.state = state or MapState()
         for node in others:
@@ -92,7 +95,12 @@ class World:
         self.other_actions: list[Action] = []
         ids = count()
         self.node = Coordinator(
-            SETTINGS, token, lambda: f"{token}-{next(ids)}", lambda: 0.5, self.now
+            settings or SETTINGS,
+            token,
+            lambda: f"{token}-{next(ids)}",
+            lambda: 0.5,
+            self.now,
+            saved,
         )
         self.tell(Applied(self.state))
         self.tell(leads)
@@ -116,7 +124,7 @@ class World:
                         self.withheld = order.nodes
                         self.tell(ShardTurn(self.now, order.nodes))
                 case AskBarrier(token):
-                    self.tell(BarrierDone(token, True))
+                    self.tell(BarrierDone(token, True, self.state.map.version))
                 case Log():
                     self.logs.append(action)
                 case _:

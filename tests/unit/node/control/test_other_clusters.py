@@ -28,4 +28,4 @@ def test_a_node_whose_cluster_was_superseded_ends(event: ConsensusEvent[MapState
     world.tell(ShardStopped(""))
     world.run(2)
     (finish,) = world.of(Finish)
-    assert "remove tiercluster-data/raft* and restart this node" in finish.refusal
+    assert "empty tiercluster-data and restart this node" in finish.refusal

@@ -81,6 +81,7 @@ CASES: list[tuple[View, str, bool]] = [
         "other_voters n2",
         True,
     ),
+    (view(says={"strangers": ("n1",)}), "stranger n1", True),
     (view(says={"raft": "moved:2", "incarnation": "not joined yet"}), "", False),
     (view(says={"serving": False}), "not_serving n2", True),
     (view({"handed_over": True}, {"serving": False}), "no_tier n2", True),

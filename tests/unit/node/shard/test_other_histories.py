@@ -8,15 +8,16 @@ import pytest
 
 from tests.unit.node.core_world import WITH_N2, CoreWorld
 from tiercluster.cluster.protocol.messages import (
+    ClusterInfo,
     Fields,
     Kind,
     Pong,
-    Recovered,
     Reply,
     Request,
     Status,
 )
-from tiercluster.node.messages import Overruled, RivalMet
+from tiercluster.node.membership.heartbeats import MAX_CALLED
+from tiercluster.node.messages import ClusterHeard, Overruled, RivalMet
 from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import Member, NodeState
 from tiercluster.tiermap.types import LEAP
@@ -28,12 +29,12 @@ RECOVERED = replace(OURS, members=(replace(N1, raft="a:2"), N2, LOST), recovered
 
 
 class World(CoreWorld):
-    told: tuple[str, ...] = ()  # of a recovery
+    told: tuple[str, ...] = ()  # which cluster this node is of
 
     def send_peer(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
     ) -> bool:
-        self.told += (node,) * (kind is Kind.PEER_RECOVERED)
+        self.told += (node,) * (kind is Kind.PEER_CLUSTER)
         return True
 
     def pong(self, version: int, founded: str, digest: str = OURS.digest) -> None:
@@ -66,24 +67,24 @@ AT = LEAP + 4
 @pytest.mark.parametrize(
     ("told", "news"),
     [
-        (Recovered("b:1", "n1#1", AT + LEAP, "a", AT + LEAP), [Overruled("b:1", AT + LEAP)]),
-        (Recovered("b:1", "z#1", AT + LEAP, "a", AT + LEAP), []),
-        (Recovered("no address", "n1#1", AT + LEAP, "a", AT + LEAP), []),
-        (Recovered("b:1", "n1#1", AT, "m", AT + 99), []),
-        (Recovered("b:1", "n1#1", 0, "", 7), []),
-        (Recovered("b:1", "n1#1", AT, "a", AT + 99), [RivalMet(AT, AT + 99)]),
-        (Recovered("b:1", "n1#1", AT + 9, "a", AT + 9), []),  # it has to leap first
-        (Recovered("b:1", "n1#1", 0, "", AT), [RivalMet(AT, AT)]),  # the lost voters went on
+        (ClusterInfo("b:1", "n1#1", AT + LEAP, "a", AT + LEAP), [Overruled("b:1", AT + LEAP)]),
+        (ClusterInfo("b:1", "z#1", AT + LEAP, "a", AT + LEAP), []),
+        (ClusterInfo("no address", "n1#1", AT + LEAP, "a", AT + LEAP), []),
+        (ClusterInfo("b:1", "n1#1", AT, "m", AT + 99), []),
+        (ClusterInfo("b:1", "n1#1", 0, "", 7), []),
+        (ClusterInfo("b:1", "n1#1", AT, "a", AT + 99), [RivalMet(AT, AT + 99)]),
+        (ClusterInfo("b:1", "n1#1", AT + 9, "a", AT + 9), []),  # it has to leap first
+        (ClusterInfo("b:1", "n1#1", 0, "", AT), [RivalMet(AT, AT)]),  # the lost voters went on
     ],
 )
 def test_control_is_told_of_a_history_that_overrules_ours_or_must_be_overruled(
-    told: Recovered, news: list[object], is_answer: bool
+    told: ClusterInfo, news: list[object], is_answer: bool
 ) -> None:
     world = World(replace(OURS, version=AT + 5, recovered_in=AT, recovery="m"))
     if is_answer:
-        world.step(PeerReplied("n2", Reply(Kind.PEER_RECOVERED, 0, 0, 0, Status.OK, told)))
+        world.step(PeerReplied("n2", Reply(Kind.PEER_CLUSTER, 0, 0, 0, Status.OK, told)))
     else:
-        world.step(Requested(b"n2", Request(Kind.PEER_RECOVERED, 0, 0, 0, bytes(8), False, told)))
+        world.step(Requested(b"n2", Request(Kind.PEER_CLUSTER, 0, 0, 0, bytes(8), False, told)))
     assert [one for one in world.reports if isinstance(one, Overruled | RivalMet)] == news
 
 
@@ -92,5 +93,47 @@ def test_a_member_that_has_leapt_is_asked_for_its_history(
     ahead: int, told: tuple[str, ...]
 ) -> None:
     world = World(OURS)
+    world.told = ()  # it had no lease at first
     world.pong(OURS.version + ahead, "n1#1", "another")
     assert world.told == told
+
+
+def told_in_a_beat(world: World) -> set[str]:
+    world.told = ()
+    world.pass_by(0.11)
+    return set(world.told)
+
+
+@pytest.mark.parametrize(("state", "told"), [(NodeState.DOWN, {"n3"}), (NodeState.LEFT, set())])
+def test_an_observer_calls_the_address_of_a_member_that_is_down(
+    state: NodeState, told: set[str]
+) -> None:
+    members = (replace(N1, raft="a:2"), N2, replace(LOST, state=state))
+    assert told_in_a_beat(World(replace(OURS, members=members))) == told
+
+
+def test_a_node_without_a_lease_calls_the_observers() -> None:
+    world = World(replace(OURS, members=(N1, replace(N2, raft="b:2"))))
+    assert told_in_a_beat(world) == set()
+    world.pass_by(0.4)
+    assert told_in_a_beat(world) == {"n2"}
+
+
+def test_many_missing_members_are_called_in_turn() -> None:
+    lost = tuple(replace(LOST, id=f"x{i:02}") for i in range(2 * MAX_CALLED))
+    world = World(replace(OURS, members=(replace(N1, raft="a:2"), *lost)))
+    first, second = told_in_a_beat(world), told_in_a_beat(world)
+    assert len(first) == len(second) == MAX_CALLED
+    assert first | second == {member.id for member in lost}
+
+
+@pytest.mark.parametrize(
+    ("founded", "ahead", "is_news"), [("z#1", -1, True), ("n1#1", 1, True), ("n1#1", 0, False)]
+)
+def test_control_is_told_of_another_cluster_and_of_a_newer_map(
+    founded: str, ahead: int, is_news: bool
+) -> None:
+    world, info = World(OURS), ClusterInfo("b:1", founded, 0, "", OURS.version + ahead)
+    world.step(PeerReplied("n2", Reply(Kind.PEER_CLUSTER, 0, 0, 0, Status.OK, info)))
+    heard = [one for one in world.reports if isinstance(one, ClusterHeard)]
+    assert heard == [ClusterHeard(info, "n2")] * is_news

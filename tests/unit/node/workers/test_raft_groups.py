@@ -11,17 +11,22 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import join
+from tiercluster.node.control.identity import plan_start
 from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.raft_groups import (
     NO_KEY,
     RaftWorkers,
     raft_keys_of,
-    with_voters_on_disk,
 )
+from tiercluster.node.workers.saved_map import examine
 from tiercluster.tiermap import ChangeVoters, MapState, RecoverVoters, Voters, apply
 from tiercluster.tiermap.raft import Applied, groups
 from tiercluster.tiermap.raft.data_directory import DataDirectory
+
+
+def with_voters_on_disk(settings: NodeSettings) -> NodeSettings:
+    return plan_start(settings, examine(settings.data)).settings
 
 
 def the_voters_are_three(is_late: bool) -> MapState:

@@ -210,7 +210,7 @@ def test_a_recovery_that_does_not_fit_changes_nothing(before: MapState, command:
 
 
 def recovered(node: str, known: int, decisions: int) -> MapState:
-    """Recovered from version ``known``, and so many decisions later."""
+    """ClusterInfo from version ``known``, and so many decisions later."""
     command = replace(RECOVER, id=node, node=node, known=known, survivors=(node,))
     after = apply(MapState(replace(THREE.map, version=known)), command).map
     return MapState(replace(after, version=after.version + decisions))

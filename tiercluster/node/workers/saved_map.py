@@ -1,0 +1,107 @@
+"""The file ``cluster`` in a node's data directory, and the thread that writes it.
+
+It holds the node's id and the last tier map that the node applied, with its events.
+`node/control/identity.py` says what follows from them. The file may lag behind the node, and a node
+can run without it.
+"""
+
+from __future__ import annotations
+
+import threading
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+
+import structlog
+
+from tiercluster.files import replace_file
+from tiercluster.node.control.identity import DataFound
+from tiercluster.tiermap import MAX_STATE_BYTES, NO_STATE, MapState, decode_state, encode_state
+from tiercluster.tiermap.raft import JournalError, groups
+from tiercluster.tiermap.raft.files import read_file, seal, unseal
+
+NAME = "cluster"
+MAGIC = b"tcC1"
+PAUSE_S = 0.2  # after a write: a failover commits many versions, and Raft needs the same disk
+RETRY_S = 5.0  # after a write has failed
+CLOSE_S = 2.0  # the longest that a stop waits for the disk
+
+log = structlog.get_logger("tiercluster.node")
+
+
+def examine(data: Path) -> DataFound:
+    """Read what a data directory says about its cluster. Damage is reported, not raised."""
+    group, peers, damage = groups.newest_group(data), None, ""
+    try:
+        peers = groups.peers_of(data, group)
+    except JournalError:
+        damage = f"{groups.directory_of(data, group)} is damaged"
+    try:
+        owner, saved = _read(data / NAME)
+    except (JournalError, ValueError):
+        owner, saved, damage = "", NO_STATE, f"{data / NAME} is damaged"
+    return DataFound(saved, owner, group, peers, damage)
+
+
+def _read(path: Path) -> tuple[str, MapState]:
+    content = read_file(path, MAX_STATE_BYTES)
+    if content is None:
+        return "", NO_STATE
+    owner, _, encoded = unseal(path, MAGIC, content).partition(b"\n")
+    return owner.decode(), decode_state(encoded)
+
+
+def forget(data: Path) -> None:
+    """Remove a map that the node does not start from. It would contradict the log of the cluster
+    that the node founds or joins now."""
+    with suppress(OSError):
+        (data / NAME).unlink()
+
+
+class MapSaver:
+    """Writes the newest map that it was given, so that no other thread waits for the disk."""
+
+    def __init__(self, data: Path, node: str, saved: MapState) -> None:
+        self._path, self._node = data / NAME, node
+        self._newest = self._written = saved
+        self._wake, self._closing = threading.Event(), threading.Event()
+        self._has_failed = False
+        self._thread = threading.Thread(target=self._run, name="map-saver", daemon=True)
+
+    def start(self) -> None:
+        self._thread.start()
+
+    def save(self, state: MapState) -> None:
+        """Returns at once. For one thread only."""
+        if state.map is not self._newest.map:
+            self._newest = state
+            self._wake.set()
+
+    def close(self) -> None:
+        """Write the last map, unless that takes longer than CLOSE_S."""
+        self._closing.set()
+        self._wake.set()
+        self._thread.join(CLOSE_S)
+
+    def _run(self) -> None:
+        is_last = False
+        while not is_last:
+            self._wake.wait(RETRY_S if self._has_failed else None)
+            self._wake.clear()
+            is_last = self._closing.is_set()
+            self._write(self._newest)
+            self._closing.wait(PAUSE_S)
+
+    def _write(self, state: MapState) -> None:
+        if not state.map.members or state.map.digest == self._written.map.digest:
+            return
+        content = f"{self._node}\n".encode() + encode_state(replace(state, outcomes=()))
+        try:
+            replace_file(self._path, seal(MAGIC, content))
+        except OSError as error:
+            if not self._has_failed:
+                effect = "until it can be written, this node may need its flags for a restart"
+                log.warning("map_not_saved", error=str(error), effect=effect)
+            self._has_failed = True
+        else:
+            self._written, self._has_failed = state, False
