@@ -54,7 +54,7 @@ class Nemesis:
 
     def start(self) -> None:
         self._network.spikes = self._plan.spikes
-        if self._plan.voters and not self._plan.places:
+        if self._plan.voters and not (self._plan.places or self._plan.has_directories):
             self._voters()
         if self._plan.faults:
             self._later()

@@ -35,6 +35,7 @@ from .copies import OLDER
 from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
 from .planted_clocks import CLOCK_BUGS
 from .planted_copies import COPY_BUGS
+from .planted_directories import DIRECTORY_BUGS
 from .planted_domains import DOMAIN_BUGS
 from .planted_large import LARGE_BUGS
 from .planted_locks import LOCK_BUGS
@@ -155,6 +156,7 @@ BUGS: dict[str, Bug] = (
     | LOCK_BUGS
     | LARGE_BUGS
     | DOMAIN_BUGS
+    | DIRECTORY_BUGS
     | RETURN_BUGS
     | STOP_BUGS
     | CLOCK_BUGS

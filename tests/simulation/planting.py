@@ -18,6 +18,7 @@ from .plan import (
     SMALL_TIER_BYTES,
     Plan,
     clocks_plan,
+    directories_plan,
     domains_plan,
     full_plan,
     idle_plan,
@@ -123,6 +124,7 @@ class Bug(NamedTuple):
     has_stops: bool = False  # likewise
     has_moves: bool = False  # likewise
     has_clock_steps: bool = False  # likewise
+    has_directories: bool = False  # likewise
     has_transactions: bool = False  # in the rough world
     changes: Mapping[str, Any] = MappingProxyType({})  # to the plan, of whichever kind
 
@@ -130,6 +132,8 @@ class Bug(NamedTuple):
         return replace(self._plan_of_its_kind(seed), **self.changes)
 
     def _plan_of_its_kind(self, seed: int) -> Plan:
+        if self.has_directories:
+            return directories_plan(plan_of(seed))
         if self.has_moves:
             return moves_plan(plan_of(seed))
         if self.has_stops:

@@ -15,6 +15,7 @@ from .plan import (
     Plan,
     clocks_plan,
     direct_plan,
+    directories_plan,
     domains_plan,
     etcd_plan,
     full_plan,
@@ -67,6 +68,7 @@ def main() -> int:
     parser.add_argument("--domains", action="store_true", help="whole hosts and zones fail")
     parser.add_argument("--stops", action="store_true", help="the whole cluster stops and starts")
     parser.add_argument("--transactions", action="store_true", help="MULTI, WATCH and scripts")
+    parser.add_argument("--directories", action="store_true", help="emptied, damaged, put back")
     arguments = parser.parse_args()
     kinds = {
         arguments.starved: starved_plan,
@@ -87,6 +89,7 @@ def main() -> int:
         arguments.returns: lambda plan: sometimes_in_domains(returns_plan(plan)),
         arguments.stops: stops_plan,
         arguments.domains: domains_plan,
+        arguments.directories: directories_plan,
         arguments.transactions: transactions_plan,
     }
     kind = kinds.get(True, _as_it_is)

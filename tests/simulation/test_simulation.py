@@ -17,6 +17,7 @@ import pytest
 
 from .plan import (
     clocks_plan,
+    directories_plan,
     domains_plan,
     etcd_plan,
     full_plan,
@@ -45,6 +46,7 @@ KINDS = {
     "returns": returns_plan,
     "clocks": clocks_plan,
     "domains": domains_plan,
+    "directories": directories_plan,
     "transactions": transactions_plan,
 }
 

@@ -27,6 +27,7 @@ from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
 from .clock_steps import ClockSteps
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
+from .directories import Directories
 from .idle import IdleCluster
 from .large_users import LargeUsers, scaled_down
 from .lockers import Lockers, short_leases
@@ -167,6 +168,9 @@ class World:
             self._join()
             if self.plan.is_idle:
                 IdleCluster(self, operators).run()
+            directories = Directories(self, operators) if self.plan.has_directories else None
+            if directories is not None:
+                directories.begin()
             workload = Workload(self.loop, self.plan, self.clients, self.checkers)
             users = self._users()
             rota = Rota(self.loop, self.plan, self.nodes, operators, self.checkers.excuses)
@@ -183,6 +187,8 @@ class World:
             )
             nemesis.stop()
             rota.stop()
+            if directories is not None:
+                directories.finish()
             workload.stop()
             for callers in filter(None, (users, large_users, transactors)):
                 callers.stop()
@@ -202,6 +208,8 @@ class World:
                 self._prove_apart()
             if self.plan.loses_domain:
                 lose_domain(self)
+            if directories is not None:
+                directories.prove()
             if self.plan.trial:
                 getattr(Trials(self), self.plan.trial)()
 
