@@ -24,10 +24,10 @@ FLAGS_ALONE = wrapped(node_model, "plan_start", _without_saved_map)
 
 DIRECTORY_BUGS: dict[str, Bug] = {
     "an emptied node founds a second cluster": Bug(
-        NOBODY_CALLS, 0, only(ONE_CLUSTER), has_directories=True
+        NOBODY_CALLS, 1, only(ONE_CLUSTER), has_directories=True
     ),
     "an older copy runs on as the only voter": Bug(
-        ANY_LOG_WILL_DO, 0, only(ONE_CLUSTER), has_directories=True
+        ANY_LOG_WILL_DO, 3, only(ONE_CLUSTER), has_directories=True
     ),
     "a follower knows only its seed": Bug(FLAGS_ALONE, 0, only(REJOINS), has_directories=True),
 }

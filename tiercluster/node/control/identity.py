@@ -33,6 +33,7 @@ from tiercluster.tiermap import (
     Voters,
     are_strangers,
     listed,
+    process_of,
 )
 from tiercluster.tiermap.raft import BarrierDone
 
@@ -293,6 +294,8 @@ class Identity:
         """A sender that has not joined may have an old map, and one without a quorum may be the
         remnant of a cluster that was given up. Neither may end a cluster of several nodes."""
         is_outranked = sender.is_member and (sender.has_quorum or len(tier_map.present) == 1)
+        if process_of(sender.founded) == self._token:  # it has seen this node's join first
+            return
         if not tier_map.founded:
             self._refuse(NOT_FOUNDED, sender.address)
         elif is_outranked and are_strangers(tier_map.founded, sender.founded):

@@ -140,6 +140,12 @@ def test_a_node_founds_no_cluster_at_the_address_of_a_member() -> None:
     assert not world.of(NodeJoined)
 
 
+def test_a_founder_may_hear_of_its_own_cluster_before_it_has_applied_its_join() -> None:
+    world = World(settings=WAITS)
+    world.tell(ClusterHeard(replace(OTHER, founded="t#1")))
+    assert not refusal_of(world)
+
+
 def test_a_follower_founds_no_cluster_and_may_lag_behind_its_own_join() -> None:
     world = World(settings=replace(SETTINGS, join="seed:1"))
     world.tell(ClusterHeard(replace(OTHER, founded=THREE.map.founded)))
