@@ -31,7 +31,8 @@ def main() -> int:
     python = WORK / "bin" / "python"
     if not python.exists():
         venv.create(WORK, with_pip=True)
-    packages = ["--editable", ROOT, "pytest", "hypothesis", *oldest_versions()]
+    # pandas 2.2 cannot use the zones of later versions of dateutil.
+    packages = ["--editable", ROOT, "pytest", "hypothesis", "python-dateutil<3", *oldest_versions()]
     install = [python, "-m", "pip", "install", "--quiet", "--only-binary", ",".join(LIBRARIES)]
     test = [python, "-m", "pytest", *TESTS, *sys.argv[1:]]
     return subprocess.call([*install, *packages]) or subprocess.call(test, cwd=ROOT)

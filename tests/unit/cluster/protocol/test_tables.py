@@ -66,6 +66,11 @@ def test_the_missing_group_of_a_groupby_still_aligns():
     assert (back(sums) + sums).tolist() == [2.0, 6.0, 4.0]
 
 
+def test_labels_that_are_tuples_with_the_nan_of_numpy_come_back_equal():
+    labels = pandas.MultiIndex.from_product([["x", None], [1]]).to_flat_index()
+    assert back(labels).equals(labels)
+
+
 @pytest.mark.parametrize("dtype", [polars.String, polars.Categorical, polars.Enum(["b", "a"])])
 @pytest.mark.parametrize("is_descending", [False, True])
 @pytest.mark.parametrize("nulls_last", [False, True])
@@ -80,6 +85,18 @@ def test_the_column_of_an_arrow_table_keeps_its_name():
     column = pyarrow.table({"rain": [1]})["rain"]
     assert back(column).to_pandas().name == "rain"
     assert back(pyarrow.chunked_array([[1]])).to_pandas().name is None
+    assert back(pyarrow.record_batch({"rain": [1]})["rain"]).to_pandas().name == "rain"
+
+
+def test_offsets_that_do_not_start_at_zero_come_back():
+    """pyarrow 18 writes them wrongly: lists cannot be read, and texts are read as others."""
+    offsets = pyarrow.array([1, 2, 3], "int32")
+    buffers = [None, offsets.buffers()[1], pyarrow.py_buffer(b"abcdefgh" * 8)]
+    texts = pyarrow.Array.from_buffers(pyarrow.string(), 2, buffers)
+    lists = pyarrow.ListArray.from_arrays(offsets, [7, 8, 9])
+    nested = pyarrow.StructArray.from_arrays([texts, lists], ["a", "b"])
+    for value in (texts, lists, nested, polars.Series([[1], [2], [3]]).slice(1)):
+        assert_same(back(value), value)
 
 
 def test_a_sorted_column_of_polars_may_be_named_like_a_pattern():

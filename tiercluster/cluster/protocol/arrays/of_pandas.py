@@ -222,8 +222,17 @@ def _is_own_to_index(attribute: str) -> bool:
     return attribute.startswith("_") or attribute == "sortorder"
 
 
+def _with_shared_nan(label: Any) -> Any:
+    """Tuples are equal only if their NaNs are one object, and pandas mostly uses numpy's."""
+    if type(label) is not tuple:
+        return label
+    return tuple([numpy.nan if type(one) is float and one != one else one for one in label])
+
+
 def _of_index(kind: type, values: Any, name: Any) -> Any:
     labels = _labels(_column(values))
+    if labels.dtype == object and tuple in set(map(type, labels)):
+        labels = numpy.fromiter(map(_with_shared_nan, labels), object, len(labels))
     index = pandas.Index(
         labels, dtype=labels.dtype, name=_name(name), copy=False, tupleize_cols=False
     )

@@ -65,6 +65,7 @@ class _Sink:
 
 def _written(table: Any) -> list[Buffer]:
     batches = table.to_batches() if table.num_rows else [_as_batch(table)]
+    batches = [*map(_rebased, batches)]
     kinds = [*_in_dictionaries(table.schema.types)]
     if len(batches) == 1 or not any(map(types.is_floating, kinds)):
         return _stream(table.schema, batches)
@@ -74,6 +75,30 @@ def _written(table: Any) -> list[Buffer]:
     streams = [_stream(table.schema, run) for _, run in runs]
     *head, end = _stream(table.schema, [])
     return [*head, *(buffer for one in streams for buffer in one[len(head) : -1]), end]
+
+
+def _rebased(batch: Any) -> Any:
+    """The batch with offsets that start at 0, which those of a slice from polars do not. The writer
+    of pyarrow 18 would drop the items before the first offset, but keep the offsets."""
+    if not any(map(_starts_late, batch.columns)):
+        return batch
+    columns = [pyarrow.concat_arrays([one]) if _starts_late(one) else one for one in batch.columns]
+    if any(map(_starts_late, columns)):
+        raise TypeError("a dictionary has offsets that do not start at 0; call dictionary_decode()")
+    return pyarrow.RecordBatch.from_arrays(columns, schema=batch.schema)
+
+
+def _starts_late(array: Any) -> bool:
+    kind = array.type
+    if types.is_dictionary(kind):
+        return _starts_late(array.dictionary)
+    if types.is_struct(kind) or types.is_union(kind):
+        return any(_starts_late(array.field(at)) for at in range(kind.num_fields))
+    is_short_list = types.is_list(kind) or types.is_map(kind)
+    form = "i" if is_short_list else "q" if types.is_large_list(kind) else _OFFSETS.get(str(kind))
+    if form and any(_view(array.buffers()[1])[: calcsize(form)]):
+        return True
+    return hasattr(array, "values") and _starts_late(array.values)
 
 
 def _stream(schema: Any, batches: Iterable[Any]) -> list[Buffer]:
@@ -188,8 +213,10 @@ def _of_column(kind: type, section: Any, name: Any = None) -> Any:
     return table.rename_columns([exactly(str, name)]).column(0)
 
 
-def _of_array(kind: type, section: Any) -> Any:
+def _of_array(kind: type, section: Any, name: Any = None) -> Any:
     (array,) = _of_column(kind, section).chunks
+    if name is not None:
+        array = pyarrow.RecordBatch.from_arrays([array], [exactly(str, name)]).column(0)
     return exactly(kind, array)
 
 
@@ -205,5 +232,5 @@ SHAPES: Final[dict[type, Shape]] = {
         lambda kind, section: _as_batch(read_stream(section)),
     ),
     pyarrow.ChunkedArray: Shape(_column_parts, _of_column),
-    **dict.fromkeys(_ARRAYS, Shape(lambda array: [Stream(_as_table(array))], _of_array)),
+    **dict.fromkeys(_ARRAYS, Shape(_column_parts, _of_array)),
 }
