@@ -138,7 +138,7 @@ def depends_on_layout(value: Any) -> bool:
     still have the dtype of those that it had."""
     if not isinstance(value, pandas.DataFrame | pandas.Series):
         return False
-    frame = pandas.DataFrame(value)
+    frame = value.to_frame() if value.ndim == 1 else value
     objects = frame.iloc[:, [dtype == numpy.dtype(object) for dtype in frame.dtypes]].to_numpy()
     return not frame.shape[1] or numpy.ndarray in set(map(type, objects.flat))
 
