@@ -11,9 +11,12 @@ import numpy
 import pytest
 
 from tests.fuzz.value_classes import ByIdentity
+from tests.fuzz.value_grammar import named, stored
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES, Kind
+from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
+from tiercluster.cluster.protocol.shapes import MAX_CONTAINERS
 
 from .conftest import Run
 from .staged import store_nothing
@@ -37,6 +40,26 @@ def test_get_reads_a_value_that_is_not_bytes_once(
     before = len(served["n1"].asked(Kind.GET, Kind.PEEK))
     assert run("get", "k").json == {"a": 1}
     assert len(served["n1"].asked(Kind.GET, Kind.PEEK)) == before + 1 + len(tags)
+
+
+@pytest.mark.parametrize(
+    ("encoded", "shown"),
+    [
+        ((b'"\\ud800"', Encoding.JSON), "\\ud800"),
+        (stored(named("numpy.datetime64", "'<M8'", b"\5" * 8)), "numpy.datetime64"),
+        ((b"\x81" * (MAX_CONTAINERS - 1) + b"\1", Encoding.CBOR), "[[1]]"),
+    ],
+    ids=["half a surrogate pair", "a time without a unit", "the deepest list"],
+)
+def test_get_prints_what_python_cannot(
+    run: Run, client: Client, monkeypatch: pytest.MonkeyPatch, encoded: Any, shown: str
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr(ValueCodec, "encode", lambda *_: encoded)
+        client.set("k", None)
+    for ran in (run("get", "k"), run("get", "k", "--json")):
+        assert (ran.code, ran.err) == (0, "")
+        assert shown in ran.out
 
 
 def test_a_value_is_text_even_if_it_looks_like_a_number(run: Run, client: Client) -> None:

@@ -119,7 +119,8 @@ def _progress(done_bytes: int, size_bytes: int) -> str:
 def _bytes(value: Any) -> bytes:
     if isinstance(value, bytes):
         return value
-    return (value if isinstance(value, str) else json.dumps(_plain(value))).encode()
+    text = value if isinstance(value, str) else json.dumps(_plain(value))
+    return text.encode(errors="backslashreplace")  # JSON can hold half of a surrogate pair
 
 
 def _plain(value: Any) -> Any:
@@ -144,7 +145,9 @@ def _text(value: Any) -> str:
     an empty array with the shape (999, 999, 999, 0) can keep its library busy for minutes."""
     kind: type = type(value)
     if is_scalar(kind) or kind is bytearray:
-        return str(value)
+        # numpy and pandas cannot print all of their scalars, and raise errors of many classes.
+        with suppress(Exception):
+            return str(value)
     name = library_name(kind)
     shape = f" of shape {value.shape}" if name and hasattr(value, "shape") else ""
     return f"<{name or kind.__name__}{shape}>"
