@@ -212,7 +212,9 @@ def checked_keys(keys: Sequence[Any]) -> Iterable[Any]:
     if len(set(_timed(hashes, 0))) < len(hashes):
         counts = Counter(_timed(hashes, 0))
         colliding = [key for key, one in zip(keys, hashes, strict=True) if counts[one] > 1]
-        _check_comparisons(colliding, max(counts.values()))
+        repeats = max(counts.values())
+        for items in _by_position(colliding):
+            _check_comparisons(items, repeats)
     return _timed(keys, hashing_s)
 
 
@@ -273,6 +275,20 @@ def _check_types(keys: Sequence[Any]) -> None:
     for depth, (_, roles) in enumerate(_levels(keys, _UNCHECKED)):
         if depth and range in roles:  # an application's ``__hash__`` might iterate over it
             raise TypeError("a range is not allowed within a key, a member or a label; use a tuple")
+
+
+def _by_position(keys: list[Any]) -> Iterator[list[Any]]:
+    """Groups of the items that may be compared with each other. Plain tuples are compared position
+    by position, so the items at each position are a group of their own."""
+    groups = [keys]
+    while groups:
+        group, positions = groups.pop(), defaultdict(list)
+        if all(type(item) is tuple for item in group):
+            for at, item in chain.from_iterable(map(enumerate, group)):
+                positions[at].append(item)
+        groups += positions.values()
+        if not positions:
+            yield group
 
 
 def _check_comparisons(colliding: Sequence[Any], repeats: int) -> None:

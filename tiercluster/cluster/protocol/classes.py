@@ -12,6 +12,7 @@ from typing import Any, Final
 MAX_CLASSES: Final = 1024  # whose layout is remembered
 SCRIPT: Final = "__main__"
 SCRIPTS: Final = (SCRIPT, "__mp_main__")  # its name in a process that `multiprocessing` starts
+ALIAS: Final = "__orig_class__"  # the attribute in which ``Box[int]()`` leaves ``Box[int]``
 _CLASS_DICT, _MODULE_DICT = vars(type)["__dict__"], vars(ModuleType)["__dict__"]
 _MANAGED_DICT, _IMMUTABLE_TYPE, _HEAP_TYPE, _BASE_TYPE = 1 << 4, 1 << 8, 1 << 9, 1 << 10  # flags
 _POINTER_BYTES = struct.calcsize("P")
@@ -91,7 +92,7 @@ def attributes(item: Any) -> dict[str, Any]:
     """All that the object holds in its ``__dict__`` and its slots."""
     kind: type = type(item)
     found = dict(vars(item)) if kind.__dictoffset__ else {}
-    found.pop("__orig_class__", None)  # left by ``Box[int]()``, for type checkers
+    found.pop(ALIAS, None)
     for name, slot in _slots(kind).items():
         try:
             found[name] = slot.__get__(item)
@@ -102,10 +103,22 @@ def attributes(item: Any) -> dict[str, Any]:
 
 def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: str) -> None:
     """TypeError if the application has set an attribute on this object of a library. ``is_own``:
-    whether the library itself uses a name that the class does not define."""
-    for name in vars(item):
-        if not is_own(name) and not hasattr(type(item), name):
+    whether the library itself uses a name."""
+    for name, held in vars(item).items():
+        if not is_own(name) and not _is_accessor(held, getattr(type(item), name, None)):
             raise TypeError(f"its attribute {name!r} would be lost; {advice}")
+
+
+def _is_accessor(held: Any, on_class: Any) -> bool:
+    """An object may keep an accessor such as ``series.dt`` after its first use. On the class, the
+    same name gives the accessor's class, or one that combines several of them."""
+    return isinstance(on_class, type) and type(held) in on_class.__mro__[:-1]
+
+
+def calendar_of(offset: Any) -> tuple[bytes, bytes] | None:
+    """The business days of an offset of pandas, which both its ``==`` and its pickle leave out."""
+    calendar = getattr(offset, "calendar", None)
+    return None if calendar is None else (calendar.weekmask.tobytes(), calendar.holidays.tobytes())
 
 
 def with_attributes(kind: type, values: Mapping[str, Any]) -> Any:

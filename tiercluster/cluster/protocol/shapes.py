@@ -18,7 +18,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import fields
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from enum import Enum, Flag
+from enum import KEEP, Enum, Flag
 from fractions import Fraction
 from functools import cache, lru_cache
 from importlib import import_module
@@ -65,6 +65,7 @@ from .sections import Section
 
 MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack of cbor2 (SIGSEGV)
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
+MAX_FLAG_VALUES: Final = 10_000  # of one `Flag` class that is not an `IntFlag`
 NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
 LIBRARIES: Final = frozenset(("numpy", "pandas", "polars", "pyarrow"))
 _SECTION = "section"  # the name of what stands in the CBOR for the next section
@@ -366,8 +367,23 @@ def _flag_bits(kind: Any, bits: Any) -> int:
     return bits
 
 
-def _of_flags(kind: type[Flag], bits: Any) -> Any:
-    return exactly(kind, Enum.__new__(kind, _flag_bits(kind, bits)))  # without its metaclass
+def _of_flags(kind: Any, bits: Any) -> Any:
+    """Python keeps each combination of flags that it has made. One that is an integer can be
+    forgotten again. The others are compared by identity, so they must stay, and have a limit."""
+    kept, is_integer = kind._value2member_map_, issubclass(kind, int)
+    if (known := kept.get(_flag_bits(kind, bits))) is not None:
+        return known
+    if bits < 0 or (bits & ~kind._flag_mask_ and kind._boundary_ is not KEEP):
+        raise _changed(kind)
+    if not is_integer and len(kept) >= MAX_FLAG_VALUES:
+        raise ValueError(
+            f"this process has made {MAX_FLAG_VALUES} combinations of {kind.__qualname__}; make it "
+            "an IntFlag, or store its value"
+        )
+    made = exactly(kind, Enum.__new__(kind, bits))  # without its metaclass
+    if is_integer:
+        kept.pop(bits, None)
+    return made
 
 
 def _enum_parts(member: Enum) -> list[str]:

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import date
 from decimal import Decimal
+from enum import CONFORM, Flag, IntFlag
 from functools import cached_property
 from ipaddress import ip_address
 from itertools import product
@@ -25,7 +26,7 @@ import pytest
 from tests.fuzz import value_classes as app
 from tests.fuzz.value_grammar import CBOR, HOLE, Map, Tag, named, rewritten, stored, tree_of
 from tiercluster.cluster.errors import CannotWrite, SerializationError
-from tiercluster.cluster.protocol import allowed
+from tiercluster.cluster.protocol import allowed, shapes
 from tiercluster.cluster.protocol.allowed import MAX_EQUAL_HASHES, MAX_NAME_CHARS, MAX_TEXT_CHARS
 from tiercluster.cluster.protocol.serialization import Encoding
 from tiercluster.cluster.protocol.shapes import NAMED
@@ -139,6 +140,30 @@ def test_a_flag_is_not_made_by_the_code_of_its_class() -> None:
     assert there_and_back(app.Mode.FAST) is app.Mode.FAST
 
 
+Bits = IntFlag("Bits", "A B C")
+Options = Flag("Options", "A B C")
+Masked = IntFlag("Masked", "A B C", boundary=CONFORM)
+
+
+def test_integer_flags_do_not_stay_in_the_memory_of_their_reader() -> None:
+    before = dict(Bits._value2member_map_)
+    for bits in (1, 3, 1025):
+        found = CBOR.decode(*stored(named(f"{__name__}:Bits", bits)))
+        assert (type(found), found) == (Bits, bits)
+    assert Bits._value2member_map_ == before
+    assert_unread(named(f"{__name__}:Bits", -2), "has changed")
+    assert_unread(named(f"{__name__}:Masked", 11), "has changed")
+
+
+def test_only_so_many_combinations_of_a_plain_flag_are_made(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(shapes, "MAX_FLAG_VALUES", 4)
+    assert CBOR.decode(*stored(named(f"{__name__}:Options", 3))) is Options(3)
+    assert_unread(named(f"{__name__}:Options", 5), "combinations")
+    assert there_and_back(Options(3)) is Options(3)
+
+
 @pytest.mark.parametrize("name", ["range", "timedelta", "bytearray", "CBORTag"])
 def test_an_object_is_not_asked_for_a_number(name: str) -> None:
     assert_unread(named(name, tree_of(app.Guarded(1)), 1), "expected")
@@ -200,6 +225,7 @@ def test_a_tag_that_is_never_written_is_not_read(tag: Tag) -> None:
         [app.Model(item=-1), app.Model(item=-2)],
         [numpy.int64(-1), numpy.int8(-2), numpy.str_("a"), numpy.True_, (1, 2), range(9)],
         [(numpy.int64(at), "a", app.Colour.RED) for at in (-1, -2)],
+        [((numpy.int64(at), (1, 2)), app.Frozen(1)) for at in (-1, -2)],
         [numpy.datetime64("2026"), pandas.Timestamp(0), pandas.Interval(0, 1), pandas.NaT],
     ],
     ids=lambda keys: repr(keys[0]),
@@ -220,6 +246,12 @@ def test_a_key_contains_only_what_is_cheap_to_hash(inner: Any) -> None:
 def test_numpy_is_not_led_to_turn_a_key_into_an_array(make: Any, wrap: Any) -> None:
     key = next(one for one in map(make, range(2, 999)) if 0 < hash(one) < MODULUS)
     keys = [tree_of(wrap(one)) for one in (key, numpy.int64(hash(key)))]
+    assert_unread(named("set", *keys), "mix scalars of numpy")
+
+
+def test_a_numpy_scalar_is_not_put_opposite_a_tuple_within_tuples() -> None:
+    pair = next((at, at) for at in range(999) if 0 < hash((at, at)) < MODULUS)
+    keys = [tree_of((0, (one, ()))) for one in (pair, numpy.int64(hash(pair)))]
     assert_unread(named("set", *keys), "mix scalars of numpy")
 
 

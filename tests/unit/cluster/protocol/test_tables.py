@@ -1,6 +1,7 @@
 """Values of pandas, Arrow and polars come back as they were or are refused, and hostile ones cost
 no more than their size."""
 
+import pickle
 import struct
 import subprocess
 import sys
@@ -18,7 +19,7 @@ import pytz
 from tests.harness.tables import BERLIN, all_values, assert_same
 from tiercluster.cluster.client.calls.fingerprints import fingerprint
 from tiercluster.cluster.protocol import sections
-from tiercluster.cluster.protocol.arrays import of_polars
+from tiercluster.cluster.protocol.arrays import of_pandas, of_polars
 from tiercluster.cluster.protocol.arrays.ipc import MAX_DICTIONARY_READS, MAX_TYPE_DEPTH
 from tiercluster.cluster.protocol.arrays.of_numpy import Npy
 from tiercluster.cluster.protocol.arrays.of_pandas import MAX_LEVELS
@@ -393,6 +394,78 @@ def test_a_long_frequency_is_refused_unparsed():
     ):
         with pytest.raises(SerializationError, match="a frequency has more than"):
             read(value, npy(numpy.zeros(1, dtype)))
+
+
+@pytest.mark.parametrize("zone", [None, "Europe/Berlin"])
+@pytest.mark.parametrize("freq", ["90min", "-2D", "3B", "cbh", "-3bh", "-1ME", "SMS", "W", "CBME"])
+def test_a_frequency_is_read_without_hashing_the_labels_or_stepping_through_them(
+    freq, zone, monkeypatch
+):
+    index = pandas.date_range("2026-03-27 10:00", periods=30, freq=freq, tz=zone)
+    stored = CBOR.encode(index)
+    with monkeypatch.context() as patch:
+        patch.setattr(pandas.tseries.frequencies, "_FrequencyInferer", None)
+        patch.setattr(pandas.arrays.DatetimeArray, "_generate_range", None)
+        found = CBOR.decode(*stored)
+    assert_same(found, index)
+
+
+@pytest.mark.parametrize(
+    ("freq", "days"),
+    [("D", [0, 2, 2, 3]), ("D", ["NaT"] * 2), ("B", [0, 1, 5]), ("B", [0, 900, 4]), ("0B", [0, 1])],
+)
+def test_labels_must_fit_their_frequency(freq, days):
+    labels = numpy.array(days, "M8[D]").astype("M8[s]")
+    with pytest.raises(SerializationError, match="do not fit the frequency"):
+        read(named("pandas.DatetimeIndex", ARRAY, None, freq, None), npy(labels))
+
+
+def test_a_frequency_with_another_calendar_is_refused():
+    freq = pandas.offsets.CDay(calendar=numpy.busdaycalendar("1111110"))
+    with pytest.raises(SerializationError, match="freq to None"):
+        CBOR.encode(pandas.date_range("2026-01-05", periods=3, freq=freq))
+
+
+def test_frequencies_do_not_pile_up_in_the_caches_of_pandas(monkeypatch):
+    monkeypatch.setattr(of_pandas, "MAX_PERIOD_DTYPES", 3)
+    for days in range(1, 9):
+        read(named("pandas.PeriodArray", ARRAY, f"{days}D"), npy(numpy.zeros(1, "i8")))
+    assert len(vars(pandas.PeriodDtype)["_cache_dtypes"]) <= 3
+    index = named("pandas.DatetimeIndex", ARRAY, None, "REQ-N-JAN-MON-001", None)
+    with pytest.raises(SerializationError, match="not the name of a frequency"):
+        read(index, npy(numpy.zeros(0, "M8[s]")))
+
+
+@pytest.mark.parametrize(
+    "nest",
+    [lambda cells: cells, polars.Series.implode, lambda cells: cells.to_frame().to_struct()],
+    ids=["column", "list", "struct"],
+)
+def test_polars_is_not_led_to_hash_a_long_category_for_each_cell(nest):
+    count = 2 * of_polars.MAX_CATEGORY_READS
+    words = polars.Series("a", ["x" * count, "y"], polars.Categorical)
+    allowed, refused = (nest(words.gather([0] * n + [1])) for n in (count, count + 9))
+    assert_same(back(allowed), allowed)
+    with pytest.raises(SerializationError, match="repeat categories"):
+        CBOR.encode(refused)
+    with pytest.raises(SerializationError, match="repeat categories"):
+        read(named("polars.Series", SECTION), stream(refused.to_frame().to_arrow()))
+
+
+@pytest.mark.parametrize("name", ["count", "plot"])
+def test_an_attribute_that_hides_one_of_the_class_is_not_dropped(name):
+    frame = pandas.DataFrame({"a": [1]})
+    setattr(frame, name, 1)
+    with pytest.raises(TypeError, match="would be lost"):
+        fingerprint(frame)
+
+
+def test_what_pandas_itself_leaves_on_an_object_is_no_added_attribute():
+    times, words = pandas.Series(BERLIN), pandas.Series(["a"], dtype="category")
+    labels, frame = pandas.Index(["a"]), pickle.loads(pickle.dumps(words.to_frame()))
+    assert all((times.dt, words.cat, words.str, labels.str, frame.plot))
+    for value in (times, words, labels, frame, pickle.loads(pickle.dumps(times))):
+        assert_same(back(value), value)
 
 
 def test_pandas_is_not_led_to_spell_out_a_long_label_for_each_of_its_codes():

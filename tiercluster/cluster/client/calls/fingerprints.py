@@ -40,9 +40,11 @@ from typing import Any, Final, NamedTuple
 from zoneinfo import ZoneInfo
 
 from tiercluster.cluster.protocol.classes import (
+    ALIAS,
     SCRIPT,
     SCRIPTS,
     attributes,
+    calendar_of,
     class_named,
     module_of,
     name_of,
@@ -287,7 +289,9 @@ def _state(value: Any) -> tuple[Any, ...]:
     kind: Any = type(value)
     if kind.__eq__ is object.__eq__ and not is_dataclass(kind):
         raise TypeError(f"{kind.__qualname__} objects are compared by identity")
-    return (_native_state(native_base(kind), value), attributes(value))
+    alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
+    state = (_native_state(native_base(kind), value), attributes(value))
+    return state if alias is None else (*state, repr(alias))
 
 
 def _native_state(base: Any, value: Any) -> Any:
@@ -298,6 +302,8 @@ def _native_state(base: Any, value: Any) -> Any:
         return _CONTENTS[base](value)
     if _FULLY_PICKLED.fullmatch(f"{base.__module__}.{base.__qualname__}"):
         return base.__reduce__(value)
+    if base.__module__ == "pandas._libs.tslibs.offsets":
+        return (base.__reduce__(value), calendar_of(value))
     if base.__module__ == "pydantic_core._pydantic_core" and base.__name__.endswith("Url"):
         return base.__str__(value)
     raise TypeError(f"{base.__qualname__} is an extension class whose state cannot be inspected")
@@ -309,7 +315,6 @@ _FULLY_PICKLED = re.compile(
     r"builtins\.(range|slice)|datetime\.(date|timedelta|timezone)|time\.struct_time"
     r"|os\.(stat_result|terminal_size)|sys\.version_info|types\.GenericAlias"
     r"|numpy\.(ndarray|void|c?longdouble|dtypes\.\w+)"
-    r"|pandas\._libs\.tslibs\.offsets\.\w+"
     r"|pydantic_core\._pydantic_core\.TzInfo"
 )
 # By the base's own methods, as those of a subclass may hide something.

@@ -95,7 +95,7 @@ def _order(is_fortran: bool) -> str:
 
 def _described(dtype: Any) -> str:
     try:
-        if _is_plain(dtype) and _dtype(text := repr(dtype_to_descr(dtype))) == dtype:
+        if _is_plain(dtype) and _dtype(text := repr(_descr(dtype))) == dtype:
             return text
     except ValueError:
         pass
@@ -103,6 +103,11 @@ def _described(dtype: Any) -> str:
         f"the dtype {dtype!s:.100} cannot be serialized without changing it; convert it with "
         "astype(), or create the client with serializer='pickle'"
     )
+
+
+def _descr(dtype: Any) -> Any:
+    """`dtype_to_descr` of numpy 1 warns about the empty metadata of an unpickled datetime64."""
+    return dtype.str if dtype.names is None else dtype_to_descr(dtype)
 
 
 def _is_plain(dtype: Any) -> bool:

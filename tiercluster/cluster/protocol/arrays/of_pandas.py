@@ -6,6 +6,7 @@ back follows instructions in the table's metadata. See docs/decisions/0037-array
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta, timezone, tzinfo
 from importlib import import_module
@@ -20,6 +21,7 @@ from pandas.tseries.frequencies import to_offset
 
 from tiercluster.cluster.protocol.allowed import checked_keys, checked_text, exactly
 from tiercluster.cluster.protocol.classes import (
+    calendar_of,
     check_no_added_attributes,
     class_named,
     derives_from,
@@ -31,12 +33,17 @@ from .of_numpy import elements, header, read_npy
 
 MAX_LEVELS: Final = 64  # of a MultiIndex, whose lookup table grows with their square
 MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long one
+MAX_PERIOD_DTYPES: Final = 1024  # that are left in pandas's cache, which has no limit of its own
 SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one by one
 MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
 _CONCAT_COPIES = pandas.__version__.startswith("2.")
 _PLAIN = "biufcmM"  # kinds of dtypes
 _PYTZ = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
-_OWN_ATTRIBUTES = frozenset((*vars(pandas.Series()), *pandas.DataFrame._internal_names_set))
+_OWN_ATTRIBUTES = frozenset(  # unpickling sets `_typ`
+    (*vars(pandas.Series()), *pandas.DataFrame._internal_names_set, "_typ")
+)
+_FIXED_STEPS = (pandas.offsets.Tick, pandas.offsets.Day)
+_LONG_SUFFIX = re.compile(r"[A-Za-z]-\d{3}")
 
 
 # --- frames and series ----------------------------------------------------------------------------
@@ -314,7 +321,7 @@ def _times_parts(index: Any) -> list[Any]:
         freq = index.freq and _times(moments, zone, index.freqstr).freq
     except ValueError:
         freq = None
-    if freq != index.freq:
+    if freq != index.freq or calendar_of(freq) != calendar_of(index.freq):
         raise TypeError(f"the frequency {index.freq} would be lost; set the index's freq to None")
     return [moments, _zone_part(zone), index.freqstr, *_names(index)]
 
@@ -326,14 +333,40 @@ def _of_times(kind: type, moments: Any, zone: Any, freq: Any, name: Any) -> Any:
 
 
 def _times(moments: Any, zone: tzinfo | None, freq: Any) -> Any:
-    index = _in_zone(pandas.Index(moments, copy=False), zone)
-    index.freq = None if freq is None else to_offset(_freq(freq))
+    utc = pandas.Index(moments, copy=False)
+    index = _in_zone(utc, zone)
+    if freq is not None:
+        offset = to_offset(_freq(freq))
+        if not (_fits(utc, offset) or (zone and _fits(index.tz_localize(None), offset))):
+            raise ValueError(f"the labels do not fit the frequency {freq}")
+        # The setter of `freq` would put the labels into a hash table, where they can be chosen to
+        # collide. pandas 3.1 has moved the frequency from the array to the index.
+        (index if hasattr(index, "_freq") else index._data)._freq = offset
     return index
+
+
+def _fits(labels: Any, offset: Any) -> bool:
+    """Whether times without a zone have this frequency. pandas steps through a calendar in Python,
+    so for months or business hours only the order and the two ends are checked. That is enough
+    to bound the length of any range that pandas generates between two of the labels."""
+    is_fixed = isinstance(offset, _FIXED_STEPS)
+    if labels.hasnans or (labels.dtype.kind == "m" and not is_fixed):
+        return False
+    if len(labels) < 2:
+        return True
+    if is_fixed:
+        return bool((labels[:-1] + offset).equals(labels[1:]))
+    ascending = labels.asi8 if offset.n > 0 else labels.asi8[::-1]
+    is_ordered = (ascending[:-1] < ascending[1:]).all()
+    # One step past the end: in business hours, 17:00 and the next 09:00 are the same label.
+    return bool(is_ordered and labels[0] + len(labels) * offset == labels[-1] + offset)
 
 
 def _freq(part: Any) -> Any:
     if len(exactly(str, part)) > MAX_FREQ_CHARS:
         raise ValueError(f"a frequency has more than {MAX_FREQ_CHARS} characters")
+    if _LONG_SUFFIX.search(part):  # pandas keeps each suffix that it has parsed
+        raise ValueError(f"{part} is not the name of a frequency")
     return part
 
 
@@ -377,6 +410,8 @@ def _of_timestamp(kind: Any, utc: Any, zone: Any, fold: Any) -> Any:
 
 
 def _of_periods(kind: Any, ordinals: Any, dtype: Any) -> Any:
+    if len(pandas.PeriodDtype._cache_dtypes) >= MAX_PERIOD_DTYPES:
+        pandas.PeriodDtype.reset_cache()
     return kind(_vector(ordinals, "i"), dtype=pandas.PeriodDtype(_freq(dtype)))
 
 

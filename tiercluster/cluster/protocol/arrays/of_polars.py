@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from typing import Any, Final
 
 import polars
-from pyarrow import types
+from pyarrow import compute, types
 
 from tiercluster.cluster.protocol.allowed import exactly
 from tiercluster.cluster.protocol.classes import check_no_added_attributes
@@ -22,6 +22,10 @@ from .of_pyarrow import Stream, read_stream
 # struct, but not for an ``Array``: it reads other cells, or ends the process.
 SOUND_VERSION: Final = (1, 44, 2)
 _VERSION = tuple(map(int, re.findall(r"\d+", polars.__version__)))
+
+# polars 1 hashes a category again for each cell that has it. This limits the bytes that it hashes,
+# for each cell and each byte of the categories.
+MAX_CATEGORY_READS: Final = 1024
 
 # What polars writes. Other types it would convert, which may multiply their size.
 _FLAT = (types.is_primitive, types.is_decimal128, types.is_large_string, types.is_large_binary)
@@ -45,6 +49,7 @@ def _frame_parts(frame: Any) -> list[Any]:
             "Arrow does not support one of its dtypes, such as Object or Int128; convert it with "
             f"cast(): {frame.schema!s:.200}"
         )
+    _check_categories(table)
     orders = bytes(map(_order_of, frame.get_columns()))
     return [Stream(table), orders] if any(orders) else [Stream(table)]
 
@@ -98,6 +103,7 @@ def _check_sorted(column: Any, *, is_descending: bool) -> None:
 def _frame(table: Any, orders: bytes = b"") -> Any:
     if not _are_native(table.schema) or any(column.num_chunks > 1 for column in table.columns):
         raise ValueError("this table was not written by polars")
+    _check_categories(table)
     if names := table.column_names:  # it would make up a name for a column whose name is empty
         table = table.rename_columns([str(at) for at in range(len(names))])
     try:
@@ -109,6 +115,29 @@ def _frame(table: Any, orders: bytes = b"") -> Any:
     except polars.exceptions.PanicException as error:  # not an `Exception`
         raise ValueError(f"polars cannot read this table: {error}") from None
     return frame
+
+
+def _check_categories(table: Any) -> None:
+    arrays = [chunk for column in table.columns for chunk in column.chunks]
+    while arrays:
+        kind = (array := arrays.pop()).type
+        if types.is_struct(kind):
+            arrays += map(array.field, range(kind.num_fields))
+        elif kind.num_fields:
+            arrays.append(array.values)
+        elif types.is_dictionary(kind) and _repeats_long_categories(array):
+            raise ValueError(
+                f"many cells repeat categories of more than {MAX_CATEGORY_READS} bytes; shorten "
+                "the categories, or cast() the column to String"
+            )
+
+
+def _repeats_long_categories(array: Any) -> bool:
+    lengths = compute.binary_length(array.dictionary)
+    if (compute.max(lengths).as_py() or 0) <= MAX_CATEGORY_READS:
+        return False
+    hashed_bytes = compute.sum(lengths.take(array.indices), min_count=0).as_py()
+    return bool(hashed_bytes > MAX_CATEGORY_READS * (len(array) + compute.sum(lengths).as_py()))
 
 
 def _are_native(fields: Iterable[Any]) -> bool:

@@ -20,7 +20,7 @@ from importlib.machinery import SourceFileLoader
 from importlib.resources import files
 from pathlib import PurePosixPath
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Generic, TypeVar
 from zoneinfo import ZoneInfo
 
 import numpy
@@ -146,6 +146,14 @@ class Opened(Slotted): ...
 class Pair(tuple[int, int]): ...
 
 
+T = TypeVar("T")
+
+
+@dataclass
+class Box(Generic[T]):
+    item: T
+
+
 MAKERS: dict[str, Callable[[int], Any]] = {
     "closure": times,
     "closure of a closure": lambda n: times(times(n)),
@@ -210,6 +218,10 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "alias": lambda n: list[(int, str)[n - 1]],
     "dtype alone": lambda n: numpy.dtype(f"i{n}"),
     "offset": lambda n: pandas.offsets.BusinessHour(start=f"0{n}:00"),
+    "week of an offset": lambda n: pandas.offsets.CDay(
+        calendar=numpy.busdaycalendar(f"11111{n - 1}0")
+    ),
+    "type argument": lambda n: Box[(int, int | None)[n - 1]](1),
     "relative offset": lambda n: pandas.DateOffset(days=n),
     "url": lambda n: pydantic.AnyUrl(f"http://host/{n}"),
     "zone of pydantic": lambda n: pydantic.TypeAdapter(datetime).validate_python(
