@@ -253,6 +253,26 @@ def test_the_only_voter_is_put_back_from_a_copy(tmp_path: Path, are_followers_up
             assert running.get_many(KEYS).keys() == set(KEYS)
 
 
+@pytest.mark.slow
+def test_a_stopped_cluster_is_recovered_after_all_have_lost_their_raft_files(
+    grown: Growing,
+) -> None:
+    assert grown.order("stop").code == 0
+    for node in grown.ids:
+        grown.processes[node].wait()
+        grown.damage(node, "raft lost")
+    grown.launch(*grown.ids)
+    wait_until(lambda: "tiercluster voter recover" in grown.log("n1"), "n1 says what to do")
+
+    def is_recovered() -> bool:  # only a node with the newest map is accepted
+        return any(grown.cli("voter", "recover", n, "--force").code in (0, 5) for n in grown.ids)
+
+    wait_until(is_recovered, "voter recover")
+    grown.wait_ready(*grown.ids)
+    grown.wait_until_well()
+    grown.write()
+
+
 def test_a_follower_keeps_its_cluster_in_its_directory_and_founds_no_other(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         cluster.join("n2")

@@ -161,7 +161,7 @@ def recover(
 def _recovery(admin: AdminLike, tier_map: TierMap, node: str, forget: bool) -> RecoverVoters:
     """The command, if the members that answer show that it is needed."""
     member = proposals.find_member(tier_map, node)
-    statuses = read_statuses(admin, up_members(tier_map))
+    statuses = read_statuses(admin, tier_map.present)  # without a quorum none can rejoin
     if node not in statuses:
         running = (
             f"choose one of {', '.join(statuses)}" if statuses else "neither is any other member"
@@ -172,7 +172,8 @@ def _recovery(admin: AdminLike, tier_map: TierMap, node: str, forget: bool) -> R
     known = statuses[node].version
     if newer := [other for other in statuses if statuses[other].version > known]:
         raise Stop(Code.REFUSED, f"{newer[0]} has a newer map than {node}: choose that node")
-    raft, survivors = statuses[node].raft, () if forget else tuple(statuses)
+    raft = statuses[node].raft
+    survivors = () if forget else tuple(m.id for m in up_members(tier_map) if m.id in statuses)
     envelope = proposals.envelope()
     return RecoverVoters(node=node, raft=raft, known=known, survivors=survivors, **envelope)
 

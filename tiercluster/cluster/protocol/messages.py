@@ -713,7 +713,8 @@ class ClusterInfo(Fields, Result):
     """Which cluster the node at ``address`` belongs to, and how far its map has come; the fields
     are those of `TierMap`. A node sends it to the address of a member that it misses, and the
     answer says the same of the receiver. ``is_member``: this process has joined the cluster.
-    ``is_expected``: the receiver has the address of a member that was not removed."""
+    ``has_quorum``: it also holds a lease, so its voters are alive. ``expects``: the member that the
+    sender knows to have the receiver's address, if any."""
 
     address: Address
     founded: str
@@ -723,7 +724,8 @@ class ClusterInfo(Fields, Result):
     voters_since: Unsigned = 0
     is_member: bool = False
     has_quorum: bool = False
-    is_expected: bool = False
+    cluster: str = ""
+    expects: str = ""
 
 
 @message

@@ -227,8 +227,9 @@ class Follower:
     def _map_received(self, update: MapUpdate) -> None:
         assert self._address is not None
         known, was_ours = self._followed.map, self._is_ours
-        if self._followed.is_foreign(update):
-            self._found_foreign(self._address)
+        sent = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
+        if are_strangers(sent.founded, known.founded):
+            self._found_foreign(self._address, has_our_name=sent.cluster == known.cluster)
             return
         self._foreign.discard(self._address)
         try:
@@ -245,15 +246,15 @@ class Follower:
                 self._send_proposal(self._proposals.pop(rid))
         self._followed.catch_up()
 
-    def _found_foreign(self, address: str) -> None:
-        """If most of our voters belong to another cluster now, tell the node."""
+    def _found_foreign(self, address: str, has_our_name: bool) -> None:
+        """If most of our voters have founded our cluster anew, tell the node."""
         self._is_ours = False
         if address not in self._foreign:
             self._link.report_foreign(address)
         self._foreign.add(address)
         voters = self._followed.map.voters
         gone = tuple(m.id for m in voters if m.address in self._foreign)
-        if 2 * len(gone) > len(voters):
+        if has_our_name and 2 * len(gone) > len(voters):
             self._deliver(Superseded(gone))
 
     def _status_received(self, status: NodeStatus, now: float) -> None:
@@ -290,11 +291,6 @@ class FollowedMap:
     @property
     def map(self) -> TierMap:
         return self._state.map
-
-    def is_foreign(self, update: MapUpdate) -> bool:
-        """Whether the update is of another cluster. ValueError if it cannot be read."""
-        sent = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
-        return are_strangers(sent.founded, self._state.map.founded)
 
     def updated(self, update: MapUpdate) -> TierMap:
         """The map after this update. ValueError if an earlier update is missing."""

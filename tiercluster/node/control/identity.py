@@ -10,8 +10,8 @@ judges these messages (decision 0053):
     the receiver                                  what follows
     is about to found a cluster                   it exits
     belongs to another cluster                    it exits, if the sender's cluster outranks its own
-    has a log whose voters were since changed     it exits
-    has a log that lacks committed versions       the cluster leaps past them, and is emptied
+    has an older copy of a log that lives on      it exits
+    has the only log, which lacks versions        the cluster leaps past them, and is emptied
 
 Times are monotonic seconds.
 """
@@ -63,7 +63,7 @@ UNKNOWN_CLUSTER = (
 NOT_FOUNDED = (
     "{address} is the address of a member of the cluster at {sender}, so this node does not start "
     "a new cluster there. To rejoin, start it with --join {sender}. To start a new cluster, stop "
-    "the old one's nodes first, or use another --listen"
+    "the old one's nodes and empty {data}, or use another --listen"
 )
 STRANGER = (
     "{address} is the address of a member of the cluster at {sender}, but {data} belongs to "
@@ -71,8 +71,8 @@ STRANGER = (
     "both clusters, use another --listen, or remove that member with `tiercluster node remove`"
 )
 OLDER_COPY = (
-    "{data} is an older copy: the cluster at {sender} has changed its voters since. Empty {data} "
-    "and start this node with --join {sender}"
+    "{data} is an older copy: the cluster at {sender} has gone on without it. Empty {data} and "
+    "start this node with --join {sender}"
 )
 WAITING = (
     "start a majority of the voters ({voters}). If most of them have lost their Raft files, run "
@@ -132,9 +132,10 @@ def plan_start(settings: NodeSettings, found: DataFound) -> Start:
 
 
 def _own_map(settings: NodeSettings, found: DataFound) -> MapState:
-    """The saved map, if it is this node's. A node that joins under a new id has no use for it."""
+    """The saved map, if it is this node's. A node that joins under a new id has no use for it, nor
+    has one that moves from etcd to Raft."""
     saved, data = found.saved.map, settings.data
-    if not saved.members or (found.owner != settings.id and settings.follows):
+    if not saved.members or saved.is_on_etcd or (found.owner != settings.id and settings.follows):
         return NO_STATE
     if found.owner != settings.id:
         raise ValueError(OTHER_NODE.format(data=data, owner=found.owner, node=settings.id))
@@ -160,12 +161,14 @@ def _with_stored_voters(settings: NodeSettings, found: DataFound, saved: TierMap
 
 
 class _Committed(NamedTuple):
-    """A map that is known to have been committed, and the member that has it."""
+    """A map that is known to have been committed, and the member that has it. ``has_quorum``: the
+    voters of that member are alive."""
 
     version: int
     voters_since: int
     recovery: str
     address: str
+    has_quorum: bool = False
 
 
 class _Check(NamedTuple):
@@ -235,9 +238,11 @@ class Identity:
         info = event.info
         if tier_map.founded == info.founded:
             if is_voting and self._check is None and self._is_ahead(info, tier_map):
-                seen = _Committed(info.version, info.voters_since, info.recovery, info.address)
+                seen = _Committed(
+                    info.version, info.voters_since, info.recovery, info.address, info.has_quorum
+                )
                 self._check = _Check(seen, tier_map.voters_since, self._next_token())
-        elif info.is_expected:
+        elif info.expects:
             self._sender = max(self._sender or info, info, key=_rank)
         elif are_strangers(tier_map.founded, info.founded):
             return self._stranger_answered(event.member, tier_map)
@@ -272,9 +277,12 @@ class Identity:
         is_same_log = check.voters_since == tier_map.voters_since
         if done.version is None or not is_same_log or committed.recovery != tier_map.recovery:
             return []
-        if committed.voters_since > tier_map.voters_since:
+        lacks_versions = committed.version > done.version
+        if committed.voters_since > tier_map.voters_since or (
+            lacks_versions and committed.has_quorum
+        ):
             self._refuse(OLDER_COPY, committed.address)
-        elif committed.version > done.version:
+        elif lacks_versions:
             self.rollback = RivalMet(tier_map.recovered_in, committed.version)
             facts = {"log_version": done.version, "seen_version": committed.version}
             return [log("critical", "rollback_found", effect="the cache is emptied", **facts)]
@@ -292,8 +300,11 @@ class Identity:
 
     def _judge(self, sender: ClusterInfo, tier_map: TierMap) -> None:
         """A sender that has not joined may have an old map, and one without a quorum may be the
-        remnant of a cluster that was given up. Neither may end a cluster of several nodes."""
-        is_outranked = sender.is_member and (sender.has_quorum or len(tier_map.present) == 1)
+        remnant of a cluster that was given up. Neither may end a cluster of several nodes. Nor may
+        any sender end a cluster that is evidently another one: by its name, or by its members."""
+        is_alone, is_namesake = len(tier_map.present) == 1, sender.expects == self._settings.id
+        is_outranked = sender.is_member and sender.cluster == tier_map.cluster
+        is_outranked &= is_alone or (sender.has_quorum and is_namesake)
         if process_of(sender.founded) == self._token:  # it has seen this node's join first
             return
         if not tier_map.founded:

@@ -101,6 +101,7 @@ class Heartbeats:
         self._neighbours: list[str] = []  # all others that are UP, the nearest first
         self._out: list[str] = []  # the others that are not UP, but may come back
         self._called = 0  # of those, so far
+        self._before_move: set[str] = set()  # incarnations from before this node changed address
         self._is_waiting_for_all = self._tells_all = self.has_news = False
         self._in_turn_at = now + IN_TURN_S
         self._patience = 1.0
@@ -117,6 +118,9 @@ class Heartbeats:
         self._observers = [one for one in view.others_up if one in view.observers]
         self._apart = [one for one in view.others_up if node in view.members[one].apart]
         self._out = [m.id for m in new.members if m.id != node and _is_missed(m, new)]
+        if view.me is not None and view.me.address != self._settings.address:
+            # The whole cluster may have moved, and another may have its old addresses by right.
+            self._before_move = {m.incarnation for m in new.members}
         self._neighbours = neighbours(node, view.others_up)
         self._is_waiting_for_all = self._waits_for_all()
         self._patience_of = {n: f for n, f in self._patience_of.items() if n in self._observers}
@@ -242,15 +246,16 @@ class Heartbeats:
             missing = [*missing[first:], *missing[:first]][:MAX_CALLED]
             self._called += MAX_CALLED
         for node in dict.fromkeys(missing):
-            self._send_info(node)
+            self._send_info(node, now)
 
-    def _send_info(self, node: str) -> None:
+    def _send_info(self, node: str, now: float) -> None:
         if member := self._view.members.get(node):
-            info = self.info(is_expected=member.state is not NodeState.LEFT)
+            is_gone = member.state is NodeState.LEFT or member.incarnation in self._before_move
+            info = self.info(now, expects="" if is_gone else node)
             self._outbox.append(ToPeer(node, Kind.PEER_CLUSTER, info, b"", 0))
 
-    def info(self, is_expected: bool = False) -> ClusterInfo:
-        mine = self._view.map
+    def info(self, now: float, expects: str = "") -> ClusterInfo:
+        mine, is_member = self._view.map, bool(self._view.incarnation)
         return ClusterInfo(
             self._settings.address,
             mine.founded,
@@ -258,9 +263,10 @@ class Heartbeats:
             mine.recovery,
             mine.version,
             mine.voters_since,
-            is_member=bool(self._view.incarnation),
-            has_quorum=self._lease.has_quorum,
-            is_expected=is_expected,
+            is_member,
+            has_quorum=is_member and self._lease.has_quorum and now < self._lease.held_until,
+            cluster=mine.cluster,
+            expects=expects,
         )
 
     def _ping(self, nodes: list[str], now: float, is_whole: bool, asks: bool = False) -> None:
@@ -365,9 +371,9 @@ class Heartbeats:
             return
         if pong.map_version >= self._view.version + LEAP:
             # After a recovery our id may have another address, so nobody would tell us.
-            self._send_info(node)
+            self._send_info(node, now)
         elif self._view.map.recovered_in and pong.digest != self._view.map.digest:
-            self._announce_recovery(node)
+            self._announce_recovery(node, now)
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
         # No member grants a longer lease than this.
@@ -385,11 +391,11 @@ class Heartbeats:
             self._sender.resume_to(node, pong.incarnation, now)
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
-    def _announce_recovery(self, node: str) -> None:
+    def _announce_recovery(self, node: str, now: float) -> None:
         """Voters that were given up may come back with their log, and elect a leader in it. They
         may never ask us, so we tell them."""
         if self._view.me is not None and self._view.me.votes:
-            self._send_info(node)
+            self._send_info(node, now)
 
     def info_received(self, other: ClusterInfo, member: str = "") -> None:
         """Tell control if the other node belongs to another cluster, if one of the two histories
@@ -398,8 +404,9 @@ class Heartbeats:
         ours = self._view.map
         mine, theirs = ours.history, History(other.recovered_in, other.recovery, other.version)
         is_stranger = are_strangers(other.founded, ours.founded)
-        # A node without flags and without a map may be meant for a cluster of its own.
-        is_ours = not is_stranger and bool(ours.founded or len(self._settings.voters) != 1)
+        # A node without a map may be meant for a new cluster: if it has another id, or no flags.
+        is_meant = other.expects == self._settings.id and len(self._settings.voters) != 1
+        is_ours = not is_stranger and (bool(ours.founded) or is_meant)
         if is_ours and mine.must_overrule(theirs):
             self._outbox.append(ToControl(RivalMet(mine.recovered_in, theirs.version)))
         elif is_ours and mine.gives_way_to(theirs):

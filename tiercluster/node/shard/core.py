@@ -290,7 +290,7 @@ class ShardCore:
                 self.due = min(self.due, self._pulse.due)
             case ClusterInfo() as theirs:
                 self._heartbeats.info_received(theirs)
-                self._replies.send(origin, Status.OK, self._heartbeats.info(), b"", now)
+                self._replies.send(origin, Status.OK, self._heartbeats.info(now), b"", now)
             case Paced() as paced:
                 self._replies.send(origin, *self._heartbeats.latency_received(paced), b"", now)
 

@@ -237,6 +237,15 @@ def test_a_follower_is_superseded_when_most_voters_are_of_another_cluster(base: 
     assert world.foreign == world.addresses[:2]
 
 
+def test_a_cluster_with_another_name_supersedes_nobody() -> None:
+    world = World(replace(OURS, members=tuple(replace(one, raft="r:1") for one in MEMBERS)))
+    for _ in range(2):
+        world.receive_map(replace(FOREIGN, cluster="another"))
+        world.pass_by(SILENCE_S + 0.1)
+    assert world.foreign == world.addresses[:2]
+    assert not any(isinstance(event, Superseded) for event in world.delivered)
+
+
 def test_a_map_is_never_delivered_without_its_events(world: World) -> None:
     """A new voter begins its log with the first state that names it."""
     known, new = (Event(version, 0.0, "n1", "follower", "voter", "", "op") for version in (50, 51))

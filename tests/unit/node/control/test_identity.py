@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import product
+from typing import Any
 
 import pytest
 
@@ -15,6 +16,7 @@ from tiercluster.node.messages import ClusterHeard, ConsensusReport, ShardStoppe
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     NO_STATE,
+    ON_ETCD,
     MapState,
     NodeJoined,
     NodeStopped,
@@ -99,6 +101,12 @@ def test_a_map_on_etcd_counts_whatever_the_directory_says() -> None:
     assert plan_start(settings, DIRECTORIES["intact"]) == (settings, NO_STATE)
 
 
+def test_a_node_moves_from_etcd_back_to_raft() -> None:
+    members = tuple(replace(member, raft=ON_ETCD) for member in THREE.map.members)
+    found = DataFound(MapState(replace(THREE.map, members=members)), "n1")
+    assert plan_start(FLAGS["peer"], found) == (FLAGS["peer"], NO_STATE)
+
+
 def test_a_node_that_cannot_catch_up_says_what_to_do() -> None:
     identity = Identity(SETTINGS, "t", THREE.map, 0.0)
     assert identity.tick(THREE.map, False, WAITING_S - 1) == []
@@ -109,7 +117,7 @@ def test_a_node_that_cannot_catch_up_says_what_to_do() -> None:
 
 # --- other clusters -------------------------------------------------------------------------------
 
-OTHER = ClusterInfo("x:1", "z#1", 0, "", 9, is_member=True, has_quorum=True, is_expected=True)
+OTHER = ClusterInfo("x:1", "z#1", 0, "", 9, 0, True, True, cluster="default", expects="n1")
 WAITS = replace(SETTINGS, discovery_wait_s=1.0)
 
 
@@ -164,11 +172,14 @@ def test_a_follower_founds_no_cluster_and_may_lag_behind_its_own_join() -> None:
         ((), {"has_quorum": False}, True),
         (("n2",), {"has_quorum": False}, False),
         ((), {"is_member": False}, False),
-        ((), {"is_expected": False}, False),
+        ((), {"expects": ""}, False),
+        ((), {"expects": "n7"}, True),
+        (("n2",), {"expects": "n7"}, False),
+        ((), {"cluster": "another name"}, False),
     ],
 )
 def test_a_stranger_exits_if_the_cluster_that_expects_a_member_outranks_its_own(
-    others: tuple[str, ...], sender: dict[str, bool], exits: bool
+    others: tuple[str, ...], sender: dict[str, Any], exits: bool
 ) -> None:
     world = World(*others)
     world.tell(ClusterHeard(replace(OTHER, **sender)))
@@ -182,7 +193,7 @@ def test_a_stranger_is_reported_until_its_member_is_back_or_removed(end: str) ->
     world = World("n2", "n3", "n4")
     world.commit(NodeStopped(id="s", by="n4", node="n4", incarnation="n4-t#1"))
     for _ in range(3):
-        world.tell(ClusterHeard(replace(OTHER, is_expected=False), "n4"))
+        world.tell(ClusterHeard(replace(OTHER, expects=""), "n4"))
     assert world.of(ConsensusReport)[-1].strangers == ("n4",)
     assert world.logged("stranger_met") == [{"member": "n4", "address": "n4:1"}]
     removal = RemoveNode(id="r", by="operator", node="n4", force=True)
@@ -229,6 +240,13 @@ def test_a_log_that_only_lags_is_left_alone() -> None:
 def test_a_log_whose_voters_have_changed_since_is_given_up(versions: int) -> None:
     world = World(state=ALONE)
     world.tell(ahead_of(world, versions, voters_since=1))
+    assert "is an older copy" in refusal_of(world)
+    assert not world.of(Overrule)
+
+
+def test_a_copy_that_is_started_beside_the_live_voter_exits() -> None:
+    world = World(state=ALONE)
+    world.tell(ClusterHeard(replace(ahead_of(world, 5).info, has_quorum=True), "n2"))
     assert "is an older copy" in refusal_of(world)
     assert not world.of(Overrule)
 

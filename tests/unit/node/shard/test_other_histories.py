@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.core_world import WITH_N2, CoreWorld
+from tests.unit.node.shard_world import settings
 from tiercluster.cluster.protocol.messages import (
     ClusterInfo,
     Fields,
@@ -19,7 +20,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.membership.heartbeats import MAX_CALLED
 from tiercluster.node.messages import ClusterHeard, Overruled, RivalMet
 from tiercluster.node.shard.events import PeerReplied, Requested
-from tiercluster.tiermap import Member, NodeState
+from tiercluster.tiermap import Member, NodeState, TierMap
 from tiercluster.tiermap.types import LEAP
 
 N1, N2 = WITH_N2.members
@@ -34,7 +35,8 @@ class World(CoreWorld):
     def send_peer(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
     ) -> bool:
-        self.told += (node,) * (kind is Kind.PEER_CLUSTER)
+        if isinstance(fields, ClusterInfo):
+            self.told, self.info = (*self.told, node), fields
         return True
 
     def pong(self, version: int, founded: str, digest: str = OURS.digest) -> None:
@@ -137,3 +139,24 @@ def test_control_is_told_of_another_cluster_and_of_a_newer_map(
     world.step(PeerReplied("n2", Reply(Kind.PEER_CLUSTER, 0, 0, 0, Status.OK, info)))
     heard = [one for one in world.reports if isinstance(one, ClusterHeard)]
     assert heard == [ClusterHeard(info, "n2")] * is_news
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_a_node_that_has_moved_does_not_insist_on_the_old_addresses_of_others(
+    has_moved: bool,
+) -> None:
+    here = replace(N1, raft="a:2", address=settings().address)
+    before = replace(here, address="before:1") if has_moved else here
+    world = World(replace(OURS, members=(before, LOST)))
+    world.use(replace(OURS, version=3, members=(here, LOST)))
+    assert told_in_a_beat(world) == {"n3"}
+    assert world.info.expects == ("" if has_moved else "n3")
+
+
+@pytest.mark.parametrize(("expects", "obeys"), [("n1", True), ("n7", False), ("", False)])
+def test_a_new_node_joins_a_recovered_cluster_only_if_that_expects_it(
+    expects: str, obeys: bool
+) -> None:
+    world, info = World(TierMap()), ClusterInfo("b:1", "z#1", AT, "a", AT, expects=expects)
+    world.step(Requested(b"n2", Request(Kind.PEER_CLUSTER, 0, 0, 0, bytes(8), False, info)))
+    assert (Overruled("b:1", AT) in world.reports) is obeys
