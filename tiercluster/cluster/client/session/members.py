@@ -56,8 +56,7 @@ RENEW_S = 2.0  # between renewals of the subscription to map changes
 HURRIED_RENEW_S = 0.1  # while an answer is overdue
 ELSEWHERE_S = 0.5  # between questions to other members, while one refuses calls
 GREETING_S = 0.3  # until a greeting is repeated
-MAX_SEEDS_S = 0.5  # after the first seed's answer, for the others to say which cluster they are of
-SEEDS_SHARE = 0.25  # of a call's time, if that is less
+MAX_SEEDS_S = 0.25  # after the first seed's answer, for the others to name their cluster
 BEHIND_S = 1.0  # between greetings to a member whose map stays older than ours
 SEARCH_S = 0.005  # between checks whether a name has resolved
 KEYS_S = 5.0  # between checks of the key directory for new keys
@@ -113,7 +112,7 @@ class Members:
         self._strangers: set[str] = set()  # addresses where another cluster answered last
         self._offers: dict[Link, TierMap] = {}  # the seeds' maps, until one of them is chosen
         self._choose_by = math.inf
-        self._seeds_s = MAX_SEEDS_S
+        self._needed_by = math.inf  # when a waiting call has used half of its time
         self.conflict: TierclusterError | None = None  # the seeds are of different clusters
         self._subscribed: Link | None = None
         self.renew_at = 0.0
@@ -241,9 +240,10 @@ class Members:
         if there and link.node not in there:
             link.reconnect_later(link.greeted_at)
 
-    def limit_seed_wait(self, call_s: float) -> None:
-        """A call with this much time waits for the first map."""
-        self._seeds_s = min(self._seeds_s, SEEDS_SHARE * call_s)
+    def limit_seed_wait(self, now: float, deadline: float) -> None:
+        """A call waits for the first map. A silent seed may take only half of the call's time."""
+        earlier = self._needed_by if self._needed_by > now else math.inf
+        self._needed_by = min(earlier, (now + deadline) / 2)
 
     def _offer(self, link: Link, tier_map: TierMap) -> None:
         link.cluster, self._offers[link] = tier_map.identity, tier_map
@@ -262,7 +262,7 @@ class Members:
         if not self._offers or self.conflict is not None:
             self._choose_by = math.inf
             return
-        self._choose_by = min(self._choose_by, now + self._seeds_s)
+        self._choose_by = min(self._choose_by, now + MAX_SEEDS_S, self._needed_by)
         is_open = any(not (link.cluster or link.failed_at or link.refusal) for link in self)
         if is_open and now < self._choose_by:
             return

@@ -406,7 +406,7 @@ class Session:
         """Start a call and, if ``pumps``, send what can be sent now. End it with `end`."""
         attempt = self._new_attempt(operation, now, deadline)
         if self.feed.router is None:
-            self.members.limit_seed_wait(deadline - now)
+            self.members.limit_seed_wait(now, deadline)
         if isinstance(operation, MapOp):
             operation.asked_after = self.members.last_rid
             self.members.renew_by(now)
