@@ -102,6 +102,10 @@ class Places:
         self._open.pop(fd, None)
         self.keys.pop(fd, None)
 
+    def clear(self) -> None:
+        self._open.clear()
+        self.keys.clear()
+
     def without_room(self) -> frozenset[int]:
         """The connections that are over the limit until others close."""
         return frozenset(self._beyond())
@@ -132,59 +136,45 @@ class Connections:
     def read_monitor(self) -> None:
         """Record opened and closed connections, and close the excess ones."""
         for event, fd in monitor_events(self.monitor):
-            if event != zmq.EVENT_ACCEPTED:
+            if event == zmq.EVENT_CLOSED:
+                # The port was released (`Listener.show`). That ends all its connections, and the
+                # monitor reports none of them.
+                self._places.clear()
+            elif event == zmq.EVENT_DISCONNECTED:
                 self._places.gone(fd)
-                continue
-            for surplus in self._places.accepted(fd):
-                self._places.gone(surplus)
-                self.hung_up += 1
-                shut(surplus)
+            else:
+                for surplus in self._places.accepted(fd):
+                    self._places.gone(surplus)
+                    self.hung_up += 1
+                    self.shut(surplus)
         self.without_room = self._places.without_room()
 
     def keep_only(self, keys: Container[bytes]) -> None:
         """Close the connections that are not known to have one of these keys. That includes those
         that have sent nothing yet; their peers connect again, if they still may."""
         self.read_monitor()
+        for fd in self._places:
+            if self.keys.get(fd, b"") not in keys:
+                self.shut(fd)
+
+    def shut(self, fd: int) -> None:
+        """Close a connection. ZeroMQ cannot do it, so the system shuts it down, and ZeroMQ's thread
+        sees the end of the stream.
+
+        The descriptor may have been reused by now. Anything but a connection to this port is left
+        alone; the peer of a newer connection to this port connects again."""
         port = self._socket.getsockopt_string(zmq.LAST_ENDPOINT).rpartition(":")[2]
-        for fd in tuple(self._places):
-            # The monitor does not report the connections that end when the port is bound anew
-            # (`Listener.show`). Their descriptors may now be any other socket of the process.
-            if _local_port(fd) != port:
-                self._places.gone(fd)
-            elif self.keys.get(fd, b"") not in keys:
-                shut(fd)
+        with contextlib.suppress(OSError, ValueError):  # it may be closed already, or unknown (-1)
+            connection = os_socket.socket(fileno=fd)
+            try:
+                is_tcp = isinstance(connection.getpeername(), tuple)
+                if is_tcp and str(connection.getsockname()[1]) == port:
+                    connection.shutdown(os_socket.SHUT_RDWR)
+            finally:
+                connection.detach()  # ZeroMQ closes the descriptor
 
     def close(self) -> None:
         self.monitor.close(0)
-
-
-def shut(fd: int) -> None:
-    """Close a connection. ZeroMQ cannot do it, so the system shuts it down, and ZeroMQ's thread
-    sees the end of the stream. The descriptor may belong to a newer connection by now, whose peer
-    then connects again."""
-    with contextlib.suppress(OSError, ValueError):  # it may be closed already, or unknown (-1)
-        connection = os_socket.socket(fileno=fd)
-        try:
-            connection.shutdown(os_socket.SHUT_RDWR)
-        finally:
-            connection.detach()  # ZeroMQ closes the descriptor
-
-
-def _local_port(fd: int) -> str | None:
-    """None unless the descriptor is a TCP connection."""
-    with contextlib.suppress(OSError):
-        connection = os_socket.socket(fileno=fd)
-        try:
-            if isinstance(connection.getpeername(), tuple):
-                return str(connection.getsockname()[1])
-        finally:
-            connection.detach()
-    return None
-
-
-def hang_up(frame: zmq.Frame) -> None:
-    """Close the connection that this frame came from."""
-    shut(source_of(frame))
 
 
 def source_of(frame: zmq.Frame) -> int:

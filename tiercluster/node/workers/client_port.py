@@ -19,7 +19,7 @@ import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
 from tiercluster.clock import monotonic
-from tiercluster.cluster.net.listener import Connections, Listener, hang_up, shut, source_of
+from tiercluster.cluster.net.listener import Connections, Listener, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
 from tiercluster.cluster.protocol.messages import Role
 from tiercluster.node.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
@@ -143,12 +143,12 @@ class ClientPort:
             # The key was revoked while the request was queued: hang up without an answer. A client
             # that has a new key reconnects with it and asks again; ZAP refuses any other.
             self._counters["forbidden"] += 1
-            hang_up(parts[-1])
+            self.connections.shut(source)
         elif source < 0 or len(parts[0]) == ID_BYTES:
             # A connection in ZMTP 1.0 has no known source, so it could never be closed. And a
             # client may choose an identity whose answers would go to the direct port.
             self._counters["bad_requests"] += 1
-            hang_up(parts[-1])
+            self.connections.shut(source)
         elif parts[0].bytes not in self._unread_requests.dropped:
             identity, *frames = [part.bytes for part in parts]
             self._unread_requests.read(source, frames)
@@ -210,7 +210,7 @@ class ClientPort:
     def _drop(self, descriptor: int, reason: str, held_bytes: int) -> None:
         self._counters[f"clients_dropped_{reason}"] += 1
         log.warning("client_dropped", reason=reason, held_bytes=held_bytes)
-        shut(descriptor)
+        self.connections.shut(descriptor)
 
 
 def received_bytes(descriptor: int) -> int:

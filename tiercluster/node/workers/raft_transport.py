@@ -25,7 +25,7 @@ from zmq.utils import z85
 from tiercluster.addresses import is_wildcard, split, versions
 from tiercluster.clock import monotonic
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
-from tiercluster.cluster.net.listener import Connections, Listener, Places, hang_up
+from tiercluster.cluster.net.listener import Connections, Listener, Places, source_of
 from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, RaftSettings
@@ -221,7 +221,7 @@ class ZmqWire:
                 if monotonic() >= self.cut_until:
                     self.deliver(sender, frames[0].bytes)
             elif self._keys:  # its key was revoked, or its messages are malformed
-                hang_up(frames[-1])
+                self._connections.shut(source_of(frames[-1]))
 
     def _sender(self, frames: list[zmq.Frame]) -> str:
         """The peer that the connection has proven to be (or claims to be, without keys); empty if

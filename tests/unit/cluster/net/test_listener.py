@@ -2,7 +2,14 @@
 
 from __future__ import annotations
 
-from tiercluster.cluster.net.listener import Places
+import socket
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+import zmq
+
+from tiercluster.cluster.net.listener import Connections, Listener, Places
 
 
 def test_a_connection_beyond_the_limit_is_dropped() -> None:
@@ -25,3 +32,38 @@ def test_a_connection_beyond_the_limit_stays_until_it_is_told_or_has_room() -> N
     assert places.without_room() == {5}
     places.gone(99)  # a stranger
     assert places.without_room() == {5}
+
+
+@pytest.fixture
+def port() -> Iterator[tuple[Listener, Connections, socket.socket]]:
+    """A bound socket, and the other end of its only connection."""
+    with zmq.Context() as context, context.socket(zmq.ROUTER) as router:
+        router.linger = 0
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            host, number = probe.getsockname()
+        listener = Listener(router, f"{host}:{number}")
+        with closing(Connections(router, Places(1))) as connections:
+            listener.bind()
+            with socket.create_connection((host, number)) as client:
+                assert connections.monitor.poll(120_000)
+                connections.read_monitor()
+                assert len(connections) == 1
+                yield listener, connections, client
+
+
+def test_a_change_of_the_key_forgets_the_connections_that_it_ends(
+    port: tuple[Listener, Connections, socket.socket],
+) -> None:
+    listener, connections, _ = port
+    listener.show(*zmq.curve_keypair())
+    assert connections.monitor.poll(120_000)
+    connections.read_monitor()
+    assert not list(connections)
+
+
+def test_a_descriptor_that_is_no_connection_to_this_port_is_not_shut(
+    port: tuple[Listener, Connections, socket.socket],
+) -> None:
+    _, connections, client = port
+    connections.shut(client.fileno())
+    assert client.send(b"\xff") == 1
