@@ -64,3 +64,23 @@ def test_no_other_module_starts_python_by_itself() -> None:
     words = "sys.executable", "import multiprocessing", "from multiprocessing", "ProcessPool"
     files = [file for file in PACKAGE.rglob("*.py") if any(map(file.read_text().count, words))]
     assert files == [PACKAGE / "interpreter.py"]
+
+
+@pytest.mark.parametrize(
+    ("arguments", "given"),
+    [(["app/main.py"], ""), (["-m", "app.main"], ""), (["-P", "app/main.py"], "app")],
+)
+def test_a_change_of_directory_does_not_reveal_where_the_program_started(
+    tmp_path: Path, arguments: list[str], given: str
+) -> None:
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/main.py").write_text(
+        "import os, sys; os.chdir('/'); sys.path.insert(0, '/vendored')\n"
+        "from tiercluster.interpreter import python_environment\n"
+        "print(python_environment(os.environ)['PYTHONPATH'])"
+    )
+    env = {"PYTHONPATH": os.pathsep.join(filter(None, [given, str(PACKAGE.parent)]))}
+    command = [sys.executable, *arguments]
+    paths = subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
+    assert str(tmp_path) not in paths
+    assert "/vendored" in paths
