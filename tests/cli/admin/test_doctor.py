@@ -281,3 +281,12 @@ def test_the_credentials_of_the_command_are_not_checked_as_those_of_the_node(
     config.write_text(f'{config.read_text()}credentials = "{keys}"')
     said = run("doctor", "--config", str(config), "--json").json
     assert "credentials" not in {one["check"] for one in said}
+
+
+def test_each_cold_directory_is_checked(run: Run, tmp_path: Path) -> None:
+    file = tmp_path / "node.toml"
+    file.write_text(f'data = "{tmp_path}/data"\ncold_dir = ["{tmp_path}/disk", "{file}"]\n')
+    lines = run("doctor", "--config", str(file), "--json").json
+    failed, passed = (line for line in lines if line["check"] == "cold_dir")
+    assert (failed["level"], failed["text"]) == ("fail", f"{file} is not a directory")
+    assert passed["level"] == "ok"

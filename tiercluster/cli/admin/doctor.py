@@ -139,7 +139,10 @@ def diagnose_host(settings: NodeSettings, admin: AdminLike) -> Iterator[Diagnosi
         yield Diagnosis(FAIL, one.check, one.text, one.advice or "fix this, or `start` will fail")
     failed = {one.check for one in problems}
     if "data" not in failed:
-        yield _data(settings.data)
+        yield _directory(settings.data, "data")
+    for shard in preflight.shards_of(settings) or [settings]:
+        if shard.cold_dirs:
+            yield _directory(shard.cold_directory, "cold_dir")
     if settings.map and "etcd secrets" not in failed:  # it would send the password unencrypted
         yield _etcd(settings)
     running = _node_at(admin, settings.address)
@@ -162,23 +165,25 @@ def _etcd(settings: NodeSettings) -> Diagnosis:
     return Diagnosis(OK, "etcd", f"{', '.join(place.endpoints)}: readable")
 
 
-def _data(directory: Path) -> Diagnosis:
-    existing = directory
+def _directory(directory: Path, setting: str) -> Diagnosis:
+    existing, flag = directory, f"--{setting.replace('_', '-')}"
     try:
         with suppress(FileNotFoundError, NotADirectoryError):
             directory.stat()  # since Python 3.14, `exists` hides all other errors too
         existing = next(p for p in (directory, *directory.absolute().parents) if p.exists())
         if not existing.is_dir():
             return Diagnosis(
-                FAIL, "data", f"{existing} is not a directory", "pass another --data DIR"
+                FAIL, setting, f"{existing} is not a directory", f"pass another {flag} DIR"
             )
         with tempfile.TemporaryFile(dir=existing):
             pass
     except OSError as error:
         text = f"cannot write to {existing}: {error.strerror}"
-        return Diagnosis(FAIL, "data", text, "give the node's user write access, or change --data")
+        return Diagnosis(
+            FAIL, setting, text, f"give the node's user write access, or change {flag}"
+        )
     word = "is writable" if existing == directory else "can be created"
-    return Diagnosis(OK, "data", f"{directory} {word}")
+    return Diagnosis(OK, setting, f"{directory} {word}")
 
 
 def _node_at(admin: AdminLike, where: str) -> str:

@@ -72,14 +72,18 @@ def _unprotected(settings: NodeSettings) -> Iterator[Problem]:
         yield Problem("Redis secrets", Code.REFUSED, text, f"{advice} {_OR_INSECURE}")
 
 
-def ports(settings: NodeSettings) -> list[Port]:
-    """The ports that must be free: those of the shards, then the machine's."""
-    shards: list[NodeSettings] = []
+def shards_of(settings: NodeSettings) -> list[NodeSettings]:
+    """The settings of the shards; none for a node that is a single process."""
     with suppress(Stop):  # `problems` reports it
         if (layout := read_layout(settings)) and layout.is_supervised:
-            shards += layout.shards.values()
+            return list(layout.shards.values())
+    return []
+
+
+def ports(settings: NodeSettings) -> list[Port]:
+    """The ports that must be free: those of the shards, then the machine's."""
     found: dict[str, Port] = {}
-    for one in (*shards, settings):
+    for one in (*shards_of(settings), settings):
         wanted = {"listen": one.listen, "http": one.http, "redis": one.redis, "direct": one.direct}
         for name, where in (wanted | {"raft": one.raft if one.has_vote else ""}).items():
             if where and not where.endswith(":0"):  # any free port
