@@ -107,7 +107,8 @@ def watch(client: ClientState, args: list[bytes]) -> CommandSteps:
     _check_watchable(client, args)
     keys = dict.fromkeys(prefixed(client.prefix, args), 0)  # no key has this stamp
     outcome = yield from Transaction(keys).run(client)
-    client.watched = dict(zip(keys, outcome.stamps, strict=True)) | client.watched
+    if not client.is_closed:  # else nothing would ever release the keys
+        client.watched = dict(zip(keys, outcome.stamps, strict=True)) | client.watched
     client.has_failed_watch = had_failed
     return OK
 

@@ -230,3 +230,11 @@ def test_push_messages_behind_a_command_are_joined_and_keep_their_order(world: R
     sent = [piece for call in output.add.call_args_list for piece in call.args[0]]
     assert b"".join(sent) == b"_\r\n" + b"".join(b">1\r\n:%d\r\n" % n for n in range(3000))
     assert len(sent) < 20
+
+
+def test_a_watch_that_ends_after_its_connection_holds_no_memory(world: RedisWorld) -> None:
+    world.is_slow = True
+    world.send("WATCH a")
+    world.queue.connection_lost()
+    world.finish()
+    assert world.queue.held_bytes == 0
