@@ -1,9 +1,9 @@
-"""The one monotonic clock of nodes and clients. It keeps counting while the machine sleeps.
+"""The clocks of nodes and clients: `monotonic` counts the machine's sleep, `awake_time` does not.
 
 `time.monotonic` and asyncio's `loop.time` stop during a suspend, so a TTL or a lease measured with
-them would outlive a laptop's night. Never compare their readings with this clock's; convert through
-a duration instead. "Monotonic seconds" means this clock everywhere in the package, and a lint rule
-in pyproject.toml bans the other.
+them would outlive a laptop's night. Never compare their readings with `monotonic`; convert through
+a duration instead. "Monotonic seconds" means `monotonic` everywhere in the package, and a lint rule
+in pyproject.toml bans `time.monotonic`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,10 @@ _CLOCK_ID: int = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 monotonic: Callable[[], float] = partial(time.clock_gettime, _CLOCK_ID)
 """Seconds since the machine booted. All processes of a machine read the same value."""
+
+awake_time: Callable[[], float] = time.monotonic  # noqa: TID251
+"""Seconds in which the machine was awake. Only for watchdogs, which ask whether some work has had
+enough time: nothing works during sleep. Never for a TTL or a lease."""
 
 
 def boot_id() -> str:

@@ -8,12 +8,11 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from tiercluster import Client
-from tiercluster.clock import monotonic
 from tiercluster.cluster.client.admin import Admin
 from tiercluster.cluster.client.calls.steps import run
 from tiercluster.cluster.client.local.node import LocalNode, sleep
 from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.local_directory import START_S, LocalDirectory, default_parent
+from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.cluster.protocol.node_status import NodeStatus
 from tiercluster.node.health.view import View
 from tiercluster.node.resources import raise_limit
@@ -80,7 +79,7 @@ def join_local(directory: Path) -> Iterator[tuple[str, Path]]:
             f"tiercluster.local() (the default is {default_parent()})",
         )
     node = LocalNode.of(directory)
-    run(node.join(monotonic() + START_S), sleep)
+    run(node.join(), sleep)
     try:
         with node.directory.opened() as opened:
             yield ",".join(node), opened.keys

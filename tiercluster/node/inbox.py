@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Generic, TypeVar
 
-from tiercluster.clock import monotonic
+from tiercluster.clock import awake_time
 
 M = TypeVar("M")
 
@@ -80,11 +80,11 @@ class Inbox(Generic[M]):
     def receive(self, timeout_s: float | None = None) -> M | None:
         """Take the oldest message, waiting if there is none; None after ``timeout_s``. Only the
         reader may call this."""
-        deadline = None if timeout_s is None else monotonic() + timeout_s
+        deadline = None if timeout_s is None else awake_time() + timeout_s
         poll = select.poll()
         poll.register(self._read_fd, select.POLLIN)
         while True:
-            left_s = None if deadline is None else max(0.0, deadline - monotonic())
+            left_s = None if deadline is None else max(0.0, deadline - awake_time())
             poll.poll(None if left_s is None else 1000 * left_s)
             taken = self.drain(most=1)
             if taken:

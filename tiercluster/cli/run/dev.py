@@ -30,7 +30,7 @@ from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import DEFAULT_CLUSTER, invocation_of
 from tiercluster.cli.options import Location
-from tiercluster.clock import monotonic
+from tiercluster.clock import awake_time
 from tiercluster.files import replace_file
 from tiercluster.interpreter import python_command, python_environment
 from tiercluster.node.workers.process import END_OF_INPUT
@@ -112,9 +112,9 @@ class Nodes(Children):
     def wait_until_ready(self, cluster: Sequence[NodePlan], timeout_s: float) -> bool:
         """True once these nodes serve, False if we are asked to stop. Stop if one ends first."""
         waiting = {plan.id: plan for plan in cluster}
-        deadline = monotonic() + timeout_s
+        deadline = awake_time() + timeout_s
         while waiting:
-            match self.events.receive(deadline - monotonic()):
+            match self.events.receive(deadline - awake_time()):
                 case Ready(node):
                     waiting.pop(node, None)
                 case Ended(node, code):
@@ -161,16 +161,16 @@ class Nodes(Children):
         lifelines, self.lifelines = self.lifelines, {}
         for lifeline in lifelines.values():
             lifeline.cut()
-        deadline = None if is_patient else monotonic() + STOP_S
+        deadline = None if is_patient else awake_time() + STOP_S
         late = [n for n, p in self.running.items() if not _ended_by(p, deadline)]
         for lifeline in lifelines.values():
-            lifeline.remove(lambda: self.is_hurried or monotonic() > (deadline or math.inf))
+            lifeline.remove(lambda: self.is_hurried or awake_time() > (deadline or math.inf))
         return late
 
 
 def _ended_by(process: subprocess.Popen[bytes], deadline: float | None) -> bool:
     try:
-        process.wait(None if deadline is None else max(0.0, deadline - monotonic()))
+        process.wait(None if deadline is None else max(0.0, deadline - awake_time()))
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()

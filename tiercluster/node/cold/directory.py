@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tiercluster.clock import monotonic
+from tiercluster.clock import awake_time
 from tiercluster.files import replace_file, sync_directory, write_all
 
 from .disk import Damaged, drop_cached
@@ -89,13 +89,13 @@ class ColdDirectory:
 
 
 def _lock(fd: int, path: str) -> None:
-    until = monotonic() + LOCK_PATIENCE_S
+    until = awake_time() + LOCK_PATIENCE_S
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
             return
         except BlockingIOError:
-            if monotonic() > until:
+            if awake_time() > until:
                 raise OSError(errno.EBUSY, f"another process still uses {path}") from None
         time.sleep(0.01)
 

@@ -85,6 +85,7 @@ from .tier_failover import TierFailover
 
 TICK_S = 0.02  # between ticks while anything is pending
 CALM_S = 0.15  # between ticks otherwise
+LONG_TURN_S = 2 * CALM_S  # the most that the time between two turns counts toward a watchdog
 REST_S = 2.0  # when all is well, only peers are watched for this long, unless an event arrives
 
 
@@ -122,6 +123,7 @@ class Coordinator:
         self._serving = ServingChanged(False, "starting", 0)
         self._is_calm = False
         self._rests_until = 0.0
+        self._ran_at = now
         self._sent_withhold: Withhold | None = None
         self._sent_report: ConsensusReport | None = None
         self._differed_at = -1  # the last version at which a peer had another map
@@ -168,6 +170,7 @@ class Coordinator:
 
     def handle(self, event: ControlEvent, now: float, wall: float) -> list[Action]:
         """The actions that follow from one event."""
+        self._discount_pause(now)
         if isinstance(event, PingReceived):  # frequent, and needs no action at once
             self._ping_received(event)
             return self._drain_actions()
@@ -353,6 +356,7 @@ class Coordinator:
 
     def tick(self, now: float, wall: float) -> list[Action]:
         """All actions due now. Call it after new events, and `pause_s` after the last call."""
+        self._discount_pause(now)
         self._watch_peers(now)
         self._actions += self._consensus.follow(self._state, now)
         self._check_identity(now)
@@ -404,6 +408,15 @@ class Coordinator:
         self._actions += self._lifecycle.become_ready(is_caught_up, self._serving.serving, now)
         self._actions += self._lifecycle.finish(now)
         return self._drain_actions()
+
+    def _discount_pause(self, now: float) -> None:
+        """Time in which this worker did not run does not count toward a watchdog. The machine may
+        have slept, and then the shard, the disk and the members on it could not work either."""
+        paused_s, self._ran_at = now - self._ran_at - LONG_TURN_S, now
+        if paused_s > 0:
+            self._lifecycle.held_up(paused_s)
+            self._resumption.held_up(paused_s)
+            self._consensus.held_up(paused_s)
 
     def _start_proposals(self, now: float) -> list[Proposal]:
         """Those about a cluster that is stopped, or may be. Votes go on as ever."""

@@ -139,6 +139,20 @@ class Lifecycle:
     def takes_part(self) -> bool:
         return self.stage is JoinStage.JOINED and self._stop_by is None
 
+    def held_up(self, seconds: float) -> None:
+        """Extend each wait whose end gives up entries: this worker did not run for so long."""
+        self.awaits_cold_until += seconds
+        self._behind_at += seconds
+        self._asked_at += seconds
+        self._gathers_until += seconds
+        self._needed_at += seconds
+        if self._hand_over_by is not None:
+            self._hand_over_by += seconds
+        if self._stop_by is not None:
+            self._stop_by += seconds
+        if self._leave_by is not None:
+            self._leave_by += seconds
+
     # --- joining --------------------------------------------------------------------------------
 
     def use_map(

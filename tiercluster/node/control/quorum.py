@@ -217,6 +217,11 @@ class QuorumStatus:
     def has_quorum(self) -> bool:
         return self._quorum_lost_at is None
 
+    def held_up(self, seconds: float) -> None:
+        """This worker did not run for so long, which does not count as time without a quorum."""
+        if self._quorum_lost_at is not None:
+            self._quorum_lost_at += seconds
+
     def quorum_lost_s(self, now: float) -> float:
         """How long there has been no quorum; 0 if there is one."""
         return 0.0 if self._quorum_lost_at is None else now - self._quorum_lost_at

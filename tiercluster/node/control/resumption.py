@@ -53,6 +53,13 @@ class Resumption:
     def is_in_doubt(self) -> bool:
         return self._knows_of_disks or (self._doubts_since is not None and not self._is_sure)
 
+    def held_up(self, seconds: float) -> None:
+        """Extend the waits for other members: this worker did not run for so long."""
+        if self._doubts_since is not None:
+            self._doubts_since += seconds
+        if self._waits_since is not None:
+            self._waits_since += seconds
+
     def ping_received(self, ping: PingReceived, has_quorum: bool) -> None:
         self._heard[ping.node] = ping.incarnation
         if ping.leaving and not has_quorum:

@@ -123,6 +123,11 @@ class Drains:
             return HotEvacuation(self._store, self._tiering)
         return WarmEvacuation(self._store, self._writer) if place == WARM else None
 
+    def held_up(self, seconds: float) -> None:
+        """Extend the wait for an unreadable tier: the shard did not run for so long."""
+        for drain in self._drains.values():
+            drain.readable_at += seconds
+
     def tick(self, now: float) -> None:
         for drain in list(self._drains.values()):
             self._advance(drain, now)

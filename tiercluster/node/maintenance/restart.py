@@ -166,6 +166,10 @@ class Shutdown:
             self._deadline, self._grace_s = now + grace_s, grace_s
             self._phase = _Phase.SWEEPING
 
+    def held_up(self, seconds: float) -> None:
+        """Extend the grace: the shard did not run for so long."""
+        self._deadline += seconds
+
     def _is_late(self, now: float) -> bool:
         moved = sum(work.moved for work in self._work), self._writer.written
         if moved != (self._moved, self._written):
@@ -294,6 +298,10 @@ class Startup:
         """The disk answers, and has entries to lose, so the join waits for it."""
         self._reads_until = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
         self._outbox.control(ColdAwaited(self._reads_until))
+
+    def held_up(self, seconds: float) -> None:
+        """Extend the time to read the marker: the shard did not run for so long."""
+        self._reads_until += seconds
 
     def is_reading(self, now: float) -> bool:
         """Whether the store is busy with a marker, and still has time for it."""

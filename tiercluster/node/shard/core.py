@@ -166,6 +166,7 @@ class ShardCore:
         if gap_s > self._stall_s:
             self._lease.stalled(now)
             self._sender.stalled(now)
+            self.engine.held_up(gap_s - self._stall_s)
             self.engine.locks.table.held_up(now - gap_s, now)
 
     def _end_turn(self, now: float, turn: events.TurnEnded) -> None:

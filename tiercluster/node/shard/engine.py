@@ -189,6 +189,12 @@ class ShardEngine:
             self._refill.stop()
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
 
+    def held_up(self, seconds: float) -> None:
+        """Extend each wait whose end gives up entries: the shard did not run for so long."""
+        self.startup.held_up(seconds)
+        self.shutdown.held_up(seconds)
+        self._drains.held_up(seconds)
+
     def suspend(self, nodes: frozenset[str]) -> None:
         """In a minority: go on without these replicas, and without what only they have."""
         replicas_of = self.sender.replicas_of

@@ -17,7 +17,7 @@ from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, socket, socke
 import structlog
 import zmq
 
-from tiercluster.clock import monotonic
+from tiercluster.clock import awake_time, monotonic
 from tiercluster.interpreter import python_command, python_environment
 from tiercluster.node.cold.frames import ColdFrameReader, decode, encode, send
 from tiercluster.node.cold_messages import (
@@ -117,8 +117,8 @@ class ColdProcess:
         if child is None:
             return
         child.tell(ColdStop())
-        until = monotonic() + timeout_s
-        while self._child is not None and (left_s := until - monotonic()) > 0:
+        until = awake_time() + timeout_s
+        while self._child is not None and (left_s := until - awake_time()) > 0:
             poll = select.poll()
             poll.register(child.fileno(), select.POLLIN | (select.POLLOUT if child.unsent else 0))
             poll.poll(left_s * 1000)

@@ -26,7 +26,7 @@ from pathlib import Path
 import structlog
 
 from tiercluster import __version__
-from tiercluster.clock import monotonic
+from tiercluster.clock import awake_time, monotonic
 from tiercluster.cluster.errors import Unavailable
 from tiercluster.cluster.local_directory import (
     START_S,
@@ -181,10 +181,10 @@ class _Attendant:
     def _run(self, node: Node) -> None:
         # No stop begins before the node is ready: its store is open then, and no longer marked as
         # cleanly closed, but the entries are not adopted yet. They would all be lost.
-        until = monotonic() + START_S
+        until = awake_time() + START_S
         while not self._is_ready.wait(POLL_S):
             self._look_around()
-            if monotonic() > until:
+            if awake_time() > until:
                 named = LocalDirectory(self._directory.parent)
                 self._start.end(f"it did not become ready; see {named.log}")
                 os._exit(1)

@@ -64,9 +64,11 @@ def test_a_node_waits_a_limited_time_for_its_cold_store_before_it_joins(
     actions = [*node.tick(0.0, 0.0), *node.tick(caught_up_at, 0.0)]
     asked = [action.token for action in actions if isinstance(action, AskBarrier)]
     actions = node.handle(BarrierDone(asked[-1], True), caught_up_at, 0.0)
-    actions += node.tick(caught_up_at + 2.5, 0.0)
+    for tenths in range(1, 26):
+        actions += node.tick(caught_up_at + tenths / 10, 0.0)
     assert not any(isinstance(a, ProposeFrame) for a in actions)
-    actions = node.tick(caught_up_at + 3.5, 0.0)
+    for tenths in range(26, 36):
+        actions += node.tick(caught_up_at + tenths / 10, 0.0)
     assert any(isinstance(a, ProposeFrame) for a in actions)
 
 

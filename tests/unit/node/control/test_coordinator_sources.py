@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
+
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import LEADS, LOST, SETTINGS, World, join, vote_out
 from tiercluster.node.control.actions import (
@@ -375,3 +377,33 @@ def test_the_shard_is_told_of_a_stop_once_and_before_it_stops_serving() -> None:
     world.run(SETTINGS.stop_together_s + 0.1)
     kinds = [type(order) for order in world.orders if isinstance(order, HandOver | StopServing)]
     assert kinds == [HandOver, StopServing]
+
+
+NIGHT_S = 8 * 3600.0
+
+
+def test_a_sleep_while_the_shard_saves_does_not_make_the_shard_hung() -> None:
+    world = World()
+    world.tell(StopRequested())
+    world.run(1.0)
+    assert world.of(StopServing)
+    world.now += NIGHT_S
+    world.tick()
+    assert not world.logged("shard_ended")
+
+
+@pytest.mark.parametrize("has_quorum", [True, False])
+def test_a_sleep_does_not_end_a_hand_over(has_quorum: bool) -> None:
+    world = stopping_while_n2_lacks(300)
+    if not has_quorum:
+        world.tell(LOST)
+    world.now += NIGHT_S
+    world.run(1.0)
+    assert not world.of(StopServing)
+
+
+def test_a_sleep_does_not_end_the_wait_for_the_disk_before_a_join() -> None:
+    world = World(cold=None)
+    world.now += NIGHT_S
+    world.run(1.0)
+    assert not world.of(NodeJoined)

@@ -46,7 +46,11 @@ def test_a_stopping_node_hands_over_once_all_others_are_whole(
     world.tell(Applied(MapState(tier_map)))
     said = PingReceived("n2", "i", world.now, 9, tier_map.digest, leaving=False, whole=True)
     world.tell(StopRequested())
-    world.now += ELECTION_S + 0.1  # its NodeStopping is not committed
+    until = world.now + ELECTION_S + 0.1  # its NodeStopping is not committed
+    while world.now < until:
+        world.now += 0.1
+        for node in ("n2", "n3"):
+            world.tell(replace(said, node=node, at=world.now, whole=False))
     world.tell(replace(said, at=world.now))
     world.tell(replace(said, node="n3", at=world.now, whole=whole, leaving=leaving))
     world.tick()

@@ -330,3 +330,12 @@ def test_a_member_that_stopped_without_a_quorum_keeps_its_disk_although_a_few_ra
     world.run(3.0)
     me = member(world.state, "n1")
     assert (me.process, me.serves, me.disk_of) == ("t", True, "n1-t#1")
+
+
+def test_a_sleep_does_not_end_the_wait_for_a_late_member() -> None:
+    world = World(state=after(stopped(running()), back("n2")), cold=DISK)
+    world.others = ["n2"]
+    world.run(1.0)
+    world.now += 8 * 3600.0
+    world.run(1.0)
+    assert world.state.map.awaited == ("n3",)

@@ -35,7 +35,7 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.cold_messages import ColdBlocks, ColdRead
+from tiercluster.node.cold_messages import ColdBlocks, ColdClose, ColdRead
 from tiercluster.node.shard.events import Requested
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.tiermap import Health, Member, NodeState, Tier
@@ -189,3 +189,19 @@ def test_a_set_whose_key_leaves_and_comes_back_is_applied_once() -> None:
         world.confirm()
     assert [reply.body for read in reads if (reply := read())] == [b"A", b"B", b"B"]
     assert world.replies[b"me", 3].status is Status.UNKNOWN_OUTCOME
+
+
+@pytest.mark.parametrize("has_marker", [True, False])
+def test_a_sleep_does_not_end_the_wait_of_a_stop_for_a_disk_that_opens(has_marker: bool) -> None:
+    world = World()
+    engine = world.core.engine
+    engine.startup.begin()
+    if has_marker:
+        engine.startup.marker_found(0, world.now)
+    engine.begin_stop(world.now, 5.0)
+    world.now += 8 * 3600.0
+    for _ in range(20):
+        world.now += 0.1
+        world.tick()
+    assert engine.startup.is_reading(world.now) is has_marker
+    assert not any(isinstance(command, ColdClose) for command in world.cold)

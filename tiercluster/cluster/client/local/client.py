@@ -13,7 +13,7 @@ from tiercluster.cluster.client.client import Client
 from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.client.setup import Handle
 from tiercluster.cluster.errors import Unavailable
-from tiercluster.cluster.local_directory import START_S, LocalDirectory
+from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.protocol.serialization import TTL, Serializer
 
@@ -86,7 +86,7 @@ def join_first(client: LocalHandle) -> Script[None]:
     """Join before the first call, for as long as a start may take."""
     node = client._node
     try:
-        yield from node.join(monotonic() + START_S)
+        yield from node.join()
     except BaseException:  # a notebook keeps the traceback, and with it the client
         node.leave()
         raise
@@ -125,7 +125,7 @@ class LocalHandle(Handle[Any]):
     def _join_for(self, operation: Operation) -> Script[None]:
         """Waiting for a node is part of the operation's time."""
         operation.until = min(operation.until, monotonic() + self._options.timeout)
-        yield from self._node.join(operation.until)
+        yield from self._node.join(operation.until - monotonic())
         for session in self._connection.sessions():
             session.forget_outages()
 

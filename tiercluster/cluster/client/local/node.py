@@ -21,7 +21,7 @@ from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Self
 
-from tiercluster.clock import monotonic
+from tiercluster.clock import awake_time
 from tiercluster.cluster.client.calls.steps import Pause, Script, Step, run
 from tiercluster.cluster.client.options import ChangingSeeds
 from tiercluster.cluster.errors import (
@@ -118,9 +118,11 @@ class LocalNode(ChangingSeeds):
 
     # --- joining --------------------------------------------------------------------------------
 
-    def join(self, until: float) -> Script[None]:
-        """Wait until a node serves; DeadlineExceeded at ``until``. Unavailable if none can start or
-        it cannot be reached, ProtocolError if it is of a version that this one cannot talk to."""
+    def join(self, timeout_s: float = START_S) -> Script[None]:
+        """Wait until a node serves; DeadlineExceeded after ``timeout_s`` of `awake_time`.
+        Unavailable if none can start or it cannot be reached, ProtocolError if it is of a version
+        that this one cannot talk to."""
+        until = awake_time() + timeout_s
         self._check_open()
         self.prepare()  # the directory may have been removed
         with self._on_disk(), self.directory.opened() as directory:
@@ -203,7 +205,7 @@ class LocalNode(ChangingSeeds):
         )
 
     def _pause(self, until: float) -> Script[None]:
-        if monotonic() >= until:
+        if awake_time() >= until:
             raise DeadlineExceeded(
                 f"the local node of {self.directory.parent} has not started yet; see "
                 f"{self.directory.log}"
@@ -248,7 +250,7 @@ class LocalNode(ChangingSeeds):
         self._is_closed, was_client = True, self._users is not None
         self.leave()
         if was_client and not self._linger_s:
-            yield from _end_if_unused(self.directory, monotonic() + START_S)
+            yield from _end_if_unused(self.directory, awake_time() + START_S)
 
     @contextmanager
     def _on_disk(self) -> Iterator[None]:
@@ -278,7 +280,7 @@ def _end_if_unused(named: LocalDirectory, until: float) -> Script[None]:
     with suppress(OSError, Unavailable), named.opened() as directory:
         existing = partial(LockFile, flags=os.O_RDWR)  # a new file would make its removal fail
         users, locks = existing(directory.users), (directory.starting, directory.running)
-        while monotonic() < until and any(existing(path).is_held for path in locks):
+        while awake_time() < until and any(existing(path).is_held for path in locks):
             with directory.unused(users) as is_unused:
                 if is_unused:
                     users.write(_linger_text(0.0))
@@ -326,4 +328,4 @@ def _see_nodes_out() -> None:
         if node.directory.parent in _without_linger:
             node.leave()
     for parent in list(_without_linger):
-        run(_end_if_unused(LocalDirectory(parent), monotonic() + START_S), sleep)
+        run(_end_if_unused(LocalDirectory(parent), awake_time() + START_S), sleep)
