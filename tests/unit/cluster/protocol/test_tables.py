@@ -420,6 +420,21 @@ def test_labels_must_fit_their_frequency(freq, days):
         read(named("pandas.DatetimeIndex", ARRAY, None, freq, None), npy(labels))
 
 
+@pytest.mark.parametrize(
+    ("start", "end", "freq", "unit"),
+    [
+        ("2250", "2262-04-01", "MS", "ns"),
+        ("1690", "1677-10-01", "-1MS", "ns"),
+        ("1700", "2020", "52W", "ns"),
+        ("1700", "2020", "250B", "ns"),
+        ("9990-01-01", "9999-01-01", "YS", "s"),
+    ],
+)
+def test_an_index_may_span_all_the_times_of_its_unit(start, end, freq, unit):
+    index = pandas.date_range(start, end, freq=freq, unit=unit)
+    assert_same(back(index), index)
+
+
 def test_a_frequency_with_another_calendar_is_refused():
     freq = pandas.offsets.CDay(calendar=numpy.busdaycalendar("1111110"))
     with pytest.raises(SerializationError, match="freq to None"):

@@ -358,8 +358,14 @@ def _fits(labels: Any, offset: Any) -> bool:
         return bool((labels[:-1] + offset).equals(labels[1:]))
     ascending = labels.asi8 if offset.n > 0 else labels.asi8[::-1]
     is_ordered = (ascending[:-1] < ascending[1:]).all()
-    # One step past the end: in business hours, 17:00 and the next 09:00 are the same label.
-    return bool(is_ordered and labels[0] + len(labels) * offset == labels[-1] + offset)
+    return bool(is_ordered) and _are_steps_apart(labels[0], labels[-1], len(labels) - 1, offset)
+
+
+def _are_steps_apart(first: Any, last: Any, steps: int, offset: Any) -> bool:
+    if first.unit == "ns":  # in which a span of more than 292 years overflows
+        first, last = first.as_unit("us"), last.as_unit("us")
+    # Else one step past the end: in business hours, 17:00 and the next 09:00 are the same label.
+    return bool(first + steps * offset == last or first + (steps + 1) * offset == last + offset)
 
 
 def _freq(part: Any) -> Any:
