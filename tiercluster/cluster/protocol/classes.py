@@ -104,15 +104,21 @@ def attributes(item: Any) -> dict[str, Any]:
 def check_no_added_attributes(item: Any, is_own: Callable[[str], bool], advice: str) -> None:
     """TypeError if the application has set an attribute on this object of a library. ``is_own``:
     whether the library itself uses a name."""
-    for name, held in vars(item).items():
-        if not is_own(name) and not _is_accessor(held, getattr(type(item), name, None)):
+    for name, held in list(vars(item).items()):
+        if not is_own(name) and not _is_accessor(item, name, held):
             raise TypeError(f"its attribute {name!r} would be lost; {advice}")
 
 
-def _is_accessor(held: Any, on_class: Any) -> bool:
-    """An object may keep an accessor such as ``series.dt`` after its first use. On the class, the
-    same name gives the accessor's class, or one that combines several of them."""
-    return isinstance(on_class, type) and type(held) in on_class.__mro__[:-1]
+def _is_accessor(item: Any, name: str, held: Any) -> bool:
+    """An object may keep an accessor such as ``series.dt`` after its first use. The descriptor on
+    its class gives the accessor's factory: a class that may make objects of any other class."""
+    factory = getattr(type(item), name, None)
+    if not isinstance(factory, type):
+        return False
+    try:  # the application may have assigned to the same name: ``series.dt = 0.1``
+        return type(held) in factory.__mro__[:-1] or type(held) is type(factory(item))
+    except (AttributeError, TypeError):  # there is no such accessor for this object
+        return False
 
 
 def calendar_of(offset: Any) -> tuple[bytes, bytes] | None:

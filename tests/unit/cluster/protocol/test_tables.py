@@ -483,6 +483,23 @@ def test_what_pandas_itself_leaves_on_an_object_is_no_added_attribute():
         assert_same(back(value), value)
 
 
+def test_an_accessor_may_be_of_another_class_than_the_one_that_was_registered(monkeypatch):
+    """Like ``dt`` of an Arrow column on pandas 2, which keeps the accessors that were used."""
+
+    class Chooser:
+        def __new__(cls, frame):
+            return range(len(frame))
+
+    monkeypatch.setattr(polars.DataFrame, "ns", polars.api.NameSpace("ns", Chooser), raising=False)
+    frame = polars.DataFrame({"a": [1]})
+    times = pandas.Series(BERLIN).astype("timestamp[ns, tz=UTC][pyarrow]")
+    assert all((frame.ns, times.dt))
+    for value in (frame, times):
+        assert_same(back(value), value)
+    with pytest.raises(SerializationError, match="'dt' would be lost"):
+        CBOR.encode(with_attribute(pandas.Series([1]), "dt"))
+
+
 def test_pandas_is_not_led_to_spell_out_a_long_label_for_each_of_its_codes():
     label = named("pandas.Index", named("numpy.ndarray", named("tuple", 1), False, ["x"]), None)
     index = named("pandas.CategoricalIndex", named("pandas.Categorical", ARRAY, label, False), None)
