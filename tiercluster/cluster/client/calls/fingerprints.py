@@ -36,7 +36,7 @@ from types import (
     NoneType,
     SimpleNamespace,
 )
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args, get_origin
 from zoneinfo import ZoneInfo
 
 from tiercluster.cluster.protocol.classes import (
@@ -291,7 +291,20 @@ def _state(value: Any) -> tuple[Any, ...]:
         raise TypeError(f"{kind.__qualname__} objects are compared by identity")
     alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
     state = (_native_state(native_base(kind), value), attributes(value))
-    return state if alias is None else (*state, repr(alias))
+    return state if alias is None else (*state, _type_parts(alias))
+
+
+def _type_parts(hint: Any) -> Any:
+    """A type hint such as ``Box[int | None]``, taken apart into classes and other values."""
+    if (origin := get_origin(hint)) is not None:
+        return ("generic", _type_parts(origin), *map(_type_parts, get_args(hint)))
+    if type(hint) in (list, tuple):  # the parameters of a `Callable`
+        return [*map(_type_parts, hint)]
+    if not isinstance(hint, type) and module_of(type(hint)) in ("typing", "typing_extensions"):
+        # `Union`, a `TypeVar` or a `NewType`, which count by their names as classes do
+        base = getattr(hint, "__supertype__", None)
+        return ("named", module_of(hint), repr(hint), _type_parts(base))
+    return hint
 
 
 def _native_state(base: Any, value: Any) -> Any:

@@ -20,7 +20,7 @@ from importlib.machinery import SourceFileLoader
 from importlib.resources import files
 from pathlib import PurePosixPath
 from types import SimpleNamespace
-from typing import Any, Generic, TypeVar
+from typing import Annotated, Any, Generic, Literal, NewType, TypeVar
 from zoneinfo import ZoneInfo
 
 import numpy
@@ -222,6 +222,8 @@ MAKERS: dict[str, Callable[[int], Any]] = {
         calendar=numpy.busdaycalendar(f"11111{n - 1}0")
     ),
     "type argument": lambda n: Box[(int, int | None)[n - 1]](1),
+    "literal type argument": lambda n: Box[Callable[[Any, Literal[n]], None]](1),
+    "new type as an argument": lambda n: Box[NewType("Id", (int, str)[n - 1])](1),
     "relative offset": lambda n: pandas.DateOffset(days=n),
     "url": lambda n: pydantic.AnyUrl(f"http://host/{n}"),
     "zone of pydantic": lambda n: pydantic.TypeAdapter(datetime).validate_python(
@@ -234,6 +236,21 @@ MAKERS: dict[str, Callable[[int], Any]] = {
 def test_different_values_have_different_fingerprints(what: str) -> None:
     make = MAKERS[what]
     assert fingerprint(make(1)) == fingerprint(make(1)) != fingerprint(make(2))
+
+
+@pytest.mark.parametrize(
+    "within",
+    [
+        lambda t: t,
+        lambda t: list[t] | None,
+        lambda t: Callable[[t], int],
+        lambda t: Annotated[t, 1],
+    ],
+)
+def test_a_type_argument_is_not_taken_for_another_class_of_its_name(within: Any) -> None:
+    assert fingerprint(Box[within(Slotted)](1))
+    with pytest.raises(TypeError, match="at module level"):
+        fingerprint(Box[within(type("Slotted", (), {}))](1))
 
 
 def test_dates_and_decimals_are_not_inspected_as_objects(monkeypatch: pytest.MonkeyPatch) -> None:
