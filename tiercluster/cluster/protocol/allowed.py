@@ -163,6 +163,7 @@ MAX_FILL_S_PER_KEY: Final = 10e-6
 _HASH_PASSES = 20  # and the time for hashing the keys this many times: a key may be large
 _BATCH_KEYS = 256
 _CONVERSION_COST = 8  # in comparisons: a Decimal converts the integer that it is compared with
+_MEMBERS_PER_COMPARISON = 128  # a lookup may probe all of a set: this many cost one comparison
 _SALTED: frozenset[type] = frozenset((str, bytes))  # their hashes differ in each process
 _WORDS: frozenset[type] = _SALTED | {bool, float, type(None)}  # at most 200-odd floats share a hash
 
@@ -293,7 +294,7 @@ def _by_position(keys: list[Any]) -> Iterator[list[Any]]:
 
 def _check_comparisons(colliding: Sequence[Any], repeats: int) -> None:
     """Keys with equal hashes are compared with each other, level by level. ``repeats``: how often
-    one key is compared. Each comparison of two inner sets repeats the comparisons of their keys."""
+    one key is compared. Each comparison of two inner sets looks up all of their keys."""
     for items, roles in _levels(colliding, _COMPARED):
         found = set(roles.values())
         if _Role.BROADCASTING in found and not found <= {_Role.BROADCASTING, _Role.SCALAR}:
@@ -302,15 +303,17 @@ def _check_comparisons(colliding: Sequence[Any], repeats: int) -> None:
                 "objects; convert the scalars to Python's types"
             )
         tables = (one for one in items if roles[type(one)] in (_Role.SET, _Role.DICT))
-        repeats *= max(map(_most_equal_hashes, tables), default=1)
+        repeats *= max(map(_lookup_cost, tables), default=1)
         if Decimal in roles and (int in roles or Fraction in roles):
             repeats *= _CONVERSION_COST
         if repeats > MAX_EQUAL_HASHES:
             raise _too_many_collisions()
 
 
-def _most_equal_hashes(keys: Iterable[Any]) -> int:
-    return max(Counter(_timed(list(map(hash, keys)), 0)).values(), default=1)
+def _lookup_cost(keys: Collection[Any]) -> int:
+    """The most that one lookup in this set or dict can cost, in comparisons."""
+    equal_hashes = max(Counter(_timed(list(map(hash, keys)), 0)).values(), default=1)
+    return equal_hashes + len(keys) // _MEMBERS_PER_COMPARISON
 
 
 def _timed(keys: Sequence[Any], hashing_s: float) -> Iterable[Any]:

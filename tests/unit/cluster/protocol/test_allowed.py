@@ -268,6 +268,13 @@ def test_the_collisions_of_sets_within_sets_multiply() -> None:
     assert_refused_as_keys(sets, "colliding")
 
 
+def test_fewer_keys_may_have_one_hash_if_they_contain_large_sets() -> None:
+    """Each comparison looks up every member, and members can be chosen to probe the same slots."""
+    keys = [(frozenset(range(1000)), at * MODULUS) for at in range(33)]
+    assert there_and_back(set(keys[1:])) == set(keys[1:])
+    assert_refused_as_keys(keys, "colliding")
+
+
 def test_fewer_decimals_may_have_the_hash_of_an_integer() -> None:
     assert there_and_back({Decimal(-1), -2}) == {-1, -2}
     assert_refused_as_keys([Decimal(0), *(MODULUS << at for at in range(40))], "colliding")
