@@ -3,7 +3,8 @@
 A value is a tree of CBOR items. The rule for each type is learnt from the real writer: a sample is
 encoded, and parsed into a tree. The string ``HOLE`` in a sample stands for any value. Other rules
 combine trees in ways that no writer would: any value as a key, keys with equal hashes, any
-attribute on an object, any tag, extreme numbers and texts, and very wide or deep values.
+attribute on an object, any tag, any Arrow type, extreme numbers and texts, and very wide or deep
+values.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from zoneinfo import ZoneInfo
 import cbor2
 import numpy
 import pandas
+import polars
 import pyarrow
 import pydantic
 
@@ -176,8 +178,15 @@ def _labelled(count: int) -> Iterator[Any]:
 def _tables() -> Iterator[Any]:
     yield from all_values().values()
     yield from (pandas.date_range("2026", periods=3, tz="UTC"), pyarrow.nulls(777))
-    yield pyarrow.RunEndEncodedArray.from_arrays([777], ["a"])
-    yield pyarrow.ListViewArray.from_arrays([0, 0], [2, 2], [1, 2])
+
+
+def _arrow_holders() -> Iterator[Any]:
+    """The values whose sections are all Arrow streams."""
+    table = pyarrow.table({"a": pyarrow.array([], "int8")})
+    cells = pandas.arrays.ArrowExtensionArray(table["a"])
+    yield from (table, table["a"], pyarrow.array([], "int8"), polars.from_arrow(table))
+    yield pyarrow.record_batch({"a": [1]})
+    yield from (pandas.Series(cells), pandas.Index(cells), pandas.DataFrame({0: cells, 1: cells}))
 
 
 @cache
@@ -217,6 +226,7 @@ class Grammar:
             self.keyed: 8,
             self.labelled: 1,
             self.table: 1,
+            self.arrow: 2,
             self.tagged: 1,
             self.class_of_any_name: 0.5,
             self.deep: 0.1,
@@ -360,6 +370,40 @@ class Grammar:
 
     def table(self, depth: int) -> Any:
         return self._varied(self._pick(_trees(_tables)), self._pick((0.01, 0.05, 0.3)))
+
+    def arrow(self, depth: int) -> Any:
+        """A stream of any Arrow type, with no batch, or with batches of few cells."""
+        column, sink = self._arrow_array(self._random.randrange(4)), pyarrow.BufferOutputStream()
+        batch = pyarrow.record_batch([column], ["a"])
+        with pyarrow.ipc.new_stream(sink, batch.schema) as writer:
+            for _ in range(self._pick((0, 1, 1, 2))):
+                writer.write_batch(batch)
+        stream = Section(sink.getvalue().to_pybytes())
+        holder = self._pick(_trees(_arrow_holders))
+        return rewritten(holder, lambda one: stream if type(one) is Section else one)
+
+    def _arrow_array(self, depth: int) -> Any:
+        """Mostly empty, so that its type can declare sizes that no bytes pay for."""
+        size, none = self._pick((0, 1, 10**8, 2**31 - 1)), pyarrow.array([], "int32")
+        if not depth:
+            flat = (pyarrow.null(), pyarrow.large_string(), pyarrow.binary(min(size, 2 * 10**8)))
+            no_fields = pyarrow.UnionArray.from_sparse(none.cast("int8"), [])
+            empty = (pyarrow.array([], kind) for kind in (*flat, pyarrow.struct([])))
+            return self._pick((*empty, no_fields, pyarrow.array([1, None])))
+        inner = self._arrow_array(depth - 1)
+        empty, fixed = inner.slice(0, 0), pyarrow.list_(inner.type, size)
+        makers = (
+            lambda: pyarrow.StructArray.from_arrays([inner], ["a"]),
+            lambda: pyarrow.LargeListArray.from_arrays([0, len(inner)], inner),
+            lambda: pyarrow.ListViewArray.from_arrays([0, 0], [len(inner)] * 2, inner),
+            lambda: pyarrow.Array.from_buffers(fixed, 0, [None], children=[empty]),
+            lambda: pyarrow.UnionArray.from_dense(none.cast("int8"), none, [inner]),
+            lambda: pyarrow.RunEndEncodedArray.from_arrays(none, empty),
+            lambda: pyarrow.DictionaryArray.from_arrays(
+                pyarrow.nulls(2, "int8"), self._arrow_array(0)
+            ),
+        )
+        return self._pick(makers)()
 
     def tagged(self, depth: int) -> Any:
         pair = [self._pick((self.number, self.scalar))() for _ in range(2)]

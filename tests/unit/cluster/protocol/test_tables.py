@@ -199,6 +199,15 @@ REFUSED = {
     "an index has the dtype": lambda: pandas.Index(pandas.arrays.ArrowExtensionArray(nested(1))),
     "its storage type": watched,
     "cast it to large_string": lambda: pyarrow.array(["a"], pyarrow.string_view()),
+    "'union' has an unsupported": lambda: pyarrow.Table.from_batches(
+        [], pyarrow.schema({"union": pyarrow.sparse_union([])})
+    ),
+    "'runs' has an unsupported": lambda: pyarrow.table(
+        {"runs": pyarrow.RunEndEncodedArray.from_arrays([7], ["a"])}
+    ),
+    "'views' has an unsupported": lambda: pyarrow.table(
+        {"views": pyarrow.ListViewArray.from_arrays([0, 0], [2, 2], [1, 2])}
+    ),
     "Invalid UTF8": lambda: pyarrow.array([b"\xff"]).view(pyarrow.string()),
     f"than {MAX_TYPE_DEPTH} levels": lambda: nested(MAX_TYPE_DEPTH),
     "combine_chunks": shared_dictionary,
@@ -292,10 +301,16 @@ HOSTILE_STREAMS = {
         struct.pack("<3i", 0, 2**30, 7),
     ),
     "cut off": lambda: stream(words("a"))[:-20],
+    "no batch": lambda: stream(pyarrow.Table.from_batches([], words("a").schema)),
+    "unsupported Arrow type": lambda: stream(
+        pyarrow.table(
+            {"a": pyarrow.nulls(1, pyarrow.list_(pyarrow.dense_union([*words("a").schema])))}
+        )
+    ),
 }
 
 
-@pytest.mark.parametrize("kind", ["pyarrow.Table", "polars.DataFrame"])
+@pytest.mark.parametrize("kind", ["pyarrow.Table", "pyarrow.RecordBatch", "polars.DataFrame"])
 @pytest.mark.parametrize("why", HOSTILE_STREAMS)
 def test_a_hostile_stream_is_refused(kind, why):
     with pytest.raises(SerializationError, match=why):

@@ -21,7 +21,9 @@ MAX_DICTIONARY_READS: Final = 256  # times the stream's size; each batch checks 
 MAX_TYPE_DEPTH: Final = 32
 _V5 = 4
 _SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
-_TIMESTAMP, _UNION, _BINARY_VIEW, _STRING_VIEW = 10, 14, 23, 24
+_TIMESTAMP, _BINARY_VIEW, _STRING_VIEW = 10, 23, 24
+# From Null to LargeList, without Union (14). Later come run-end encoding and the views.
+_ALLOWED_TYPES = frozenset((*range(1, 14), *range(15, 22)))
 _PREFIX = struct.Struct("<II")
 _CONTINUATION = 0xFFFFFFFF
 _PAIR = struct.Struct("<QQ")
@@ -98,8 +100,13 @@ def _checked_field(field: _Table) -> _Table:
         raise ValueError(f"{name!r:.100} has an extension type; cast it to its storage type")
     if kind in (_BINARY_VIEW, _STRING_VIEW):  # each of its cells may span all of its bytes
         raise ValueError(f"{name!r:.100} has a view type; cast it to large_string or large_binary")
-    if kind in (_TIMESTAMP, _UNION):
-        field.table(3).vector(1, 4 if kind == _UNION else 1)  # counts its zone, or its type ids
+    if kind not in _ALLOWED_TYPES:
+        raise ValueError(
+            f"{name!r:.100} has an unsupported Arrow type, such as a union, a list view or run-end "
+            "encoding; convert it to a struct, a list or plain values"
+        )
+    if kind == _TIMESTAMP:
+        field.table(3).vector(1)  # counts its zone
     return field
 
 

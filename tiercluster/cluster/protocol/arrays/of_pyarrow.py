@@ -43,10 +43,13 @@ class Stream(Section):
 
 
 def read_stream(section: Any) -> Any:
-    """The table on the section's own memory."""
+    """The table on the section's own memory. Each column has a chunk: otherwise Arrow, pandas or
+    polars would build an array from the type alone, and no stored bytes would limit its size."""
     if padding_needed([exactly(memoryview, section)]):
         raise ValueError("an Arrow stream has too many cells for its size")
     table = pyarrow.ipc.open_stream(pyarrow.py_buffer(section), options=_READ).read_all()
+    if not all(column.num_chunks for column in table.columns):
+        raise ValueError("an Arrow stream has no batch")
     table.validate(full=True)  # or an offset may point anywhere in this process
     return table
 
@@ -134,6 +137,8 @@ def _as_batch(table: Any) -> Any:
     if table.num_rows:
         (batch,) = table.to_batches()
         return batch
+    if not all(column.num_chunks for column in table.columns):  # only in the writer
+        padding_needed(_stream(table.schema, []))  # checks the types: `nulls` crashes on a union
     arrays = [
         one.chunk(0) if one.num_chunks else pyarrow.nulls(0, one.type) for one in table.columns
     ]
