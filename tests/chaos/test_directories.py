@@ -14,11 +14,13 @@ from pathlib import Path
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.ports import free_ports
 from tiercluster import errors
 
 KEYS = [f"k{i}" for i in range(40)]
 # Generous, because the other members may be slow to call on a busy machine.
 DISCOVERY = {"TIERCLUSTER_DISCOVERY_WAIT_S": "3"}
+UNFINISHED = shutil.ignore_patterns("*.new")
 SERVES = "serves"
 NOT_FOUNDED = "does not start a new cluster there"
 STRANGER = "belongs to another cluster. To rejoin"
@@ -271,6 +273,15 @@ def test_a_stopped_cluster_is_recovered_after_all_have_lost_their_raft_files(
     grown.wait_ready(*grown.ids)
     grown.wait_until_well()
     grown.write()
+
+
+def test_a_copy_of_a_running_node_does_not_start(tmp_path: Path) -> None:
+    with ClusterUnderTest(tmp_path, nodes=1) as cluster:
+        wait_until((cluster.data("n1") / "cluster").exists, "the map is saved")
+        copy = shutil.copytree(cluster.data("n1"), tmp_path / "copy", ignore=UNFINISHED)
+        listen, raft = (f"127.0.0.1:{port}" for port in free_ports(2))
+        done = cluster.program("start", f"--data={copy}", f"--listen={listen}", f"--raft={raft}")
+        assert (done.code, "is a copy of its directory" in done.err) == (1, True)
 
 
 def test_a_follower_keeps_its_cluster_in_its_directory_and_founds_no_other(tmp_path: Path) -> None:

@@ -450,6 +450,17 @@ def test_waiting_for_a_start_counts_towards_the_timeout_and_follows_on_error(pla
 
 
 @slow
+def test_a_directory_that_no_longer_names_its_cluster_begins_empty(place: Path) -> None:
+    with tiercluster.local(place, linger=0, timeout=PATIENCE_S) as cache:
+        cache.set("k", 1)
+    wait_until(lambda: bool(list(place.glob("*/data-*/cold/clean"))), "the node has stopped")
+    for pattern in ("*/data-*/cluster", "*/data-*/raft/member"):
+        (path,) = place.glob(pattern)
+        path.write_bytes(b"damaged")
+    with tiercluster.local(place, linger=0, timeout=PATIENCE_S) as cache:
+        assert cache.set("k", 2)
+
+
 def test_twenty_processes_at_once_start_one_node_which_ends_when_all_are_killed(
     place: Path,
 ) -> None:

@@ -168,6 +168,24 @@ def test_seeds_of_different_clusters_are_refused_until_one_is_left(triple: Serve
         assert eventually(lambda: client.set("k", 1)) is True
 
 
+def test_a_client_does_not_follow_its_map_into_a_cluster_that_is_not_among_its_seeds(
+    triple: ServedCluster,
+) -> None:
+    key, address = triple.key_of("n2"), triple["n2"].address
+    with Client(triple["n1"].address, timeout=0.5) as client:
+        eventually(lambda: client.set(key, "ours"))
+        triple.close()
+        with pytest.raises(errors.TierclusterError):
+            client.get(key)
+        with ServedCluster(addresses=[address], life="z") as other:
+            until = time.monotonic() + 60
+            while len(other["n1"].asked(Kind.HELLO)) < 2:  # it has read the first welcome
+                assert time.monotonic() < until
+                with pytest.raises(errors.TierclusterError):
+                    client.set(key, "for another")
+            assert not other["n1"].asked(Kind.STORE)
+
+
 def test_a_seed_that_never_answers_does_not_fail_the_first_call(triple: ServedCluster) -> None:
     triple["n3"].script(Kind.HELLO, lambda _: None)
     triple["n3"].script(Kind.SUBSCRIBE, lambda _: None)

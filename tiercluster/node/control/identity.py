@@ -78,6 +78,10 @@ WAITING = (
     "start a majority of the voters ({voters}). If most of them have lost their Raft files, run "
     "`tiercluster voter recover`. To give up this cluster, empty --data on all of its nodes"
 )
+WAITING_AS_NEW = (
+    "start the other voters ({voters}). If they already run as a cluster that this node is to "
+    "enter, start it with --join and the address of any member"
+)
 
 
 # --- the start ------------------------------------------------------------------------------------
@@ -150,7 +154,7 @@ def _with_stored_voters(settings: NodeSettings, found: DataFound, saved: TierMap
     assert found.peers is not None
     if found.group:
         return replace(settings, peers=found.peers, join=settings.join if found.peers else "")
-    if settings.peers and list(dict(saved.raft_voters)) == [settings.id]:
+    if settings.peers and not saved.voters_since and list(dict(saved.raft_voters)) == [settings.id]:
         # The nodes that --peer names would form a second cluster, while this one ran on alone.
         peers = listed(dict(settings.peers))
         raise ValueError(OTHER_VOTERS.format(data=settings.data, node=settings.id, peers=peers))
@@ -307,7 +311,7 @@ class Identity:
         is_outranked &= is_alone or (sender.has_quorum and is_namesake)
         if process_of(sender.founded) == self._token:  # it has seen this node's join first
             return
-        if not tier_map.founded:
+        if not tier_map.founded and (sender.is_member or sender.cluster == self._settings.cluster):
             self._refuse(NOT_FOUNDED, sender.address)
         elif is_outranked and are_strangers(tier_map.founded, sender.founded):
             self._refuse(STRANGER, sender.address)
@@ -328,10 +332,12 @@ class Identity:
         return []
 
     def _log_wait(self, tier_map: TierMap, now: float) -> list[Action]:
-        if now < self._log_at or not tier_map.raft_voters:
+        voters = tier_map.raft_voters or self._settings.peers
+        if now < self._log_at or not voters:
             return []
         self._log_at = now + LOG_EACH_S
-        remedy = WAITING.format(voters=listed(dict(tier_map.raft_voters), MAX_VOTERS))
+        text = WAITING if tier_map.raft_voters else WAITING_AS_NEW
+        remedy = text.format(voters=listed(dict(voters), MAX_VOTERS))
         return [log("warning", "waits_for_quorum", remedy=remedy)]
 
 

@@ -42,6 +42,7 @@ from tiercluster.node.security import NODES
 from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings
 
 from .process import Node, StartError, run_node
+from .saved_map import examine
 
 ID = "local"
 MEMORY_BYTES = 128 * MiB  # of hot, and of warm; the page cache holds more, and gives it back
@@ -82,6 +83,9 @@ def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> 
     settings = _settings(directory, sizes)
     for other in set(directory.path.glob("data-*")) - {settings.data}:
         shutil.rmtree(other)  # a return to that version would find values that are out of date
+    if (found := examine(settings.data)).damage and found.peers is None:
+        log.warning("begins_empty", because=found.damage)  # there is no member to learn from
+        shutil.rmtree(settings.data)
     attendant = _Attendant(directory, running, _serving(settings), start)
     return run_node(settings, attendant.announce, attendant.attend)
 

@@ -181,6 +181,7 @@ class Node:
         self._settings = settings
         keys = _load_keys(settings)
         _check_keys(settings, keys)
+        _refuse_original(settings, saved.map, keys)
         _refuse_namesake(settings, keys)
         if found.damage:
             log.warning("damage_found", what=found.damage)
@@ -415,6 +416,24 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
         remedy = "after `keygen --rotate finish`, delete these folders and send SIGHUP"
         log.warning("old_keys_still_accepted", folders=folders, remedy=remedy)
     return keys
+
+
+def _refuse_original(settings: NodeSettings, saved: TierMap, keys: NodeKeys | None) -> None:
+    """StartError if the data directory is a copy, and the node that it was copied from still runs
+    at its saved address. The two would take each other's place, or fork the cluster."""
+    me = saved.member(settings.id)
+    if me is None or me.address == settings.address:
+        return
+    try:
+        found = _welcome(me.address, keys.for_links if keys else None)
+        if found is None or (found.node, decode_map(found.map).identity) != (me.id, saved.identity):
+            return
+    except (TierclusterError, ValueError):  # a failed check does not block the start
+        return
+    raise StartError(
+        f"{me.id} is already running at {me.address}, and {settings.data} is a copy of its "
+        "directory: stop that node first, or give this one an empty --data and another --id"
+    )
 
 
 def _refuse_namesake(settings: NodeSettings, keys: NodeKeys | None) -> None:

@@ -115,6 +115,16 @@ def test_a_node_that_cannot_catch_up_says_what_to_do() -> None:
     assert identity.tick(THREE.map, False, WAITING_S + 1) == []
 
 
+def test_a_new_node_whose_peers_do_not_answer_says_what_to_do() -> None:
+    identity = Identity(FLAGS["peer"], "t", NO_STATE.map, 0.0)
+    assert "start it with --join" in str(identity.tick(NO_STATE.map, False, WAITING_S))
+
+
+def test_the_old_flags_are_accepted_after_a_crash_during_a_recovery() -> None:
+    recovered = replace(ALONE, map=replace(ALONE.map, voters_since=9))
+    assert plan_start(FLAGS["peer"], DataFound(recovered, "n1", peers=PEERS)).saved is recovered
+
+
 # --- other clusters -------------------------------------------------------------------------------
 
 OTHER = ClusterInfo("x:1", "z#1", 0, "", 9, 0, True, True, cluster="default", expects="n1")
@@ -146,6 +156,12 @@ def test_a_node_founds_no_cluster_at_the_address_of_a_member() -> None:
     world.tell(ClusterHeard(replace(OTHER, is_member=False, has_quorum=False)))
     assert "To rejoin, start it with --join x:1" in refusal_of(world)
     assert not world.of(NodeJoined)
+
+
+def test_a_node_that_only_remembers_a_cluster_of_another_name_stops_no_founder() -> None:
+    world = World(settings=WAITS)
+    world.tell(ClusterHeard(replace(OTHER, is_member=False, cluster="another name")))
+    assert not refusal_of(world)
 
 
 def test_a_founder_may_hear_of_its_own_cluster_before_it_has_applied_its_join() -> None:

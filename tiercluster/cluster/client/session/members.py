@@ -225,7 +225,7 @@ class Members:
             return
         if is_foreign := _is_other_history(welcome, tier_map, self.feed.router.tier_map):
             self._strangers.add(link.address)
-            if not all(map(self._is_gone, self._up_addresses())):
+            if not self._may_switch(link, tier_map):
                 self._close(link)
                 self.open_more()
                 return
@@ -233,6 +233,15 @@ class Members:
         self._strangers.discard(link.address)
         self.feed.use(tier_map, another_cluster=is_foreign)
         self._check_node(link)
+
+    def _may_switch(self, link: Link, tier_map: TierMap) -> bool:
+        """Whether no node of our cluster is left. Another cluster must also answer at a seed: any
+        other address comes from our map, and may have changed hands."""
+        ours = self.feed.cluster
+        if any(other.cluster == ours for other in self if other.address not in self._strangers):
+            return False
+        is_named = tier_map.identity == ours or link.address in list(self._seeds)
+        return is_named and all(map(self._is_gone, self._up_addresses()))
 
     def _check_node(self, link: Link) -> None:
         """Reconnect if another node answers than the one that the map has at this address."""

@@ -33,7 +33,7 @@ OLD, NEW = TierMap("c", 5, 5, MEMBERS), TierMap("c", 6, 5, MEMBERS)
 
 
 def connected(router: Router, *links: FakeConnection) -> Session:
-    session = Session(cast(Any, None), (), None, router)
+    session = Session(cast(Any, None), [link.address for link in links], None, router)
     session.members.links = {link.address: cast(Any, link) for link in links}
     return session
 
