@@ -130,8 +130,10 @@ class Connection:
         server = self._network.servers.get(self.address)
         if self.is_closed or self.wire is not None:
             return None
-        if server is None or server.boot != boot or not self._network.is_free(self.host, server):
+        if server is None or not self._network.is_free(self.host, server):
             return self._failed(CONNECT_TIMEOUT_S)
+        if server.boot != boot:  # the process has died during the handshake: a reset, not silence
+            return self._failed(0.002)
         if not server.is_in_time or not self.host.is_in_time:
             return self._failed(0.3)
         self.wire = self._network.new_wire(self, server)
