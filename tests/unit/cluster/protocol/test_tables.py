@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tracemalloc
 from datetime import datetime
+from io import BytesIO
 
 import cbor2
 import numpy
@@ -553,3 +554,24 @@ def test_a_library_is_imported_when_it_is_met_and_named_when_it_is_missing():
     lines = subprocess.run(command, capture_output=True, text=True, check=True).stdout.splitlines()
     assert lines[:2] == ["[]", "['numpy']"]
     assert "pip install 'tiercluster[polars]'" in lines[2]
+
+
+@pytest.mark.parametrize(
+    "field",
+    [
+        pyarrow.field("a", pyarrow.timestamp("us", "TEXT")),
+        pyarrow.field("a", pyarrow.int8(), metadata={"key": "TEXT"}),
+        pyarrow.field("a", pyarrow.struct([("TEXT", pyarrow.int8())])),
+    ],
+    ids=["zone", "metadata", "name"],
+)
+def test_polars_is_not_given_a_schema_whose_texts_are_not_utf8(field: pyarrow.Field) -> None:
+    table, sink = (
+        pyarrow.table([pyarrow.nulls(1, field.type)], schema=pyarrow.schema([field])),
+        BytesIO(),
+    )
+    with pyarrow.ipc.new_stream(sink, table.schema) as writer:
+        writer.write_table(table)
+    forged = pyarrow.ipc.open_stream(sink.getvalue().replace(b"TEXT", b"\xff\xffXT")).read_all()
+    with pytest.raises(ValueError, match="not written by polars"):
+        of_polars._frame(forged)  # noqa: SLF001 - a panic of polars is a ValueError, too

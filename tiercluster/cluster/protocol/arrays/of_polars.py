@@ -141,7 +141,17 @@ def _repeats_long_categories(array: Any) -> bool:
 
 
 def _are_native(fields: Iterable[Any]) -> bool:
-    return all(_is_native(field.type) for field in fields)
+    return all(_is_native(field.type) and _is_utf8(field) for field in fields)
+
+
+def _is_utf8(field: Any) -> bool:
+    """Arrow does not validate the texts of a schema, and polars panics on one that is not UTF-8."""
+    try:
+        texts = [field.name, getattr(field.type, "tz", None)]  # pyarrow decodes these two
+        texts += (text.decode() for pair in (field.metadata or {}).items() for text in pair)
+    except UnicodeDecodeError:
+        return False
+    return True
 
 
 def _is_native(kind: Any) -> bool:
