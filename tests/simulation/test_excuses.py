@@ -30,6 +30,7 @@ class Story:
             node.start()
         self.world.wait_until_well(9.0)
         self.world.loop.run(self.world.loop.now + 0.1)
+        self.until(self.excuses.is_complete)  # the status may lag behind the cores
         self.since, keys = self.world.loop.now, self.world.plan.fillers
         self.key = next(key for key in keys if self.excuses.holders_of(key) == ("n1", "n2"))
 
