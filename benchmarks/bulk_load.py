@@ -23,7 +23,7 @@ from servers import cluster_of, server
 from tiers import noise
 
 from tiercluster import Client
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 
 
 class Load(NamedTuple):

@@ -29,7 +29,7 @@ from typing import Any
 from servers import cluster_of, stop
 
 from tiercluster import Client
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 from tiercluster.errors import TierclusterError
 
 STEP_S = 3

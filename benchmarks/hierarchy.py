@@ -28,7 +28,7 @@ from policies import read_trace
 from tiers import MiB, noise
 
 from tiercluster import Client
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 
 MEMORY_MIB, COLD_MIB = 4, 16  # of hot and of warm; of cold
 PUBLISHED = ("ARC", "S3FIFO", "LIRS", "WTinyLFU", "GDSF")

@@ -19,7 +19,7 @@ from pathlib import Path
 from node_death import SERVE_S, start_nodes, wait_until_all_serve
 
 from tiercluster import Client
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 
 AS_NODE = "--as-node"
 CALM_S = 5.0  # without a decision

@@ -74,7 +74,7 @@ from servers import READY_S, cluster_of, free_port, make_certificate, make_keys,
 from speed import ROUND_S, split_cpus
 
 from tiercluster import Client
-from tiercluster.cluster.protocol.chunks import CHUNK_BYTES
+from tiercluster.large.chunks import CHUNK_BYTES
 
 HOT_SIZES = (KiB, MiB)
 ROUNDS_A_LARGE_ROUND = 4

@@ -26,9 +26,9 @@ from pathlib import Path
 from servers import Node, cluster_of, free_port, server
 
 from tiercluster import Client
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
+from tiercluster.common.units import parse_size
 from tiercluster.errors import TierclusterError
-from tiercluster.units import parse_size
 
 BATCH_BYTES, BATCH_KEYS = 4 * 2**20, 1000
 PATIENCE_S = 3600.0

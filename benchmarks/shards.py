@@ -26,7 +26,7 @@ from cpu_cost import cpu_clock
 from servers import READY_S
 
 from tiercluster import AsyncClient
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 
 KEYS, AT_ONCE, VALUE_BYTES = 2000, 64, 1024
 

@@ -30,7 +30,7 @@ from pathlib import Path
 from servers import free_port, resident, server, start_command, stop
 
 from tiercluster import Client
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 
 NOISE = random.Random(1).randbytes(2**24)
 BATCH = 100

@@ -14,7 +14,7 @@ import time
 import timeit
 from collections import Counter
 
-from tiercluster.cluster.protocol.messages import Get, Kind, Request, UsageQuery, wire_key
+from tiercluster.cluster.protocol.messages import Get, Kind, Request, UsageQuery
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.changes import Batch
 from tiercluster.node.effects import Origin
@@ -26,6 +26,7 @@ from tiercluster.node.tiers.warm import Block
 from tiercluster.node.usage.reads import ReadCounts
 from tiercluster.node.workers.process import GC_THRESHOLDS
 from tiercluster.tiermap import MapState, Member, TierMap
+from tiercluster.values.keys import wire_key
 
 SHARES = {b"large": 0.5, b"medium": 0.05, b"small": 0.005}  # of the entries
 TICK_S = 0.01

@@ -15,9 +15,9 @@ WORK = ROOT / "build" / "oldest"
 LIBRARIES = ("numpy", "pandas", "polars", "pyarrow")
 TESTS = (
     "tests/property/test_random_tables.py",
-    "tests/unit/cluster/protocol/test_arrays.py",
-    "tests/unit/cluster/protocol/test_tables.py",
-    "tests/unit/cluster/client/calls/test_array_fingerprints.py",
+    "tests/unit/values/test_arrays.py",
+    "tests/unit/values/test_tables.py",
+    "tests/unit/memoize/test_array_fingerprints.py",
 )
 
 

@@ -1,4 +1,4 @@
-"""A distributed cluster cache with replicated tier failover."""
+"""A distributed cache for large Python results, with memory and disk tiers and failover."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import TYPE_CHECKING, Any
 from tiercluster import errors
 
 if TYPE_CHECKING:
-    from tiercluster.cluster.client.async_client import AsyncClient, AsyncLock, AsyncPipeline
-    from tiercluster.cluster.client.client import Client, Lock, Pipeline
-    from tiercluster.cluster.client.files import AsyncFile
-    from tiercluster.cluster.client.functions import AsyncCachedFunction, CachedFunction
-    from tiercluster.cluster.client.local.async_client import async_local
-    from tiercluster.cluster.client.local.client import local
-    from tiercluster.cluster.client.results import Allowance, Item, Placement, Stats, TierStatus
-    from tiercluster.cluster.protocol.serialization import DEFAULT, Serializer
+    from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
+    from tiercluster.client.async_client import AsyncClient, AsyncLock, AsyncPipeline
+    from tiercluster.client.client import Client, Lock, Pipeline
+    from tiercluster.client.files import AsyncFile
+    from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
+    from tiercluster.client.local.async_client import async_local
+    from tiercluster.client.local.client import local
     from tiercluster.tiermap import Event
+    from tiercluster.values.serialization import DEFAULT, Serializer
 
 __version__ = "0.1.0"
 """The version of the package."""
@@ -48,25 +48,25 @@ __all__ = [
 # Loaded on first use: `tiercluster --help` needs neither sockets nor asyncio, and a program without
 # AsyncClient needs no asyncio.
 _HOMES = {
-    "Allowance": "cluster.client.results",
-    "AsyncCachedFunction": "cluster.client.functions",
-    "AsyncClient": "cluster.client.async_client",
-    "AsyncFile": "cluster.client.files",
-    "AsyncLock": "cluster.client.async_client",
-    "AsyncPipeline": "cluster.client.async_client",
-    "CachedFunction": "cluster.client.functions",
-    "Client": "cluster.client.client",
-    "DEFAULT": "cluster.protocol.serialization",
+    "Allowance": "calls.results",
+    "AsyncCachedFunction": "client.functions",
+    "AsyncClient": "client.async_client",
+    "AsyncFile": "client.files",
+    "AsyncLock": "client.async_client",
+    "AsyncPipeline": "client.async_client",
+    "CachedFunction": "client.functions",
+    "Client": "client.client",
+    "DEFAULT": "values.serialization",
     "Event": "tiermap",
-    "Item": "cluster.client.results",
-    "Lock": "cluster.client.client",
-    "Pipeline": "cluster.client.client",
-    "Placement": "cluster.client.results",
-    "Serializer": "cluster.protocol.serialization",
-    "Stats": "cluster.client.results",
-    "TierStatus": "cluster.client.results",
-    "async_local": "cluster.client.local.async_client",
-    "local": "cluster.client.local.client",
+    "Item": "calls.results",
+    "Lock": "client.client",
+    "Pipeline": "client.client",
+    "Placement": "calls.results",
+    "Serializer": "values.serialization",
+    "Stats": "calls.results",
+    "TierStatus": "calls.results",
+    "async_local": "client.local.async_client",
+    "local": "client.local.client",
 }
 
 

@@ -1,21 +1,8 @@
-"""The exceptions that client calls raise."""
+"""The exceptions that callers see, in one hierarchy."""
 
-from tiercluster.cluster.errors import (
-    CannotWrite,
-    DeadlineExceeded,
-    InvalidKey,
-    LockLost,
-    NoQuorum,
-    NotRemembered,
-    ProtocolError,
-    Refused,
-    SerializationError,
-    TierclusterError,
-    Unauthorized,
-    Unavailable,
-    UnknownRef,
-    ValueTooLarge,
-)
+from __future__ import annotations
+
+from pickle import PicklingError
 
 __all__ = [
     "CannotWrite",
@@ -33,3 +20,88 @@ __all__ = [
     "UnknownRef",
     "ValueTooLarge",
 ]
+
+
+class TierclusterError(Exception):
+    """The base class of all tiercluster exceptions.
+
+    Calls also raise built-in exceptions: ValueError and TypeError for invalid arguments, and
+    KeyError when `Client.incr`, `Client.decr` or `Client.open` finds no value."""
+
+
+class Unavailable(TierclusterError, ConnectionError):
+    """No node could serve the call: nodes are unreachable, overloaded, or have no usable tier.
+
+    A write that was already sent may or may not have been applied."""
+
+
+class NotRemembered(Unavailable):
+    """An invalidation failed, and the client cannot queue it for a retry.
+
+    The queue is full, or the client is closed. This is raised even with ``on_error="miss"``,
+    because the old value could otherwise reappear unnoticed. For the release of a lock it is only
+    counted, in `Stats`."""
+
+
+class DeadlineExceeded(TierclusterError, TimeoutError):
+    """The call's ``timeout``, or the ``wait`` for a lock, ran out.
+
+    A write may or may not have been applied."""
+
+
+class NoQuorum(TierclusterError):
+    """Too few voters can reach each other to commit a change to the tier map.
+
+    Writes raise it only if the cluster is configured to refuse them without a quorum."""
+
+
+class Refused(TierclusterError):
+    """The cluster refused an administrative command as unsafe. The message says why."""
+
+
+class UnknownRef(TierclusterError):
+    """An administrative command named a node or tier that is not in the tier map."""
+
+
+class InvalidKey(TierclusterError, ValueError):
+    """The key is not a ``str`` or ``bytes`` of 1 to 1,024 bytes.
+
+    This is raised even with ``on_error="miss"``."""
+
+
+class ValueTooLarge(TierclusterError, ValueError):
+    """The value is larger than the cluster's disks can hold.
+
+    This is raised even with ``on_error="miss"``."""
+
+
+class SerializationError(TierclusterError, TypeError):
+    """A value cannot be encoded or decoded, or no cache key can be derived for a function call."""
+
+
+class CannotWrite(SerializationError, PicklingError):
+    """The serializer cannot store the value, or cannot store it without changing its type.
+
+    This is raised even with ``on_error="miss"``. It is also a ``pickle.PicklingError``, which is
+    what code written for Django's cache expects."""
+
+
+class Unauthorized(TierclusterError):
+    """The node rejected the client's credentials, or the command requires admin credentials."""
+
+
+class LockLost(TierclusterError):
+    """A lock expired inside its ``with`` block, so another client may have acquired it."""
+
+
+class ProtocolError(TierclusterError):
+    """A node sent a message that this version of tiercluster does not understand."""
+
+
+# Mistakes of the caller, and what would be lost in silence.
+NEVER_A_MISS = (ValueError, CannotWrite, NotRemembered)
+
+
+def public_name(error: TierclusterError) -> str:
+    """The name of its nearest class in this module: subclasses elsewhere are internal."""
+    return next(kind.__name__ for kind in type(error).__mro__ if kind.__module__ == __name__)

@@ -17,12 +17,12 @@ from typing import Any
 from opentelemetry import metrics, trace
 
 from tiercluster import __version__
-from tiercluster.cluster.client import async_client, client
-from tiercluster.cluster.client.calls.api import PLACES
-from tiercluster.cluster.client.calls.steps import Step
-from tiercluster.cluster.client.session.operations import GetOp, MapOp, Operation
+from tiercluster.calls.api import PLACES
+from tiercluster.client import async_client, client
 from tiercluster.cluster.protocol.messages import Place
 from tiercluster.cluster.protocol.routing import Router, slots_of
+from tiercluster.cluster.session.operations import GetOp, MapOp, Operation
+from tiercluster.cluster.session.steps import Step
 
 __all__ = ["AsyncClient", "Client"]
 

@@ -19,8 +19,8 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.figures import report
 from tests.harness.process import NodeProcess, environment
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.calls.making import MAKER_LOCK_S, lock_name
-from tiercluster.cluster.client.setup import api_of, connection_of
+from tiercluster.client.setup import api_of, connection_of
+from tiercluster.memoize.single_flight import MAKER_LOCK_S, lock_name
 
 FUNCTION_S = float(os.environ.get("TIERCLUSTER_FUNCTION_S", 2.5 * MAKER_LOCK_S))
 CALLERS = 20

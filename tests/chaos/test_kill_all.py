@@ -13,7 +13,7 @@ from tests.harness.decisions import Operator, Operators, wait_agreed
 from tests.harness.figures import report
 from tests.harness.mounts import Ext4Disk, fill_journal_disk, mount_tmpfs
 from tests.harness.traffic import owned_by
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 
 # one tier a node, of different classes, so that the guard has no reason to refuse
 REFS = ("n1/warm", "n2/cold", "n3/warm")

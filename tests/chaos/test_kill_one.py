@@ -12,7 +12,7 @@ from tests.harness.figures import median, percentile, report
 from tests.harness.promise import Oracle
 from tests.harness.traffic import Outcome, Plan, Traffic, owned_by, write
 from tiercluster import Client
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 
 BEFORE_S, AFTER_S = 1.5, 2.0
 MAX_WINDOW_S = 1.0

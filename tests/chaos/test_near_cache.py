@@ -25,7 +25,7 @@ from tests.harness.figures import percentile, report
 from tests.harness.process import NodeProcess, environment
 from tests.harness.promise import FOREIGN, number_in, value_of
 from tiercluster import Client
-from tiercluster.cluster.client.results import Stats
+from tiercluster.calls.results import Stats
 from tiercluster.node.near_cache import NEAR_LEASE_S
 
 KEYS = [f"near{i}" for i in range(30)]

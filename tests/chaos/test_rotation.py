@@ -19,8 +19,8 @@ from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S, NodeProcess, environment
 from tests.harness.traffic import Plan, Traffic
 from tiercluster import Client
-from tiercluster.cluster.client.session import members
-from tiercluster.cluster.client.session.members import Members
+from tiercluster.cluster.session import members
+from tiercluster.cluster.session.members import Members
 from tiercluster.errors import TierclusterError, Unauthorized
 
 KEYS = [f"k{i}" for i in range(100)]

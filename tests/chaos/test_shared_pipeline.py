@@ -9,7 +9,7 @@ import pytest
 from tests import ROOT
 from tests.harness.process import python_output
 from tiercluster.cli.run.dev import port_offsets
-from tiercluster.ports import reserved_ports
+from tiercluster.common.ports import reserved_ports
 
 
 @pytest.mark.slow

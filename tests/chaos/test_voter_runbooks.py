@@ -13,7 +13,7 @@ from tests.harness.cluster import CliResult, ClusterUnderTest, wait_until, with_
 from tests.harness.etcd import ClusterOnEtcd, needs_etcd
 from tests.harness.lab.preload import Call, SickDisk
 from tests.harness.process import NodeProcess
-from tiercluster.ports import is_free
+from tiercluster.common.ports import is_free
 
 pytestmark = pytest.mark.slow
 KEYS = [f"k{i}" for i in range(60)]

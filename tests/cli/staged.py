@@ -16,7 +16,6 @@ from tests.harness.memory_cluster import Answer, MemoryCluster, joined
 from tiercluster import Client
 from tiercluster.cli.connections import read_view
 from tiercluster.cli.invocation import Invocation
-from tiercluster.cluster.errors import Refused, TierclusterError, Unavailable, UnknownRef
 from tiercluster.cluster.protocol.messages import (
     Decided,
     Report,
@@ -26,6 +25,7 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
+from tiercluster.errors import Refused, TierclusterError, Unavailable, UnknownRef
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     Command,
@@ -136,7 +136,7 @@ def status_from(plain: dict[str, Any]) -> NodeStatus:
 
 
 class StagedAdmin:
-    """The calls of `tiercluster.cluster.client.admin.Admin`."""
+    """The calls of `tiercluster.client.admin.Admin`."""
 
     def __init__(self, cluster: StagedCluster) -> None:
         self._cluster = cluster

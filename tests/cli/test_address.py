@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster import addresses
 from tiercluster.cli.invocation import split_list
+from tiercluster.common import addresses
 
 
 @pytest.mark.parametrize(

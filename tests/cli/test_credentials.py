@@ -11,7 +11,7 @@ import pytest
 from tiercluster import Client
 from tiercluster.cli.run import dev, start
 from tiercluster.cli.run.config import ConfigError, load
-from tiercluster.cluster.client.setup import connection_of
+from tiercluster.client.setup import connection_of
 from tiercluster.cluster.net.curve_keys import load_client_keys, make_keys
 from tiercluster.contrib.settings import client_arguments
 

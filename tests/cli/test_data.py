@@ -14,9 +14,10 @@ from tests.fuzz.value_classes import ByIdentity
 from tests.fuzz.value_grammar import named, stored
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
-from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES, Kind
-from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
-from tiercluster.cluster.protocol.shapes import MAX_CONTAINERS
+from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.values.limits import MAX_VALUE_BYTES
+from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.shapes import MAX_CONTAINERS
 
 from .conftest import Run
 from .staged import store_nothing
@@ -95,7 +96,7 @@ def test_a_terminal_is_shown_the_progress_of_a_large_value(
 def test_more_stdin_than_the_cluster_holds_is_refused(
     run: Run, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tiercluster.cluster.client.calls.large_values.DISK_SHARE", 0.001)
+    monkeypatch.setattr("tiercluster.large.transfer.DISK_SHARE", 0.001)
     ran = run("set", "blob", "-", stdin=bytes(MAX_VALUE_BYTES + 1))
     assert ran.code == 2
     assert "give its nodes a larger --cold" in ran.err

@@ -8,9 +8,8 @@ import click
 import pytest
 
 from tests.harness.memory_cluster import failed
-from tiercluster import Client
+from tiercluster import Client, errors
 from tiercluster.cli.docs_reference import commands
-from tiercluster.cluster import errors
 
 from .conftest import Run
 from .staged import UNREACHABLE, StagedCluster, raising

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from tiercluster.units import exact_size, parse_seconds, parse_size, short_size, short_time
+from tiercluster.common.units import exact_size, parse_seconds, parse_size, short_size, short_time
 
 
 @pytest.mark.parametrize(

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from tiercluster.cluster.client import async_client, client, setup
+from tiercluster.client import async_client, client, setup
 from tiercluster.testing import Cluster
 
 

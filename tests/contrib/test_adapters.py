@@ -18,9 +18,9 @@ import pytest
 
 from tests.harness.process import PATIENCE_S
 from tiercluster import Client
-from tiercluster.cluster.client.setup import api_of, connection_of
-from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
+from tiercluster.client.setup import api_of, connection_of
 from tiercluster.errors import SerializationError, Unavailable, ValueTooLarge
+from tiercluster.values.limits import MAX_VALUE_BYTES
 
 KEY = "a secret of the application"
 NOBODY = "127.0.0.1:1"
@@ -488,8 +488,8 @@ def test_a_value_is_deleted_if_it_cannot_be_added_to_its_tag(
 ) -> None:
     async def use() -> None:
         cache = tagged()
-        monkeypatch.setattr("tiercluster.cluster.protocol.serialization.MAX_VALUE_BYTES", 1000)
-        monkeypatch.setattr("tiercluster.cluster.client.calls.large_values.DISK_SHARE", 0.0)
+        monkeypatch.setattr("tiercluster.values.serialization.MAX_VALUE_BYTES", 1000)
+        monkeypatch.setattr("tiercluster.large.transfer.DISK_SHARE", 0.0)
         await cache.set_add("_tag:full", "x" * 900)
         with pytest.raises(ValueTooLarge):
             await cache.set("a" * 100, "old", tags=["full"])
@@ -563,7 +563,7 @@ def test_expired_responses_leave_the_cluster(
     cache.clear()
     assert cache.get_response("b") is None
     cache.responses["a"] = CachedResponse(status_code=200)
-    monkeypatch.setattr("tiercluster.cluster.client.calls.large_values.DISK_SHARE", 0.0)
+    monkeypatch.setattr("tiercluster.large.transfer.DISK_SHARE", 0.0)
     cache.responses["a"] = CachedResponse(status_code=200, content=bytes(9 * 2**20))
     assert cache.get_response("a") is None, "too large to cache, and the older one is outdated"
 

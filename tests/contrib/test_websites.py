@@ -23,7 +23,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.pages import left_to
 from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S, environment, python_output
-from tiercluster.cluster.client.setup import api_of
+from tiercluster.client.setup import api_of
 from tiercluster.errors import SerializationError
 
 BIN = Path(sys.executable).parent

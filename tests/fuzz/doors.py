@@ -36,7 +36,7 @@ from tiercluster.cluster.protocol.messages import (
     Welcome,
     WireKey,
 )
-from tiercluster.codec import Unsigned
+from tiercluster.common.codec import Unsigned
 from tiercluster.node.redis.table import TABLE
 
 from . import seeds

@@ -7,7 +7,7 @@ from types import NoneType
 from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 from tiercluster.cluster.protocol.messages import Int32, Prefix, Ttl, WireKey
-from tiercluster.codec import Unsigned, annotations_of
+from tiercluster.common.codec import Unsigned, annotations_of
 
 _NAMED = (Int32, Prefix, Ttl, Unsigned, WireKey)  # they have values of their own in the tests
 

@@ -14,7 +14,6 @@ import numpy
 import pyarrow
 import zstandard
 
-from tiercluster import codec
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import (
@@ -33,8 +32,8 @@ from tiercluster.cluster.protocol.messages import (
     Ttl,
     WireKey,
 )
-from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
-from tiercluster.codec import Unsigned
+from tiercluster.common import codec
+from tiercluster.common.codec import Unsigned
 from tiercluster.node.cold.marker import MARKER_NAME
 from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.control.node_view import NodeView
@@ -80,6 +79,7 @@ from tiercluster.tiermap.raft import snapshot
 from tiercluster.tiermap.raft.journal import _record
 from tiercluster.tiermap.raft.messages import PeerHello, encode_hello, encode_raft
 from tiercluster.tiermap.raft.pysyncobj_setup import dumps
+from tiercluster.values.serialization import Encoding, ValueCodec
 
 from .fields import fields_of
 

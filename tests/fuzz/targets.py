@@ -15,12 +15,10 @@ from typing import Any
 
 from xxhash import xxh3_64_digest
 
+from tiercluster.calls.cluster import report_of
 from tiercluster.cli.run.config import ConfigError, combine, from_env, from_toml
-from tiercluster.cluster.client.calls.cluster import report_of
-from tiercluster.cluster.client.options import arguments_of_url
-from tiercluster.cluster.client.session.members import MapFeed
-from tiercluster.cluster.errors import InvalidKey, ProtocolError, SerializationError
 from tiercluster.cluster.net.curve_keys import read_pair, read_public
+from tiercluster.cluster.options import arguments_of_url
 from tiercluster.cluster.protocol.codec import (
     decode_plain,
     decode_reply,
@@ -28,11 +26,11 @@ from tiercluster.cluster.protocol.codec import (
     encode_reply,
     encode_request,
 )
-from tiercluster.cluster.protocol.keys import decode_text, encode_text
 from tiercluster.cluster.protocol.messages import MapUpdate, Report, WireError
 from tiercluster.cluster.protocol.node_status import decode_status, encode_status
-from tiercluster.cluster.protocol.serialization import ValueCodec
 from tiercluster.cluster.protocol.usage import decode_usage, encode_usage
+from tiercluster.cluster.session.members import MapFeed
+from tiercluster.errors import InvalidKey, ProtocolError, SerializationError
 from tiercluster.node.cold import marker
 from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.failures import Failure, FailureKind
@@ -60,6 +58,8 @@ from tiercluster.tiermap.raft.files import seal
 from tiercluster.tiermap.raft.journal import VOTE_MAGIC, _scan, read_vote
 from tiercluster.tiermap.raft.messages import PeerHello, decode, encode_hello, encode_raft
 from tiercluster.tiermap.raft.pysyncobj_setup import is_append, loads
+from tiercluster.values.keys import decode_text, encode_text
+from tiercluster.values.serialization import ValueCodec
 
 from . import seeds
 from .redis_target import SEEDS, redis_port

@@ -34,9 +34,9 @@ import pyarrow
 import pydantic
 
 from tests.harness.tables import all_values
-from tiercluster.cluster.errors import SerializationError
-from tiercluster.cluster.protocol import sections
-from tiercluster.cluster.protocol.serialization import Encoding, ValueCodec
+from tiercluster.errors import SerializationError
+from tiercluster.values import sections
+from tiercluster.values.serialization import Encoding, ValueCodec
 
 from . import value_classes as app
 

@@ -23,7 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
-from tiercluster.cluster.errors import CannotWrite, SerializationError
+from tiercluster.errors import CannotWrite, SerializationError
 
 MAX_CPU_S, MAX_CPU_S_PER_BYTE = 0.5, 5e-6
 MAX_GROWTH_BYTES, MAX_GROWTH_PER_BYTE = 32 * 2**20, 200

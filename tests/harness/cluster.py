@@ -24,7 +24,7 @@ from click.testing import CliRunner
 from tiercluster import Client
 from tiercluster.cli.admin.documents import state_of
 from tiercluster.cli.main import cli
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.testing import Cluster
 from tiercluster.testing.nodes import ALONE, NodePorts

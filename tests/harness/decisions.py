@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
-from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.client.admin import Admin
+from tiercluster.errors import TierclusterError
 from tiercluster.tiermap import Command, Drain, Event, OutcomeCode, Restore, TierRef
 
 from .cluster import ClusterUnderTest, wait_until

@@ -20,7 +20,6 @@ from dataclasses import replace
 from typing import Any
 
 from tests.unit.node.fake_cold import FakeCold
-from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     KINDS,
@@ -31,9 +30,9 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Result,
     Status,
-    wire_key,
 )
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.common.clock import monotonic
 from tiercluster.node.cold_messages import ColdCommand
 from tiercluster.node.control.admin_requests import AdminRequests
 from tiercluster.node.messages import (
@@ -65,6 +64,7 @@ from tiercluster.tiermap import (
     apply,
     decode_command,
 )
+from tiercluster.values.keys import wire_key
 
 from .joins import committed
 from .voters import with_voters_ready

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack
 
-from tiercluster.ports import reserved_ports
+from tiercluster.common.ports import reserved_ports
 
 
 def free_ports(count: int) -> list[int]:

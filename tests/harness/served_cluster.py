@@ -10,10 +10,10 @@ from typing import Any, Self
 
 import zmq
 
-from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.codec import decode_request, encode_reply
 from tiercluster.cluster.protocol.messages import Reply
-from tiercluster.ports import HIGHEST, LOWEST
+from tiercluster.common.clock import monotonic
+from tiercluster.common.ports import HIGHEST, LOWEST
 
 from .memory_cluster import MemoryCluster, MemoryNode, joined
 

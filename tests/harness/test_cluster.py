@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tiercluster.ports import is_free
+from tiercluster.common.ports import is_free
 from tiercluster.testing import ClusterError
 
 from .cluster import ClusterUnderTest, wait_until

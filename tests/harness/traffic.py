@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 from tiercluster import Client
-from tiercluster.cluster.client.setup import api_of
+from tiercluster.client.setup import api_of
 
 from .crew import Crew
 from .promise import Oracle, number_in, value_of

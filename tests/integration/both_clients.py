@@ -8,7 +8,7 @@ from collections.abc import Callable
 from typing import Any
 
 from tiercluster import AsyncClient
-from tiercluster.cluster.client.async_client import AsyncLock, AsyncPipeline
+from tiercluster.client.async_client import AsyncLock, AsyncPipeline
 
 Make = Callable[..., Any]
 

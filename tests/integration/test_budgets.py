@@ -26,17 +26,14 @@ from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.framing import FrameReader, joined
 from tiercluster.cluster.protocol.messages import (
     KINDS,
-    MAX_KEY_BYTES,
     MAX_KEYS,
     MAX_REQUEST_KEYS,
-    MAX_VALUE_BYTES,
     Fields,
     Kind,
     Reply,
     Request,
     Status,
 )
-from tiercluster.cluster.protocol.serialization import Encoding
 from tiercluster.node.backpressure import MAX_UNREAD_REQUEST_BYTES
 from tiercluster.node.redis.changes import MAX_WORDS, pack_words
 from tiercluster.node.redis.resp import (
@@ -46,6 +43,8 @@ from tiercluster.node.redis.resp import (
     MAX_REQUEST_BYTES,
 )
 from tiercluster.node.redis.table import MAX_OPTIONS, MAX_OPTIONS_BYTES, TABLE
+from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
+from tiercluster.values.serialization import Encoding
 
 from .redis_port.examples import Wire
 

@@ -20,14 +20,14 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.ports import free_ports
 from tests.harness.process import PATIENCE_S
 from tiercluster import AsyncClient
-from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.client.session import attempt, members, session
+from tiercluster.client.admin import Admin
 from tiercluster.cluster.net import direct, link
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.protocol.codec import decode_reply, decode_request, encode_request
 from tiercluster.cluster.protocol.framing import Ticket
 from tiercluster.cluster.protocol.messages import Hello, Kind, Request, Welcome
+from tiercluster.cluster.session import attempt, members, session
 from tiercluster.errors import Unauthorized
 from tiercluster.tiermap import Drain, Tier
 

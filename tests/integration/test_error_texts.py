@@ -14,7 +14,7 @@ import zmq
 
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster import errors as all_errors
+from tiercluster import errors as all_errors
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Refusal, Status, Welcome
 from tiercluster.tiermap import TierMap, encode_map

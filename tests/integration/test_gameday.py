@@ -18,8 +18,8 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.process import environment
 from tiercluster import Client
 from tiercluster.cli.lab.gameday.plan import SCENARIOS
-from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.errors import Refused
+from tiercluster.client.admin import Admin
+from tiercluster.errors import Refused
 
 SIZES = {"hot": "1MiB", "warm": "1MiB", "cold": "64MiB"}  # a lower tier soon has work
 PATIENCE_S = 240.0

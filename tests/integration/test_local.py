@@ -27,12 +27,12 @@ import tiercluster
 from tests.harness.process import PATIENCE_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
+from tiercluster.client.local.node import MAX_LINGER_S, MAX_STARTS, LocalNode
+from tiercluster.client.setup import connection_of
 from tiercluster.cluster import local_directory
-from tiercluster.cluster.client.local.node import MAX_LINGER_S, MAX_STARTS, LocalNode
-from tiercluster.cluster.client.setup import connection_of
 from tiercluster.cluster.local_directory import TAGS, LocalDirectory, Serving
 from tiercluster.cluster.net.curve_keys import renewed
-from tiercluster.codec import PROTOCOL
+from tiercluster.common.codec import PROTOCOL
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.node.workers.local import MAX_LOG_BYTES
 
@@ -188,7 +188,7 @@ from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.framing import TOKEN_BYTES, joined
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Get, Hello, Kind, Request
-from tiercluster.cluster.protocol.keys import Space
+from tiercluster.values.keys import Space
 
 home, pid, address = Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3]
 files, server_key = list(home.rglob("*")), (home / "keys/cluster.key").read_text()

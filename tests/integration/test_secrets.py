@@ -16,9 +16,9 @@ from zmq.utils import z85
 from tests.harness.cluster import ClusterUnderTest, wait_until, with_keys
 from tests.harness.forked import PROGRAM
 from tiercluster.cli.main import cli
-from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.client.options import arguments_of_url, parse_nodes
+from tiercluster.client.admin import Admin
 from tiercluster.cluster.net.curve_keys import load_client_keys, read_pair
+from tiercluster.cluster.options import arguments_of_url, parse_nodes
 from tiercluster.errors import Unauthorized
 from tiercluster.node.messages import UseKeys
 from tiercluster.node.security import load_node_keys

@@ -17,7 +17,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.machines import is_running
 from tests.harness.process import PATIENCE_S, NodeProcess, environment, python_output
 from tiercluster import Client
-from tiercluster.ports import is_free, reserved_ports
+from tiercluster.common.ports import is_free, reserved_ports
 from tiercluster.testing import Cluster, ClusterError
 
 SLOW = pytest.mark.slow
@@ -97,8 +97,7 @@ import sys
 def test_only_the_fixtures_are_loaded(pytestconfig):
     ours = sorted(name for name in sys.modules if name.startswith(("tiercluster.", "zmq")))
     assert ours == [
-        "tiercluster.cluster", "tiercluster.cluster.errors", "tiercluster.errors",
-        "tiercluster.testing", "tiercluster.testing.fixtures",
+        "tiercluster.errors", "tiercluster.testing", "tiercluster.testing.fixtures",
     ]
     names = [name for name, _ in pytestconfig.pluginmanager.list_name_plugin()]
     assert sorted(name for name in names if name.startswith("tiercluster")) == ours[-2:]

@@ -10,13 +10,13 @@ import random
 from collections import deque
 from dataclasses import dataclass, field
 
-from tiercluster.cluster.client.near_cache.copies import ABSENT, FOREVER, Copies, Read
-from tiercluster.cluster.client.near_cache.feed import OVERDUE_S
+from tiercluster.cluster.near_cache.copies import ABSENT, FOREVER, Copies, Read
+from tiercluster.cluster.near_cache.feed import OVERDUE_S
 from tiercluster.cluster.protocol.messages import Invalidated
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.cluster.protocol.serialization import RAW, ValueCodec
 from tiercluster.node.effects import Watching
 from tiercluster.node.near_cache import NEAR_LEASE_S, InvalidationTable
+from tiercluster.values.serialization import RAW, ValueCodec
 
 KEYS = tuple(b"\0key%d" % i for i in range(4))
 CLIENT = b"watching"

@@ -21,10 +21,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tiercluster.cluster.client.calls.function_keys import FunctionKeys
-from tiercluster.cluster.errors import CannotWrite
-from tiercluster.cluster.protocol.keys import encode_key
-from tiercluster.cluster.protocol.serialization import ValueCodec
+from tiercluster.errors import CannotWrite
+from tiercluster.memoize.function_keys import FunctionKeys
+from tiercluster.values.keys import encode_key
+from tiercluster.values.serialization import ValueCodec
 
 T = TypeVar("T")
 

@@ -15,9 +15,9 @@ import pyarrow
 import pytest
 
 from tests.harness.seeds import seeds
-from tiercluster.cluster.client.calls.fingerprints import fingerprint
-from tiercluster.cluster.protocol.serialization import ValueCodec
 from tiercluster.errors import SerializationError
+from tiercluster.memoize.fingerprints import fingerprint
+from tiercluster.values.serialization import ValueCodec
 
 from .random_tables import FAILURES, Step, program, quietly, random_step, replay
 

@@ -8,16 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
-from tiercluster.cluster.client.session.attempt import Attempt
-from tiercluster.cluster.client.session.event_loop import MergedRead
-from tiercluster.cluster.client.session.operations import (
-    DeleteOp,
-    GetOp,
-    IncrOp,
-    PeekOp,
-    StoreOp,
-    TouchOp,
-)
 from tiercluster.cluster.protocol.messages import (
     UNSTORED,
     WRITES,
@@ -30,6 +20,9 @@ from tiercluster.cluster.protocol.messages import (
     Status,
 )
 from tiercluster.cluster.protocol.routing import holders, slot_of
+from tiercluster.cluster.session.attempt import Attempt
+from tiercluster.cluster.session.event_loop import MergedRead
+from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, PeekOp, StoreOp, TouchOp
 from tiercluster.node.cold_messages import ColdCommand, ColdRead, ColdWrite
 from tiercluster.node.entries.store import NOBODYS
 from tiercluster.node.membership.serving_lease import RELINK_S, LeaseState

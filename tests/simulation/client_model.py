@@ -11,11 +11,11 @@ from dataclasses import dataclass
 from functools import partial
 from typing import cast
 
-from tiercluster.cluster.client.session.attempt import Attempt
-from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.net.direct import ConnectDirect, connect_direct
 from tiercluster.cluster.net.sockets import Context
+from tiercluster.cluster.session.attempt import Attempt
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.cluster.session.session import Session
 
 from .checkers import Call, Checkers
 from .fake_stream import FakeStream

@@ -17,12 +17,13 @@ from types import SimpleNamespace
 from typing import Any
 
 from tests.harness.small_chunks import small_chunks
-from tiercluster.cluster.client.calls import api, files, large_values, scans
-from tiercluster.cluster.client.calls.steps import Pause, Script
-from tiercluster.cluster.client.options import make_options
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.keys import Space
+from tiercluster.calls import api, files, scans
+from tiercluster.cluster.options import make_options
+from tiercluster.cluster.session.steps import Pause, Script
+from tiercluster.errors import TierclusterError
+from tiercluster.large import transfer
 from tiercluster.node.entries import collector
+from tiercluster.values.keys import Space
 
 from .client_model import SimClient
 from .excuses import Excuses
@@ -60,10 +61,10 @@ def scaled_down(loop: Loop) -> AbstractContextManager[None]:
     seeded = SimpleNamespace(urandom=loop.random.randbytes)
     return small_chunks(
         CHUNK_BYTES,
-        *((module, "monotonic", lambda: loop.now) for module in (api, large_values, scans)),
-        *((module, "os", seeded) for module in (api, large_values)),
-        (large_values, "LEASE_S", 1.0),
-        (large_values, "RENEW_S", 0.3),
+        *((module, "monotonic", lambda: loop.now) for module in (api, transfer, scans)),
+        *((module, "os", seeded) for module in (api, transfer)),
+        (transfer, "LEASE_S", 1.0),
+        (transfer, "RENEW_S", 0.3),
         (files, "MAX_PAUSE_S", 0.5),
         (collector, "BUSY_PAUSE_S", 0.1),
         (collector, "READER_S", 0.1),
@@ -231,7 +232,7 @@ class LargeUsers:
                 step = script.send(None) if error is None else script.throw(error)
             except StopIteration as end:
                 return end.value
-            chunks += step.keys if isinstance(step, large_values.ChunkStoreOp) else ()
+            chunks += step.keys if isinstance(step, transfer.ChunkStoreOp) else ()
             try:
                 error = yield step
             except TierclusterError as raised:

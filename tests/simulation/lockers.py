@@ -16,16 +16,16 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from tiercluster.cluster.client.calls import api, holds, locks
-from tiercluster.cluster.client.calls.api import Swallowed
-from tiercluster.cluster.client.calls.locks import LockState
-from tiercluster.cluster.client.calls.steps import Pause, Script
-from tiercluster.cluster.client.options import make_options
-from tiercluster.cluster.client.session.operations import LockOp, Operation
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.keys import Space
+from tiercluster.calls import api, holds, locks
+from tiercluster.calls.api import Swallowed
+from tiercluster.calls.locks import LockState
+from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import CLAIM, Mode
+from tiercluster.cluster.session.operations import LockOp, Operation
+from tiercluster.cluster.session.steps import Pause, Script
+from tiercluster.errors import TierclusterError
 from tiercluster.node import locks as lock_table
+from tiercluster.values.keys import Space
 
 from .client_model import SimClient
 from .loop import Loop

@@ -8,11 +8,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.cluster.client.near_cache.copies import ABSENT
-from tiercluster.cluster.client.near_cache.feed import NearFeed
-from tiercluster.cluster.client.near_cache.near_cache import NearState
-from tiercluster.cluster.client.session.members import Members
-from tiercluster.cluster.client.session.operations import WatchOp
+from tiercluster.cluster.near_cache.copies import ABSENT
+from tiercluster.cluster.near_cache.feed import NearFeed
+from tiercluster.cluster.near_cache.near_cache import NearState
+from tiercluster.cluster.session.members import Members
+from tiercluster.cluster.session.operations import WatchOp
 from tiercluster.node.near_cache import NEAR_LEASE_S
 
 from .checkers import MOST_DRIFT, Checkers

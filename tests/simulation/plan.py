@@ -8,8 +8,6 @@ from itertools import cycle
 from random import Random
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol.keys import DATABASES
-from tiercluster.cluster.protocol.messages import wire_key
 from tiercluster.node.settings import (
     DetectorSettings,
     NodeSettings,
@@ -17,6 +15,7 @@ from tiercluster.node.settings import (
     SlownessSettings,
     TierSettings,
 )
+from tiercluster.values.keys import DATABASES, wire_key
 
 SMALL_TIER_BYTES = 18_000  # a handful of entries: everything moves all the time
 

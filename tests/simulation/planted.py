@@ -12,8 +12,8 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
 
-from tiercluster.cluster.client.session import session
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.cluster.session import session
 from tiercluster.node.control import prober, quorum
 from tiercluster.node.entries import verbs
 from tiercluster.node.entries.packed import PackedEntries

@@ -6,10 +6,10 @@ from typing import Any
 
 from xxhash import xxh3_128_digest
 
-from tiercluster.cluster.client.calls.api import Api
-from tiercluster.cluster.client.calls.large_values import Upload
-from tiercluster.cluster.protocol.chunks import lease_key
+from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.large.chunks import lease_key
+from tiercluster.large.transfer import Upload
 from tiercluster.node.entries import collector
 from tiercluster.node.entries.tiering import Tiering
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from tiercluster.cluster.client.calls.holds import Hold
+from tiercluster.calls.holds import Hold
 from tiercluster.node.locks import LockTable
 
 from .lockers import FREE, ONE

@@ -6,7 +6,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext
 from typing import Any
 
-from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.node.entries.verbs import Verbs
 from tiercluster.node.entries.watches import Watches
@@ -18,6 +17,7 @@ from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.replication.tail import Tail
 from tiercluster.node.shard.requests import Gate
 from tiercluster.node.shard.retries import Retries
+from tiercluster.values.keys import DATABASES
 
 from .atomicity import ONCE, TAKEN, VOID, WATCHED, WHOLE
 from .planting import STALE, Bug, Plant, all_of, only, set_to, wrapped

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import pairwise
 
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.errors import TierclusterError
 
 UNKNOWN_S = 0.35  # a write may be applied so long after its deadline: it was taken just before, and
 # waited for the cold tier

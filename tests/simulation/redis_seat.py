@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any
 
 import hiredis
 
-from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.protocol.messages import Reply
+from tiercluster.cluster.session.session import Session
 from tiercluster.node.redis.command_queue import CommandQueue
 from tiercluster.node.redis.port import RedisPort, Serve
 from tiercluster.node.redis.resp import encode_each

@@ -15,7 +15,7 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-from tiercluster.cluster.client.session.attempt import Attempt
+from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.node.membership.patience import Patience
 from tiercluster.node.replication import replica_state
 from tiercluster.node.replication.replica_state import WATCH_S

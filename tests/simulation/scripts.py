@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
-from tiercluster.cluster.client.calls.api import Api, Swallowed
-from tiercluster.cluster.client.calls.scans import KeyScan, delete_prefix
-from tiercluster.cluster.client.calls.steps import Script, Step
-from tiercluster.cluster.client.options import make_options
-from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.keys import Space
+from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.scans import KeyScan, delete_prefix
+from tiercluster.cluster.options import make_options
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.cluster.session.steps import Script, Step
+from tiercluster.errors import TierclusterError
+from tiercluster.values.keys import Space
 
 from .checkers import Call, Checkers
 from .client_model import SimClient

@@ -13,7 +13,7 @@ from itertools import count, islice
 from random import Random
 from typing import Any
 
-from tiercluster.cluster.protocol.keys import DATABASES
+from tiercluster.values.keys import DATABASES
 
 from .atomicity import TOUCH_S, Atomicity, Step
 from .checkers import Checkers

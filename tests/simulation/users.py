@@ -8,17 +8,11 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from tiercluster.cluster.client.session.event_loop import MergedRead
-from tiercluster.cluster.client.session.operations import (
-    GetOp,
-    OnceStoreOp,
-    PeekOp,
-    StoreOp,
-    TouchOp,
-)
-from tiercluster.cluster.protocol.keys import DATABASES, Space
 from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.session.event_loop import MergedRead
+from tiercluster.cluster.session.operations import GetOp, OnceStoreOp, PeekOp, StoreOp, TouchOp
 from tiercluster.node.redis.port import CALL_S
+from tiercluster.values.keys import DATABASES, Space
 
 from . import scripts
 from .checkers import Checkers

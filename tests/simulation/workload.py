@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from tiercluster.cluster.client.session.operations import (
+from tiercluster.cluster.protocol.messages import Fault, Incr, Kind, Mode, Propose
+from tiercluster.cluster.session.operations import (
     DeleteOp,
     GetOp,
     IncrOp,
@@ -14,8 +15,6 @@ from tiercluster.cluster.client.session.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.cluster.protocol.keys import Space
-from tiercluster.cluster.protocol.messages import Fault, Incr, Kind, Mode, Propose
 from tiercluster.node.control.admin_requests import DECIDE_S
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.tiers.injected_faults import FAULT_KINDS
@@ -31,6 +30,7 @@ from tiercluster.tiermap import (
     encode_command,
     outcome_of,
 )
+from tiercluster.values.keys import Space
 
 from . import scripts
 from .checkers import Checkers

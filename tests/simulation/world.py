@@ -12,11 +12,11 @@ from random import Random
 from typing import Any
 from unittest.mock import patch
 
-import tiercluster.cluster.client.session.session
+import tiercluster.cluster.session.session
 import tiercluster.node.replication.replica_state
-from tiercluster.cluster.client.session.operations import GetOp, StoreOp
 from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.session.operations import GetOp, StoreOp
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.entries import store
 from tiercluster.tiermap import NodeState, TierState
@@ -76,7 +76,7 @@ def small_ring(seed: int) -> Iterator[None]:
     replica_state.NEW_S = max(TIMEOUTS_S) + 0.5
     changed.append((replica_state, "WATCH_S", replica_state.WATCH_S))
     replica_state.WATCH_S = 0.0  # it only avoids doubts, and those are what the worlds should meet
-    session: Any = tiercluster.cluster.client.session.session
+    session: Any = tiercluster.cluster.session.session
     changed.append((session, "random", session.random))
     session.random = Random(f"jitter {seed}")
     try:

@@ -16,7 +16,7 @@ from tests import ROOT
 from tests.harness.pages import DOCS, FOR_CONTRIBUTORS, USER_PAGES
 from tests.harness.process import python_output
 from tiercluster import Client, Lock, errors, local
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 from tiercluster.node.health.findings import Runbook
 from tiercluster.testing.nodes import Nodes
 

@@ -8,12 +8,12 @@ from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 from tiercluster import Client
-from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.client.calls.steps import run
-from tiercluster.cluster.client.local.node import LocalNode, sleep
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.client.admin import Admin
+from tiercluster.client.local.node import LocalNode, sleep
 from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.cluster.protocol.node_status import NodeStatus
+from tiercluster.cluster.session.steps import run
+from tiercluster.errors import TierclusterError
 from tiercluster.node.health.view import View
 from tiercluster.node.resources import raise_limit
 from tiercluster.tiermap import Member, NodeState, TierMap

@@ -16,11 +16,11 @@ from typing import Any
 
 import click
 
-from tiercluster.cluster.client.calls.files import NotBytes
-from tiercluster.cluster.protocol.allowed import is_scalar
-from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
-from tiercluster.cluster.protocol.serialization import ValueCodec
-from tiercluster.cluster.protocol.shapes import library_name
+from tiercluster.calls.files import NotBytes
+from tiercluster.values.allowed import is_scalar
+from tiercluster.values.limits import MAX_VALUE_BYTES
+from tiercluster.values.serialization import ValueCodec
+from tiercluster.values.shapes import library_name
 
 from .connections import open_client
 from .exit_codes import Code, Stop, print_note

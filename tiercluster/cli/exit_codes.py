@@ -9,7 +9,7 @@ from typing import TextIO
 
 import click
 
-from tiercluster.cluster import errors
+from tiercluster import errors
 
 
 class Code(IntEnum):

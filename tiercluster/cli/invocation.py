@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 import click
 
-from tiercluster.addresses import join, split
+from tiercluster.common.addresses import join, split
 
 if TYPE_CHECKING:
     from io import BufferedIOBase
@@ -32,7 +32,7 @@ CREDENTIALS_META = "tiercluster.credentials"
 
 
 class AdminLike(Protocol):
-    """The part of `tiercluster.cluster.client.admin.Admin` that commands use; every call blocks."""
+    """The part of `tiercluster.client.admin.Admin` that commands use; every call blocks."""
 
     def hello(self) -> TierMap: ...
 

@@ -17,8 +17,8 @@ from typing import Any, NamedTuple, Never
 import click
 
 from tiercluster import __version__
-from tiercluster.credentials import directory_in
-from tiercluster.signals import accept_reloads, defer_reloads
+from tiercluster.common.credentials import directory_in
+from tiercluster.common.signals import accept_reloads, defer_reloads
 
 from .exit_codes import (
     INTERRUPTED,

@@ -10,8 +10,8 @@ from typing import Any, TypeVar
 
 import click
 
-from tiercluster.credentials import one_directory
-from tiercluster.units import exact_size, parse_seconds, parse_size
+from tiercluster.common.credentials import one_directory
+from tiercluster.common.units import exact_size, parse_seconds, parse_size
 
 from .invocation import CLUSTER_META, CREDENTIALS_META, LOCAL_META, split_list
 

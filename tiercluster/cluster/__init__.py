@@ -1,1 +1,1 @@
-"""The client library: wire protocol, routing, sessions, near cache and the clients."""
+"""How a request reaches the right node: routing, messages, sockets, retries and the near cache."""

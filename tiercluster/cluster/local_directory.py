@@ -30,7 +30,8 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
-from .errors import Unavailable
+from tiercluster.errors import Unavailable
+
 from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_keys
 
 START_S = 120.0  # for a node to start, or to save its entries and stop

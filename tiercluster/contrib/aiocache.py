@@ -10,7 +10,7 @@ from aiocache.base import BaseCache, _ensure_key
 from aiocache.serializers import BaseSerializer, JsonSerializer
 
 from tiercluster import AsyncClient
-from tiercluster.cluster.client.async_client import disconnect
+from tiercluster.client.async_client import disconnect
 from tiercluster.errors import SerializationError
 
 from .keys import fit

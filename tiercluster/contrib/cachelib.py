@@ -10,8 +10,8 @@ from cachelib.base import BaseCache
 from cachelib.serializers import SimpleSerializer
 
 from tiercluster import Client
-from tiercluster.cluster.errors import CannotWrite, TierclusterError
-from tiercluster.cluster.protocol.serialization import MAX_INT, MIN_INT
+from tiercluster.errors import CannotWrite, TierclusterError
+from tiercluster.values.serialization import MAX_INT, MIN_INT
 
 from .keys import fit
 from .settings import client_arguments

@@ -25,10 +25,10 @@ from cashews.serialize import DEFAULT_SERIALIZER
 from cashews.utils import Bitarray
 
 from tiercluster import AsyncClient
-from tiercluster.cluster.client.async_client import disconnect
-from tiercluster.cluster.client.calls.api import Api, Swallowed
-from tiercluster.cluster.client.calls.steps import Script
-from tiercluster.cluster.client.session.operations import PeekOp
+from tiercluster.calls.api import Api, Swallowed
+from tiercluster.client.async_client import disconnect
+from tiercluster.cluster.session.operations import PeekOp
+from tiercluster.cluster.session.steps import Script
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
 
 from .keys import KeyGlob, fit

@@ -14,10 +14,10 @@ from typing import Any
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.async_client import AsyncLock
-from tiercluster.cluster.client.client import Lock
-from tiercluster.cluster.client.setup import twin_of
-from tiercluster.cluster.client.threads import fork_lock
+from tiercluster.client.async_client import AsyncLock
+from tiercluster.client.client import Lock
+from tiercluster.client.setup import twin_of
+from tiercluster.common.threads import fork_lock
 
 from .keys import KeyGlob, fit
 from .scripts import add, get_or_add, move, run, run_async

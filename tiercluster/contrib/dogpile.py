@@ -10,7 +10,7 @@ from typing import Any
 from dogpile.cache.api import NO_VALUE, BytesBackend
 
 from tiercluster import Client
-from tiercluster.cluster.client.client import Lock
+from tiercluster.client.client import Lock
 
 from .keys import fit
 from .settings import client_arguments, split

@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from typing import Any
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.setup import connection_of, twin_of
+from tiercluster.client.setup import connection_of, twin_of
 
 from .settings import client_arguments
 

@@ -23,8 +23,8 @@ from fsspec.implementations.chained import ChainedFileSystem
 from fsspec.spec import AbstractBufferedFile
 
 from tiercluster import Client
-from tiercluster.cluster.client.setup import api_of, runner_of
-from tiercluster.cluster.protocol.serialization import DEFAULT, NO_NOTES
+from tiercluster.client.setup import api_of, runner_of
+from tiercluster.values.serialization import DEFAULT, NO_NOTES
 
 from .settings import client_for_bytes
 

@@ -19,9 +19,9 @@ from joblib import memory
 from joblib._store_backends import CacheWarning, StoreBackendBase
 
 from tiercluster import Client
-from tiercluster.cluster.client.calls.fingerprints import fingerprint
-from tiercluster.cluster.client.calls.making import maker_lock
 from tiercluster.errors import TierclusterError
+from tiercluster.memoize.fingerprints import fingerprint
+from tiercluster.memoize.single_flight import maker_lock
 
 from .settings import client_for_bytes
 

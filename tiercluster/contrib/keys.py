@@ -6,11 +6,11 @@ import re
 from fnmatch import translate
 from hashlib import sha256
 
-from tiercluster.cluster.client.calls.api import Api
-from tiercluster.cluster.client.calls.scans import delete_matching, delete_prefix
-from tiercluster.cluster.client.calls.steps import Script
-from tiercluster.cluster.protocol.keys import decode_text, encode_text
-from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES
+from tiercluster.calls.api import Api
+from tiercluster.calls.scans import delete_matching, delete_prefix
+from tiercluster.cluster.session.steps import Script
+from tiercluster.values.keys import decode_text, encode_text
+from tiercluster.values.limits import MAX_KEY_BYTES
 
 _WILD = re.compile(r"[*?\[]")
 _KEPT = MAX_KEY_BYTES - 2 * sha256().digest_size - 1

@@ -13,10 +13,10 @@ from limits.aio.storage import base as aio
 from limits.storage import base
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.calls.api import Api
-from tiercluster.cluster.client.calls.cluster import fetch_map
-from tiercluster.cluster.client.calls.rate_limits import count_call, windows
-from tiercluster.cluster.client.calls.steps import Script
+from tiercluster.calls.api import Api
+from tiercluster.calls.cluster import fetch_map
+from tiercluster.calls.rate_limits import count_call, windows
+from tiercluster.cluster.session.steps import Script
 from tiercluster.errors import TierclusterError
 
 from .keys import fit

@@ -10,7 +10,7 @@ from requests_cache.backends.base import BaseCache, BaseStorage
 from requests_cache.serializers import pickle_serializer
 
 from tiercluster import Client
-from tiercluster.cluster.client.setup import connection_of, disconnect_near_cache, twin_of
+from tiercluster.client.setup import connection_of, disconnect_near_cache, twin_of
 from tiercluster.errors import ValueTooLarge
 
 from .keys import fit

@@ -8,26 +8,14 @@ from dataclasses import dataclass
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.calls.api import NOT_CACHED, Api
-from tiercluster.cluster.client.calls.steps import Make, Pause, Script
-from tiercluster.cluster.client.session.operations import GetOp
-from tiercluster.cluster.client.setup import api_of, runner_of
-from tiercluster.cluster.errors import (
-    CannotWrite,
-    SerializationError,
-    TierclusterError,
-    Unavailable,
-)
-from tiercluster.cluster.protocol.keys import Key
+from tiercluster.calls.api import NOT_CACHED, Api
+from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.protocol.serialization import (
-    NO_NOTES,
-    TTL,
-    Large,
-    Notes,
-    checked_tags,
-    seal,
-)
+from tiercluster.cluster.session.operations import GetOp
+from tiercluster.cluster.session.steps import Make, Pause, Script
+from tiercluster.errors import CannotWrite, SerializationError, TierclusterError, Unavailable
+from tiercluster.values.keys import Key
+from tiercluster.values.serialization import NO_NOTES, TTL, Large, Notes, checked_tags, seal
 
 T = TypeVar("T")
 P = ParamSpec("P")

@@ -7,8 +7,8 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from tiercluster import Client
-from tiercluster.cluster.client.options import arguments_of_url
-from tiercluster.cluster.protocol.serialization import Serializer
+from tiercluster.cluster.options import arguments_of_url
+from tiercluster.values.serialization import Serializer
 
 from .signing import SignedCodec
 

@@ -16,8 +16,9 @@ import hmac
 from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NoReturn, TypeVar
 
-from tiercluster.cluster.protocol.sections import ALIGNMENT, Buffer
-from tiercluster.cluster.protocol.serialization import (
+from tiercluster.errors import SerializationError
+from tiercluster.values.sections import ALIGNMENT, Buffer
+from tiercluster.values.serialization import (
     IN_SECTIONS,
     INT,
     Encoding,
@@ -26,7 +27,6 @@ from tiercluster.cluster.protocol.serialization import (
     ValueCodec,
     as_entry,
 )
-from tiercluster.errors import SerializationError
 
 K = TypeVar("K")
 SIGNATURE_BYTES = 32

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from tiercluster.codec import Form
+from tiercluster.common.codec import Form
 
 from .failures import Failure
 from .tiers.blocks import Buffer

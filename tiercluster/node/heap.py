@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from ctypes import c_int, c_size_t, c_ssize_t, c_void_p
 from pathlib import Path
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 
 M_TRIM_THRESHOLD, M_MMAP_THRESHOLD, M_ARENA_MAX = -1, -3, -8  # malloc.h
 HOLE_BYTES = 2**20, 2**18, 2**16, 2**14

@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Iterator
 from typing import Generic, TypeVar
 
-from tiercluster.clock import awake_time
+from tiercluster.common.clock import awake_time
 
 M = TypeVar("M")
 

@@ -9,7 +9,7 @@ the first request for one of its locks:
                                        back --it has been served for LOCK_GRACE_S--> open
 
 That is enough for any TTL, because a holder renews a lock that would last longer than
-LOCK_GRACE_S (`cluster/client/calls/holds.py`). Versions grow across owners, and so does `fence`.
+LOCK_GRACE_S (`calls/holds.py`). Versions grow across owners, and so does `fence`.
 """
 
 from __future__ import annotations
@@ -21,13 +21,11 @@ from typing import NamedTuple, TypeGuard
 
 import cbor2
 
-from tiercluster.cluster.protocol.keys import LOCKS_MARK
 from tiercluster.cluster.protocol.messages import (
     CLAIM,
     EVER,
     IN_DOUBT,
     LOCK_GRACE_S,
-    MAX_TTL_S,
     Delete,
     Fields,
     Flags,
@@ -48,6 +46,8 @@ from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.entries.store import Directory
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.tiermap import Member, NodeState, process_of
+from tiercluster.values.keys import LOCKS_MARK
+from tiercluster.values.limits import MAX_TTL_S
 
 from .effects import Answer, Origin
 from .map_view import MapView

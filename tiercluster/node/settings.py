@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from tiercluster.addresses import is_wildcard, split
+from tiercluster.common.addresses import is_wildcard, split
+from tiercluster.common.units import check_tier_size
 from tiercluster.tiermap import (
     DEFAULT_REPLICAS,
     MAX_REPLICAS,
@@ -14,7 +15,6 @@ from tiercluster.tiermap import (
     check_domain_name,
     check_node_id,
 )
-from tiercluster.units import check_tier_size
 
 MiB = 2**20
 OF_A_SHARD = {"is_derived": True}  # no setting: `start --shards` fills it in

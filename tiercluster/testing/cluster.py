@@ -16,14 +16,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Self
 
 import tiercluster
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 
 from .nodes import Nodes
 from .processes import PATIENCE_S, POLL_S, doomed_group, failure
 
 if TYPE_CHECKING:
     from tiercluster import AsyncClient, Client
-    from tiercluster.cluster.client.admin import Admin
+    from tiercluster.client.admin import Admin
 
 TIMEOUT_S = 10.0  # of a client's call: a busy CI machine is no reason for a test to fail
 TIERS = ("hot", "warm", "cold")
@@ -218,7 +218,7 @@ class Cluster(Nodes):
         return [node for node in self.ids if self.is_alive(node)]
 
     def _admin(self, nodes: Sequence[str]) -> Admin:
-        from tiercluster.cluster.client.admin import Admin  # noqa: PLC0415 - see the top
+        from tiercluster.client.admin import Admin  # noqa: PLC0415 - see the top
 
         return Admin(map(self.address, nodes), TIMEOUT_S)
 

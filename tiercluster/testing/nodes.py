@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tiercluster.interpreter import python_command, python_environment
-from tiercluster.ports import HOST, reserved_ports
+from tiercluster.common.interpreter import python_command, python_environment
+from tiercluster.common.ports import HOST, reserved_ports
 
 from .processes import Process, environment, spawn, wait_ready
 

@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Any, Protocol
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 
 POLL_S = 0.02
 PATIENCE_S = 120.0  # for steps that take a second or two on a quiet machine

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 from tiercluster.errors import DeadlineExceeded, Unavailable, UnknownRef
 from tiercluster.node.health.findings import TIER_OUT, Finding, FindingKind, awaited
 from tiercluster.node.health.view import View

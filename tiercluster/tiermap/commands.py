@@ -12,7 +12,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from tiercluster.codec import Range, Size
+from tiercluster.common.codec import Range, Size
 
 from .types import (
     DEFAULT_MAX_UNAVAILABLE,

@@ -1,7 +1,7 @@
 """Frames of the tier map: commands, states, maps, events and deltas as canonical CBOR.
 
 A frame is one array ``[version, kind, fields...]``; equal values give equal frames. The fields and
-their limits are those of the class (`tiercluster.codec`).
+their limits are those of the class (`tiercluster.common.codec`).
 
 Decoding accepts untrusted bytes and raises only ValueError. Encoding makes the same checks, so
 every member can decode every encoded frame.
@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final, TypeVar, get_args
 
-from tiercluster.codec import PROTOCOL, dumps, from_plain, loads, other_protocol, to_plain
+from tiercluster.common.codec import PROTOCOL, dumps, from_plain, loads, other_protocol, to_plain
 
 from .commands import Command
 from .delta import MapDelta

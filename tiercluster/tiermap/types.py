@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Annotated, Generic, TypeVar, cast
 
-from tiercluster.codec import Range, Size
+from tiercluster.common.codec import Range, Size
 
 MAX_MEMBERS = 1024  # including LEFT ones; the one that left first makes room for a new one
 MAX_VOTERS = 7  # each change of the map waits for a majority of them

@@ -13,7 +13,7 @@ from tests.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import doctor
 from tiercluster.cli.run.machine import RECORD
-from tiercluster.ports import reserved_ports
+from tiercluster.common.ports import reserved_ports
 from tiercluster.tiermap import Drain, Event, Tier
 
 

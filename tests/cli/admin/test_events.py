@@ -8,7 +8,7 @@ from tests.cli.conftest import Run
 from tests.cli.staged import StagedCluster
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import events
-from tiercluster.cluster.errors import Unavailable
+from tiercluster.errors import Unavailable
 
 FIELDS = ["version", "time", "ref", "from", "to", "by", "reason", "evidence"]
 

@@ -12,7 +12,7 @@ from tests.cli.conftest import Run
 from tests.cli.staged import NODES, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.admin import goals, proposals
-from tiercluster.cluster.errors import NoQuorum
+from tiercluster.errors import NoQuorum
 from tiercluster.tiermap import (
     ChangeVoters,
     Drain,

@@ -12,7 +12,7 @@ from tests.cli.conftest import Run
 from tests.cli.staged import UNREACHABLE, StagedCluster, drained, stopped
 from tests.harness.memory_cluster import failed, joined
 from tiercluster.cli.admin import proposals
-from tiercluster.cluster.errors import DeadlineExceeded, TierclusterError
+from tiercluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.tiermap import ClusterStop, Drain, Member, NodeState, Tier
 
 NOW = ("--wait", "--timeout", "0")

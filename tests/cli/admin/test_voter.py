@@ -10,7 +10,7 @@ from tests.cli.conftest import Run
 from tests.cli.staged import NODES, StagedCluster, stopped
 from tests.harness.memory_cluster import joined
 from tiercluster.cli.admin import voter
-from tiercluster.cluster.errors import NoQuorum
+from tiercluster.errors import NoQuorum
 from tiercluster.tiermap import ChangeVoters, Command, apply
 
 

@@ -18,10 +18,10 @@ from tiercluster.cli.exit_codes import Stop
 from tiercluster.cli.run import dev
 from tiercluster.cli.run.children import MAX_EVENTS
 from tiercluster.cli.run.dev import Ended, Nodes, Ready, StopRequested, plans
-from tiercluster.cluster.client.options import DEFAULT_PORT
+from tiercluster.cluster.options import DEFAULT_PORT
+from tiercluster.common.ports import HIGHEST
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT
-from tiercluster.ports import HIGHEST
 from tiercluster.tiermap.raft.data_directory import DataDirectory, Marker
 
 # A node as its parent sees it: ready, then running until its input ends or it is told to stop.
@@ -333,7 +333,7 @@ def test_port_zero_chooses_ports_that_are_free(
     made: list[dev.NodePlan] = []
     tried: list[int] = []
     monkeypatch.setattr(dev, "run", lambda cluster, is_kept: made.extend(cluster) or 0)
-    monkeypatch.setattr("tiercluster.ports.is_free", lambda port: not tried.append(port))
+    monkeypatch.setattr("tiercluster.common.ports.is_free", lambda port: not tried.append(port))
     assert run("dev", "--port", "0", *flags).code == 0
     used = {int(port) for plan in made for port in re.findall(r"127\.0\.0\.1:(\d+)", str(plan))}
     assert len(used) == 12

@@ -9,7 +9,7 @@ from pathlib import Path
 from tests.harness.cluster import SIZES, ClusterUnderTest, NodePorts, wait_until
 from tests.harness.forked import PROGRAM
 from tests.harness.process import environment
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.errors import TierclusterError
 from tiercluster.tiermap import NodeState, TierMap, TierRecord
 
 from .network import Network, address_of

@@ -12,7 +12,7 @@ import pytest
 from tests.harness.memory_cluster import Answer, MemoryNode, failed
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import errors
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.messages import Ack, Decided, Kind, Refusal, Request, Status
 from tiercluster.tiermap import Health, Tier, decode_command
 

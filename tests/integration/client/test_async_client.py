@@ -15,9 +15,9 @@ import pytest
 from tests.harness.memory_cluster import Answer, failed
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, errors
-from tiercluster.cluster.client.session import members
-from tiercluster.cluster.client.setup import connection_of
+from tiercluster.client.setup import connection_of
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Get, Kind, Request, Status, Values
+from tiercluster.cluster.session import members
 from tiercluster.tiermap import Event
 
 

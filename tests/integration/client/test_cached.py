@@ -14,7 +14,7 @@ import pytest
 
 from tests.harness.process import PATIENCE_S, environment
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.client.setup import api_of
+from tiercluster.client.setup import api_of
 
 KEYS = [None, "price:{item}", "{item}", lambda item: f"price:{item}"]
 OTHERS = {"price:tea:old": 1, "prices": 2}

@@ -11,8 +11,8 @@ import pytest
 
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.client.session import members
-from tiercluster.cluster.client.session.session import Session
+from tiercluster.cluster.session import members
+from tiercluster.cluster.session.session import Session
 
 CALLS = 50
 LONG_S = 3600.0  # long enough to hang a test whose call waits for it

@@ -21,7 +21,7 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
     Values,
 )
-from tiercluster.codec import PROTOCOL
+from tiercluster.common.codec import PROTOCOL
 
 from .client_world import connect_to_all
 

@@ -13,11 +13,11 @@ import pytest
 from tests.harness.cluster import wait_until
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.client.session import event_loop, members
-from tiercluster.cluster.client.session import session as session_module
-from tiercluster.cluster.client.session.session import MAX_SESSIONS
-from tiercluster.cluster.client.setup import connection_of
+from tiercluster.client.setup import connection_of
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
+from tiercluster.cluster.session import event_loop, members
+from tiercluster.cluster.session import session as session_module
+from tiercluster.cluster.session.session import MAX_SESSIONS
 
 from .interrupting import descriptors
 

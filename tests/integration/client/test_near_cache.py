@@ -13,7 +13,7 @@ import pytest
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.process import PATIENCE_S
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.setup import api_of
+from tiercluster.client.setup import api_of
 
 
 @pytest.fixture(scope="module")

@@ -16,10 +16,11 @@ from tests.harness.process import PATIENCE_S
 from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
 from tiercluster import Client
-from tiercluster.cluster.client.near_cache.feed import RENEW_S
-from tiercluster.cluster.client.setup import api_of, connection_of
-from tiercluster.cluster.protocol.messages import Delete, Kind, NearLease, Refusal, Status, wire_key
+from tiercluster.client.setup import api_of, connection_of
+from tiercluster.cluster.near_cache.feed import RENEW_S
+from tiercluster.cluster.protocol.messages import Delete, Kind, NearLease, Refusal, Status
 from tiercluster.node.near_cache import NEAR_LEASE_S
+from tiercluster.values.keys import wire_key
 
 from .client_world import hide_changes, lose
 
@@ -125,7 +126,7 @@ def test_a_lost_connection_ends_the_copies(single: ServedCluster, near: Client) 
 def test_a_client_that_does_not_read_asks_for_no_lease(
     single: ServedCluster, near: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("tiercluster.cluster.client.near_cache.feed.IDLE_S", 0.3)
+    monkeypatch.setattr("tiercluster.cluster.near_cache.feed.IDLE_S", 0.3)
     near.set("k", 1)
     wait_until(lambda: is_near(near), "it is kept")
     asked = single["n1"].asked

@@ -14,7 +14,7 @@ import pytest
 
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
-from tiercluster.cluster.client.setup import api_of, connection_of
+from tiercluster.client.setup import api_of, connection_of
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.contrib.settings import client_arguments
 
@@ -58,11 +58,11 @@ def test_the_names_in_pickles_and_in_keys_of_cached_functions_stay() -> None:
     """Moving or renaming one of these makes old pickles unreadable, or changes keys."""
     client = Client("a:1", serializer=marshal)
     pickled = pickle.dumps(client.cached(5)(partial(len)), protocol=0).decode("latin-1")
-    assert set(re.findall(r"ctiercluster\.cluster\.client\.(\S+)\n(\S+)", pickled)) == {
-        ("calls.cached_functions", "Caching"),
-        ("calls.cached_functions", "Freshness"),
-        ("client", "Client"),
-        ("functions", "CachedFunction"),
-        ("setup", "_Module"),
-        ("setup", "_unpickled"),
+    assert set(re.findall(r"ctiercluster\.(\S+)\n(\S+)", pickled)) == {
+        ("memoize.cached_calls", "Caching"),
+        ("memoize.cached_calls", "Freshness"),
+        ("client.client", "Client"),
+        ("client.functions", "CachedFunction"),
+        ("client.setup", "_Module"),
+        ("client.setup", "_unpickled"),
     }

@@ -15,8 +15,8 @@ from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import Answer, MemoryNode
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.messages import Count, Kind, Refusal, Request, Status, Values
+from tiercluster.common.clock import monotonic
 
 from .client_world import connect_to_all, once
 

@@ -16,8 +16,8 @@ from tests.harness.process import python_output
 from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.client import background
-from tiercluster.cluster.client.setup import twin_of
+from tiercluster.client import background
+from tiercluster.client.setup import twin_of
 from tiercluster.cluster.protocol.messages import Kind, Refusal, Status
 
 from .client_world import once
@@ -164,7 +164,7 @@ def test_a_program_that_ends_tries_once_more(
     node.script(Kind.DELETE, once(REFUSAL, REFUSAL, then=node.answer))
     program = (
         "import os, sys; from tiercluster import Client; "
-        "from tiercluster.cluster.client import background; background.LAST_S = 60; "
+        "from tiercluster.client import background; background.LAST_S = 60; "
         f"client = Client(sys.argv[1], timeout=60, on_error='miss'); client.delete('key'); {end}"
     )
     python_output("-c", program, single.address)

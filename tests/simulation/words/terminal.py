@@ -24,12 +24,12 @@ from tiercluster.cli import connections
 from tiercluster.cli.admin import proposals
 from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.main import cli
-from tiercluster.clock import monotonic
-from tiercluster.cluster.client import admin as admin_module
-from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.client.session.operations import Operation
+from tiercluster.client import admin as admin_module
+from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.messages import Decided
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.common.clock import monotonic
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import Command
 

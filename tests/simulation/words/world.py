@@ -20,7 +20,7 @@ from tests.simulation.promises import Violation
 from tests.simulation.workload import Operators, Workload
 from tests.simulation.world import World, small_ring
 from tiercluster.cli.exit_codes import Code
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.errors import TierclusterError
 from tiercluster.node.health.findings import findings
 from tiercluster.node.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import TIERS, Tier

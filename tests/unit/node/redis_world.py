@@ -8,9 +8,9 @@ from itertools import count
 
 import hiredis
 
-from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.protocol.messages import Status
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import Operation
 from tiercluster.node.redis.command_queue import CommandQueue, Run
 from tiercluster.node.redis.resp import encode
 from tiercluster.node.redis.state import ClientState, ServerState

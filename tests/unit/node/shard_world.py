@@ -23,7 +23,6 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
     Transact,
     Values,
-    wire_key,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.cold_messages import (
@@ -57,6 +56,7 @@ from tiercluster.tiermap import (
     TierMap,
     TierRecord,
 )
+from tiercluster.values.keys import wire_key
 
 from .fake_cold import FakeCold
 from .fake_replica import ME, OTHER, FakePeer, Replicas

@@ -13,7 +13,6 @@ from pathlib import Path
 
 import click
 
-from tiercluster.addresses import port_problem
 from tiercluster.cli.connections import open_admin, read_view
 from tiercluster.cli.exit_codes import START_OR_NAME, Code, advice_on
 from tiercluster.cli.invocation import AdminLike, Invocation, invocation_of
@@ -21,8 +20,9 @@ from tiercluster.cli.options import Location, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.run import preflight
 from tiercluster.cli.run.config import ConfigError, load
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.credentials import VARIABLE, VARIABLE_ALIAS
+from tiercluster.common.addresses import port_problem
+from tiercluster.common.credentials import VARIABLE, VARIABLE_ALIAS
+from tiercluster.errors import TierclusterError
 from tiercluster.node.health.findings import RULES, FindingKind, Level, Runbook, findings
 from tiercluster.node.health.machines import machines
 from tiercluster.node.health.view import View

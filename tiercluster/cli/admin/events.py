@@ -16,7 +16,7 @@ from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster
 from tiercluster.cli.rendering import console, print_json, print_table, styled
-from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.tiermap import Event, NodeState, event_to_json
 
 FOLLOW_S = 5.0  # longest wait for a newer map in one request

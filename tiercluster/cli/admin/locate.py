@@ -6,14 +6,14 @@ from typing import Any, cast
 
 import click
 
+from tiercluster.calls.api import Description
 from tiercluster.cli.connections import open_client
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import deadline_flag, json_flag, namespace_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.cluster.client.calls.api import Description
-from tiercluster.cluster.client.setup import Handle, api_of, runner_of
+from tiercluster.client.setup import Handle, api_of, runner_of
+from tiercluster.common.units import short_size
 from tiercluster.tiermap import TIERS
-from tiercluster.units import short_size
 
 
 @click.command()

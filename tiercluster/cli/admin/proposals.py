@@ -20,9 +20,9 @@ from tiercluster.cli.connections import not_found, open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.rendering import print_json
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.cluster.protocol.messages import Decided
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.health.machines import machines, members_named
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import (

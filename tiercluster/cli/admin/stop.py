@@ -15,8 +15,8 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.tiermap import NodeState, StopCluster, TierMap
 
 from . import proposals

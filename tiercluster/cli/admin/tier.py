@@ -13,6 +13,7 @@ from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.protocol.node_status import NodeStatus
+from tiercluster.common.units import short_size
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import (
     TIERS,
@@ -28,7 +29,6 @@ from tiercluster.tiermap import (
     event_to_json,
     outcome_of,
 )
-from tiercluster.units import short_size
 
 from . import proposals
 from .documents import hit_ratio, reason_of, state_of, tier_list_document

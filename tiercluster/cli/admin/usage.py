@@ -14,10 +14,10 @@ from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.clock import monotonic
-from tiercluster.cluster.protocol.keys import decode_text, namespace_of
 from tiercluster.cluster.protocol.messages import TopKeysQuery, UsageQuery
 from tiercluster.cluster.protocol.usage import MOST_KEYS, NodeUsage, Usage
+from tiercluster.common.clock import monotonic
+from tiercluster.common.units import short_size
 from tiercluster.node.usage.summary import (
     Summary,
     label_of,
@@ -25,7 +25,7 @@ from tiercluster.node.usage.summary import (
     printable,
     summarize,
 )
-from tiercluster.units import short_size
+from tiercluster.values.keys import decode_text, namespace_of
 
 from .documents import hit_ratio
 

@@ -12,9 +12,9 @@ from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import DEFAULT_WAIT_S, Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, Unavailable
 from tiercluster.cluster.protocol.messages import Decided
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import DeadlineExceeded, NoQuorum, Unavailable
 from tiercluster.node.health.findings import of_voters_together
 from tiercluster.tiermap import MAX_VOTERS, Barrier, ChangeVoters, NodeState, RecoverVoters, TierMap
 

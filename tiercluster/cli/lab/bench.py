@@ -36,9 +36,9 @@ from tiercluster.cli.options import (
     size,
 )
 from tiercluster.cli.rendering import print_json, print_table
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_VALUE_BYTES
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
+from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 
 from .measuring import Latencies, observed
 

@@ -14,8 +14,8 @@ import click
 from tiercluster.cli.admin.documents import state_of
 from tiercluster.cli.connections import open_admin
 from tiercluster.cli.invocation import Invocation
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
 from tiercluster.tiermap import NodeState, TierMap, TierRef
 
 WATCH_S = 0.25  # longest wait for a newer map in one request

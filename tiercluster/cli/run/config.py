@@ -19,18 +19,18 @@ from typing import Any, get_type_hints
 
 import click
 
-from tiercluster import addresses
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, json_flag
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cli.suggestions import correction
 from tiercluster.cluster.net.curve_keys import check_directory
-from tiercluster.credentials import VARIABLE, VARIABLE_ALIAS, directory_in, one_directory
+from tiercluster.common import addresses
+from tiercluster.common.credentials import VARIABLE, VARIABLE_ALIAS, directory_in, one_directory
+from tiercluster.common.units import exact_size, parse_size
 from tiercluster.node.settings import OF_A_SHARD, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.tiermap import check_domain_name
-from tiercluster.units import exact_size, parse_size
 
 from . import layout
 

@@ -26,15 +26,15 @@ from typing import Any
 
 import click
 
-from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import DEFAULT_CLUSTER, invocation_of
 from tiercluster.cli.options import Location
-from tiercluster.clock import awake_time
-from tiercluster.files import replace_file
-from tiercluster.interpreter import python_command, python_environment
+from tiercluster.common.addresses import port_problem
+from tiercluster.common.clock import awake_time
+from tiercluster.common.files import replace_file
+from tiercluster.common.interpreter import python_command, python_environment
+from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.node.workers.process import END_OF_INPUT
-from tiercluster.ports import HOST, reserved_ports
 from tiercluster.tiermap import Tier
 from tiercluster.tiermap.raft import JournalError, groups
 

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field, replace
 from itertools import combinations
 from pathlib import Path
 
-from tiercluster import addresses
+from tiercluster.common import addresses
 from tiercluster.node.resources import usable_cores
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.tiermap import MAX_NODE_ID_CHARS, MIN_WEIGHT

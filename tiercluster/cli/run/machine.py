@@ -22,13 +22,14 @@ from typing import assert_never
 
 import structlog
 
-from tiercluster.addresses import split
 from tiercluster.cli.exit_codes import Code, Stop, print_note
-from tiercluster.clock import monotonic
-from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.files import replace_file
-from tiercluster.interpreter import python_command, python_environment
+from tiercluster.client.admin import Admin
+from tiercluster.common.addresses import split
+from tiercluster.common.clock import monotonic
+from tiercluster.common.files import replace_file
+from tiercluster.common.interpreter import python_command, python_environment
+from tiercluster.common.signals import accept_reloads, blocked
+from tiercluster.errors import TierclusterError
 from tiercluster.node.control.actions import Log
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.page.monitoring import Life
@@ -41,7 +42,6 @@ from tiercluster.node.workers.logs import log_to_stderr
 from tiercluster.node.workers.machine_http import machine_handler
 from tiercluster.node.workers.process import END_OF_INPUT
 from tiercluster.node.workers.supervisor import Supervisor
-from tiercluster.signals import accept_reloads, blocked
 from tiercluster.tiermap import TIERS, Command, RemoveNode, Restore
 from tiercluster.tiermap.raft import lock_directory
 

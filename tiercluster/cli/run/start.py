@@ -11,10 +11,10 @@ from typing import Any
 
 import click
 
-from tiercluster.addresses import port_problem
 from tiercluster.cli.exit_codes import Code, Stop, drop_output
 from tiercluster.cli.invocation import invocation_of
 from tiercluster.cli.options import Location, credentials_flag
+from tiercluster.common.addresses import port_problem
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.process import END_OF_INPUT, StartError, run_node
 

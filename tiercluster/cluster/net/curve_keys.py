@@ -26,7 +26,7 @@ import zmq
 import zmq.auth
 from zmq.utils import z85
 
-from tiercluster.files import replace_file
+from tiercluster.common.files import replace_file
 
 SERVER = "cluster"
 CLIENT = "client"

@@ -14,8 +14,8 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from tiercluster.clock import monotonic
-from tiercluster.names import NAMES
+from tiercluster.common.clock import monotonic
+from tiercluster.common.names import NAMES
 
 from .sockets import Socket, try_send
 

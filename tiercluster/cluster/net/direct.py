@@ -17,10 +17,10 @@ from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
-from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.framing import LARGE_BYTES, FrameReader, Ticket, joined, pieces
 from tiercluster.cluster.protocol.messages import Hello, Kind, Request, Welcome, WireError
+from tiercluster.common.clock import monotonic
 from tiercluster.tiermap import process_of
 
 from .stream import AT_ONCE, Stream

@@ -21,10 +21,10 @@ from types import BuiltinFunctionType
 
 import zmq
 
-from tiercluster.cluster.errors import TierclusterError, Unauthorized
 from tiercluster.cluster.protocol.codec import decode_reply
 from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, Reply
-from tiercluster.names import NAMES
+from tiercluster.common.names import NAMES
+from tiercluster.errors import TierclusterError, Unauthorized
 
 from .curve_keys import CurveKeys
 from .direct import QUICK_WAIT_MS, ConnectDirect, Direct, Offer

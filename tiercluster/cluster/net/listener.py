@@ -15,8 +15,8 @@ from itertools import islice
 
 import zmq
 
-from tiercluster.addresses import join, resolve, versions
-from tiercluster.clock import monotonic
+from tiercluster.common.addresses import join, resolve, versions
+from tiercluster.common.clock import monotonic
 
 from .sockets import Socket, attach_monitor, monitor_events
 

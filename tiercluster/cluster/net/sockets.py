@@ -10,7 +10,7 @@ from contextlib import ExitStack
 
 import zmq
 
-from tiercluster.cluster.errors import Unavailable
+from tiercluster.errors import Unavailable
 
 Socket = zmq.Socket[bytes]
 Context = zmq.Context[Socket]

@@ -26,7 +26,7 @@ from typing import Any, NoReturn
 
 import cbor2
 
-from tiercluster.codec import PROTOCOL, parse, record, scan
+from tiercluster.common.codec import PROTOCOL, parse, record, scan
 
 from .messages import (
     CLIENT_ID_BYTES,

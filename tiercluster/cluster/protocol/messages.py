@@ -1,7 +1,7 @@
 """The messages that clients and nodes exchange: their limits, their fields, and their kinds.
 
 A verb is a class for its request, one for its reply, and a line in `Kind`. The annotations of the
-fields say how they are encoded and what is refused (`tiercluster.codec`); rules between the fields
+fields say how they are encoded and what is refused (`common.codec`); rules between the fields
 of a request are in its ``check``. `codec` puts the header around them.
 """
 
@@ -16,8 +16,9 @@ from operator import itemgetter
 from struct import Struct
 from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
 
-from tiercluster.codec import Form, Range, Size, Unsigned, other_protocol, packed
+from tiercluster.common.codec import Form, Range, Size, Unsigned, other_protocol, packed
 from tiercluster.tiermap.types import Address
+from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_TTL_S, MAX_VALUE_BYTES
 
 REPLY = 128
 
@@ -27,11 +28,7 @@ MAX_KEYS = 10_000  # per message
 # A node serves a request in one piece, so these keep its turns short. Clients split larger calls.
 MAX_REQUEST_KEYS = 1000
 MAX_READ_BYTES = 16 * 2**20  # of values in the answer to a GET; the others are LEFT_OUT
-MAX_KEY_BYTES = 1024  # the user's key, in UTF-8
-MAX_NAMESPACE_BYTES = 200
-MAX_VALUE_BYTES = 8 * 2**20  # of one entry; clients store a larger value in chunks
 MAX_INSPECTED_BYTES = 1024  # enough for a manifest with all its tags
-MAX_TTL_S = 10**15  # 30 million years
 MAX_SCAN_PAGE = 1000
 MAX_TRANSACTION_COMMANDS = 1000
 MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it writes; of its answers
@@ -122,11 +119,6 @@ class Place(IntEnum):
 
 
 # --- The types of fields --------------------------------------------------------------------------
-
-
-def wire_key(namespace: bytes, key: bytes) -> bytes:
-    """A key with its namespace, unambiguous for any bytes in either."""
-    return bytes((len(namespace),)) + namespace + key
 
 
 def _unpack_key(plain: Any, least_bytes: int = 1) -> bytes:

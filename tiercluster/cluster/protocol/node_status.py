@@ -12,8 +12,8 @@ from typing import Annotated
 
 import cbor2
 
-from tiercluster.cluster.errors import ProtocolError
-from tiercluster.codec import by_name
+from tiercluster.common.codec import by_name
+from tiercluster.errors import ProtocolError
 
 from .codec import decode_plain
 from .messages import Report

@@ -38,9 +38,9 @@ from tiercluster.tiermap import (
     TierRecord,
     TierRef,
 )
+from tiercluster.values.keys import DATABASE_MARK, DATABASES
 
 from .domains import EXTRA_HOLDERS, SPREAD, Domains
-from .keys import DATABASE_MARK, DATABASES
 
 SLOTS = 1024
 SLOT_MASK = SLOTS - 1

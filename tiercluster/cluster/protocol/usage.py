@@ -5,10 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from tiercluster.cluster.errors import ProtocolError
-from tiercluster.codec import Size, Unsigned, dumps, from_plain, loads, to_plain
+from tiercluster.common.codec import Size, Unsigned, dumps, from_plain, loads, to_plain
+from tiercluster.errors import ProtocolError
+from tiercluster.values.limits import MAX_NAMESPACE_BYTES
 
-from .messages import MAX_HEADER_BYTES, MAX_NAMESPACE_BYTES, Report, WireKey
+from .messages import MAX_HEADER_BYTES, Report, WireKey
 
 MOST_NAMESPACES = 100  # that a node names by their size, and as many by their reads
 MOST_KEYS = 50  # hot ones, and as many large ones

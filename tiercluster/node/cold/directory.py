@@ -15,8 +15,8 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from tiercluster.clock import awake_time
-from tiercluster.files import replace_file, sync_directory, write_all
+from tiercluster.common.clock import awake_time
+from tiercluster.common.files import replace_file, sync_directory, write_all
 
 from .disk import Damaged, drop_cached
 from .marker import MARKER_NAME

@@ -2,7 +2,7 @@
 
     length of the rest | length of the header | header | body
 
-The header is ``[number of the class, fields]`` in CBOR (`tiercluster.codec`). It holds only the
+The header is ``[number of the class, fields]`` in CBOR (`common.codec`). It holds only the
 lengths of blocks and other bytes; they follow in the body. So only the kernel copies them: they
 are sent from where they lie, and arrive as views of their frame.
 """
@@ -18,7 +18,7 @@ from typing import Any, get_args
 
 import cbor2
 
-from tiercluster.codec import Convert, from_plain, to_plain
+from tiercluster.common.codec import Convert, from_plain, to_plain
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdNote
 from tiercluster.node.tiers.blocks import Buffer
 

@@ -18,7 +18,7 @@ from operator import attrgetter
 
 import xxhash
 
-from tiercluster.files import write_all
+from tiercluster.common.files import write_all
 from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults
 

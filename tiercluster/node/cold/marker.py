@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 import xxhash
 
-from tiercluster.files import replace_file
+from tiercluster.common.files import replace_file
 
 from .disk import Damaged
 from .log import Segment

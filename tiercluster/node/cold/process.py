@@ -12,7 +12,7 @@ from collections import deque
 from socket import socket
 from typing import assert_never
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 from tiercluster.node.cold_messages import (
     UNASKED,
     ColdBlocks,

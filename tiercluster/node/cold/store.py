@@ -13,8 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeVar
 
-from tiercluster.clock import monotonic
-from tiercluster.files import write_all
+from tiercluster.common.clock import monotonic
+from tiercluster.common.files import write_all
 from tiercluster.node.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.tiers.blocks import Buffer
 from tiercluster.node.tiers.injected_faults import Faults

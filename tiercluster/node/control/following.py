@@ -23,7 +23,6 @@ from typing import Any, NamedTuple, Protocol
 
 from xxhash import xxh3_64_intdigest
 
-from tiercluster.cluster.errors import ProtocolError
 from tiercluster.cluster.protocol.messages import (
     Decided,
     Fields,
@@ -37,6 +36,7 @@ from tiercluster.cluster.protocol.messages import (
     Subscribe,
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
+from tiercluster.errors import ProtocolError
 from tiercluster.tiermap import (
     MAX_EVENTS,
     MAX_OUTCOMES,

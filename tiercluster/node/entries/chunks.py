@@ -11,8 +11,8 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 
-from tiercluster.cluster.protocol.chunks import lease_of
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.large.chunks import lease_of
 from tiercluster.node.tiers.entry import GONE
 
 from .packed import PackedEntries

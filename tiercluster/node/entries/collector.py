@@ -19,10 +19,7 @@ from collections.abc import Callable, Generator
 from functools import partial
 from itertools import islice
 
-from tiercluster.cluster.errors import SerializationError
-from tiercluster.cluster.protocol.chunks import Manifest, chunk_key, read_manifest
 from tiercluster.cluster.protocol.codec import values_of
-from tiercluster.cluster.protocol.keys import MAX_USER_NAMESPACE_BYTES, Space
 from tiercluster.cluster.protocol.messages import (
     MAX_REQUEST_KEYS,
     MISS,
@@ -32,8 +29,11 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.cluster.protocol.serialization import ENVELOPE, MANIFEST, unseal
+from tiercluster.errors import SerializationError
+from tiercluster.large.chunks import Manifest, chunk_key, read_manifest
 from tiercluster.node.peer_requests import PeerRequests
+from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES, Space
+from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
 from .chunks import ChunkTable, LargeValue
 from .cold_queue import PATIENCE_S

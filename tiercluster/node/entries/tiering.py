@@ -24,10 +24,9 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from tiercluster.cluster.protocol.chunks import is_chunk_key, key_in
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.cluster.protocol.serialization import CHUNK
+from tiercluster.large.chunks import is_chunk_key, key_in
 from tiercluster.node.changes import Batch, Replication
 from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
@@ -35,6 +34,7 @@ from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, REMOTE, WARM, Entry
+from tiercluster.values.serialization import CHUNK
 
 from .block_writer import BlockWriter
 from .clears import MOST_MARKS

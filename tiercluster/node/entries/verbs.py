@@ -11,7 +11,6 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from itertools import accumulate, compress
 
-from tiercluster.cluster.protocol.chunks import is_chunk_key
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
@@ -45,13 +44,14 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.cluster.protocol.serialization import CHUNK
+from tiercluster.large.chunks import is_chunk_key
 from tiercluster.node.changes import NO_NAME, Batch, Replication, name_of
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.node.usage.reads import ReadCounts
 from tiercluster.node.wall_clock import WallClock
+from tiercluster.values.serialization import CHUNK
 
 from .block_reads import PORTION_BYTES
 from .clears import MOST_MARKS, Mark
@@ -69,7 +69,7 @@ ROOM_EACH = 128  # keys of one STORE between two checks of the tiers' limits
 STORED_US = 15  # the estimated work for each key
 MOST_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
 INT64 = range(-(2**63), 2**63)
-COUNTER_FLAGS = 0  # used by integers only (cluster/protocol/serialization.py)
+COUNTER_FLAGS = 0  # used by integers only (values/serialization.py)
 
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 _SET = int(Mode.SET)

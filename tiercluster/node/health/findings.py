@@ -16,6 +16,7 @@ from typing import NamedTuple
 
 from tiercluster.cluster.protocol.node_status import NodeStatus, TierReport
 from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.common.units import short_size, short_time
 from tiercluster.node.unknown_commands import TOOLS
 from tiercluster.tiermap import (
     ON_ETCD,
@@ -29,7 +30,6 @@ from tiercluster.tiermap import (
     TierState,
     listed,
 )
-from tiercluster.units import short_size, short_time
 
 from . import domains
 from .machines import Machine, machines

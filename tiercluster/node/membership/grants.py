@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass
 
-from tiercluster.addresses import is_name
+from tiercluster.common.addresses import is_name
 from tiercluster.node.map_view import MapView
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import STOPPED, Member, NodeState

@@ -18,7 +18,6 @@ from contextlib import suppress
 from heapq import nsmallest
 from zlib import crc32
 
-from tiercluster.addresses import split
 from tiercluster.cluster.protocol.messages import (
     Ack,
     ClusterInfo,
@@ -31,6 +30,7 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Status,
 )
+from tiercluster.common.addresses import split
 from tiercluster.node.effects import Outbox, ToControl, ToPeer
 from tiercluster.node.latency import Pace
 from tiercluster.node.map_view import MapView

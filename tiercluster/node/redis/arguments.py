@@ -7,9 +7,9 @@ from collections.abc import Sequence, Set
 from functools import lru_cache
 from typing import NamedTuple
 
-from tiercluster.cluster.client.session.operations import UnixTime
-from tiercluster.cluster.protocol.messages import MAX_TTL_S
-from tiercluster.cluster.protocol.serialization import MAX_INT, MIN_INT
+from tiercluster.cluster.session.operations import UnixTime
+from tiercluster.values.limits import MAX_TTL_S
+from tiercluster.values.serialization import MAX_INT, MIN_INT
 
 from .resp import CommandError
 from .values import integer_in

@@ -21,9 +21,10 @@ from itertools import accumulate, repeat
 from types import GeneratorType
 from typing import TypeVar, cast
 
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_REQUEST_KEYS, MAX_VALUE_BYTES
+from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
+from tiercluster.errors import TierclusterError
+from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 
 from .changes import CROSS_SLOT, LIMITS, Transaction
 from .long_work import MAX_ANSWER_BYTES, SLICE_BYTES, SLICE_KEYS, TOO_LARGE

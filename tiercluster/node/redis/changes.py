@@ -11,8 +11,6 @@ from itertools import islice
 from struct import pack, unpack_from
 from typing import NamedTuple
 
-from tiercluster.cluster.client.session.operations import Operation, Part, check
-from tiercluster.cluster.errors import ProtocolError
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
     MAX_REQUEST_KEYS,
@@ -26,6 +24,8 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.cluster.protocol.routing import slots_of
+from tiercluster.cluster.session.operations import Operation, Part, check
+from tiercluster.errors import ProtocolError
 
 from .resp import Answer, CommandError, Encoded, Request
 from .state import ClientState, CommandSteps, Steps

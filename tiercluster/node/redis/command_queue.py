@@ -18,10 +18,10 @@ from collections.abc import Callable, Iterator, Sequence
 from types import GeneratorType
 from typing import Protocol, cast
 
-from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.errors import TierclusterError
 from tiercluster.node.backpressure import Output
+from tiercluster.values.limits import MAX_KEY_BYTES
 
 from .long_work import PIECE_BYTES, SLICE_KEYS
 from .resp import (

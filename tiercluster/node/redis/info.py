@@ -9,12 +9,12 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 
 from tiercluster import __version__
-from tiercluster.cluster.client.session.operations import NodeOp
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.keys import DATABASES, namespace_of
 from tiercluster.cluster.protocol.messages import Kind, StatusQuery, UsageQuery
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
+from tiercluster.cluster.session.operations import NodeOp
+from tiercluster.errors import TierclusterError
+from tiercluster.values.keys import DATABASES, namespace_of
 
 from .resp import Verbatim
 from .server import EVICTION_POLICY, REDIS_VERSION, hex_id

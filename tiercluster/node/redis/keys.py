@@ -14,8 +14,10 @@ from functools import partial
 from itertools import dropwhile, islice, product, zip_longest
 from math import inf
 
-from tiercluster.cluster.client.calls.scans import POSITION_BITS
-from tiercluster.cluster.client.session.operations import (
+from tiercluster.calls.scans import POSITION_BITS
+from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
+from tiercluster.cluster.protocol.routing import SLOTS, Router
+from tiercluster.cluster.session.operations import (
     DeleteOp,
     DeletePrefixOp,
     GetOp,
@@ -24,12 +26,10 @@ from tiercluster.cluster.client.session.operations import (
     ScanOp,
     TouchOp,
 )
-from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.cluster.protocol.chunks import read_manifest
-from tiercluster.cluster.protocol.keys import DATABASES
-from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
-from tiercluster.cluster.protocol.routing import SLOTS, Router
-from tiercluster.cluster.protocol.serialization import is_manifest, unseal
+from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.large.chunks import read_manifest
+from tiercluster.values.keys import DATABASES
+from tiercluster.values.serialization import is_manifest, unseal
 
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, Time, integer, matcher, prefix_of, seconds
 from .changes import at_owner, change

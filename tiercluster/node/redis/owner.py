@@ -16,8 +16,6 @@ from functools import partial
 from types import GeneratorType
 from typing import cast
 
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.keys import DATABASES, is_internal
 from tiercluster.cluster.protocol.messages import (
     MAX_TRANSACTION_BYTES,
     OK,
@@ -29,6 +27,7 @@ from tiercluster.cluster.protocol.messages import (
     Transacted,
     WireError,
 )
+from tiercluster.errors import TierclusterError
 from tiercluster.node import effects
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries.lookup import NOT_NOW, Lookup, Outcome, Query, until_of
@@ -38,6 +37,7 @@ from tiercluster.node.entries.verbs import DISK_BEHIND, Verbs
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.entry import GONE
 from tiercluster.node.wall_clock import WallClock
+from tiercluster.values.keys import DATABASES, is_internal
 
 from .changes import commands_in, pack_words, unpack_words
 from .resp import Answer, CommandError, encode, redis_error

@@ -17,14 +17,6 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from tiercluster.cluster.client.session.attempt import Attempt
-from tiercluster.cluster.client.session.operations import Operation, Part
-from tiercluster.cluster.client.session.session import Session
-from tiercluster.cluster.errors import (
-    DeadlineExceeded,
-    ProtocolError,
-    Unavailable,
-)
 from tiercluster.cluster.protocol.messages import (
     MAX_REQUEST_KEYS,
     OK,
@@ -40,6 +32,10 @@ from tiercluster.cluster.protocol.messages import (
     WatchGet,
 )
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.attempt import Attempt
+from tiercluster.cluster.session.operations import Operation, Part
+from tiercluster.cluster.session.session import Session
+from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.node.backpressure import TimeSlice
 from tiercluster.tiermap import TierMap
 

@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from tiercluster.cluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
-from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
+from tiercluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
+from tiercluster.values.limits import MAX_VALUE_BYTES
 
 # --- answers --------------------------------------------------------------------------------------
 

@@ -14,11 +14,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 
-from tiercluster.cluster.client.session.operations import GetOp, StoreOp
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.keys import SCRIPTS
 from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Mode
-from tiercluster.cluster.protocol.serialization import RAW_FLAGS
+from tiercluster.cluster.session.operations import GetOp, StoreOp
+from tiercluster.errors import TierclusterError
+from tiercluster.values.keys import SCRIPTS
+from tiercluster.values.serialization import RAW_FLAGS
 
 from .arguments import integer
 from .changes import LIMITS, MAX_WORDS, at_owner

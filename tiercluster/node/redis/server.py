@@ -9,11 +9,11 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from tiercluster.addresses import join, split
-from tiercluster.cluster.protocol.keys import DATABASES
-from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.cluster.protocol.routing import NEIGHBOURS, SLOTS
+from tiercluster.common.addresses import join, split
 from tiercluster.tiermap import Member, NodeState
+from tiercluster.values.keys import DATABASES
+from tiercluster.values.limits import MAX_VALUE_BYTES
 
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, integer, matcher
 from .long_work import SLICE_KEYS

@@ -8,12 +8,12 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
-from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.protocol.usage import NodeUsage
+from tiercluster.cluster.session.operations import Operation
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TierMap
+from tiercluster.values.keys import DATABASES
 
 from .lua_compiler import ScriptCache
 from .resp import Answer

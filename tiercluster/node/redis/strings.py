@@ -8,24 +8,12 @@ from decimal import Decimal, InvalidOperation
 from functools import partial
 from itertools import islice
 
-from tiercluster.cluster.client.session.operations import (
-    GetOp,
-    IncrOp,
-    OnceStoreOp,
-    Part,
-    StoreOp,
-)
-from tiercluster.cluster.errors import ProtocolError, SerializationError, Unavailable
-from tiercluster.cluster.protocol.messages import (
-    MAX_BODY_BYTES,
-    MAX_VALUE_BYTES,
-    UNSTORED,
-    Incr,
-    Mode,
-    Reply,
-)
+from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, UNSTORED, Incr, Mode, Reply
 from tiercluster.cluster.protocol.routing import slots_of
-from tiercluster.cluster.protocol.serialization import RAW
+from tiercluster.cluster.session.operations import GetOp, IncrOp, OnceStoreOp, Part, StoreOp
+from tiercluster.errors import ProtocolError, SerializationError, Unavailable
+from tiercluster.values.limits import MAX_VALUE_BYTES
+from tiercluster.values.serialization import RAW
 
 from .arguments import SYNTAX, TIMES, SetOptions, integer, lifetime, options
 from .changes import at_owner, change

@@ -14,7 +14,6 @@ from heapq import heappop, heappush
 from math import inf
 from typing import NamedTuple
 
-from tiercluster.cluster.client.session.operations import Operation
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     Invalidated,
@@ -22,7 +21,8 @@ from tiercluster.cluster.protocol.messages import (
     Reply,
     Watched,
 )
-from tiercluster.cluster.protocol.serialization import ENVELOPE
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.values.serialization import ENVELOPE
 
 from .changes import TransactOp
 from .resp import Push

@@ -22,8 +22,8 @@ import re
 import struct
 from collections.abc import Sequence
 
-from tiercluster.cluster.protocol.messages import MAX_KEY_BYTES, MAX_VALUE_BYTES
-from tiercluster.cluster.protocol.serialization import (
+from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
+from tiercluster.values.serialization import (
     INT,
     MAX_BIG_INT_BYTES,
     MAX_INT,

@@ -11,7 +11,8 @@ from contextlib import contextmanager
 from math import inf
 from typing import NoReturn, Protocol
 
-from tiercluster.cluster.client.session.operations import (
+from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.session.operations import (
     DeleteOp,
     GetOp,
     Operation,
@@ -20,11 +21,10 @@ from tiercluster.cluster.client.session.operations import (
     TouchOp,
     UnixTime,
 )
-from tiercluster.cluster.protocol.messages import Mode
-from tiercluster.cluster.protocol.serialization import RAW
 from tiercluster.node.entries.store import Found
 from tiercluster.node.entries.verbs import expires_at, seconds_left
 from tiercluster.node.tiers.entry import GONE, NEVER
+from tiercluster.values.serialization import RAW
 
 from .resp import Answer, CommandError
 from .values import bare_key, flags_for, text_of

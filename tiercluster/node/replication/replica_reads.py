@@ -21,7 +21,6 @@ from itertools import chain
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
-    MAX_VALUE_BYTES,
     MISS,
     OK,
     Kind,
@@ -46,6 +45,7 @@ from tiercluster.node.entries.verbs import Gathering
 from tiercluster.node.entries.walk import END, Listing, Walk, position_of
 from tiercluster.node.peer_requests import PeerRequests
 from tiercluster.node.tiers.entry import NEVER, ORPHAN, PARTIAL, REMOTE
+from tiercluster.values.limits import MAX_VALUE_BYTES
 
 from .replica_state import ReplicaState
 from .sender import ReplicationSender

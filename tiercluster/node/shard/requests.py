@@ -41,7 +41,6 @@ from tiercluster.cluster.protocol.messages import (
     kinds_for,
 )
 from tiercluster.cluster.protocol.routing import slot_of, slots_of
-from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.effects import (
     NOT_KEPT,
     Answer,
@@ -61,6 +60,7 @@ from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.node.near_cache import NEAR_LEASE_S, watched
+from tiercluster.values.serialization import CHUNK
 
 from .engine import ShardEngine
 from .retries import Retries, SavedAnswer, answer_for_all, is_set, rest_of

@@ -11,7 +11,7 @@ import os
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 from tiercluster.node.failures import Failure, FailureKind
 
 FAULT_KINDS = ("eio", "enospc", "slow", "corrupt", "hang")

@@ -22,10 +22,9 @@ from itertools import compress, count
 from math import ceil, inf
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol import chunks
-from tiercluster.cluster.protocol.keys import is_internal, namespace_of
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.cluster.protocol.usage import MOST_KEYS, MOST_NAMESPACES, NodeUsage, Usage
+from tiercluster.large import chunks
 from tiercluster.node.entries.block_reads import BlockReads, Reading
 from tiercluster.node.entries.chunks import LargeValue
 from tiercluster.node.entries.cold_queue import PATIENCE_S
@@ -35,6 +34,7 @@ from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.locks import LockTable
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE
+from tiercluster.values.keys import is_internal, namespace_of
 
 SAMPLE_ROWS = 50_000  # of the index; a smaller one is counted row by row
 MOST_TALLIED = 2048  # namespaces; then the smaller half loses its names

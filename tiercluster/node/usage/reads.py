@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from tiercluster.cluster.protocol.keys import is_internal, namespace_of
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS
 from tiercluster.cluster.protocol.usage import MOST_KEYS, MOST_NAMESPACES, Usage
+from tiercluster.values.keys import is_internal, namespace_of
 
 QUIET_S = 600.0  # a namespace that was not read for this long gives way to others
 MOST_RETIRED = 4096  # namespaces that have given way, and whose counts go on if they return

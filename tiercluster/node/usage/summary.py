@@ -6,9 +6,9 @@ from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from tiercluster.cluster.protocol.keys import decode_text
 from tiercluster.cluster.protocol.usage import NodeUsage, Usage
 from tiercluster.tiermap import Member, NodeState, TierMap, listed
+from tiercluster.values.keys import decode_text
 
 DEFAULT, OTHER = "(default)", "(other)"
 MOST_LISTED = 5  # nodes in one sentence

@@ -18,10 +18,10 @@ import structlog
 import zmq
 from zmq.auth.thread import ThreadAuthenticator
 
-from tiercluster.clock import monotonic
 from tiercluster.cluster.net.listener import Connections, Listener, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
 from tiercluster.cluster.protocol.messages import Role
+from tiercluster.common.clock import monotonic
 from tiercluster.node.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
 from tiercluster.node.resources import REMEDY, client_places
 from tiercluster.node.security import NodeKeys, load_node_keys

@@ -17,8 +17,9 @@ from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, socket, socke
 import structlog
 import zmq
 
-from tiercluster.clock import awake_time, monotonic
-from tiercluster.interpreter import python_command, python_environment
+from tiercluster.common.clock import awake_time, monotonic
+from tiercluster.common.interpreter import python_command, python_environment
+from tiercluster.common.signals import STOP_AND_RELOAD, blocked
 from tiercluster.node.cold.frames import ColdFrameReader, decode, encode, send
 from tiercluster.node.cold_messages import (
     UNASKED,
@@ -35,7 +36,6 @@ from tiercluster.node.cold_messages import (
     ColdStop,
 )
 from tiercluster.node.tiers.blocks import Buffer
-from tiercluster.signals import STOP_AND_RELOAD, blocked
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
 WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command

@@ -13,7 +13,7 @@ from typing import Any
 
 import structlog
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 from tiercluster.node.control.actions import (
     Finish,
     Log,

@@ -15,9 +15,9 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.framing import TOKEN_BYTES, Body, FrameReader, Ticket, pieces
 from tiercluster.cluster.protocol.messages import Role, WireError
+from tiercluster.common.clock import monotonic
 from tiercluster.node.backpressure import Output, Strangers, TimeSlice
 from tiercluster.node.security import KeyPair, NodeKeys, Tokens
 

@@ -12,8 +12,8 @@ from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import Any
 
-from tiercluster.addresses import join, split
-from tiercluster.clock import monotonic
+from tiercluster.common.addresses import join, split
+from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.etcd import EtcdError, b64, range_end
 
 CALL_S = 0.8  # timeout for each read, and for a complete response

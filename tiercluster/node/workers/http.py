@@ -24,9 +24,6 @@ import structlog
 import zmq
 from prometheus_client.exposition import CONTENT_TYPE_LATEST
 
-from tiercluster.addresses import join, resolve
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import Context, new_context
 from tiercluster.cluster.protocol.codec import encode_request
@@ -41,6 +38,9 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.usage import NodeUsage, decode_usage
+from tiercluster.common.addresses import join, resolve
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.page.document import (
     Changes,

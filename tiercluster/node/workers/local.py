@@ -26,8 +26,6 @@ from pathlib import Path
 import structlog
 
 from tiercluster import __version__
-from tiercluster.clock import awake_time, monotonic
-from tiercluster.cluster.errors import Unavailable
 from tiercluster.cluster.local_directory import (
     START_S,
     LocalDirectory,
@@ -36,7 +34,9 @@ from tiercluster.cluster.local_directory import (
     this_network,
 )
 from tiercluster.cluster.net.curve_keys import make_keys
-from tiercluster.codec import PROTOCOL
+from tiercluster.common.clock import awake_time, monotonic
+from tiercluster.common.codec import PROTOCOL
+from tiercluster.errors import Unavailable
 from tiercluster.node.cold.marker import MARKER_NAME
 from tiercluster.node.security import NODES
 from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings

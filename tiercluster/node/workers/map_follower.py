@@ -13,8 +13,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from typing import Any
 
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import ProtocolError, Unauthorized
 from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_request
@@ -26,8 +24,10 @@ from tiercluster.cluster.protocol.messages import (
     Reply,
     Request,
 )
-from tiercluster.codec import other_protocol
-from tiercluster.names import NAMES
+from tiercluster.common.clock import monotonic
+from tiercluster.common.codec import other_protocol
+from tiercluster.common.names import NAMES
+from tiercluster.errors import ProtocolError, Unauthorized
 from tiercluster.node.control.following import Follower, barrier_frame
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.security import NodeKeys

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 from tiercluster.node.inbox import Inbox
 from tiercluster.tiermap.etcd import EtcdDriver, EtcdError, MapLog
 from tiercluster.tiermap.raft import Applied, BarrierDone, ConsensusEvent

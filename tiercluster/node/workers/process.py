@@ -15,14 +15,15 @@ from typing import Any
 import structlog
 import zmq
 
-from tiercluster.addresses import is_loopback, split
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import TierclusterError
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.net.link import Link, wait_for
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Hello, Kind, Request, Welcome
+from tiercluster.common.addresses import is_loopback, split
+from tiercluster.common.clock import monotonic
+from tiercluster.common.signals import accept_reloads
+from tiercluster.errors import TierclusterError
 from tiercluster.node.control.identity import DataFound, Start, plan_start
 from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.heap import keep_free_pages, return_free_pages, share_one_heap
@@ -38,7 +39,6 @@ from tiercluster.node.security import (
     stamp,
 )
 from tiercluster.node.settings import NodeSettings
-from tiercluster.signals import accept_reloads
 from tiercluster.tiermap import MapState, NodeState, TierMap, Voters, decode_map, first_shard_of
 from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.raft.events import ConsensusEvent, LearnerStatus
 from tiercluster.tiermap.raft.files import JournalError, cannot_write, replace_durably
 from tiercluster.tiermap.raft.links import Links, OwnStatus

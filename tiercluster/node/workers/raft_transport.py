@@ -22,11 +22,11 @@ from ipaddress import ip_address
 import zmq
 from zmq.utils import z85
 
-from tiercluster.addresses import is_wildcard, split, versions
-from tiercluster.clock import monotonic
 from tiercluster.cluster.net.dialer import Dialer, Open, Way
 from tiercluster.cluster.net.listener import Connections, Listener, Places, source_of
 from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
+from tiercluster.common.addresses import is_wildcard, split, versions
+from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.raft.files import JournalError
 from tiercluster.tiermap.raft.settings import MAX_MESSAGE_BYTES, RaftKeys, RaftSettings
 

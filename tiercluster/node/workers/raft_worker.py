@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any, Generic, TypeVar
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 from tiercluster.tiermap.raft.consensus import Application, DigestError
 from tiercluster.tiermap.raft.driver import RaftDriver
 from tiercluster.tiermap.raft.events import ConsensusEvent, Sick

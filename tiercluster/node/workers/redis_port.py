@@ -12,10 +12,10 @@ from functools import partial
 
 import zmq
 
-from tiercluster.clock import monotonic
-from tiercluster.cluster.client.session.session import Session
 from tiercluster.cluster.net.link import Link
 from tiercluster.cluster.net.sockets import Context, Socket
+from tiercluster.cluster.session.session import Session
+from tiercluster.common.clock import monotonic
 from tiercluster.node.backpressure import ConnectionProtocol, Strangers
 from tiercluster.node.heap import resident_bytes
 from tiercluster.node.redis.port import RedisPort, Serve

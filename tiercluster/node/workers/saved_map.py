@@ -14,7 +14,7 @@ from pathlib import Path
 
 import structlog
 
-from tiercluster.files import replace_file
+from tiercluster.common.files import replace_file
 from tiercluster.node.control.identity import DataFound
 from tiercluster.tiermap import MAX_STATE_BYTES, NO_STATE, MapState, decode_state, encode_state
 from tiercluster.tiermap.raft import JournalError, groups

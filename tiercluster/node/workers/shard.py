@@ -20,10 +20,10 @@ from typing import Any
 import structlog
 import zmq
 
-from tiercluster.clock import boot_id, monotonic
 from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply, Welcome
+from tiercluster.common.clock import boot_id, monotonic
 from tiercluster.node.backpressure import CLOGGED_BYTES
 from tiercluster.node.cold_messages import ColdAnswer
 from tiercluster.node.heap import resident_bytes, return_holes

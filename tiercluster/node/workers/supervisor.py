@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 from tiercluster.node.page.monitoring import Life
 
 CHECK_S = 5.0  # between checks, unless the watchdog needs them more often

@@ -19,9 +19,9 @@ from collections.abc import Callable, Mapping
 
 import structlog
 
-from tiercluster.addresses import join, resolve
 from tiercluster.cluster.net.stream import READ_BYTES, Stream
 from tiercluster.cluster.net.tls import TlsStream
+from tiercluster.common.addresses import join, resolve
 from tiercluster.node.backpressure import (
     STRANGER_READ_BYTES,
     Connection,

@@ -20,8 +20,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
-from tiercluster.codec import dumps, from_plain, loads, to_plain
-from tiercluster.files import sync_directory, write_all
+from tiercluster.common.codec import dumps, from_plain, loads, to_plain
+from tiercluster.common.files import sync_directory, write_all
 
 RESERVE_FILE = "reserve"
 RESERVE_BYTES = 4 * 2**20  # some hundreds of decisions, even if another program takes all it can

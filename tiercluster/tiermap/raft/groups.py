@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from tiercluster.files import sync_directory
+from tiercluster.common.files import sync_directory
 from tiercluster.tiermap import TierMap, Voters
 
 from .admission import EMPTY_INDEX, FIRST_TERM

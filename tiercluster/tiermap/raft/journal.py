@@ -32,7 +32,7 @@ from typing import overload
 
 from pysyncobj.journal import Journal as JournalInterface
 
-from tiercluster.files import sync_directory, write_all
+from tiercluster.common.files import sync_directory, write_all
 
 from .files import (
     REJOIN,

@@ -26,7 +26,7 @@ from typing import Protocol
 from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
-from tiercluster.codec import other_protocol
+from tiercluster.common.codec import other_protocol
 from tiercluster.tiermap import are_strangers
 
 from .messages import Body, OtherRaftProtocol, PeerHello, Raft, decode, encode_hello, encode_raft

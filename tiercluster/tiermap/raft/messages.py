@@ -14,7 +14,16 @@ from dataclasses import dataclass
 from itertools import pairwise
 from typing import Annotated, Any, TypedDict
 
-from tiercluster.codec import PROTOCOL, Size, Unsigned, dumps, form_of, from_plain, loads, to_plain
+from tiercluster.common.codec import (
+    PROTOCOL,
+    Size,
+    Unsigned,
+    dumps,
+    form_of,
+    from_plain,
+    loads,
+    to_plain,
+)
 
 from .settings import MAX_MESSAGE_BYTES
 

@@ -27,7 +27,7 @@ from pysyncobj import SyncObjConf
 from pysyncobj.pipe_notifier import PipeNotifier
 from pysyncobj.version import VERSION
 
-from tiercluster.clock import monotonic
+from tiercluster.common.clock import monotonic
 
 from .settings import MAX_FRAME_BYTES
 

@@ -13,7 +13,7 @@ from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.lab.gameday.plan import FaultTarget, PlanRequest
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
 from tiercluster.cluster.protocol.messages import Ack, Kind, Refusal, Request, Status
 from tiercluster.node.settings import MiB, TierSettings
 from tiercluster.tiermap import Command, TierRecovered, TierRef

@@ -13,9 +13,9 @@ from tests.cli.staged import NODES, UNREACHABLE, StagedCluster, stopped
 from tests.harness.memory_cluster import failed
 from tiercluster.cli.lab.gameday.plan import SCENARIOS, make_plan
 from tiercluster.cli.lab.gameday.traffic import keys_on, mixed_keys
-from tiercluster.cluster.protocol.messages import wire_key
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.health.view import View
+from tiercluster.values.keys import wire_key
 
 from .rehearsal import wish
 

@@ -24,7 +24,7 @@ from tiercluster.cli.lab.gameday.run import CONTENDERS, WRITERS, GameDay
 from tiercluster.cli.lab.gameday.traffic import CONTENDED, CallLog, FailedCall
 from tiercluster.cli.lab.measuring import Narrator
 from tiercluster.cli.main import cli
-from tiercluster.cluster.client.session.attempt import MAX_SHED
+from tiercluster.cluster.session.attempt import MAX_SHED
 
 from .rehearsal import DURATION_S, Rehearsal, wish
 

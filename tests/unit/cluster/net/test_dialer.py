@@ -11,7 +11,7 @@ import zmq
 from tests.harness.ports import free_ports
 from tiercluster.cluster.net.dialer import Dialer, Way
 from tiercluster.cluster.net.listener import Listener
-from tiercluster.names import NAMES
+from tiercluster.common.names import NAMES
 
 Pair = tuple[bytes, bytes]
 PATIENCE_S = 120.0

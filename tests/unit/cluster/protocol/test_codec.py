@@ -43,9 +43,9 @@ from tiercluster.cluster.protocol.messages import (
     Values,
     WireError,
     WireKey,
-    wire_key,
 )
-from tiercluster.codec import PROTOCOL, Unsigned, annotations_of
+from tiercluster.common.codec import PROTOCOL, Unsigned, annotations_of
+from tiercluster.values.keys import wire_key
 
 LONGEST_KEY_BYTES = 1 + wire.MAX_NAMESPACE_BYTES + wire.MAX_KEY_BYTES
 COUNTS = st.integers(0, 2**63 - 1)

@@ -7,7 +7,6 @@ import math
 import cbor2
 import pytest
 
-from tiercluster.cluster.errors import ProtocolError
 from tiercluster.cluster.protocol.messages import Report
 from tiercluster.cluster.protocol.node_status import (
     NodeStatus,
@@ -15,6 +14,7 @@ from tiercluster.cluster.protocol.node_status import (
     decode_status,
     encode_status,
 )
+from tiercluster.errors import ProtocolError
 
 
 def test_a_status_comes_back_as_it_was() -> None:

@@ -9,9 +9,9 @@ from math import ceil
 import pytest
 
 from tests.harness.process import python_output
-from tiercluster.cluster.protocol.keys import Space
 from tiercluster.cluster.protocol.routing import SLOTS, Ring, ring_of, slot_of, slots_of
 from tiercluster.tiermap import Member, NodeState, TierMap
+from tiercluster.values.keys import Space
 
 THREE = Ring([("n1", 1.0), ("n2", 1.0), ("n3", 1.0)])
 UNEQUAL = Ring([("n1", 1.0), ("n2", 1.0), ("n3", 2.0)])

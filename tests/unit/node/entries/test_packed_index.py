@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
-from tiercluster.cluster.protocol.messages import Delete, Store, wire_key
+from tiercluster.cluster.protocol.messages import Delete, Store
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.entries import packed_index
 from tiercluster.node.entries.packed_index import (
@@ -28,6 +28,7 @@ from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.tiers.warm import Block, Numbers
 from tiercluster.tiermap import Tier
+from tiercluster.values.keys import wire_key
 
 BLOCKS = 2**ADDRESS_BITS // MOST_ENTRIES  # then addresses wrap around
 

@@ -16,7 +16,6 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Store,
     Touch,
-    wire_key,
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdRead
@@ -26,6 +25,7 @@ from tiercluster.node.entries.walk import PAGE
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers import hot
 from tiercluster.tiermap import TIERS, AdminState, Tier
+from tiercluster.values.keys import wire_key
 
 
 def all_pages(world: World, prefix: bytes, limit: int) -> list[Page]:

@@ -21,7 +21,6 @@ from tests.unit.node.shard_world import (
 from tests.unit.node.shard_world import settings as node_settings
 from tiercluster.cluster.protocol.messages import Get, Kind, Mode, Request, Status
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
-from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.node.cold_messages import ColdRead, ColdWrite
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries import block_writer, tiering, verbs
@@ -31,6 +30,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import Tier
+from tiercluster.values.serialization import CHUNK
 
 
 def take_away(world: World, ring: int) -> None:

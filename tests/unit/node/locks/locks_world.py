@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from tiercluster.cluster.protocol.keys import Space
 from tiercluster.cluster.protocol.messages import Locks
 from tiercluster.cluster.protocol.routing import Router, slot_of
 from tiercluster.node.entries.store import VERSION_SHIFT
@@ -12,6 +11,7 @@ from tiercluster.node.locks import Held, LockTable
 from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.slots import SlotOwnership
 from tiercluster.tiermap import MapState, Member, NodeState, TierMap
+from tiercluster.values.keys import Space
 
 KEYS = [Space(b"").locks().prefix + b"l%d" % i for i in range(60)]
 T = 30.0

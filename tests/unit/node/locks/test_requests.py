@@ -7,7 +7,6 @@ import pytest
 from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.locks.locks_world import KEYS
 from tests.unit.node.shard_world import World
-from tiercluster.cluster.protocol.keys import Space
 from tiercluster.cluster.protocol.messages import (
     IN_DOUBT,
     LOCK_GRACE_S,
@@ -20,6 +19,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.locks import PATIENCE_S, is_lock
+from tiercluster.values.keys import Space
 
 
 def test_names_of_locks_are_distinguished_from_keys() -> None:

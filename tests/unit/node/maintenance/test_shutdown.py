@@ -9,10 +9,9 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
-from tiercluster.cluster.protocol.chunks import chunk_key, head_for, lease_key
 from tiercluster.cluster.protocol.messages import DeletePrefix, Store, Touch
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.cluster.protocol.serialization import CHUNK
+from tiercluster.large.chunks import chunk_key, head_for, lease_key
 from tiercluster.node.cold_messages import ColdOpen
 from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.entries.packed_index import Part
@@ -22,6 +21,7 @@ from tiercluster.node.messages import ColdAwaited, Probed, StoreClosed, TierTrip
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import AdminState, Health, MapState, Tier
+from tiercluster.values.serialization import CHUNK
 
 WALL = 1_000_000.0  # the wall clock is so far ahead of the first process's clock
 

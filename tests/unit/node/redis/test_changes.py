@@ -17,11 +17,11 @@ from tiercluster.cluster.protocol.messages import (
     Store,
     Transact,
 )
-from tiercluster.cluster.protocol.serialization import ValueCodec
 from tiercluster.node.entries import verbs, watches
 from tiercluster.node.redis import batches, changes
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.redis.strings import MOST_REREADS
+from tiercluster.values.serialization import ValueCodec
 
 KEY = b"\0k"
 

@@ -10,9 +10,9 @@ import pytest
 
 from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.cluster.client.session.operations import Operation
-from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.redis import info
 from tiercluster.node.redis.command_queue import Run
 from tiercluster.node.redis.table import TABLE

@@ -9,9 +9,9 @@ import pytest
 
 from tests.unit.node.redis_world import RedisWorld
 from tests.unit.node.shard_world import key, only
-from tiercluster.cluster.client.session.operations import PeekOp, StoreOp, TouchOp, UnixTime
 from tiercluster.cluster.protocol.codec import decode_request, encode_request
 from tiercluster.cluster.protocol.messages import Mode, Peek, Peeked, Request, Store, Touch
+from tiercluster.cluster.session.operations import PeekOp, StoreOp, TouchOp, UnixTime
 from tiercluster.node.backpressure import UnreadAnswers
 from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.shard.loop import ShardLoop

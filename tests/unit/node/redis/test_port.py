@@ -9,10 +9,6 @@ from unittest.mock import Mock
 import pytest
 
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.cluster.client.session.attempt import Attempt
-from tiercluster.cluster.client.session.operations import DeleteOp, GetOp, IncrOp, Operation
-from tiercluster.cluster.client.session.session import Session
-from tiercluster.cluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     Incr,
@@ -24,6 +20,10 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Values,
 )
+from tiercluster.cluster.session.attempt import Attempt
+from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, Operation
+from tiercluster.cluster.session.session import Session
+from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.node.redis.command_queue import Run
 from tiercluster.node.redis.port import CALL_S, RedisPort
 

@@ -12,10 +12,10 @@ import pytest
 from tests.integration.redis_port.examples import examples
 from tests.unit.node import core_world
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.cluster.protocol.keys import SCRIPTS
 from tiercluster.cluster.protocol.messages import Mode, Store
 from tiercluster.node.redis import batches
 from tiercluster.node.redis.table import TABLE, find
+from tiercluster.values.keys import SCRIPTS
 
 from .test_lua import LONGEST_S
 

@@ -7,7 +7,6 @@ from unittest.mock import patch
 import pytest
 
 from tests.unit.node.redis_world import RedisWorld
-from tiercluster.cluster.protocol.keys import DATABASES
 from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     Invalidated,
@@ -17,10 +16,11 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Watched,
 )
-from tiercluster.cluster.protocol.serialization import ENVELOPE, RAW
 from tiercluster.node.redis import tracking
 from tiercluster.node.redis.lua_compiler import sha1_of
 from tiercluster.node.redis.tracking import Tracker
+from tiercluster.values.keys import DATABASES
+from tiercluster.values.serialization import ENVELOPE, RAW
 
 A, B = b"\0a", b"\0b"
 EVERYTHING = None

@@ -9,15 +9,9 @@ from unittest.mock import patch
 import cbor2
 import pytest
 
-from tiercluster.cluster.protocol.serialization import (
-    ENVELOPE,
-    MANIFEST,
-    NO_NOTES,
-    Encoding,
-    in_envelope,
-)
 from tiercluster.node.redis.resp import CommandError
 from tiercluster.node.redis.values import text_of, text_or_none
+from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_NOTES, Encoding, in_envelope
 
 NUMBERS = [0, 23, 24, 2**16, 2**64 - 1, 2**64, -1, -(2**64), -(2**64) - 1, 2**8191, 1.5, 0.1, 1e300]
 

@@ -20,7 +20,6 @@ from tiercluster.cluster.protocol.messages import (
     ReplicaPage,
     Replicate,
     Touch,
-    wire_key,
 )
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdRead
@@ -32,6 +31,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.usage.census import Census
 from tiercluster.tiermap import STOPPED, NodeState, Tier
+from tiercluster.values.keys import wire_key
 
 LARGE, SMALL = 70_000, 600  # too large for memory; many in a block
 

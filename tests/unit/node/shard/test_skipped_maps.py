@@ -10,7 +10,7 @@ import pytest
 
 from tests.harness.memory_cluster import MemoryCluster, joined
 from tests.unit.node.shard_world import put
-from tiercluster.cluster.protocol.messages import Get, Status, wire_key
+from tiercluster.cluster.protocol.messages import Get, Status
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.tiermap import (
     TIERS,
@@ -23,6 +23,7 @@ from tiercluster.tiermap import (
     TierRef,
     apply,
 )
+from tiercluster.values.keys import wire_key
 
 
 class Cluster(MemoryCluster):

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from tiercluster.cluster.client.session.members import MapFeed
 from tiercluster.cluster.protocol.messages import Kind, Request, Subscribe
+from tiercluster.cluster.session.members import MapFeed
 from tiercluster.node.effects import Origin, Outbox
 from tiercluster.node.map_view import MapView
 from tiercluster.node.shard.requests import Replies

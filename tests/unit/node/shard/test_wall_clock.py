@@ -39,7 +39,7 @@ WALL_CLOCK = {
     "contrib/limits.py",
     "contrib/cashews.py",
     "contrib/fsspec.py",
-    "cluster/client/local/node.py",
+    "client/local/node.py",
 }
 
 

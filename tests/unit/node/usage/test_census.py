@@ -10,8 +10,6 @@ import pytest
 
 from tests.unit.node.maintenance.test_shutdown import restarted, stop
 from tests.unit.node.shard_world import NOISE, World, settings
-from tiercluster.cluster.protocol.chunks import chunk_key, head_for, lease_key
-from tiercluster.cluster.protocol.keys import Space, namespace_of
 from tiercluster.cluster.protocol.messages import (
     Delete,
     DeletePrefix,
@@ -19,10 +17,8 @@ from tiercluster.cluster.protocol.messages import (
     Store,
     TopKeysQuery,
     UsageQuery,
-    wire_key,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
-from tiercluster.cluster.protocol.serialization import CHUNK
 from tiercluster.cluster.protocol.usage import (
     MOST_KEYS,
     MOST_NAMESPACES,
@@ -30,6 +26,7 @@ from tiercluster.cluster.protocol.usage import (
     Usage,
     decode_usage,
 )
+from tiercluster.large.chunks import chunk_key, head_for, lease_key
 from tiercluster.node.cold_messages import ColdRead
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
@@ -37,6 +34,8 @@ from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.usage import census
 from tiercluster.node.usage.census import PERIOD_S, SETTLE_S
 from tiercluster.tiermap import Tier
+from tiercluster.values.keys import Space, namespace_of, wire_key
+from tiercluster.values.serialization import CHUNK
 
 
 class Filled(World):

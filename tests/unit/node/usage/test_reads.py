@@ -8,11 +8,11 @@ from random import Random
 import pytest
 
 from tests.unit.node.shard_world import World, fill, key
-from tiercluster.cluster.protocol.keys import Space
-from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get, wire_key
+from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get
 from tiercluster.cluster.protocol.usage import MOST_KEYS, MOST_NAMESPACES
 from tiercluster.node.usage import reads as module
 from tiercluster.node.usage.reads import MOST_SAMPLED, QUIET_S, WINDOW_S, HotKeys, ReadCounts
+from tiercluster.values.keys import Space, wire_key
 
 
 def counts(reads: ReadCounts) -> dict[bytes | None, tuple[int, int]]:

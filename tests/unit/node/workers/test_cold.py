@@ -11,7 +11,6 @@ from pathlib import Path
 import pytest
 import zmq
 
-from tiercluster.cluster.protocol.messages import MAX_VALUE_BYTES
 from tiercluster.node.cold_messages import (
     UNASKED,
     ColdAnswer,
@@ -36,6 +35,7 @@ from tiercluster.node.failures import FailureKind
 from tiercluster.node.tiers.blocks import Packer, Record, record_of
 from tiercluster.node.workers import cold as cold_module
 from tiercluster.node.workers.cold import ColdProcess
+from tiercluster.values.limits import MAX_VALUE_BYTES
 
 PATIENCE_S = 120.0
 ROOM = 2**30

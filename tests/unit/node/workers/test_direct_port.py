@@ -10,9 +10,9 @@ from contextlib import ExitStack, closing
 
 import pytest
 
-from tiercluster.clock import monotonic
 from tiercluster.cluster.protocol.framing import FrameReader, joined
 from tiercluster.cluster.protocol.messages import Role
+from tiercluster.common.clock import monotonic
 from tiercluster.node import backpressure
 from tiercluster.node.workers.direct_port import DirectPort
 from tiercluster.node.workers.poller import Poller

@@ -13,7 +13,7 @@ import zmq
 from tests.harness.cluster import wait_until
 from tiercluster.cluster.protocol.codec import decode_request, encode_reply
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Propose, Reply, Status
-from tiercluster.codec import PROTOCOL
+from tiercluster.common.codec import PROTOCOL
 from tiercluster.node.control import following
 from tiercluster.node.workers.map_follower import MapFollower
 from tiercluster.tiermap import Member, TierMap, encode_map

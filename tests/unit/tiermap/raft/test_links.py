@@ -9,7 +9,7 @@ import cbor2
 import pytest
 from pysyncobj.node import Node
 
-from tiercluster.codec import PROTOCOL
+from tiercluster.common.codec import PROTOCOL
 from tiercluster.tiermap.raft.links import Links, OwnStatus
 from tiercluster.tiermap.raft.messages import PeerHello, decode, encode_hello, encode_raft
 

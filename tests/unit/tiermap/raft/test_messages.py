@@ -11,7 +11,7 @@ import cbor2
 import pytest
 
 from tests.harness.bomb import Bomb
-from tiercluster import codec
+from tiercluster.common import codec
 from tiercluster.tiermap.raft import pysyncobj_setup
 from tiercluster.tiermap.raft.messages import (
     OtherRaftProtocol,

@@ -17,8 +17,8 @@ from tiercluster.cli.exit_codes import print_note
 from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import console, has_full_screen, print_json, table
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.node.health.view import View
 
 from .rows import lookups_per_s

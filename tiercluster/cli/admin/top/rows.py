@@ -14,10 +14,10 @@ from tiercluster.cli.admin.documents import (
     state_of,
     sums_of,
 )
+from tiercluster.common.units import short_size
 from tiercluster.node.health.machines import FEW_MEMBERS, Machine, is_grouped, machines
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import Member, TierRef, TierState
-from tiercluster.units import short_size
 
 
 @dataclass(frozen=True, slots=True)

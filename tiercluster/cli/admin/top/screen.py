@@ -34,8 +34,8 @@ from tiercluster.cli.admin.status import headline, notes
 from tiercluster.cli.connections import read_view
 from tiercluster.cli.invocation import AdminLike
 from tiercluster.cli.rendering import STYLES
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
 from tiercluster.node.health.view import View
 
 from .rows import COLUMNS, Column, Row, lookups_per_s, rows_of, shown

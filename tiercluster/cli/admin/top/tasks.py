@@ -11,9 +11,9 @@ from tiercluster.cli.admin.goals import Intent
 from tiercluster.cli.admin.tier import explained, summary
 from tiercluster.cli.exit_codes import Stop, advice_on, one_line
 from tiercluster.cli.invocation import AdminLike
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.common.units import short_size
+from tiercluster.errors import TierclusterError
 from tiercluster.tiermap import OutcomeCode, TierRef
-from tiercluster.units import short_size
 
 from .rows import Row
 

@@ -18,7 +18,7 @@ from tiercluster.cli.options import json_flag
 from tiercluster.cli.rendering import has_full_screen, print_json
 from tiercluster.cli.run import dev
 from tiercluster.cli.run.dev import NodePlan, Nodes
-from tiercluster.ports import reserved_ports
+from tiercluster.common.ports import reserved_ports
 
 from .disk import real_disk
 from .play import Play, story

@@ -13,8 +13,8 @@ from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.lab.measuring import Observer, observed
 from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import NodePlan, Nodes
-from tiercluster.clock import monotonic
-from tiercluster.cluster.client.admin import Admin
+from tiercluster.client.admin import Admin
+from tiercluster.common.clock import monotonic
 from tiercluster.tiermap import TierRef
 
 from .disk import Disk

@@ -13,9 +13,9 @@ from tiercluster.cli.invocation import Invocation
 from tiercluster.cli.lab.measuring import Narrator, Timeline, observed
 from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import NodePlan
-from tiercluster.clock import monotonic
-from tiercluster.cluster.client.admin import Admin
-from tiercluster.cluster.client.client import Client
+from tiercluster.client.admin import Admin
+from tiercluster.client.client import Client
+from tiercluster.common.clock import monotonic
 from tiercluster.tiermap import Health, TierMap, TierRecord, TierRef, TierState
 
 from .disk import Disk, Injected

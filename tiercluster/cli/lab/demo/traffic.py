@@ -20,9 +20,9 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from tiercluster.cli.lab.measuring import Timeline
-from tiercluster.clock import monotonic
-from tiercluster.cluster.client.client import Client
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.client.client import Client
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
 
 SMALLEST, SPREAD = 1000, 3000  # characters of a value
 PHASES = ("warm-up", "before", "during", "after")

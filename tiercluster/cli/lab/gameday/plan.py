@@ -15,10 +15,10 @@ import click
 
 from tiercluster.cli.connections import not_found
 from tiercluster.cli.exit_codes import TRY_FAULTS, Code, Stop
+from tiercluster.common.units import short_size
 from tiercluster.node.health.findings import TIER_OUT, FindingKind, findings
 from tiercluster.node.health.view import View
 from tiercluster.tiermap import Guard, Health, Member, NodeState, Tier, TierMap, TierRef
-from tiercluster.units import short_size
 
 ALL = "all"
 SLOW_MS, HANG_MS = 1000.0, 10_000.0  # of one operation: beyond any tier's deadline

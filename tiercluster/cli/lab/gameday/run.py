@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from tiercluster.cli.connections import open_admin, open_client
 from tiercluster.cli.invocation import AdminLike, Invocation
 from tiercluster.cli.lab.measuring import RETRY_S, Narrator, Observer
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import TierclusterError
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
 from tiercluster.tiermap import Event, NodeState, Tier, TierMap
 
 from .plan import FILL_MARGIN, FaultTarget, Plan, Step, is_all_up

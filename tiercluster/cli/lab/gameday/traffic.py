@@ -20,11 +20,11 @@ from typing import Any
 from tiercluster.cli.connections import open_client
 from tiercluster.cli.invocation import ClientLike, Invocation
 from tiercluster.cli.lab.checks import INF, HistoryOp
-from tiercluster.clock import monotonic
-from tiercluster.cluster.errors import TierclusterError
-from tiercluster.cluster.protocol.messages import wire_key
 from tiercluster.cluster.protocol.routing import Router
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
 from tiercluster.tiermap import TierMap
+from tiercluster.values.keys import wire_key
 
 PACE_S = 0.01  # per client: a game day observes a cluster, it does not load it
 RETRY_S = 0.02  # after a write that failed

@@ -1,0 +1,172 @@
+"""Carries out the scripts of calls on one node in memory, one step at a time, on a clock that tests
+move."""
+
+from __future__ import annotations
+
+import heapq
+import itertools
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from tiercluster.calls.api import Api, Swallowed
+from tiercluster.cluster.options import make_options
+from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.cluster.session.steps import Make, Pause, Script, Step
+from tiercluster.errors import DeadlineExceeded
+from tiercluster.node.locks import is_lock
+from tiercluster.values.keys import Space
+
+from .memory_cluster import MemoryCluster, joined
+
+
+def calls(on_error: str = "raise", timeout: float = 1.0) -> Api:
+    """The calls of one more client."""
+    options = make_options("127.0.0.1:1", "", None, "cbor", timeout, on_error, 0)
+    return Api(options, Space(b""), Swallowed())
+
+
+class Entry(NamedTuple):
+    version: int
+    ends: float | None
+
+
+@dataclass(frozen=True, slots=True)
+class Takes:
+    """The result or exception of a function called there, and how long it takes."""
+
+    seconds: float
+    result: Any
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    at: float
+    result: Any
+
+
+class Memory:
+    """``steps``: the steps carried out; ``made``: the results of the functions called.
+    ``fails``: the error of the next operations of a kind; ``late_s``: how late answers come;
+    ``is_silent``: in `run_all`, none come; ``silent_kinds``: none for these operations."""
+
+    def __init__(self, on_error: str = "raise") -> None:
+        self.api = calls(on_error)
+        self.now = 100.0
+        self.cluster = MemoryCluster([joined("n1")], lambda: self.now)
+        self.steps: list[Step] = []
+        self.made: list[Any] = []
+        self.fails: dict[type, Exception] = {}
+        self.late_s = 0.0
+        self.is_silent = False
+        self.silent_kinds: tuple[type, ...] = ()
+        self._keys: dict[bytes, None] = {}  # all that were ever named
+
+    @property
+    def entries(self) -> dict[bytes, Entry]:
+        """All that the node has, by wire key: values, tokens of tags, claims and locks."""
+        found = {}
+        for key in self._keys:
+            peeked = self.cluster["n1"].ask(Peek((key,))).fields
+            assert isinstance(peeked, Peeked)
+            (version,), (ttl,) = peeked.versions, peeked.ttls
+            if version > 0:
+                found[key] = Entry(version, None if ttl is None else round(self.now + ttl, 6))
+        return found
+
+    @property
+    def locks(self) -> dict[bytes, Entry]:
+        return {key: entry for key, entry in self.entries.items() if is_lock(key)}
+
+    def evict(self, *keys: bytes) -> None:
+        for key in keys:
+            self.cluster["n1"].ask(Delete((key,)))
+
+    def carry_out(self, step: Step) -> Any:
+        self.steps.append(step)
+        if type(step) in self.fails:
+            raise self.fails[type(step)]
+        result = None
+        match step:
+            case Make():
+                self.made.append(result := step.function())
+            case Pause():
+                self.now += step.seconds
+            case _:
+                self._send(step)
+        self.now += self.late_s
+        return result
+
+    def _send(self, operation: Operation) -> None:
+        operation.until = min(operation.until, self.now + self.api.options.timeout)
+        self._keys |= dict.fromkeys(operation.keys)
+        part = tuple(range(len(operation.keys)))
+        while part:
+            reply = self.cluster["n1"].ask(*operation.build_request(part))
+            assert reply.status is Status.OK, reply
+            part = operation.read_reply(part, reply)
+
+    def run(self, script: Script[Any], answer: Any = None) -> Any:
+        """Run a script to its end; ``answer`` is that of the step that it waits for, if any."""
+        going = Going(self, script, answer)
+        while not going.is_done:
+            going.step()
+        return going.result
+
+    def run_all(self, scripts: list[Script[Any]], timeout: float = 1.0) -> list[Outcome]:
+        """Run all scripts concurrently; their functions return `Takes`."""
+        order, outcomes = itertools.count(), dict[int, Outcome]()
+        waiting: list[Any] = [(self.now, next(order), i, None) for i in range(len(scripts))]
+        while waiting:
+            self.now, _, index, answer = heapq.heappop(waiting)
+            script = scripts[index]
+            try:
+                is_raised = isinstance(answer, BaseException)
+                step = script.throw(answer) if is_raised else script.send(answer)
+            except StopIteration as stop:
+                outcomes[index] = Outcome(self.now, stop.value)
+            except BaseException as error:  # noqa: BLE001 - it is what came of it
+                outcomes[index] = Outcome(self.now, error)
+            else:
+                takes = self._begin(step, timeout)
+                heapq.heappush(
+                    waiting, (self.now + takes.seconds, next(order), index, takes.result)
+                )
+        return [outcomes[index] for index in range(len(scripts))]
+
+    def _begin(self, step: Step, timeout: float) -> Takes:
+        if isinstance(step, Pause):
+            return Takes(step.seconds, None)
+        if isinstance(step, Operation) and (self.is_silent or type(step) in self.silent_kinds):
+            return Takes(max(min(timeout, step.until - self.now), 0.0), DeadlineExceeded("silent"))
+        return self.carry_out(step) or Takes(0.001, None)
+
+
+class Going:
+    """A script that is carried out step by step, among others. ``result`` may be an exception only
+    if the script returned one; errors are raised."""
+
+    def __init__(self, memory: Memory, script: Script[Any], answer: Any = None) -> None:
+        self._memory, self._script, self._answer = memory, script, answer
+        self.is_done = False
+        self.result: Any = None
+
+    def step(self) -> None:
+        assert not self.is_done, "the script has ended"
+        try:
+            if isinstance(self._answer, _Raised):
+                step = self._script.throw(self._answer.error)
+            else:
+                step = self._script.send(self._answer)
+        except StopIteration as stop:
+            self.is_done, self.result = True, stop.value
+            return
+        try:
+            self._answer = self._memory.carry_out(step)
+        except Exception as error:  # noqa: BLE001 - it is the script's
+            self._answer = _Raised(error)
+
+
+@dataclass(frozen=True, slots=True)
+class _Raised:
+    error: Exception

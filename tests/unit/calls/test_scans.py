@@ -1,0 +1,228 @@
+"""Scans and prefix deletes as scripts: no key is passed over, whoever owns it meanwhile."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+
+from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.scans import POSITION_BITS, KeyScan, delete_pattern, delete_prefix
+from tiercluster.calls.unconfirmed import Unconfirmed
+from tiercluster.cluster.options import make_options
+from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
+from tiercluster.cluster.protocol.routing import Router, slot_of
+from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, MapOp, ScanOp
+from tiercluster.cluster.session.steps import Script, run
+from tiercluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
+from tiercluster.tiermap import Member, TierMap
+from tiercluster.values.keys import Space
+
+
+def map_of(*nodes: str) -> TierMap:
+    version = 10 + len(nodes)
+    return TierMap("c", version, version, tuple(Member(n, f"{n}:1") for n in nodes))
+
+
+def api() -> Api:
+    options = make_options("h:1", "", None, "cbor", 1.0, "raise", 0)
+    return Api(options, Space(b""), Swallowed())
+
+
+class Members:
+    """Answers a script's steps. Successive map requests get these maps; the members know the last
+    one. Members in ``gone`` go down when they are asked."""
+
+    def __init__(self, *looks: TierMap, gone: tuple[str, ...] = ()) -> None:
+        self.looks = list(looks)
+        self.newest = Router(looks[-1])
+        self.gone = gone
+        self.asked: list[str] = []
+
+    def run(self, script: Script[int]) -> int:
+        error: TierclusterError | None = None
+        while True:
+            try:
+                step = script.throw(error) if error else script.send(None)
+            except StopIteration as end:
+                return int(end.value)
+            error = self.carry_out(step)
+
+    def carry_out(self, step: object) -> TierclusterError | None:
+        if isinstance(step, MapOp):
+            step.router = Router(self.looks.pop(0) if self.looks[1:] else self.looks[0])
+            return None
+        assert isinstance(step, DeletePrefixOp)
+        self.asked.append(str(step.node))
+        if step.node in self.gone:
+            self.newest = Router(self.looks[-1])
+            return Unavailable(f"{step.node} went down")
+        step.result, step.router = Count(1, -1), self.newest
+        return None
+
+
+def test_a_member_that_the_old_map_did_not_show_is_cleared_too() -> None:
+    """The first look came from a member that was behind; n1 refused the old map, so the second
+    look knows n3, which holds keys that were stored before the clear began."""
+    members = Members(map_of("n1", "n2"), map_of("n1", "n2", "n3"))
+    assert members.run(delete_prefix(api(), "")) == 4
+    assert members.asked == ["n1", "n1", "n2", "n3"]
+
+
+def test_slots_that_a_member_takes_over_after_its_clear_are_cleared_too() -> None:
+    """n2 goes before it is asked: n1, which is done, has had copies of its keys."""
+    before, after = map_of("n1", "n2"), map_of("n1")
+    members = Members(before, after, after, gone=("n2",))
+    members.newest = Router(before)
+    assert members.run(delete_prefix(api(), "")) == 2
+    assert members.asked == ["n1", "n2", "n1"]
+
+
+class SlowToCount(Members):
+    """Each answer counts one key, and the time is over after ``answers`` of them."""
+
+    def __init__(self, tier_map: TierMap, answers: int) -> None:
+        super().__init__(tier_map)
+        self.answers = answers
+
+    def carry_out(self, step: object) -> TierclusterError | None:
+        if not isinstance(step, DeletePrefixOp):
+            return super().carry_out(step)
+        assert isinstance(step.fields, DeletePrefix)
+        if len(self.asked) == self.answers:
+            return DeadlineExceeded("no response in time")
+        self.asked.append(f"{step.node}@{step.fields.cursor}")
+        step.result, step.router = Count(1, 7), self.newest
+        return None
+
+
+def test_a_prefix_is_deleted_everywhere_before_anything_is_counted() -> None:
+    members = SlowToCount(map_of("n1", "n2", "n3"), answers=5)
+    assert members.run(delete_prefix(api(), "")) == 5, "a lower bound, and no error"
+    assert members.asked == ["n1@0", "n2@0", "n3@0", "n1@7", "n1@7"]
+
+
+def test_a_prefix_delete_that_has_not_reached_all_members_raises() -> None:
+    members = SlowToCount(map_of("n1", "n2", "n3"), answers=2)
+    with pytest.raises(DeadlineExceeded):
+        members.run(delete_prefix(api(), ""))
+
+
+# --- scans --------------------------------------------------------------------------------------
+
+KEYS = [f"k{i}" for i in range(300)] + [f"{{one slot}}{i}" for i in range(50)]
+PAGE = 20
+
+
+class Owners:
+    """Members that list the keys of their slots. The map changes before page ``changes_at``."""
+
+    def __init__(self, before: TierMap, after: TierMap, changes_at: int) -> None:
+        self.router, self._after, self._left = Router(before), Router(after), changes_at
+        self.to_delete: set[bool] = set()
+        wires = sorted(api().space.wires(KEYS))
+        self.keys = {slot_of(key) << POSITION_BITS | at: key for at, key in enumerate(wires)}
+
+    def carry_out(self, step: object) -> None:
+        assert isinstance(step, MapOp | ScanOp | DeleteOp)
+        if isinstance(step, ScanOp):
+            self.router, self._left = (
+                self._after if self._left <= 0 else self.router,
+                self._left - 1,
+            )
+            step.result = self._page(step)
+        if isinstance(step, DeleteOp):
+            step.found = [key in self.keys.values() for key in step.keys]
+            self.keys = {at: key for at, key in self.keys.items() if key not in step.keys}
+        step.router = self.router
+
+    def _page(self, step: ScanOp) -> Page:
+        assert isinstance(step.fields, Scan)
+        self.to_delete.add(step.fields.to_delete)
+        if self.router.tier_map.member(step.node or "") is None:
+            raise Unavailable(f"{step.node} went down")
+        own = [
+            at for at, key in sorted(self.keys.items()) if self.router.owner_of(key) == step.node
+        ]
+        own = [at for at in own if at >= step.fields.cursor]
+        return Page(tuple(self.keys[at] for at in own[:PAGE]), [*own[PAGE:], -1][0])
+
+    def scan(self) -> list[str]:
+        scanning, found = KeyScan(api(), "", None, None), []
+        while not scanning.is_done:
+            found += run(scanning.page(), self.carry_out)
+        return found
+
+
+THREE = map_of("n1", "n2", "n3")
+CHANGES = {
+    "none": THREE,
+    "failover": replace(map_of("n1", "n2"), version=20, ring_version=20),
+    "join": map_of("n1", "n2", "n3", "n4"),
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_scan_lists_each_key_once_whenever_the_owners_change(change: str) -> None:
+    for page in range(len(KEYS) // PAGE + 3):
+        assert sorted(Owners(THREE, CHANGES[change], page).scan()) == sorted(KEYS), page
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_a_pattern_is_deleted_whenever_the_owners_change(change: str) -> None:
+    for page in range(len(KEYS) // PAGE + 3):
+        owners = Owners(THREE, CHANGES[change], page)
+        assert run(delete_pattern(api(), "*0"), owners.carry_out) == len(KEYS) // 10, page
+
+
+def owing_api() -> Api:
+    return Api(api().options, api().space, Swallowed(Unconfirmed(remembers=True)))
+
+
+def go_on(script: Script[object], owners: Owners, steps: int) -> None:
+    for _ in range(steps):
+        owners.carry_out(next(script))
+
+
+def fail(script: Script[object]) -> None:
+    with pytest.raises(NoQuorum):
+        script.throw(NoQuorum("away"))
+
+
+def test_of_two_failed_deletes_of_a_pattern_the_one_that_began_later_is_continued() -> None:
+    owing, owners = owing_api(), Owners(THREE, THREE, 0)
+    earlier, stored_again = delete_pattern(owing, "*[0-9]"), dict(owners.keys)
+    go_on(earlier, owners, 6)
+    owners.keys = stored_again
+    later = delete_pattern(owing, "*[0-9]")
+    go_on(later, owners, 1)
+    fail(later)
+    fail(earlier)
+    run(owing.unconfirmed.retry_all(60.0), owners.carry_out)
+    assert not owners.keys
+
+
+def test_a_retry_of_a_pattern_may_stand_still_while_another_takes_over() -> None:
+    owing, owners = owing_api(), Owners(THREE, THREE, 0)
+    failed = delete_pattern(owing, "*[0-9]")
+    go_on(failed, owners, 1)
+    fail(failed)
+    late = owing.unconfirmed.retry_all(0.0)
+    go_on(late, owners, 3)
+    run(owing.unconfirmed.retry_all(60.0), owners.carry_out)
+    run(late, owners.carry_out)
+    assert not owners.keys
+
+
+def test_only_a_scan_that_deletes_asks_for_the_keys_that_were_evicted_at_their_owner() -> None:
+    scanned, deleted = Owners(THREE, THREE, 0), Owners(THREE, THREE, 0)
+    scanned.scan()
+    run(delete_pattern(api(), "*0"), deleted.carry_out)
+    assert (scanned.to_delete, deleted.to_delete) == ({False}, {True})
+
+
+def test_keys_without_an_owner_are_not_reported_as_absent() -> None:
+    with pytest.raises(Unavailable):
+        Owners(map_of(), map_of(), 0).scan()
+    with pytest.raises(Unavailable):
+        Members(map_of()).run(delete_prefix(api(), ""))

@@ -1,0 +1,128 @@
+"""Unconfirmed invalidations: their limits, and their races with other calls, step by step."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tests.harness.memory_node import Going, Memory
+from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.unconfirmed import MAX_KEYS, MAX_SWEEPS, Sweep, Unconfirmed
+from tiercluster.client.client import Pipeline
+from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.session.operations import DeleteOp, GetOp, StoreOp, TouchOp
+from tiercluster.cluster.session.steps import Pause
+from tiercluster.errors import DeadlineExceeded, Unavailable
+from tiercluster.memoize.single_flight import get_or_set
+
+AWAY, K, LONG_S = Unavailable("away"), b"\0k", 3600.0
+
+
+class Owing(Memory):
+    """It has the key K."""
+
+    def __init__(self) -> None:
+        super().__init__("miss")
+        self.owed = Unconfirmed(remembers=True)
+        self.api = Api(self.api.options, self.api.space, Swallowed(self.owed))
+        self.run(self.api.set("k", 1, None))
+
+    def failing(self, script: Any) -> Any:
+        self.fails = dict.fromkeys((DeleteOp, GetOp, StoreOp, TouchOp), AWAY)
+        try:
+            return self.run(self.api.or_miss(script, None))
+        finally:
+            self.fails = {}
+
+    def writing(self, timeout: float = LONG_S) -> Going:
+        return Going(self, self.owed.guarded(StoreOp(Mode.SET, [K], [b"2"], b"\0", None), timeout))
+
+
+def test_too_many_unconfirmed_keys_raise_and_none_is_forgotten() -> None:
+    memory = Owing()
+    api = memory.api
+    memory.failing(api.delete_many(map(str, range(MAX_KEYS))))
+    memory.failing(api.delete("7", None))  # takes no more room
+    pipeline = Pipeline(lambda script: script, api).delete("k").execute()
+    for script in (api.delete("k", None), api.set("k", 2, None), pipeline):
+        with pytest.raises(Unavailable, match=f"at most {MAX_KEYS} keys"):
+            memory.failing(script)
+    assert len(memory.owed.debts) == MAX_KEYS
+    assert memory.failing(get_or_set(api, "other", lambda: "made", None, None)) == "made"
+
+
+def test_prefixes_and_patterns_have_a_limit_of_their_own() -> None:
+    memory = Owing()
+    sweep = Sweep(lambda _: False, lambda: memory.api.delete("k", None))
+    for name in range(MAX_SWEEPS):
+        memory.owed.owe_sweep(AWAY, name, sweep)
+    with pytest.raises(Unavailable, match=f"at most {MAX_SWEEPS} prefixes"):
+        memory.owed.owe_sweep(AWAY, "one more", sweep)
+
+
+def test_a_failed_call_that_invalidates_nothing_is_not_remembered() -> None:
+    memory = Owing()
+    memory.failing(get_or_set(memory.api, "k", lambda: "made", None, None))
+    memory.failing(memory.api.touch("k", 60))
+    assert not memory.owed.debts
+
+
+def test_a_read_that_began_before_the_delete_was_confirmed_is_a_miss() -> None:
+    memory, read = Owing(), GetOp([K])
+    memory.failing(memory.api.delete("k", None))
+    reading, writing = Going(memory, memory.owed.guarded(read, LONG_S)), memory.writing()
+    for one in (reading, writing, writing, reading):
+        one.step()
+    assert not memory.owed.debts
+    assert (reading.is_done, read.datas) == (True, [None])
+
+
+def test_a_write_waits_for_a_delete_of_its_key_that_is_under_way() -> None:
+    memory = Owing()
+    memory.failing(memory.api.delete("k", None))
+    first, second = memory.writing(), memory.writing()
+    memory.steps.clear()
+    first.step()
+    with pytest.raises(DeadlineExceeded):
+        memory.writing(timeout=0.0).step()
+    for one in (second, first, second):
+        one.step()
+    assert list(map(type, memory.steps)) == [DeleteOp, Pause, StoreOp, StoreOp]
+
+
+def test_a_write_waits_for_a_delete_that_was_cancelled_and_may_still_arrive() -> None:
+    memory = Owing()
+    memory.failing(memory.api.delete("k", None))
+    cancelled = memory.owed.guarded(TouchOp([K], 60), LONG_S)
+    assert isinstance(next(cancelled), DeleteOp)
+    with pytest.raises(KeyboardInterrupt):
+        cancelled.throw(KeyboardInterrupt())
+    memory.writing().step()
+    assert isinstance(memory.steps[-1], Pause)
+
+
+def test_a_write_does_not_wait_for_a_delete_that_has_failed() -> None:
+    memory = Owing()
+    memory.failing(memory.api.delete("k", None))
+    memory.failing(memory.owed.guarded(TouchOp([K], 60), LONG_S))
+    memory.writing().step()
+    assert K not in memory.entries
+
+
+def test_a_delete_confirms_nothing_that_failed_after_it_was_sent() -> None:
+    memory = Owing()
+    memory.failing(memory.api.delete("k", None))
+    writing = memory.writing()
+    writing.step()
+    memory.failing(memory.api.delete("k", None))
+    writing.step()
+    assert memory.owed.hides(K)
+
+
+def test_the_delete_of_a_version_spares_any_other() -> None:
+    memory = Owing()
+    memory.failing(memory.api.delete("k", memory.entries[K].version + 1))
+    memory.run(memory.owed.guarded(TouchOp([K], 60), LONG_S))
+    assert K in memory.entries
+    assert not memory.owed.debts

@@ -1,0 +1,48 @@
+"""Which reads are merged into one request, and each one's share of the answer."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get, Kind, Reply, Status, Values
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.event_loop import DEADLINES_S, MAX_MERGED, MergedRead, groups
+from tiercluster.cluster.session.operations import GetOp
+from tiercluster.tiermap import Member, TierMap
+
+ROUTER = Router(TierMap("c", 5, 5, tuple(Member(f"n{i}", f"a:{i}") for i in (1, 2, 3))))
+
+
+def call(number: int, until: float = 10.0) -> Any:
+    operation = GetOp([b"\0key%d" % number])
+    operation.until = until
+    return SimpleNamespace(operation=operation)
+
+
+def test_a_group_has_one_owner_and_a_limit() -> None:
+    calls = [call(number) for number in range(4 * MAX_MERGED)]
+    found = groups(calls, ROUTER)
+    assert sum(map(len, found)) == len(calls)
+    for group in found:
+        assert len(group) <= MAX_MERGED
+        assert len({ROUTER.owner_of(one.operation.keys[0]) for one in group}) == 1
+
+
+def test_a_read_with_another_deadline_is_asked_for_by_itself() -> None:
+    calls = [call(1), call(1, 10.0 + 2 * DEADLINES_S), call(1)]
+    assert sorted(map(len, groups(calls, ROUTER))) == [1, 1, 1]
+
+
+def test_each_read_gets_its_own_value_and_one_left_out_gets_none() -> None:
+    reads = [call(number).operation for number in range(3)]
+    merged = MergedRead(reads)
+    merged.answered_by = "n1"
+    asked, _ = merged.build_request((0, 1, 2))
+    assert asked == Get(tuple(read.keys[0] for read in reads), at_once=True)
+    values = Values((2, MISS, LEFT_OUT), b"\1\0\0")
+    assert merged.read_reply((0, 1, 2), Reply(Kind.GET, 1, 5, 0, Status.OK, values, b"ab")) == ()
+    assert merged.answered == [True, True, False]
+    assert [read.datas[0] for read in reads] == [b"ab", None, None]
+    assert (reads[0].flags[0], reads[0].answered_by) == (1, "n1")
+    assert (merged.calls, merged.hits_and_misses()) == (2, (1, 1))

@@ -1,0 +1,21 @@
+"""The node in memory that call scripts run against."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from tests.harness.memory_node import Memory
+from tiercluster.calls import api, holds, locks
+from tiercluster.memoize import single_flight
+
+
+@pytest.fixture
+def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
+    """The scripts use the memory's clock, and random numbers are always 0.5."""
+    made = Memory()
+    for module in (api, single_flight, locks, holds):
+        monkeypatch.setattr(module, "monotonic", lambda: made.now)
+    monkeypatch.setattr(random, "random", lambda: 0.5)
+    return made

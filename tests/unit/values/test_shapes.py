@@ -1,0 +1,268 @@
+"""Python values come back from CBOR with their type, or are not written."""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+import sys
+import time as clock
+from collections import Counter, OrderedDict, defaultdict, deque, namedtuple
+from collections.abc import Callable
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from enum import Enum, Flag, IntEnum
+from types import SimpleNamespace
+from typing import Any, NamedTuple
+
+import cbor2
+import pytest
+from pydantic import create_model
+
+from tiercluster.errors import SerializationError
+from tiercluster.values.serialization import Encoding, ValueCodec
+from tiercluster.values.shapes import MAX_DEPTH, NAMED
+
+Point = namedtuple("Point", "x y")
+columns: dict[str, Any] = {"first name": (str, ...)}
+Sheet = create_model("Sheet", **columns)
+CBOR = ValueCodec("cbor")
+
+
+class Row(NamedTuple):
+    id: int
+    at: datetime
+
+
+class Colour(Enum):
+    RED = "red"
+
+
+class Level(IntEnum):
+    HIGH = 3
+
+
+class Access(Flag):
+    READ = 1
+
+
+@dataclass
+class User:
+    name: str
+    born: date | None = None
+    friends: list[User] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        if self.name == "hostile":
+            raise AssertionError("code of the class ran")
+
+
+@dataclass(frozen=True, slots=True)
+class Money:
+    cents: int
+
+
+@dataclass
+class Failure(Exception):
+    why: str
+
+
+def there_and_back(value: Any) -> Any:
+    return CBOR.decode(*CBOR.encode(value))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        datetime(2026, 1, 2, 3, 4, 5, 6),
+        datetime(2026, 1, 2, tzinfo=UTC),
+        date(2026, 1, 2),
+        time(1, 2, 3),
+        time(1, tzinfo=UTC),
+        timedelta(days=-1, microseconds=5),
+        (),
+        (1, "a"),
+        [(1, (2, [3]))],
+        Point(1, (2,)),
+        Row(1, datetime(2026, 1, 1)),
+        Colour.RED,
+        Level.HIGH,
+        frozenset({(1, 2)}),
+        {(1, 2): (3,)},
+        {Point(1, 2): {Money(5)}},
+        Money(5),
+        User("Ada", date(1815, 12, 10), [User("Charles")]),
+        {"rows": [(1, None), (2, 2.5)]},
+    ],
+    ids=repr,
+)
+def test_a_value_comes_back_equal_and_of_its_type(value: Any) -> None:
+    found = there_and_back(value)
+    assert found == value
+    assert type(found) is type(value)
+    assert repr(found) == repr(value)
+
+
+class Text(str):
+    """As templates make them."""
+
+    __slots__ = ()
+
+
+@pytest.mark.parametrize(
+    "value", [OrderedDict(a=1), defaultdict(int, a=1), Counter("aab"), bytearray(b"x"), Access.READ]
+)
+def test_a_value_that_equals_a_plain_one_keeps_its_own_type(value: Any) -> None:
+    assert repr(there_and_back([value])) == repr([value])
+
+
+def row_of_sqlite() -> Any:
+    connection = sqlite3.connect(":memory:")
+    connection.row_factory = sqlite3.Row
+    row = connection.execute("select 1 as id").fetchone()
+    connection.close()
+    return row
+
+
+def local_class() -> Any:
+    @dataclass
+    class Local:
+        x: int
+
+    return Local(1)
+
+
+@pytest.mark.parametrize(
+    ("make", "why"),
+    [
+        (row_of_sqlite, "changing its type"),
+        (lambda: deque([1]), "changing its type"),
+        (lambda: slice(3), "pickle"),
+        (lambda: SimpleNamespace(a=1), "pickle"),
+        (lambda: Text("x"), "changing its type"),
+        (lambda: re.compile("a"), "pickle"),
+        (lambda: memoryview(b"x"), "changing its type"),
+        (clock.gmtime, "changing its type"),
+        (lambda: defaultdict(lambda: 1), "factory"),
+        (lambda: -(2**9000), "1024 bytes"),
+        (lambda: 2**600_000, "1024 bytes"),
+        (lambda: Failure("x"), "besides its fields"),
+        (local_class, "looked up by name"),
+    ],
+)
+def test_a_value_that_would_come_back_changed_is_refused_when_written(
+    make: Callable[[], Any], why: str
+) -> None:
+    for value in (make(), {"in": [make()]}):
+        with pytest.raises(SerializationError, match=why):
+            CBOR.encode(value)
+
+
+@pytest.mark.parametrize("way", [lambda v: (v,), lambda v: frozenset([v]), lambda v: Money(v)])
+def test_a_deep_value_can_be_read_or_is_not_written(way: Callable[[Any], Any]) -> None:
+    value = way(1)
+    for _ in range(MAX_DEPTH - 1):
+        value = way(value)
+    CBOR.encode(value)
+    there_and_back(value)
+    with pytest.raises(SerializationError, match="deep"):
+        CBOR.encode(way(value))
+
+
+def test_a_class_that_has_changed_or_is_not_loaded_is_an_error(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    stored = CBOR.encode(Money(5)), CBOR.encode(Point(1, 2)), CBOR.encode(Colour.RED)
+
+    @dataclass
+    class Richer:
+        cents: int
+        currency: str
+
+    here = sys.modules[__name__]
+    monkeypatch.setattr(here, "Money", Richer)
+    monkeypatch.setattr(here, "Point", namedtuple("Point", "x"))
+    monkeypatch.setattr(here, "Colour", Level)
+    for one in stored:
+        with pytest.raises(SerializationError, match="has changed"):
+            CBOR.decode(*one)
+    monkeypatch.delitem(sys.modules, __name__)
+    with pytest.raises(SerializationError, match="import its module"):
+        CBOR.decode(*stored[0])
+
+
+@pytest.mark.parametrize(
+    "item",
+    [
+        [],
+        "x",
+        [1],
+        ["os:system", "true"],
+        ["subprocess:Popen", "true"],
+        ["tuple:x"],
+        ["datetime"],
+        ["datetime", 5],
+        ["timedelta", 10**30],
+        [f"{__name__}:User", "name"],
+        ["cbor2:nothing"],
+        [f"{__name__}:Colour", ["RED"]],
+        [f"{__name__}:test_what_is_deep_can_be_read", 1],
+    ],
+)
+def test_a_forged_name_cannot_make_an_object_of_another_kind(item: Any) -> None:
+    with pytest.raises(SerializationError):
+        CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, item)), int(Encoding.CBOR))
+
+
+def test_no_code_of_a_class_runs_when_it_is_read() -> None:
+    item = [f"{__name__}:User", "name", "hostile", "born", None, "friends", []]
+    found = CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, item)), int(Encoding.CBOR))
+    assert found.name == "hostile"
+
+
+def test_plain_cbor_without_named_types_is_read() -> None:
+    assert CBOR.decode(cbor2.dumps((1, [2])), int(Encoding.CBOR)) == [1, [2]]
+
+
+@pytest.mark.parametrize(
+    "item",
+    [
+        ["bytearray", 2**40],
+        ["ZoneInfo", "../../etc/passwd"],
+        ["defaultdict", "eval"],
+        ["Decimal", [0, [1], 10**9]],
+        [f"{__name__}:Money", "cents", 1, "__class__", 2, "cents"],
+    ],
+)
+def test_a_named_type_with_invalid_parts_is_refused(item: Any) -> None:
+    with pytest.raises(SerializationError):
+        CBOR.decode(cbor2.dumps(cbor2.CBORTag(NAMED, item)), int(Encoding.CBOR))
+
+
+def test_a_field_that_is_gone_is_not_taken_for_an_attribute(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    user = User("Ada")
+    user.note = "added"  # type: ignore[attr-defined]
+    stored, swapped = CBOR.encode(user), CBOR.encode(Point(1, 2))
+    assert CBOR.decode(*stored).note == "added"
+    monkeypatch.setattr(sys.modules[__name__], "User", make_dataclass("User", ["name"]))
+    monkeypatch.setattr(sys.modules[__name__], "Point", namedtuple("Point", "y x"))
+    for one in (stored, swapped):
+        with pytest.raises(SerializationError, match="has changed"):
+            CBOR.decode(*one)
+
+
+def test_the_name_of_a_field_may_have_a_space() -> None:
+    row = Sheet.model_validate({"first name": "Ada"})
+    assert CBOR.decode(*CBOR.encode(row)) == row
+
+
+@pytest.mark.parametrize("tag", [1, 2, 35, NAMED, 99_999])
+def test_a_tag_of_cbor_comes_back_as_that_tag(tag: int) -> None:
+    value = cbor2.CBORTag(tag, cbor2.CBORTag(35, ["a", 5]))
+    assert CBOR.decode(*CBOR.encode(value)) == value
+
+
+def test_a_range_comes_back_with_its_own_bounds() -> None:
+    for value in (range(9, 1, -2), range(1, 1), range(2**70)):
+        assert repr(CBOR.decode(*CBOR.encode(value))) == repr(value)

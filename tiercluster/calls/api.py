@@ -1,0 +1,778 @@
+"""The calls on keys and tags, as scripts (`steps`) that yield operations and build the result."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+from collections import Counter
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from math import inf
+from typing import Any, NamedTuple, TypeVar, cast
+
+from tiercluster.cluster.near_cache.copies import ABSENT, FOREVER
+from tiercluster.cluster.near_cache.near_cache import NearCache
+from tiercluster.cluster.options import Options
+from tiercluster.cluster.protocol.messages import UNSTORED, Incr, Mode, Place
+from tiercluster.cluster.protocol.routing import Router, slot_of
+from tiercluster.cluster.session.operations import (
+    DeleteOp,
+    Fetched,
+    GetOp,
+    IncrOp,
+    OnceStoreOp,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+)
+from tiercluster.cluster.session.steps import Just, Script, with_deadline, with_one_timeout
+from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import fork_lock
+from tiercluster.errors import (
+    NEVER_A_MISS,
+    ProtocolError,
+    SerializationError,
+    TierclusterError,
+    Unavailable,
+    public_name,
+)
+from tiercluster.large import transfer
+from tiercluster.large.chunks import read_manifest
+from tiercluster.large.transfer import ChunkGone, Download, NotKept
+from tiercluster.values.keys import Key, Space
+from tiercluster.values.numbers import integer
+from tiercluster.values.serialization import (
+    DEFAULT,
+    ENVELOPE,
+    IN_SECTIONS,
+    MANIFEST,
+    NO_NOTES,
+    RAW_FLAGS,
+    TOKEN_BYTES,
+    TTL,
+    Default,
+    Envelope,
+    Large,
+    Notes,
+    seal,
+    seconds,
+    tag_ids,
+    unseal,
+)
+
+from .holds import Holds
+from .results import Item
+from .unconfirmed import Unconfirmed
+
+T = TypeVar("T")
+
+
+QUIET_S = 10.0  # a burst of errors ends after this long without one
+TAG_TRIES = 4  # to read or create an entry's tokens while others invalidate them
+ADD_TRIES = 3  # to add a key while others write and delete it
+READ_TRIES = 4  # to read a large value while others overwrite it
+NOT_CACHED = "the value was returned but not cached"
+NO_ROOM = "no tier could store the value: they are full, failing or too small"
+OUTRUN = "the value is being overwritten faster than it can be read"
+PLACES = {
+    int(Place.HOT): "hot",
+    int(Place.WARM): "warm",
+    int(Place.COLD): "cold",
+    int(Place.REMOTE): "replica",
+}
+
+_log = logging.getLogger("tiercluster")
+
+
+class Description(NamedTuple):
+    """Where a value was found, and its serialized size. ``is_large``: it is in chunks."""
+
+    node: str
+    tier: str
+    size_bytes: int
+    is_large: bool
+
+
+class Api:
+    """The calls for one namespace."""
+
+    def __init__(
+        self,
+        options: Options,
+        space: Space,
+        swallowed: Swallowed,
+        near: NearCache | None = None,
+        holds: Holds | None = None,
+    ) -> None:
+        self.options = options
+        self.space = space
+        self.values = options.values
+        self.swallowed = swallowed
+        self.near = near
+        self.holds = Holds() if holds is None else holds
+        self.unconfirmed = swallowed.unconfirmed
+        self.tags = Tags(space, self.unconfirmed)
+
+    @property
+    def is_closed(self) -> bool:
+        return self.unconfirmed.is_closed
+
+    def ttl_of(self, ttl: TTL | Default) -> float | None:
+        return self.options.default_ttl if ttl is DEFAULT else seconds(ttl)
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    def new_read(self, wires: Sequence[bytes]) -> GetOp:
+        return GetOp(wires) if self.near is None else self.near.new_read(wires)
+
+    def fetch(self, operation: GetOp) -> Script[dict[int, Notes]]:
+        """Perform a read, treating values with an invalidated tag as absent. Returns the notes of
+        the values that have any, by index. Large values are read whole."""
+        sealed: dict[int, bytes] = {}
+        try:
+            yield operation
+        finally:  # even if the read was only partly answered
+            if ENVELOPE in operation.flags:
+                sealed = _take_sealed(operation)
+        return (yield from self._restore(operation, sealed)) if sealed else {}
+
+    def end_of_call(self) -> float:
+        """The deadline for a multi-operation call that starts now."""
+        return monotonic() + self.options.timeout
+
+    def get(self, key: Key, default: Any) -> Script[Any]:
+        """Ask the owner: the clients have already looked in the near cache."""
+        operation = self.new_read((self.space.wire(key),))
+        yield operation
+        if operation.flags[0] == ENVELOPE:
+            yield from self.unseal(operation)
+        return operation.value(self.values, default)
+
+    def unseal(self, operation: GetOp) -> Script[object]:
+        """Unwrap the values that were read; those with an invalidated tag become absent."""
+        return self._restore(operation, _take_sealed(operation))
+
+    def _restore(
+        self, read: GetOp, sealed: Mapping[int, bytes], tries: int = READ_TRIES
+    ) -> Script[dict[int, Notes]]:
+        """Put back those values from `_take_sealed` that are valid, and return their notes."""
+        valid = yield from self.tags.valid(sealed, read.until)
+        notes = {index: one.notes for index, one in valid.items() if one.flags != MANIFEST}
+        for index in notes:
+            read.put(index, valid[index].data, valid[index].flags)
+        for index in [index for index in valid if index not in notes]:
+            if (yield from self._download(read, index, valid[index].data)):
+                notes[index] = valid[index].notes
+            else:
+                notes |= yield from self._read_again(read, index, sealed[index], tries - 1)
+        return notes
+
+    def _download(self, read: GetOp, index: int, data: bytes) -> Script[bool]:
+        """Put the value of this manifest in its place; False if a chunk is gone."""
+        try:
+            manifest = read_manifest(data)
+        except SerializationError:  # it is raised on decoding, and spoils no other value
+            read.put(index, data, MANIFEST)
+            return True
+        if not (yield from transfer.is_whole(manifest)):
+            return False
+        download = Download(read.keys[index], manifest, self.options.timeout)
+        try:
+            whole = yield from download.whole(manifest.flags in IN_SECTIONS or self.values.signs)
+        except ChunkGone:
+            return False
+        read.put(index, whole, manifest.flags)
+        return True
+
+    def _read_again(
+        self, read: GetOp, index: int, sealed: bytes, tries: int
+    ) -> Script[dict[int, Notes]]:
+        """A missing chunk is a miss only if its manifest is still there. Otherwise a key that is
+        overwritten while it is read would seem absent, though it has always had a value."""
+        again = GetOp((read.keys[index],), read.meta)
+        again.is_transfer = True
+        yield again
+        if again.datas[0] == sealed:
+            return {}
+        if not tries:
+            raise Unavailable(OUTRUN)
+        notes = yield from self._restore(again, _take_sealed(again), tries)
+        read.take_over(index, again)
+        return {index: notes[0]} if notes else {}
+
+    def head(self, read: GetOp) -> Script[Envelope | None]:
+        """Perform a read of one key with its ``meta``, and return the entry if it is valid: of a
+        large value only the manifest."""
+        for _ in range(READ_TRIES):
+            yield read
+            data, flags = read.datas[0], read.flags[0]
+            if data is None or flags != ENVELOPE:
+                return None if data is None else Envelope(NO_NOTES, data, flags)
+            entry = (yield from self.tags.valid({0: data}, read.until)).get(0)
+            if entry is None or entry.flags != MANIFEST:
+                return entry
+            try:
+                if (yield from transfer.is_whole(read_manifest(entry.data))):
+                    return entry
+            except SerializationError:  # it is there, like any value that cannot be decoded
+                return entry
+            peek = PeekOp(read.keys)  # as in `_read_again`
+            yield peek
+            if (found := read.found(0)) and found.version == peek.versions[0]:
+                return None
+        raise Unavailable(OUTRUN)
+
+    def gets(self, key: Key) -> Script[Item[Any] | None]:
+        wire = self.space.wire(key)
+        operation = GetOp((wire,), meta=True)
+        yield from self.fetch(operation)
+        found = operation.found(0)
+        if found is None:
+            return None
+        return self._item(found, wire, operation.router)
+
+    def describe(self, key: Key) -> Script[Description | None]:
+        """Neither decodes the value nor downloads a large one. None if it is absent."""
+        read = GetOp((self.space.wire(key),), meta=True)
+        entry = yield from self.head(read)
+        if entry is None or (found := read.found(0)) is None:
+            return None
+        is_large = entry.flags == MANIFEST
+        size_bytes = read_manifest(entry.data).size_bytes if is_large else len(entry.data)
+        return Description(found.node, _place_of(found), size_bytes, is_large)
+
+    def _item(self, found: Fetched, wire: bytes, router: Router | None) -> Item[Any]:
+        place, degraded = _place_of(found), found.place == Place.REMOTE
+        if router is not None:
+            degraded = degraded or router.ring.preference(slot_of(wire))[:1] != (found.node,)
+        value = self.values.decode(found.data, found.flags, wire)
+        return Item(value, found.version, found.ttl, place, found.node, degraded)
+
+    def get_many(self, keys: Iterable[Key], partial: dict[Any, Any]) -> Script[dict[Any, Any]]:
+        """``partial`` receives the values that were found, even if the call fails."""
+        asked = tuple(keys)
+        wires = self.space.wires(asked)
+        if self.near is not None:
+            return (yield from self._get_many_with_near(asked, wires, self.near, partial))
+        operation = GetOp(wires)
+        try:
+            yield from self.fetch(operation)
+        finally:
+            partial.update(self.values.decode_many(asked, operation.datas, operation.flags, wires))
+        return partial
+
+    def _get_many_with_near(
+        self, keys: Sequence[Key], wires: Sequence[bytes], near: NearCache, partial: dict[Any, Any]
+    ) -> Script[dict[Any, Any]]:
+        """Ask for the keys that are not in the near cache. At the end ``partial`` is in the order
+        of the keys."""
+        found = list(map(near.find_wire, wires))
+        missing = [index for index, value in enumerate(found) if value is ABSENT]
+        operation = near.new_read([wires[index] for index in missing])
+        try:
+            if missing:
+                yield from self.fetch(operation)
+        finally:
+            try:
+                read = operation.datas, operation.flags, operation.keys
+                for index, value in self.values.decode_many(missing, *read):
+                    found[index] = value
+            finally:
+                pairs = zip(keys, found, strict=True)
+                partial.update((key, value) for key, value in pairs if value is not ABSENT)
+        return partial
+
+    def exists(self, key: Key) -> Script[bool]:
+        return (yield from self.ttl(key)) is not None
+
+    def ttl(self, key: Key) -> Script[float | None]:
+        """Fetches the entry only if it is in an envelope, to check that it is still valid."""
+        wires = (self.space.wire(key),)
+        peek = PeekOp(wires)
+        yield peek
+        is_there, left = peek.versions[0] != 0, peek.ttls[0]
+        if peek.flags[0] == ENVELOPE:
+            read = GetOp(wires, meta=True)
+            is_valid = (yield from with_deadline(peek.until, self.head(read))) is not None
+            found = read.found(0) if is_valid else None
+            is_there, left = found is not None, found.ttl if found else None
+        if not is_there:
+            return None
+        return FOREVER if left is None else float(left)
+
+    # --- writes ---------------------------------------------------------------------------------
+
+    def set(
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
+    ) -> Script[bool]:
+        if not tags:
+            return self.put(key, value, ttl, NO_NOTES)
+        return with_one_timeout(self._set_tagged(key, value, ttl, tags))
+
+    def _set_tagged(
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
+    ) -> Script[bool]:
+        wire = self.space.wire(key)
+        data, flags = self.values.encode(value, wire)
+        notes = yield from self._notes_to_overwrite((key,), tags)
+        return notes is not None and (
+            yield from self._put_encoded(wire, *seal(data, flags, notes), ttl, is_fill=False)
+        )
+
+    def _notes_to_overwrite(self, keys: Sequence[Key], tags: Iterable[Key]) -> Script[Notes | None]:
+        """`Tags.notes`. As at a node, a value that cannot be stored ends the old one."""
+        wires = self.space.wires(keys)
+        try:
+            notes = yield from self.tags.notes(tags)
+        except TierclusterError as error:
+            self.unconfirmed.owe(error, wires)
+            raise
+        if notes is None:
+            yield from self.delete_many(keys)
+        return notes
+
+    def put(
+        self, key: Key, value: Any, ttl: TTL | Default, notes: Notes, *, is_fill: bool = False
+    ) -> Script[bool]:
+        """``is_fill``: it follows a miss, so no old value remains if it fails."""
+        wire = self.space.wire(key)
+        data, flags = self.values.encode(value, wire)
+        if notes is not NO_NOTES:
+            data, flags = seal(data, flags, notes)
+        return (yield from self._put_encoded(wire, data, flags, ttl, is_fill=is_fill))
+
+    def _put_encoded(
+        self, wire: bytes, data: bytes | Large, flags: int, ttl: TTL | Default, *, is_fill: bool
+    ) -> Script[bool]:
+        if isinstance(data, Large):
+            return (yield from self.put_large(wire, data, self.ttl_of(ttl), is_fill=is_fill))
+        operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), self.ttl_of(ttl))
+        try:  # `Unconfirmed.invalidating` without its generator
+            yield operation
+        except TierclusterError as error:
+            if not is_fill:
+                self.unconfirmed.owe(error, operation.keys)
+            raise
+        return operation.versions[0] != 0
+
+    def put_large(
+        self, wire: bytes, value: Large, ttl_s: float | None, *, is_fill: bool = False
+    ) -> Script[bool]:
+        commit = functools.partial(self.put_entry, wire, ttl_s, ENVELOPE)
+        timeout = self.options.timeout
+        try:
+            try:
+                return bool((yield from transfer.store(wire, value, timeout, commit)))
+            except NotKept as error:  # as at a node: a value that cannot be stored ends the old one
+                self.swallowed.note(error, "the value was not stored")
+                yield DeleteOp((wire,))
+                return False
+        except TierclusterError as error:
+            if not is_fill:
+                self.unconfirmed.owe(error, (wire,))
+            raise
+
+    def put_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
+        """Returns the version now stored, 0 if no tier took it."""
+        operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), ttl_s)
+        yield operation
+        return operation.versions[0]
+
+    def set_many(
+        self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key] = ()
+    ) -> Script[list[Any]]:
+        if not tags or not items:
+            return self._put_many(items, ttl, ())
+        return with_one_timeout(self._put_many(items, ttl, tags))
+
+    def _put_many(
+        self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key]
+    ) -> Script[list[Any]]:
+        keys = tuple(items)
+        wires = self.space.wires(keys)
+        datas, flags = self.values.encode_many(items.values(), wires)
+        if tags:
+            if (notes := (yield from self._notes_to_overwrite(keys, tags))) is None:
+                return list(keys)
+            sealed = [seal(data, kind, notes) for data, kind in zip(datas, flags, strict=True)]
+            datas, flags = [data for data, _ in sealed], bytes([kind for _, kind in sealed])
+        if ENVELOPE in flags:
+            ttl_s = self.ttl_of(ttl)
+            stored = yield from self._set_mixed(wires, datas, flags, ttl_s)
+            return [key for key, one in zip(keys, stored, strict=True) if not one]
+        small = cast(Sequence[bytes], datas)
+        operation = StoreOp(Mode.SET, wires, small, flags, self.ttl_of(ttl))
+        yield from self.unconfirmed.invalidating(operation)
+        if all(operation.versions):
+            return []
+        return [key for key, version in zip(keys, operation.versions, strict=True) if not version]
+
+    def _set_mixed(
+        self,
+        wires: Sequence[bytes],
+        datas: Sequence[bytes | Large],
+        flags: bytes,
+        ttl_s: float | None,
+    ) -> Script[list[bool]]:
+        """Store the small values together, then the large ones in turn; return which are stored."""
+        large = {at: data for at, data in enumerate(datas) if isinstance(data, Large)}
+        small = {at: data for at, data in enumerate(datas) if not isinstance(data, Large)}
+        keys, kinds = [wires[at] for at in small], bytes([flags[at] for at in small])
+        write = StoreOp(Mode.SET, keys, [*small.values()], kinds, ttl_s)
+        stored: dict[int, bool] = {}
+        try:
+            yield from self.unconfirmed.invalidating(write)
+            stored.update(zip(small, map(bool, write.versions), strict=True))
+            for at, value in large.items():
+                stored[at] = yield from self.put_large(wires[at], value, ttl_s)
+        except TierclusterError as error:
+            self.unconfirmed.owe(error, [wires[at] for at in large if at not in stored])
+            raise
+        return [stored[at] for at in range(len(wires))]
+
+    def store_once(
+        self,
+        mode: Mode,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default,
+        expected: int = 0,
+        notes: Notes = NO_NOTES,
+    ) -> Script[int]:
+        """Add, replace or compare-and-set. Returns the version now stored, 0 if the condition did
+        not hold. Unavailable if it held but the value could not be stored."""
+        wire = self.space.wire(key)
+        data, flags = seal(*self.values.encode(value, wire), notes)
+        return (yield from self.store_encoded_once(mode, wire, data, flags, ttl, expected))
+
+    def store_encoded_once(
+        self,
+        mode: Mode,
+        wire: bytes,
+        data: bytes | Large,
+        flags: int,
+        ttl: TTL | Default,
+        expected: int = 0,
+    ) -> Script[int]:
+        """`store_once` for a value that is encoded already."""
+        ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
+        if isinstance(data, Large):
+            return (yield from self.store_large_once(mode, wire, data, ttl_s, expected))
+        if mode is Mode.ADD:
+            return (yield from self.add_entry(wire, ttl_s, flags, data))
+        return (yield from _store_if(mode, wire, ttl_s, expected, flags, data))
+
+    def add(
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
+    ) -> Script[bool]:
+        if not tags:
+            return self.stored_once(Mode.ADD, key, value, ttl)
+        return with_one_timeout(self._add_tagged(key, value, ttl, tags))
+
+    def _add_tagged(
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
+    ) -> Script[bool]:
+        wire = self.space.wire(key)
+        data, flags = yield from self.encode_with_tags(wire, value, tags)
+        return bool((yield from self.store_encoded_once(Mode.ADD, wire, data, flags, ttl)))
+
+    def encode_with_tags(
+        self, wire: bytes, value: Any, tags: Iterable[Key]
+    ) -> Script[tuple[bytes | Large, int]]:
+        """The bytes and flags of an entry. Unavailable if the tags' tokens cannot be stored."""
+        data, flags = self.values.encode(value, wire)
+        if (notes := (yield from self.tags.notes(tags))) is None:
+            raise Unavailable(NO_ROOM)
+        return seal(data, flags, notes)
+
+    def add_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
+        """Store an entry unless a read would find one. Returns its version, or 0.
+
+        The owner cannot tell that a tag was invalidated, or a chunk lost, so it refuses an ADD. If
+        we left it at that, `get` would miss and `add` fail until the entry expires."""
+        return with_one_timeout(self._add_entry(wire, ttl_s, flags, data))
+
+    def _add_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
+        version = yield from _store_if(Mode.ADD, wire, ttl_s, 0, flags, data)
+        for _ in range(0 if version else ADD_TRIES):
+            dead = yield from self._dead_version(wire)
+            if dead is None:
+                break
+            store = _store_if(Mode.CAS if dead else Mode.ADD, wire, ttl_s, dead, flags, data)
+            if version := (yield from store):
+                break
+        return version
+
+    def _dead_version(self, wire: bytes) -> Script[int | None]:
+        """The version of an entry that reads as absent; 0 if there is none, None if it is valid."""
+        peek = PeekOp((wire,))
+        yield peek
+        if peek.flags[0] != ENVELOPE:
+            return None if peek.versions[0] else 0
+        read = GetOp((wire,), meta=True)
+        if (yield from self.head(read)) is not None:
+            return None
+        return found.version if (found := read.found(0)) else 0
+
+    def store_large_once(
+        self, mode: Mode, wire: bytes, value: Large, ttl_s: float | None, expected: int = 0
+    ) -> Script[int]:
+        """`store_once` for a large value. It is not sent if an entry is in its way already.
+        An ADD takes the place of an entry that reads as absent, as in `add_entry`."""
+        read = GetOp((wire,), meta=True)
+        read.is_transfer = True
+        is_there = (yield from self.head(read)) is not None
+        found = read.found(0)
+        if found is not None and (
+            (mode is Mode.ADD and is_there) or (mode is Mode.CAS and found.version != expected)
+        ):
+            return 0
+
+        def commit(manifest: bytes) -> Script[int]:
+            version = 0
+            if mode is Mode.ADD and found is not None:
+                version = yield from _store_if(
+                    Mode.CAS, wire, ttl_s, found.version, ENVELOPE, manifest
+                )
+            return version or (
+                yield from _store_if(mode, wire, ttl_s, expected, ENVELOPE, manifest)
+            )
+
+        return (yield from transfer.store(wire, value, self.options.timeout, commit))
+
+    def stored_once(
+        self, mode: Mode, key: Key, value: Any, ttl: TTL | Default, expected: int = 0
+    ) -> Script[bool]:
+        return bool((yield from self.store_once(mode, key, value, ttl, expected)))
+
+    def delete(self, key: Key, version: int | None) -> Script[bool]:
+        operation = DeleteOp((self.space.wire(key),), _version(version))
+        yield from self.unconfirmed.invalidating(operation)
+        return operation.found[0]
+
+    def delete_many(self, keys: Iterable[Key]) -> Script[int]:
+        operation = DeleteOp(tuple(dict.fromkeys(self.space.wires(tuple(keys)))))
+        yield from self.unconfirmed.invalidating(operation)
+        return sum(operation.found)
+
+    def touch(self, key: Key, ttl: TTL | Default) -> Script[bool]:
+        operation = TouchOp((self.space.wire(key),), self.ttl_of(ttl))
+        yield from self.unconfirmed.invalidating(operation)
+        return operation.found[0]
+
+    def incr(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Script[int]:
+        return (yield from self.send_incr(key, self.incr_fields(key, delta, initial, ttl)))
+
+    def incr_fields(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Incr:
+        return Incr(
+            self.space.wire(key),
+            integer("delta", delta),
+            None if initial is None else integer("initial", initial),
+            self.ttl_of(ttl),
+        )
+
+    def send_incr(self, key: Key, fields: Incr) -> Script[int]:
+        operation, initial = IncrOp(fields), fields.initial
+        yield operation
+        counter = operation.counter
+        assert counter is not None
+        if not counter.integer and (counter.found or initial is not None):
+            raise SerializationError(
+                f"the value of {key!r} is not an integer, was stored with tags, or would overflow"
+            )
+        if not counter.found and initial is None:
+            raise KeyError(key)
+        return counter.value
+
+    # --- built from the others ------------------------------------------------------------------
+
+    def lookup(self, wire: bytes) -> Script[Just | None]:
+        """The value, wrapped because it may be None; None on a miss."""
+        near = ABSENT if self.near is None else self.near.find_wire(wire)
+        if near is not ABSENT:
+            return Just(near)
+        operation = self.new_read((wire,))
+        yield from self.fetch(operation)
+        data = operation.datas[0]
+        return None if data is None else Just(self.values.decode(data, operation.flags[0], wire))
+
+    def cached(self, wire: bytes) -> Script[Just | None]:
+        """`lookup` for a value that can be recomputed."""
+        return self.or_recompute(self.lookup(wire))
+
+    def fill(self, key: Key, value: Any, ttl: TTL | Default, notes: Notes) -> Script[bool]:
+        """Cache a value that was made; True if it is cached."""
+        put = self.put(key, value, ttl, notes, is_fill=True)
+        return self.best_effort(put, False)
+
+    # --- errors that the caller does not see ------------------------------------------------------
+
+    def or_miss(self, script: Script[T], fallback: T) -> Script[T]:
+        """With ``on_error="miss"``, return ``fallback`` if the cluster fails. Mistakes of the
+        caller (InvalidKey, ValueTooLarge, CannotWrite) are still raised."""
+        try:
+            return (yield from script)
+        except TierclusterError as error:
+            if not self.swallows(error):
+                raise
+            return fallback
+
+    def or_recompute(self, script: Script[T | None]) -> Script[T | None]:
+        """`or_miss` for a read of a value that can be recomputed. It is also None if this client
+        cannot decode it, for example because it has the fields of an older class."""
+        try:
+            return (yield from self.or_miss(script, None))
+        except SerializationError as error:
+            self.swallowed.note(error, "recomputed")
+            return None
+
+    def best_effort(
+        self, script: Script[T], fallback: T, consequence: str = NOT_CACHED
+    ) -> Script[T]:
+        """For work without which the caller gets a value anyway: whatever ``on_error`` is, return
+        ``fallback`` if it fails."""
+        try:
+            return (yield from script)
+        except TierclusterError as error:
+            self.swallowed.note(error, consequence)
+            return fallback
+
+    def swallows(self, error: TierclusterError) -> bool:
+        """Whether a call returns its fallback instead of raising this."""
+        if not self.options.swallows or isinstance(error, NEVER_A_MISS):
+            return False
+        self.swallowed.note(error)
+        return True
+
+
+def _store_if(
+    mode: Mode, wire: bytes, ttl_s: float | None, expected: int, flags: int, data: bytes
+) -> Script[int]:
+    operation = OnceStoreOp(mode, (wire,), (data,), bytes((flags,)), ttl_s, expected)
+    yield operation
+    if operation.versions[0] == UNSTORED:
+        raise Unavailable(NO_ROOM)
+    return operation.versions[0]
+
+
+def _place_of(found: Fetched) -> str:
+    if found.place not in PLACES:
+        raise ProtocolError(f"a value was found in an unknown place: {found.place}")
+    return PLACES[found.place]
+
+
+def _version(version: int | None) -> int | None:
+    return None if version is None else integer("version", version)
+
+
+class Tags:
+    """The tags of one namespace: an entry is valid while each of its tags has the token that was
+    stored with the entry.
+
+    The token of a tag is an entry of its own. Whatever removes it (`invalidate`, an eviction, a
+    failure) invalidates all entries that name it, because the next token is a new one. Why this
+    suffices is in docs/decisions/0015-tags.md."""
+
+    def __init__(self, space: Space, unconfirmed: Unconfirmed) -> None:
+        self._unconfirmed = unconfirmed
+        self._prefix = space.tags().prefix
+
+    def notes(self, tags: Iterable[Key]) -> Script[Notes | None]:
+        """The notes to store with an entry that has these tags; call this before computing the
+        value. None if no tier can store the tokens, or the tags keep being invalidated."""
+        return with_one_timeout(self._notes(tags))
+
+    def _notes(self, tags: Iterable[Key]) -> Script[Notes | None]:
+        ids = tag_ids(tags)
+        known = yield from self._tokens(ids)
+        for _ in range(TAG_TRIES):
+            missing = [one for one in ids if one not in known]
+            if not missing:
+                return Notes(tuple((one, known[one]) for one in ids))
+            yield from self._make(missing)
+            known.update((yield from self._tokens(missing)))
+        return None
+
+    def _make(self, ids: Collection[bytes]) -> Script[None]:
+        tokens = [os.urandom(TOKEN_BYTES) for _ in ids]
+        yield OnceStoreOp(Mode.ADD, self.wires(ids), tokens, RAW_FLAGS * len(tokens), None)
+
+    def wires(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
+        return tuple(self._prefix + one for one in ids)
+
+    def _tokens(self, ids: Collection[bytes], until: float = inf) -> Script[dict[bytes, bytes]]:
+        """The existing tokens, always read from their owners: a near cache may lag."""
+        if not ids:
+            return {}
+        get = GetOp(self.wires(ids))
+        get.until = until
+        yield get
+        pairs = zip(ids, get.datas, strict=True)
+        return {one: token for one, token in pairs if token is not None}
+
+    def invalidate(self, tag: Key) -> Script[int]:
+        yield from self._unconfirmed.invalidating(DeleteOp(self.wires(tag_ids((tag,)))))
+        return 1
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    def valid(self, sealed: Mapping[int, bytes], until: float) -> Script[dict[int, Envelope]]:
+        """Open the envelopes, and return those whose tags are valid. ``until``: a deadline in
+        monotonic seconds."""
+        opened = {index: _opened(data) for index, data in sealed.items()}
+        ids = {one for envelope in opened.values() for one, _ in envelope.notes.tokens}
+        known = yield from self._tokens(ids, until)
+        return {
+            index: envelope
+            for index, envelope in opened.items()
+            if all(known.get(one) == token for one, token in envelope.notes.tokens)
+        }
+
+
+def _take_sealed(read: GetOp) -> dict[int, bytes]:
+    """Remove the values in envelopes from a read: until their tags are checked they are absent."""
+    taken: dict[int, bytes] = {}
+    for index, data in enumerate(read.datas):
+        if data is not None and read.flags[index] == ENVELOPE:
+            taken[index], read.datas[index] = data, None
+    return taken
+
+
+def _opened(sealed: bytes) -> Envelope:
+    """An invalid envelope is restored unchanged, so that the error is raised on decoding."""
+    try:
+        return unseal(sealed)
+    except SerializationError:
+        return Envelope(Notes(), sealed, ENVELOPE)
+
+
+class Swallowed:
+    """Counts the errors hidden from the caller, and logs the first of each kind in a burst. Shared
+    by all threads of a client; only failing calls use it. ``unconfirmed``: the invalidations among
+    them."""
+
+    def __init__(self, unconfirmed: Unconfirmed | None = None) -> None:
+        self.unconfirmed = unconfirmed or Unconfirmed()
+        self._counts: Counter[str] = Counter()
+        self._last: dict[str, float] = {}  # by the error's name
+
+    def note(self, error: TierclusterError, consequence: str = "returned as a miss") -> None:
+        """``consequence``: the fallback used instead of raising, for the log."""
+        now, name = monotonic(), public_name(error)
+        with fork_lock():
+            self._counts[name] += 1
+            is_first = now - self._last.get(name, -QUIET_S) >= QUIET_S
+            self._last[name] = now
+        if is_first:
+            _log.warning(
+                "%s: %s (%s; further errors are only counted in client.stats() until none has "
+                "occurred for %g s)",
+                name,
+                error,
+                consequence,
+                QUIET_S,
+            )
+
+    def counts(self) -> dict[str, int]:
+        with fork_lock():
+            return dict(self._counts)

@@ -1,0 +1,176 @@
+"""A value as a binary file: the scripts of `open`, for both clients. Neither kind of file holds
+more than a window of chunks."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable
+from functools import partial
+from io import BytesIO
+from typing import Any
+
+from tiercluster.cluster.session.operations import GetOp
+from tiercluster.cluster.session.steps import Script
+from tiercluster.errors import SerializationError, Unavailable
+from tiercluster.large.chunks import read_manifest
+from tiercluster.large.transfer import Download, Upload
+from tiercluster.values.keys import Key
+from tiercluster.values.limits import MAX_VALUE_BYTES
+from tiercluster.values.numbers import integer
+from tiercluster.values.serialization import (
+    ENVELOPE,
+    MANIFEST,
+    NO_NOTES,
+    RAW,
+    TTL,
+    Default,
+    Notes,
+    seal,
+)
+
+from .api import NO_ROOM, Api
+
+MAX_PAUSE_S = 3600.0  # between two writes to a file; so long its chunks outlast its process
+SPOILED = "an earlier write to this file failed: open it again"
+ADRIFT = "an earlier read of this file failed, and bytes may have been skipped: seek first"
+
+
+class NotBytes(SerializationError):
+    """``encoded``: the data and the flags of a small value, which has been read all the same."""
+
+    encoded: tuple[bytes, int] | None = None
+
+
+def open_file(
+    api: Api, key: Key, mode: str, ttl: TTL | Default, tags: Iterable[Key], size: int
+) -> Script[Reading | Writing]:
+    if mode not in ("rb", "wb"):
+        raise ValueError(f"mode must be 'rb' or 'wb', not {mode!r}")
+    if api.values.signs:
+        raise SerializationError("a file cannot be signed: with hmac_key, use get and set")
+    if mode == "rb":
+        return (yield from _open_to_read(api, key))
+    wire, ttl_s, size = api.space.wire(key), api.ttl_of(ttl), integer("size", size, 0)
+    notes = (yield from api.tags.notes(tags)) if tags else NO_NOTES
+    if notes is None:
+        raise Unavailable(NO_ROOM)
+    upload = Upload(wire, api.options.timeout, MAX_PAUSE_S)
+    if size > MAX_VALUE_BYTES:
+        yield from upload.expect(size)
+    return Writing(api, wire, ttl_s, notes, upload)
+
+
+def _open_to_read(api: Api, key: Key) -> Script[Reading]:
+    wire = api.space.wire(key)
+    entry = yield from api.or_miss(api.head(GetOp((wire,), meta=True)), None)
+    if entry is None:
+        raise KeyError(key)
+    manifest = read_manifest(entry.data) if entry.flags == MANIFEST else None
+    if (manifest or entry).flags != RAW:
+        error = NotBytes(f"the value of {key!r} is not bytes: read it with get")
+        error.encoded = None if manifest else (entry.data, entry.flags)
+        raise error
+    return Reading(Download(wire, manifest, api.options.timeout) if manifest else entry.data)
+
+
+class Reading:
+    """The value that a key had when it was opened: a small one itself, or the way to its chunks."""
+
+    def __init__(self, source: bytes | Download) -> None:
+        self.position = self._first = 0  # the number of the first chunk that is here
+        self._is_adrift = False
+        if isinstance(source, Download):
+            self._download: Download | None = source
+            self.size_bytes, self._chunk_bytes = source.manifest[1:3]
+            self._chunks: list[memoryview] = []
+        else:
+            self._download, self._chunks = None, [memoryview(source)]
+            self.size_bytes = self._chunk_bytes = len(source)
+
+    def seek(self, offset: int, whence: int) -> int:
+        starts = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: self.size_bytes}
+        if whence not in starts:
+            raise ValueError(f"whence must be 0, 1 or 2, not {whence!r}")
+        self.position = integer("a position", starts[whence] + offset, 0)
+        self._is_adrift &= whence == os.SEEK_CUR
+        return self.position
+
+    def read(self, size: int) -> Script[bytes]:
+        """``size``: negative for all that is left."""
+        left = max(self.size_bytes - self.position, 0)
+        found, size = BytesIO(), left if size < 0 else min(size, left)
+        while found.tell() < size:
+            found.write((yield from self.read_some(size - found.tell())))
+        return found.getvalue()
+
+    def read_some(self, most: int) -> Script[memoryview]:
+        """The next bytes of one chunk; empty at the end."""
+        if self.position >= self.size_bytes or not most:
+            return memoryview(b"")
+        number, offset = divmod(self.position, self._chunk_bytes)
+        if self._download is not None:
+            # A read that fails or is cancelled has moved on, and what it had gathered is lost.
+            if self._is_adrift:
+                raise Unavailable(ADRIFT)
+            self._is_adrift = True
+            yield from self._download.keep()
+            if not 0 <= number - self._first < len(self._chunks):
+                yield from self._fetch(self._download, number, most)
+            self._is_adrift = False
+        some = self._chunks[number - self._first][offset : offset + most]
+        self.position += len(some)
+        return some
+
+    def _fetch(self, download: Download, number: int, size: int) -> Script[None]:
+        """Fetch what is asked for. While the reader goes straight on, fetch ever more."""
+        is_straight_on = number == self._first + len(self._chunks)
+        needed = (self.position + size - 1) // self._chunk_bytes + 1 - number
+        count = max(needed, 2 * len(self._chunks) * is_straight_on)
+        self._first, self._chunks = number, []
+        wanted = download.manifest.numbers[number : number + count]
+        self._chunks = yield from download.chunks(wanted)
+
+    def close(self) -> None:
+        self._chunks = []
+
+
+class Writing:
+    """A value that is being written. Its key is not touched before `commit`."""
+
+    def __init__(
+        self, api: Api, wire: bytes, ttl_s: float | None, notes: Notes, upload: Upload
+    ) -> None:
+        self._store = partial(api.put_entry, wire, ttl_s)
+        self._notes = notes
+        self._upload: Upload | None = upload  # None once it has failed or ended
+        self.position = 0
+
+    def write(self, data: Any) -> Script[int]:
+        view = memoryview(data)
+        flat = view.cast("B") if view.nbytes and view.c_contiguous else view.tobytes()
+        upload = self._take()
+        yield from upload.add(flat)
+        self._upload, self.position = upload, upload.size_bytes
+        return len(flat)
+
+    def commit(self) -> Script[None]:
+        upload = self._take()
+        unsent = upload.unsent() if upload.size_bytes <= MAX_VALUE_BYTES else None
+        data, flags = (None, RAW) if unsent is None else seal(unsent, RAW, self._notes)
+        if isinstance(data, bytes):
+            version = yield from self._store(flags, data)
+            yield from upload.abandon()
+        else:
+            version = yield from upload.finish(RAW, self._notes, partial(self._store, ENVELOPE))
+        if not version:
+            raise Unavailable(NO_ROOM)
+
+    def discard(self) -> Script[None]:
+        if self._upload is not None:
+            yield from self._take().abandon()
+
+    def _take(self) -> Upload:
+        upload, self._upload = self._upload, None
+        if upload is None:
+            raise Unavailable(SPOILED)
+        return upload

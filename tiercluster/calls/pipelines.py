@@ -1,0 +1,269 @@
+"""Pipelines: calls that are collected, and sent together in as few messages as possible.
+
+Calls on the same key keep their order. All others may share messages, so they are sorted into
+stages first:
+
+    set a, get a, set b, get b   -->   stage 1: set a, set b    stage 2: get a, get b
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from functools import partial
+from typing import Any, Self
+
+from tiercluster.cluster.protocol.messages import UNSTORED, Mode
+from tiercluster.cluster.session.operations import (
+    DeleteOp,
+    GetOp,
+    OnceStoreOp,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+)
+from tiercluster.cluster.session.steps import Script
+from tiercluster.errors import SerializationError, TierclusterError, Unavailable
+from tiercluster.values.keys import Key
+from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default, Large
+
+from .api import NO_ROOM, Api
+from .public_names import shown_as
+
+MAX_CALLS = 100_000  # in one pipeline
+
+
+class Verb(Enum):
+    GET = auto()
+    SET = auto()
+    ADD = auto()
+    TOUCH = auto()
+    DELETE = auto()
+    INCR = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Call:
+    """One call of a pipeline. ``default``: the result of a read that finds nothing; ``script``: set
+    for a call that needs a message of its own."""
+
+    verb: Verb
+    wire: bytes
+    ttl_s: float | None = None
+    data: bytes = b""
+    flags: int = 0
+    default: Any = None
+    script: Callable[[], Script[Any]] | None = None
+
+
+@shown_as("Pipeline")
+class PipelineCalls:
+    """Collects calls. Invalid arguments raise immediately, cluster failures on execution."""
+
+    def __init__(self, api: Api) -> None:
+        self._api = api
+        self._calls: list[Call] = []
+
+    def __len__(self) -> int:
+        return len(self._calls)
+
+    def __bool__(self) -> bool:
+        return True
+
+    def get(self, key: Key, default: Any = None) -> Self:
+        """Queue a call of `Client.get`."""
+        return self._add(Call(Verb.GET, self._api.space.wire(key), default=default))
+
+    def set(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> Self:
+        """Queue a call of `Client.set`."""
+        return self._store(Verb.SET, key, value, ttl)
+
+    def add(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> Self:
+        """Queue a call of `Client.add`."""
+        return self._store(Verb.ADD, key, value, ttl)
+
+    def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> Self:
+        """Queue a call of `Client.touch`."""
+        return self._add(Call(Verb.TOUCH, self._api.space.wire(key), self._api.ttl_of(ttl)))
+
+    def delete(self, key: Key) -> Self:
+        """Queue a call of `Client.delete`."""
+        return self._add(Call(Verb.DELETE, self._api.space.wire(key)))
+
+    def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+    ) -> Self:
+        """Queue a call of `Client.incr`. It is sent as a separate request."""
+        fields = self._api.incr_fields(key, delta, initial, ttl)
+        script = partial(self._api.send_incr, key, fields)
+        return self._add(Call(Verb.INCR, fields.key, script=script))
+
+    def decr(
+        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+    ) -> Self:
+        """Queue a call of `Client.decr`. It is sent as a separate request."""
+        return self.incr(key, -delta, initial=initial, ttl=ttl)
+
+    def _store(self, verb: Verb, key: Key, value: Any, ttl: TTL | Default) -> Self:
+        wire, ttl_s = self._api.space.wire(key), self._api.ttl_of(ttl)
+        data, flags = self._api.values.encode(value, wire)
+        if not isinstance(data, Large):
+            return self._add(Call(verb, wire, ttl_s, data, flags))
+        copy = data._replace(buffers=tuple(map(bytes, data.buffers)))  # its arrays may change
+        script = partial(_store_large, self._api, verb, wire, copy, ttl_s)
+        return self._add(Call(verb, wire, script=script))
+
+    def _add(self, call: Call) -> Self:
+        if len(self._calls) >= MAX_CALLS:
+            raise ValueError(f"a pipeline can hold at most {MAX_CALLS} calls: execute() them first")
+        self._calls.append(call)
+        return self
+
+    def reset(self) -> None:
+        """Discard the queued calls."""
+        self._calls = []
+
+    def _execution(self, raise_on_error: bool) -> Script[list[Any]]:
+        calls, self._calls = self._calls, []
+        return execute(self._api, calls, raise_on_error)
+
+
+@dataclass(frozen=True, slots=True)
+class Failed:
+    """Marks a failed call. Needed because a cached value may itself be an exception."""
+
+    error: Exception
+
+
+def execute(api: Api, calls: Sequence[Call], raises: bool) -> Script[list[Any]]:
+    """The results in the order of the calls; a call that failed gives its exception. ``raises``:
+    raise the first of these instead, when all calls are done."""
+    results: list[Any] = [None] * len(calls)
+    for indices in messages(calls):
+        part = [calls[index] for index in indices]
+        for index, result in zip(indices, (yield from _results(api, part)), strict=True):
+            results[index] = result
+    if raises:
+        for result in results:
+            if isinstance(result, Failed):
+                raise result.error
+    return [result.error if isinstance(result, Failed) else result for result in results]
+
+
+def messages(calls: Sequence[Call]) -> list[list[int]]:
+    """The indices of the calls that are sent together, in the order of sending."""
+    readable: dict[bytes, int] = {}  # the first stage in which a key may be read
+    writable: dict[bytes, int] = {}
+    stages: list[dict[object, list[int]]] = [{} for _ in calls]
+    for index, call in enumerate(calls):
+        if call.verb is Verb.GET:
+            stage = readable.get(call.wire, 0)
+            writable[call.wire] = max(writable.get(call.wire, 0), stage + 1)
+        else:
+            stage = writable.get(call.wire, 0)
+            readable[call.wire] = writable[call.wire] = stage + 1
+        group = index if call.script else call.verb
+        stages[stage].setdefault(group, []).append(index)
+    return [indices for stage in stages for indices in stage.values()]
+
+
+def _results(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
+    """Send a batch of calls and return their results."""
+    script = calls[0].script
+    if script is not None:
+        return [(yield from _alone(script()))]
+    if calls[0].verb is Verb.GET:
+        return (yield from _read(api, calls))
+    if calls[0].verb is Verb.ADD:
+        return (yield from _add(api, calls))
+    return (yield from _write(api, calls))
+
+
+def _alone(script: Script[Any]) -> Script[Any]:
+    try:
+        return (yield from script)
+    except (TierclusterError, KeyError) as error:
+        return Failed(error)
+
+
+def _store_large(
+    api: Api, verb: Verb, wire: bytes, value: Large, ttl_s: float | None
+) -> Script[bool]:
+    if verb is Verb.SET:
+        return (yield from api.or_miss(api.put_large(wire, value, ttl_s), False))
+    return bool((yield from api.store_large_once(Mode.ADD, wire, value, ttl_s)))
+
+
+def _read(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
+    read = GetOp([call.wire for call in calls])
+    failure = yield from _failure_of(api, api.fetch(read))
+    return [
+        _decoded(api, data, flags, call) if data is not None else failure or call.default
+        for call, data, flags in zip(calls, read.datas, read.flags, strict=True)
+    ]
+
+
+def _decoded(api: Api, data: bytes, flags: int, call: Call) -> Any:
+    try:
+        return api.values.decode(data, flags, call.wire)
+    except SerializationError as error:
+        return call.default if api.swallows(error) else Failed(error)
+
+
+def _write(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
+    write = _write_of(calls)
+    writing = api.unconfirmed.invalidating(write)
+    failure = yield from _failure_of(api, writing, always=calls[0].verb is Verb.ADD)
+    answers = write.versions if isinstance(write, StoreOp) else write.found
+    return [
+        Failed(Unavailable(NO_ROOM)) if answer == UNSTORED else bool(answer) or failure or False
+        for answer in answers
+    ]
+
+
+def _add(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
+    """An add that was refused is repeated alone if its key may read as absent."""
+    results = yield from _write(api, calls)
+    refused = [index for index, result in enumerate(results) if result is False]
+    if not refused:
+        return results
+    peek = PeekOp([calls[index].wire for index in refused])
+    try:
+        yield peek
+    except TierclusterError as error:
+        return [result or Failed(error) for result in results]
+    for index, version, flags in zip(refused, peek.versions, peek.flags, strict=True):
+        if flags == ENVELOPE or not version:
+            call = calls[index]
+            added = yield from _alone(api.add_entry(call.wire, call.ttl_s, call.flags, call.data))
+            results[index] = added if isinstance(added, Failed) else bool(added)
+    return results
+
+
+def _write_of(calls: Sequence[Call]) -> StoreOp | TouchOp | DeleteOp:
+    wires, ttls = [call.wire for call in calls], [call.ttl_s for call in calls]
+    datas, flags = [call.data for call in calls], bytes([call.flags for call in calls])
+    write: StoreOp | TouchOp
+    match calls[0].verb:
+        case Verb.SET:
+            write = StoreOp(Mode.SET, wires, datas, flags, ttls[0])
+        case Verb.ADD:
+            write = OnceStoreOp(Mode.ADD, wires, datas, flags, ttls[0])
+        case Verb.TOUCH:
+            write = TouchOp(wires, ttls[0])
+        case _:
+            return DeleteOp(wires)
+    write.ttls = ttls if len(set(ttls)) > 1 else ()
+    return write
+
+
+def _failure_of(api: Api, script: Script[Any], always: bool = False) -> Script[Failed | None]:
+    """Run a script. Returns the failure to report for its unanswered calls, or None if it succeeded
+    or the failure counts as a miss. With ``always`` it never counts as a miss."""
+    try:
+        yield from script
+    except TierclusterError as error:
+        if always or not api.swallows(error):
+            return Failed(error)
+    return None

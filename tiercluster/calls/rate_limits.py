@@ -1,0 +1,102 @@
+"""Rate limits: a sliding window built from two expiring counters.
+
+    |---- earlier window ----|---- this window ----|
+                   |------ the last ``per`` s -----|now
+
+A counter lives for twice ``per``. It belongs to the current window while it has more than ``per``
+left, and to the earlier one after that, so client clocks do not matter. The earlier window is
+weighted by its overlap with the last ``per`` seconds, as at Cloudflare:
+https://blog.cloudflare.com/counting-things-a-lot-of-different-things/
+"""
+
+from __future__ import annotations
+
+from math import ceil
+from typing import NamedTuple
+
+from xxhash import xxh3_128_hexdigest
+
+from tiercluster.cluster.protocol.messages import Incr
+from tiercluster.cluster.session.operations import Fetched, GetOp, IncrOp
+from tiercluster.cluster.session.steps import Script
+from tiercluster.values.keys import Key, encode_key
+from tiercluster.values.limits import MAX_TTL_S
+from tiercluster.values.numbers import integer, number
+from tiercluster.values.serialization import TTL, seconds
+
+from .api import Api
+from .results import Allowance
+
+MIN_WINDOW_S = 0.01
+MAX_WINDOW_S = MAX_TTL_S / 2  # a counter lives for two
+
+
+class WindowCount(NamedTuple):
+    """``left_s``: time until it expires."""
+
+    wire: bytes
+    calls: int
+    left_s: float
+
+
+def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Script[Allowance]:
+    """Count a call and return whether it is within the limit. With ``on_error="miss"`` a cluster
+    failure allows the call, as an empty cache would."""
+    limit, cost = integer("limit", limit, 1), integer("cost", cost, 1)
+    per_s = number("per", seconds(per) or 0.0, MIN_WINDOW_S, MAX_WINDOW_S)
+    # Each window has two counters of its own. A shared hash tag puts both on one node.
+    digest = xxh3_128_hexdigest(b"%r:%s" % (float(per_s), encode_key(name)))
+    tagged = api.space.rates().prefix + b"{%s}" % digest.encode()
+    counting = count_call(api, (tagged + b"0", tagged + b"1"), limit, per_s, cost)
+    return (yield from api.or_miss(counting, Allowance(True, limit, 0)))
+
+
+def count_call(
+    api: Api, wires: tuple[bytes, bytes], limit: int, per_s: float, cost: int
+) -> Script[Allowance]:
+    """As `rate_limit`, with the counters at these keys."""
+    until = api.end_of_call()
+    earlier, this = yield from windows(wires, per_s, until)
+    before = _still_counting(earlier, limit, per_s)
+    if before + this.calls + cost <= limit:
+        incr = IncrOp(Incr(this.wire, cost, 0, 2 * per_s, most=limit - before))
+        incr.until = until
+        yield incr
+        assert incr.counter is not None
+        if incr.counter.version:
+            return Allowance(True, limit - before - incr.counter.value, 0.0)
+        this = this._replace(calls=incr.counter.value - cost)  # others were faster
+    return Allowance(False, 0, _wait_s(earlier, this, limit, cost, per_s))
+
+
+def windows(
+    wires: tuple[bytes, bytes], per_s: float, until: float
+) -> Script[tuple[WindowCount, WindowCount]]:
+    """The counters of the earlier window and of this one."""
+    get = GetOp(wires, meta=True)
+    get.until = until
+    yield get
+    earlier, this = sorted(map(_counter, wires, map(get.found, range(2))), key=lambda c: c.left_s)
+    if this.left_s <= per_s:  # its window has ended, and the other counter is gone
+        earlier, this = this, WindowCount(earlier.wire, 0, 2 * per_s)
+    return earlier, this
+
+
+def _counter(wire: bytes, found: Fetched | None) -> WindowCount:
+    return (
+        WindowCount(wire, int(found.data), found.ttl or 0.0) if found else WindowCount(wire, 0, 0.0)
+    )
+
+
+def _still_counting(earlier: WindowCount, limit: int, per_s: float) -> int:
+    """The calls of the earlier window that count now. No more than ``limit`` were allowed."""
+    return max(0, ceil(min(earlier.calls, limit) * earlier.left_s / per_s) - 1)
+
+
+def _wait_s(earlier: WindowCount, this: WindowCount, limit: int, cost: int, per_s: float) -> float:
+    """Seconds until enough calls have slid out of the window to allow one of this cost, assuming no
+    other calls."""
+    free = limit - cost - this.calls
+    full, free = (earlier, free) if free >= 0 else (this, limit - cost)
+    share = (free + 1) / max(1, min(full.calls, limit))
+    return max(0.0, full.left_s - per_s * min(1.0, share))

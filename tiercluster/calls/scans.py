@@ -1,0 +1,258 @@
+"""Calls on many keys that ask each member in turn: scans, and deletes by prefix or pattern."""
+
+from __future__ import annotations
+
+import math
+import re
+from contextlib import suppress
+from copy import copy
+from itertools import filterfalse
+
+from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
+from tiercluster.cluster.protocol.routing import SLOTS, Router, slot_of
+from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, NodeOp, ScanOp
+from tiercluster.cluster.session.steps import Script, with_deadline
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import DeadlineExceeded, InvalidKey, TierclusterError, Unavailable
+from tiercluster.values.keys import Key, decode_text, encode_key
+from tiercluster.values.numbers import integer
+
+from .api import Api
+from .cluster import fetch_map
+from .unconfirmed import Sweep
+
+_NOBODY = "no member is serving in the latest map"
+POSITION_BITS = 24  # a scan's cursor is a slot, then a position in it, the same on every node
+_END = SLOTS << POSITION_BITS
+_TOKEN = re.compile(
+    r"(?P<star>\*+)|(?P<one>\?)|\[(?P<not>\^?)(?P<set>(?:\\.|[^\]\\])+)\]|\\(?P<plain>.)|(?P<char>.)",
+    re.DOTALL,
+)
+
+
+class KeyScan:
+    """A scan that fetches page by page. It keeps a cursor for each slot, not for each node, so a
+    slot that changes its owner meanwhile goes on at the new one."""
+
+    def __init__(self, api: Api, prefix: Key, match: Key | None, limit: int | None) -> None:
+        self._left = math.inf if limit is None else integer("limit", limit)
+        self._api = api
+        self._pattern = None if match is None else Pattern(match)
+        wire = api.space.starting_with(prefix)
+        if self._pattern is not None:  # use the longer of the two prefixes
+            wire = max(wire, api.space.starting_with(self._pattern.prefix), key=len)
+        self._wire, self._needed = wire, api.space.starting_with(prefix)
+        self._cursors = {slot: slot << POSITION_BITS for slot in range(SLOTS)}  # unfinished ones
+        self._router: Router | None = None
+
+    def branch(self) -> KeyScan:
+        """A scan that goes on from here, and leaves this one where it is."""
+        other = copy(self)
+        other._cursors = dict(self._cursors)
+        return other
+
+    @property
+    def is_done(self) -> bool:
+        return not self._cursors or self._left <= 0
+
+    def page(self) -> Script[list[str]]:
+        """The next keys; there may be none though the scan is not done."""
+        wires = yield from self.wires()
+        if self._api.unconfirmed.debts:
+            wires = list(filterfalse(self._api.unconfirmed.hides, wires))
+        return [self._api.space.text(wire) for wire in wires]
+
+    def wires(self, *, to_delete: bool = False) -> Script[list[bytes]]:
+        """Like `page`, as wire keys. ``to_delete``: also those that only a replica still has."""
+        router = self._router or (yield from fetch_map())
+        first, cursor = next(iter(self._cursors.items()))
+        node = router.owner(first)
+        if node is None:
+            raise Unavailable(_NOBODY)
+        most = MAX_SCAN_PAGE if self._pattern is not None else min(self._left, MAX_SCAN_PAGE)
+        operation = ScanOp(node, self._wire, cursor, int(most), to_delete)
+        self._router = yield from _ask_owner(router, operation)
+        if not _has_same_owners(self._router, router):
+            return []  # it is not known which slots this page covers
+        # Another slot that was begun at its former owner waits: this page would repeat its keys.
+        unbegun = (slot for slot, at in self._cursors.items() if at == slot << POSITION_BITS)
+        own = {first, *(slot for slot in unbegun if router.owner(slot) == node)}
+        found = [key for key in operation.page.keys if slot_of(key) in own and self._wants(key)]
+        self._advance(own, operation.page.cursor)
+        found = found if len(found) <= self._left else found[: int(self._left)]
+        self._left -= len(found)
+        return found
+
+    def _wants(self, wire: bytes) -> bool:
+        return wire.startswith(self._needed) and (
+            self._pattern is None or self._pattern.matches(self._api.space.text(wire))
+        )
+
+    def _advance(self, slots: set[int], cursor: int) -> None:
+        """The owner of these slots has listed their keys below ``cursor``; -1: all."""
+        reached = cursor if cursor >= 0 else _END
+        for slot in slots:
+            if slot < reached >> POSITION_BITS:
+                del self._cursors[slot]
+            else:
+                self._cursors[slot] = max(self._cursors[slot], reached)
+
+
+def _ask_owner(router: Router, operation: NodeOp) -> Script[Router]:
+    """Carry out a request about all slots of a member, and return the newest map. Only if that has
+    the owners of ``router`` is there an answer, and about the slots that ``router`` gives it: a
+    member refuses a request whose map has other owners than its own."""
+    operation.ring_version = router.tier_map.ring_version
+    try:
+        yield operation
+    except (Unavailable, DeadlineExceeded):
+        with suppress(Unavailable, DeadlineExceeded):
+            newest = yield from fetch_map()
+            if not _has_same_owners(newest, router):
+                return newest
+        raise
+    assert operation.router is not None
+    return operation.router
+
+
+def _has_same_owners(one: Router, other: Router) -> bool:
+    return one.tier_map.ring_version == other.tier_map.ring_version
+
+
+def delete_prefix(api: Api, prefix: Key) -> Script[int]:
+    """Delete the keys with this prefix on all members, then count them in the time that is left."""
+    return with_deadline(api.end_of_call(), _delete_prefix(api, api.space.starting_with(prefix)))
+
+
+def _delete_prefix(api: Api, wire: bytes) -> Script[int]:
+    try:
+        done = yield from _clear_at_owners(wire)
+    except TierclusterError as error:
+        sweep = Sweep(lambda key: key.startswith(wire), lambda: _clear_at_owners(wire))
+        api.unconfirmed.owe_sweep(error, (wire, None), sweep)
+        raise
+    return (yield from _count_deleted(done, wire))
+
+
+def _clear_at_owners(wire: bytes) -> Script[list[DeletePrefixOp]]:
+    router = yield from fetch_map()
+    done: list[DeletePrefixOp] = []
+    left = _owners(router)
+    while left:
+        operation = DeletePrefixOp(left.pop(0), wire, 0)
+        newest = yield from _ask_owner(router, operation)
+        done += [operation] if operation.result is not None else []
+        if not _has_same_owners(newest, router):
+            # Begin again with all members, also those that are done:
+            # 1. n1 deletes the prefix in the slots that it owns.
+            # 2. n2 dies before it has done so. n1 takes over its slots, with their replicas.
+            # 3. If we only went on with the members that are left, those keys would live on at n1.
+            router, left = newest, _owners(newest)
+    return done
+
+
+def _owners(router: Router) -> list[str]:
+    if not router.tier_map.serving:
+        raise Unavailable(_NOBODY)
+    return [member.id for member in router.tier_map.serving]
+
+
+def _count_deleted(done: list[DeletePrefixOp], wire: bytes) -> Script[int]:
+    """The keys are gone already, so an error only ends the counting."""
+    count = sum(operation.count.count for operation in done)
+    with suppress(TierclusterError):
+        for first in done:
+            operation = first
+            while operation.count.cursor > 0:
+                operation = DeletePrefixOp(str(first.node), wire, operation.count.cursor)
+                operation.ring_version = first.ring_version
+                yield operation
+                count += operation.count.count
+    return count
+
+
+def delete_pattern(api: Api, glob: Key) -> Script[int]:
+    """Delete the matching keys that a scan finds."""
+    pattern = Pattern(glob)
+    if pattern.is_prefix:
+        return delete_prefix(api, pattern.prefix)
+    return with_deadline(
+        api.end_of_call(), delete_matching(api, pattern.prefix, pattern.expression)
+    )
+
+
+def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[int]:
+    """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
+    began, start = monotonic(), api.space.starting_with(prefix)
+    reached = KeyScan(api, prefix, None, None)  # all that it has listed is deleted
+
+    def covers(wire: bytes) -> bool:
+        return wire.startswith(start) and pattern.fullmatch(api.space.text(wire)) is not None
+
+    def delete() -> Script[int]:
+        """A retry goes on from ``reached``, perhaps beside another that has stood still."""
+        nonlocal reached
+        deleted, scan = 0, reached.branch()
+        while not scan.is_done:
+            if found := tuple(filter(covers, (yield from scan.wires(to_delete=True)))):
+                operation = DeleteOp(found)
+                yield operation
+                deleted += sum(operation.found)
+            reached = scan.branch()
+        return deleted
+
+    try:
+        return (yield from delete())
+    except TierclusterError as error:
+        api.unconfirmed.owe_sweep(error, (start, pattern), Sweep(covers, delete, began))
+        raise
+
+
+class Pattern:
+    """A glob pattern for keys, with the rules of Redis: ``*`` matches any text, ``?`` one
+    character, ``[a-c]`` one of these, ``[^a-c]`` one of the others; a backslash escapes the next
+    character.
+
+    ``prefix``: the literal start of every match. ``is_prefix``: the pattern is ``prefix*``."""
+
+    def __init__(self, pattern: Key) -> None:
+        """InvalidKey if the pattern is not a valid key, or has an unclosed ``[``."""
+        text = decode_text(encode_key(pattern))
+        segments, self.prefix, is_literal = [""], "", True
+        for token in _TOKEN.finditer(text):
+            if token["char"] == "[":
+                raise InvalidKey(f"unclosed [ in the pattern {text!r}; escape it as \\[")
+            literal = token["plain"] or token["char"] or ""
+            is_literal = is_literal and bool(literal)
+            self.prefix += literal if is_literal else ""
+            if token["star"]:
+                segments.append("")
+            else:
+                segments[-1] += re.escape(literal) or _one_of(token)
+        self.is_prefix = text.endswith("*") and segments == [re.escape(self.prefix), ""]
+        self.expression = re.compile(_joined(segments), re.DOTALL)
+
+    def matches(self, key: str) -> bool:
+        return self.expression.fullmatch(key) is not None
+
+
+def _one_of(token: re.Match[str]) -> str:
+    if token["one"]:
+        return "."
+    ranges = re.findall(r"(\\.|.)(?:-(\\.|.))?", token["set"], re.DOTALL)
+    parts = [_range(first[-1], last[-1:]) for first, last in ranges]
+    return f"[{token['not']}{''.join(parts)}]"
+
+
+def _range(first: str, last: str) -> str:
+    """Redis takes the ends of a range in any order."""
+    return "-".join(re.escape(end) for end in sorted((first, last or first)))
+
+
+def _joined(segments: list[str]) -> str:
+    """Every star but the last matches lazily and never backtracks. This still finds every match,
+    and avoids a polynomial blow-up on long keys."""
+    first, *others = segments
+    if not others:
+        return first
+    return first + "".join(f"(?>.*?{segment})" for segment in others[:-1]) + ".*" + others[-1]

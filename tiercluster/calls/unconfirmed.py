@@ -1,0 +1,254 @@
+"""Invalidations that failed without an error for their caller, remembered until they are confirmed.
+
+    owed --claimed by a write of the key, or by the thread--> deleting --confirmed--> forgotten
+      ^-------------------------- no answer ------------------+
+
+Meanwhile this client reads the keys as misses, and writes them only after that delete. The reasons
+are in docs/decisions/0031-unconfirmed-invalidations.md.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from itertools import compress
+from math import inf
+from typing import NamedTuple, TypeVar
+
+from tiercluster.cluster.near_cache.near_cache import NearCache
+from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Hello, Kind
+from tiercluster.cluster.session.operations import (
+    DeleteOp,
+    GetOp,
+    MapOp,
+    NodeOp,
+    Operation,
+    PeekOp,
+    StoreOp,
+    TouchOp,
+)
+from tiercluster.cluster.session.steps import Pause, Script, with_deadline
+from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import fork_lock
+from tiercluster.errors import NEVER_A_MISS, DeadlineExceeded, NotRemembered, TierclusterError
+
+N = TypeVar("N", bound=Hashable)
+
+MAX_KEYS = 100_000  # with tags, whose tokens are keys
+MAX_SWEEPS = 100  # every key that is read or written is compared with each
+PAUSE_S = 0.002  # between checks whether another caller's delete has ended
+
+
+class Sweep(NamedTuple):
+    """The delete of a prefix or a pattern. ``covers``: whether it concerns a wire key; ``script``
+    does it, or goes on with it; ``began``: keys that were stored since then may be passed over."""
+
+    covers: Callable[[bytes], bool]
+    script: Callable[[], Script[object]]
+    began: float = inf
+
+
+@dataclass(slots=True)
+class _Debt:
+    """``version``: the only one to delete; ``noted``: how often it was; ``claimed_until``: the
+    deadline of the delete that is under way, in monotonic seconds."""
+
+    version: int | None
+    noted: int = 0
+    claimed_until: float = 0.0
+
+
+class Unconfirmed:
+    """Shared by all threads of a client. ``debts`` is empty while the cluster is healthy, and then
+    no call comes here. Without ``remembers`` it stays empty: the callers get the errors."""
+
+    def __init__(self, near: NearCache | None = None, *, remembers: bool = False) -> None:
+        self.debts: dict[Hashable, _Debt] = {}  # by wire key, or by the name of a sweep
+        self.is_closed = False
+        self._sweeps: dict[Hashable, Sweep] = {}
+        self._near, self._remembers = near, remembers
+
+    def retry_soon(self) -> None:
+        """See to it that `retry_all` is run until nothing is owed. Left to the shell."""
+
+    # --- failures -------------------------------------------------------------------------------
+
+    def invalidating(self, write: StoreOp | DeleteOp | TouchOp) -> Script[None]:
+        """Carry out a write. If it fails, owe a delete of each value that it should have ended."""
+        try:
+            yield write
+        except TierclusterError as error:
+            self.owe(error, _not_ended(write), write.version if type(write) is DeleteOp else None)
+            raise
+
+    def owe(
+        self, error: TierclusterError, keys: Sequence[bytes], version: int | None = None
+    ) -> None:
+        """A call that would have ended the values of these keys has failed. NotRemembered if there
+        is no room for them all."""
+        if not self._remembers or not keys or isinstance(error, NEVER_A_MISS):
+            return
+        with fork_lock():
+            count = len(self.debts) - len(self._sweeps) + len(set(keys).difference(self.debts))
+            self._check_room(error, count, MAX_KEYS, "keys")
+            for key in keys:
+                self._note(key, version)
+        self._hide_near(keys)
+
+    def owe_sweep(self, error: TierclusterError, name: Hashable, sweep: Sweep) -> None:
+        """Like `owe`, for all keys that the sweep covers."""
+        if not self._remembers or isinstance(error, NEVER_A_MISS):
+            return
+        with fork_lock():
+            self._check_room(error, len({name, *self._sweeps}), MAX_SWEEPS, "prefixes and patterns")
+            self._sweeps[name] = max(sweep, self._sweeps.get(name, sweep), key=lambda s: s.began)
+            self._note(name, None)
+        self._hide_near(None)
+
+    def _check_room(self, error: TierclusterError, count: int, most: int, what: str) -> None:
+        if self.is_closed or count > most:
+            why = (
+                "this client is closed"
+                if self.is_closed
+                else f"at most {most} {what} can be pending"
+            )
+            raise NotRemembered(
+                f"{error}; the old value may remain and cannot be deleted later ({why}): repeat "
+                "this call when the cluster is reachable"
+            ) from error
+
+    def _note(self, name: Hashable, version: int | None) -> None:
+        debt = self.debts.setdefault(name, _Debt(version))
+        debt.version = version if debt.version == version else None
+        debt.noted += 1
+
+    def _hide_near(self, keys: Sequence[bytes] | None) -> None:
+        """After the debt is noted: a read that began before it may be about to keep a copy."""
+        if self._near is not None:
+            self._near.forget(keys)
+        self.retry_soon()
+
+    # --- calls while something is owed ----------------------------------------------------------
+
+    def hides(self, key: bytes) -> bool:
+        """Whether the key reads as a miss."""
+        return key in self.debts or any(one.covers(key) for one in list(self._sweeps.values()))
+
+    def guarded(self, operation: Operation, timeout: float) -> Script[None]:
+        """Carry out an operation, within ``timeout`` seconds, as if the deletes had been done."""
+        self.retry_soon()  # the child of a fork has no thread yet
+        operation.until = min(operation.until, monotonic() + timeout)
+        # What to hide is decided before the operation is sent. Otherwise:
+        # 1. The owner answers our read with the old value.
+        # 2. The thread's delete is confirmed, and the debt is forgotten.
+        # 3. The answer arrives here. Nothing is owed, so the old value would be returned.
+        hidden = [index for index, key in enumerate(operation.keys) if self.hides(key)]
+        if hidden and operation.is_write:
+            yield from self._settle([operation.keys[index] for index in hidden], operation.until)
+        try:
+            yield operation
+        finally:
+            if isinstance(operation, GetOp | PeekOp):
+                for index in hidden:
+                    operation.hide(index)
+
+    def _settle(self, keys: Sequence[bytes], until: float) -> Script[None]:
+        """Do the deletes that are owed for these keys, or wait for those who are doing them."""
+        # Only one caller deletes a key at a time (`_claimed`). Otherwise:
+        # 1. The thread sends the delete that is owed, and it is delayed.
+        # 2. A caller that wants to write the key sends that delete too, and it is confirmed.
+        # 3. The caller's write is applied and acknowledged.
+        # 4. The thread's delete arrives, and removes the new value.
+        while True:
+            yield from self._delete(keys, until)
+            for name, sweep in list(self._sweeps.items()):
+                if any(map(sweep.covers, keys)):
+                    yield from self._sweep(name, until)
+            if not any(map(self.hides, keys)):
+                return
+            if monotonic() >= until:
+                raise DeadlineExceeded("an earlier delete of this key is not confirmed yet")
+            yield Pause(PAUSE_S)
+
+    # --- retries --------------------------------------------------------------------------------
+
+    def retry_all(self, timeout: float) -> Script[None]:
+        """Try all deletes once, with ``timeout`` seconds for each message or sweep. An owner that
+        fails does not keep the others from theirs."""
+        newest = MapOp()
+        yield newest
+        assert newest.router is not None
+        keys = [name for name in list(self.debts) if isinstance(name, bytes)]
+        for owner, indices in newest.router.by_owner(keys, range(len(keys))).items():
+            with suppress(TierclusterError):
+                # Claim nothing while we only wait for a connection: a write would wait with us.
+                yield NodeOp(Kind.HELLO, owner or newest.answered_by, Hello())
+                for at in range(0, len(indices), MAX_REQUEST_KEYS):
+                    some = [keys[index] for index in indices[at : at + MAX_REQUEST_KEYS]]
+                    yield from self._delete(some, monotonic() + timeout)
+        for name in list(self._sweeps):
+            with suppress(TierclusterError):
+                yield from self._sweep(name, monotonic() + timeout)
+
+    def _delete(self, keys: Iterable[bytes], until: float) -> Script[None]:
+        with self._claimed(keys, until) as claims:
+            by_version = defaultdict[int | None, dict[bytes, int]](dict)
+            for key, noted in claims.items():
+                by_version[self.debts.get(key, _Debt(None)).version][key] = noted
+            for version, some in by_version.items():
+                delete = DeleteOp(tuple(some), version)
+                delete.until = until
+                yield delete
+                self._confirm(some)
+
+    def _sweep(self, name: Hashable, until: float) -> Script[None]:
+        with self._claimed((name,), until) as claims:
+            if claims and (sweep := self._sweeps.get(name)) is not None:
+                yield from with_deadline(until, sweep.script())
+                self._confirm(claims)
+
+    @contextmanager
+    def _claimed(self, names: Iterable[N], until: float) -> Iterator[dict[N, int]]:
+        """The debts that nobody else is settling, with how often each was noted. A claim also ends
+        by itself, because its holder may be left behind by a fork. That of a holder that is
+        cancelled ends only so: its delete may be on its way, and could arrive after a write."""
+        with fork_lock():
+            now, found = monotonic(), ((name, self.debts.get(name)) for name in names)
+            free = {name: debt for name, debt in found if debt and debt.claimed_until <= now}
+            for debt in free.values():
+                debt.claimed_until = until
+            claims = {name: debt.noted for name, debt in free.items()}
+        try:
+            yield claims
+        except TierclusterError:
+            _unclaim(free.values(), until)
+            raise
+        _unclaim(free.values(), until)
+
+    def _confirm(self, claims: dict[N, int]) -> None:
+        """A debt that was noted again stays: that call may have begun after our delete was done."""
+        with fork_lock():
+            for name, noted in claims.items():
+                if name in self.debts and self.debts[name].noted == noted:
+                    self._sweeps.pop(name, None)
+                    del self.debts[name]
+
+
+def _unclaim(debts: Iterable[_Debt], until: float) -> None:
+    with fork_lock():
+        for debt in debts:
+            debt.claimed_until = 0.0 if debt.claimed_until == until else debt.claimed_until
+
+
+def _not_ended(write: StoreOp | DeleteOp | TouchOp) -> list[bytes]:
+    """The keys whose old values a write that failed may have left, though it was to end them."""
+    if isinstance(write, StoreOp):
+        left = [write.is_set and not version for version in write.versions]
+    elif isinstance(write, DeleteOp):
+        left = [not found for found in write.found]
+    else:
+        ttls = write.ttls or [write.ttl] * len(write.keys)
+        left = [ttl is not None and ttl <= 0 for ttl in ttls]
+    return list(compress(write.keys, left))

@@ -1,0 +1,1 @@
+"""The classes that applications use: `Client`, `AsyncClient`, `Admin`, and `tiercluster.local`."""

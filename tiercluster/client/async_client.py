@@ -1,0 +1,461 @@
+"""The asyncio client: runs the same scripts as `client`, in the running event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import logging
+import time
+import types
+from collections.abc import (
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Coroutine,
+    Iterable,
+    Mapping,
+    Sequence,
+)
+from contextlib import nullcontext
+from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, overload
+
+from tiercluster.calls import cluster, scans
+from tiercluster.calls.api import Api
+from tiercluster.calls.files import open_file
+from tiercluster.calls.locks import LockState, wait_s
+from tiercluster.calls.pipelines import PipelineCalls
+from tiercluster.calls.rate_limits import rate_limit
+from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
+from tiercluster.cluster.near_cache.copies import ABSENT
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.options import Options
+from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.session.event_loop import Loops
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.cluster.session.steps import Make, Pause, Script, Step, run_async
+from tiercluster.errors import TierclusterError
+from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
+from tiercluster.memoize.function_keys import KeyMaker, Version
+from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.tiermap import Event
+from tiercluster.values.keys import Key
+from tiercluster.values.serialization import DEFAULT, TTL, Default
+
+from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
+from .files import AsyncFile
+from .functions import AsyncCachedFunction
+from .setup import Handle, connection_of, disconnect_near_cache
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+_log = logging.getLogger("tiercluster")
+
+
+class AsyncClient(Handle[Loops]):
+    """An asyncio client for a cluster, safe to share between tasks.
+
+    It takes the same arguments as `Client` and has the same methods, except for `Client.mapping`.
+    Calls made in the same iteration of the event loop are sent together. Close the client with
+    `aclose`, or use it in an ``async with`` block."""
+
+    _followers: tuple[asyncio.Task[None], ...] = ()
+
+    def _connect(self, options: Options, curve: CurveKeys | None) -> Loops:
+        return Loops(options.seeds, curve)
+
+    async def aclose(self) -> None:
+        """Close all connections. Calls that are still waiting raise `Unavailable`.
+
+        Unconfirmed invalidations (see `Stats`) are retried for up to 2 more seconds."""
+        followers, self._followers = self._followers, ()
+        for task in followers:
+            task.cancel()
+        await asyncio.gather(*followers, return_exceptions=True)
+        await self._run(self._close())
+
+    async def close(self) -> None:
+        """An alias for `aclose`."""
+        await self.aclose()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.aclose()
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    async def get(self, key: Key, default: Any = None) -> Any:
+        """Return the value of a key, or ``default`` if the key does not exist. See `Client.get`."""
+        if self._near is not None:
+            value = self._near.find(self._api.space.prefix, key)
+            if value is not ABSENT:
+                return value
+        return await self._run_or_miss(self._api.get(key, default), default)
+
+    async def gets(self, key: Key) -> Item[Any] | None:
+        """Return the value of a key with its version, remaining TTL and location.
+
+        See `Client.gets`."""
+        return await self._run_or_miss(self._api.gets(key), None)
+
+    async def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
+        """Return the values of several keys, with one request per node. See `Client.get_many`."""
+        found: dict[Any, Any] = {}
+        return await self._run_or_miss(self._api.get_many(keys, found), found)
+
+    async def exists(self, key: Key) -> bool:
+        """Return whether a key exists. See `Client.exists`."""
+        return await self._run_or_miss(self._api.exists(key), False)
+
+    def __contains__(self, key: Never) -> Never:
+        raise TypeError("`in` cannot be awaited: use `await client.exists(key)`")
+
+    async def ttl(self, key: Key) -> float | None:
+        """Return the remaining time to live of a key. See `Client.ttl`."""
+        return await self._run_or_miss(self._api.ttl(key), None)
+
+    # --- writes ---------------------------------------------------------------------------------
+
+    async def set(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> bool:
+        """Store a value, replacing any previous value of the key. See `Client.set`."""
+        return await self._run_or_miss(self._api.set(key, value, ttl, tags), False)
+
+    async def set_many(
+        self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> list[Any]:
+        """Store several values. The call is not atomic. See `Client.set_many`."""
+        return await self._run_or_miss(self._api.set_many(mapping, ttl, tags), list(mapping))
+
+    async def delete(self, key: Key, *, version: int | None = None) -> bool:
+        """Delete a key. See `Client.delete`."""
+        return await self._run_or_miss(self._api.delete(key, version), False)
+
+    async def delete_many(self, keys: Iterable[Key]) -> int:
+        """Delete several keys. See `Client.delete_many`."""
+        return await self._run_or_miss(self._api.delete_many(keys), 0)
+
+    async def invalidate_tag(self, tag: Key) -> int:
+        """Invalidate every value that was stored with a tag. See `Client.invalidate_tag`."""
+        return await self._run_or_miss(self._api.tags.invalidate(tag), 0)
+
+    async def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
+        """Set a new time to live for a key, without changing its value. See `Client.touch`."""
+        return await self._run_or_miss(self._api.touch(key, ttl), False)
+
+    async def open(
+        self,
+        key: Key,
+        mode: str = "rb",
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        size: int = 0,
+    ) -> AsyncFile:
+        """Open a ``bytes`` value as a binary file, to stream it in a bounded amount of memory.
+
+        Use it as ``async with await cache.open(key) as file``. See `Client.open`."""
+        opened = await self._run(open_file(self._api, key, mode, ttl, tags, size))
+        return AsyncFile(self._run, opened)
+
+    # --- atomic operations: they always raise ---------------------------------------------------
+
+    async def add(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> bool:
+        """Atomically store a value only if the key does not exist. See `Client.add`."""
+        return await self._run(self._api.add(key, value, ttl, tags))
+
+    async def replace(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
+        """Atomically store a value only if the key already exists. See `Client.replace`."""
+        return await self._run(self._api.stored_once(Mode.REPLACE, key, value, ttl))
+
+    async def cas(self, key: Key, value: Any, version: int, ttl: TTL | Default = DEFAULT) -> bool:
+        """Compare and set: store a value only if the key has not changed since `gets`.
+
+        See `Client.cas`."""
+        return await self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version))
+
+    async def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+    ) -> int:
+        """Atomically add to a 64-bit counter, and return its new value. See `Client.incr`."""
+        return await self._run(self._api.incr(key, delta, initial, ttl))
+
+    async def decr(
+        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+    ) -> int:
+        """Atomically subtract from a 64-bit counter, and return its new value.
+
+        See `Client.decr`."""
+        return await self._run(self._api.incr(key, -delta, initial, ttl))
+
+    async def get_or_set(
+        self,
+        key: Key,
+        default: Any,
+        ttl: TTL | Default = DEFAULT,
+        *,
+        lock: bool | float | None = None,
+        tags: Iterable[Key] = (),
+    ) -> Any:
+        """Return the value of a key. On a miss, compute the value, store it and return it.
+
+        ``default`` may also be a coroutine function. A background thread renews the lock, even
+        while the event loop is blocked. See `Client.get_or_set`."""
+        return await self._run(get_or_set(self._api, key, default, ttl, lock, tags))
+
+    # --- the whole namespace --------------------------------------------------------------------
+
+    async def scan(
+        self, prefix: Key = "", *, match: Key | None = None, limit: int | None = None
+    ) -> AsyncIterator[str]:
+        """Iterate over the keys of the namespace, in no particular order.
+
+        Use it with ``async for``. See `Client.scan`."""
+        scan = scans.KeyScan(self._api, prefix, match, limit)
+        while not scan.is_done:
+            for key in await self._run(scan.page()):
+                yield key
+
+    async def delete_prefix(self, prefix: Key) -> int:
+        """Delete all keys that start with a prefix. See `Client.delete_prefix`."""
+        return await self._run_or_miss(scans.delete_prefix(self._api, prefix), 0)
+
+    async def delete_pattern(self, pattern: Key) -> int:
+        """Delete all keys that match a glob pattern. See `Client.delete_pattern`."""
+        return await self._run_or_miss(scans.delete_pattern(self._api, pattern), 0)
+
+    async def clear(self) -> int:
+        """Delete all keys of this client's namespace. See `Client.clear`."""
+        return await self.delete_prefix("")
+
+    # --- locks and cached functions -------------------------------------------------------------
+
+    def lock(self, name: Key, ttl: TTL = 30, *, wait: float | None = None) -> AsyncLock:
+        """Return a cluster-wide lock, for use in an ``async with`` block. See `Client.lock`."""
+        return AsyncLock(self._run, LockState(self._api, name, ttl), name, wait)
+
+    @overload
+    def cached(self, function: Callable[P, Awaitable[T]], /) -> AsyncCachedFunction[P, T]: ...
+    @overload
+    def cached(
+        self,
+        /,
+        ttl: TTL | Default = DEFAULT,
+        key: KeyMaker = None,
+        *,
+        version: Version = None,
+        cache_none: bool = True,
+        unless: Callable[[Any], bool] | None = None,
+        tags: Sequence[str] = (),
+        lock: bool | float | None = None,
+        jitter: float = 0.0,
+        stale: float = 0.0,
+        early: float = 0.0,
+    ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
+    def cached(
+        self,
+        first: TTL | Default | Callable[P, Awaitable[T]] = DEFAULT,
+        /,
+        key: KeyMaker = None,
+        *,
+        ttl: TTL | Default = DEFAULT,
+        version: Version = None,
+        cache_none: bool = True,
+        unless: Callable[[Any], bool] | None = None,
+        tags: Sequence[str] = (),
+        lock: bool | float | None = None,
+        jitter: float = 0.0,
+        stale: float = 0.0,
+        early: float = 0.0,
+    ) -> Any:
+        """Return a decorator that caches a coroutine function's results in the cluster.
+
+        See `Client.cached`."""
+        bare, ttl = function_and_ttl(first, ttl)
+        fresh = Freshness(jitter, stale, early)
+        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
+
+        def decorate(function: Callable[P, Awaitable[T]]) -> AsyncCachedFunction[P, T]:
+            return AsyncCachedFunction(self, function, caching)
+
+        return decorate if bare is None else decorate(bare)
+
+    def pipeline(self) -> AsyncPipeline:
+        """Return a pipeline, which queues calls and sends them together."""
+        return AsyncPipeline(self._run, self._api)
+
+    async def rate_limit(self, name: Key, limit: int, per: TTL, *, cost: int = 1) -> Allowance:
+        """Count a request against a sliding-window rate limit. See `Client.rate_limit`."""
+        return await self._run(rate_limit(self._api, name, limit, per, cost))
+
+    # --- the cluster ----------------------------------------------------------------------------
+
+    async def ping(self) -> float:
+        """Return the round-trip time to a node, in seconds."""
+        start = time.perf_counter()
+        await self._run(cluster.fetch_map())
+        return time.perf_counter() - start
+
+    async def explain(self, key: Key) -> Placement:
+        """Return which nodes and tiers are responsible for a key, and why. See `Client.explain`."""
+        return await self._run(cluster.explain(self._api, key))
+
+    async def tiers(self) -> list[TierStatus]:
+        """Return the status of every tier of every node."""
+        return await self._run(cluster.tiers(self._api))
+
+    async def stats(self) -> Stats:
+        """Return the counters of this client, including those of its `namespaced` clients."""
+        return self._stats()
+
+    async def on_event(self, callback: Callable[[Event], object]) -> None:
+        """Subscribe to changes of the tier map, such as failovers, until the client is closed.
+
+        ``callback`` may be a function or a coroutine function. It runs in a task of the event loop.
+        See `Client.on_event`."""
+        since = (await self._run(cluster.fetch_map())).version
+        task = asyncio.create_task(self._follow(callback, since))
+        self._followers = (*self._followers, task)
+
+    async def _follow(self, callback: Callable[[Event], object], since: int) -> None:
+        seen = -1
+        while True:
+            try:
+                known = self._connection.own().known_version()
+                if known != seen:
+                    events = await run_async(cluster.fetch_events(since), self._send)
+                    since = max([since, *(event.version for event in events)])
+                    # Ask again until nothing new comes: the member asked may be behind.
+                    seen = known if not events else -1
+                    for event in events:
+                        await _deliver(callback, event)
+                await asyncio.sleep(EVENTS_POLL_S)
+            except TierclusterError as error:
+                _log.info("following events: %s: %s", type(error).__name__, error)
+                await asyncio.sleep(EVENTS_AGAIN_S)
+
+    # --- running scripts ------------------------------------------------------------------------
+
+    async def _run_or_miss(self, script: Script[T], fallback: T) -> T:
+        return await self._run(self._api.or_miss(script, fallback))
+
+    async def _run(self, script: Script[T]) -> T:
+        return await run_async(script, self._carry_out)
+
+    async def _carry_out(self, step: Step) -> Any:
+        match step:
+            case Operation():
+                connection, timeout = self._connection.current(), self._options.timeout
+                if self._near is None and not self._debts:
+                    return await connection.call(step, timeout)
+                with nullcontext() if self._near is None else self._near.around(step):
+                    if not self._debts:
+                        return await connection.call(step, timeout)
+                    return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
+            case Pause(seconds):
+                await asyncio.sleep(seconds)
+                return None
+            case Make(function, context):
+                with context():
+                    return await _awaited(function())
+
+    async def _send(self, step: Step) -> Any:
+        if isinstance(step, Operation):
+            return await self._connection.current().call(step, self._options.timeout)
+        return await self._carry_out(step)
+
+
+def disconnect(client: AsyncClient) -> None:
+    """Close the connections of the running loop once their calls have ended. The client keeps its
+    unconfirmed invalidations, and its next call connects again."""
+    connection_of(client).leave_loop()
+    disconnect_near_cache(client)
+
+
+async def _awaited(value: Any) -> Any:
+    return await value if inspect.isawaitable(value) else value
+
+
+async def _deliver(callback: Callable[[Event], object], event: Event) -> None:
+    """Call the callback. If it fails, the error is logged and the next event is still delivered."""
+    try:
+        await _awaited(callback(event))
+    except Exception:  # noqa: BLE001 - the user's own error, logged
+        _log.exception("an on_event callback failed")
+
+
+class AsyncRunScript(Protocol):
+    """Runs a script in the running event loop."""
+
+    def __call__(self, script: Script[T], /) -> Coroutine[Any, Any, T]: ...
+
+
+class AsyncLock:
+    """A cluster-wide lock for ``async with``, returned by `AsyncClient.lock`. See `Lock`."""
+
+    def __init__(
+        self, run: AsyncRunScript, state: LockState, name: Key, wait: float | None
+    ) -> None:
+        self._run, self._state, self._name, self._wait = run, state, name, wait
+
+    def __repr__(self) -> str:
+        return f"AsyncLock({self._name!r}, fence={self.fence})"
+
+    @property
+    def fence(self) -> int:
+        """The fencing token of the last acquisition or extension, or 0 if the lock is not held."""
+        return self._state.version
+
+    async def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        """Acquire the lock. See `Lock.acquire`."""
+        return await self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
+
+    async def release(self) -> bool:
+        """Release the lock. See `Lock.release`."""
+        return await self._run(self._state.release())
+
+    async def extend(self, ttl: TTL = None) -> bool:
+        """Restart the lock's time to live. See `Lock.extend`."""
+        return await self._run(self._state.extend(ttl))
+
+    async def locked(self) -> bool:
+        """Return whether any client holds the lock, or may still hold it after a node crash."""
+        return await self._run(self._state.locked())
+
+    async def __aenter__(self) -> Self:
+        await self._run(self._state.enter(self._wait, self._name))
+        return self
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: types.TracebackType | None,
+    ) -> None:
+        await self._run(self._state.leave(error, self._name))
+
+
+class AsyncPipeline(PipelineCalls):
+    """A batch of calls, returned by `AsyncClient.pipeline`. See `Pipeline`.
+
+    Only `execute` is a coroutine. Do not share a pipeline between tasks."""
+
+    def __init__(self, run: AsyncRunScript, api: Api) -> None:
+        super().__init__(api)
+        self._run = run
+
+    async def execute(self, raise_on_error: bool = True) -> list[Any]:
+        """Send the queued calls, and empty the pipeline. See `Pipeline.execute`."""
+        return await self._run(self._execution(raise_on_error))
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        self.reset()

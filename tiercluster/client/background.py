@@ -1,0 +1,302 @@
+"""A client's background threads: for its locks, its unconfirmed invalidations, and its events."""
+
+from __future__ import annotations
+
+import atexit
+import logging
+import math
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import Protocol
+
+import zmq
+
+from tiercluster.calls.api import Swallowed
+from tiercluster.calls.cluster import fetch_events
+from tiercluster.calls.holds import MAX_SLACK_S, PARTING_S, RENEW_S, ROUND_S, Holds
+from tiercluster.calls.unconfirmed import Unconfirmed
+from tiercluster.cluster.near_cache.near_cache import NearCache
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.options import Options
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.cluster.session.session import Counts, Pool, Session
+from tiercluster.cluster.session.steps import Pause, Script, Step, run
+from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import OnDemand
+from tiercluster.errors import TierclusterError, Unavailable
+from tiercluster.tiermap import Event
+
+AGAIN_S = 0.2  # between two rounds of invalidations
+LEAST_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
+LAST_S = 2.0  # of retries after the client was closed or dropped, or the program has ended
+POLL_S = 0.01  # between checks whether they are over
+YIELD_S = 0.001  # long enough for another thread to take the interpreter
+EVENTS_POLL_S = 0.25  # between checks whether to stop following events
+EVENTS_AGAIN_S = 1.0  # pause after a failure to fetch them
+
+_log = logging.getLogger("tiercluster")
+_owing: weakref.WeakSet[DeleteRetrier] = weakref.WeakSet()
+
+
+class Connection(Protocol):
+    """What a client calls the cluster with."""
+
+    keys: CurveKeys | None
+
+    @property
+    def router(self) -> Router | None: ...
+    @property
+    def retired(self) -> Counts: ...
+    def sessions(self) -> list[Session]: ...
+    def close(self) -> None: ...
+
+
+class Background:
+    """Opens connections for the threads.
+
+    A thread is most needed when a node has failed, and that may have been the only seed. So its
+    connections begin with the newest map. The client's own are referred to only weakly."""
+
+    def __init__(self, seeds: Iterable[str], connection: Connection) -> None:
+        self._seeds, self._keys = seeds, connection.keys
+        self._router = connection.router
+        self._followed = [weakref.ref(connection)]
+
+    def follow(self, connection: Connection) -> None:
+        """Learn the members from this connection, too."""
+        self._followed = [*(one for one in self._followed if one()), weakref.ref(connection)]
+
+    def learn(self) -> None:
+        """Remember the newest map: the client may be gone before the thread begins."""
+        connections = filter(None, [followed() for followed in self._followed])
+        routers = [*filter(None, [connection.router for connection in connections])]
+        clusters, known = {router.tier_map.identity for router in routers}, self._router
+        if clusters and known is not None and known.tier_map.identity not in clusters:
+            self._router = None  # the cluster was recreated, so its versions have begun anew
+        self._keep(*routers)
+
+    def _keep(self, *routers: Router | None) -> None:
+        known = filter(None, (*routers, self._router))
+        self._router = max(known, key=lambda router: router.version, default=None)
+
+    @contextmanager
+    def pool(self) -> Iterator[Pool]:
+        self.learn()
+        pool = Pool(self._seeds, self._keys, self._router)
+        try:
+            yield pool
+        finally:
+            self._keep(pool.router)
+            pool.close()
+
+
+class LockKeeper:
+    """The thread that renews a client's locks, and releases those that a failed call left behind.
+
+    It runs only while ``holds`` has any, on connections of its own, so that it needs neither the
+    caller's event loop nor its turn among the calls."""
+
+    def __init__(self, background: Background, swallowed: Swallowed) -> None:
+        self._background = background
+        self.holds = Holds(self._wake, swallowed.note)
+        self._thread = OnDemand("tiercluster-locks")
+        self._alarms = SimpleQueue[None]()
+        self._is_closed = self._has_ended = False
+
+    def stop_soon(self) -> None:
+        """Let the thread end after a last round. Does not wait, so a finalizer may call it."""
+        self._is_closed = True
+        self._alarms.put(None)
+
+    def close(self) -> None:
+        self.stop_soon()
+        self._thread.join(2 * PARTING_S)
+
+    def _wake(self, is_urgent: bool) -> None:
+        if not self._thread.is_running:  # else its own connections follow the map
+            self._background.learn()
+        if is_urgent and self._alarms.empty():
+            self._alarms.put(None)
+        try:
+            self._thread.start(self._has_work, self._run)
+        except RuntimeError as error:  # no more threads, or the interpreter is ending
+            _log.warning("locks cannot be renewed and may be lost if a node crashes: %s", error)
+
+    def _has_work(self) -> bool:
+        return bool(self.holds) and not self._has_ended
+
+    def _run(self) -> None:
+        with self._background.pool() as pool:
+            carry_out = partial(_carry_out, pool)
+            while self.holds and not self._is_closed:
+                stall_s = self._rest()
+                if not self._is_closed:
+                    run(self.holds.tend(stall_s), carry_out)
+            if self._is_closed:
+                self._has_ended = True
+                run(self.holds.last_round(), carry_out)
+
+    def _rest(self) -> float:
+        """Wait for the next round. Returns for how many seconds other threads keep this one from
+        running, each time it lets them."""
+        with suppress(Empty):
+            self._alarms.get(timeout=RENEW_S)
+        began = monotonic()
+        time.sleep(YIELD_S)
+        return monotonic() - began
+
+
+def _carry_out(pool: Pool, step: Step) -> None:
+    assert isinstance(step, Operation)
+    try:
+        pool.call(step, ROUND_S + MAX_SLACK_S)  # each step has its own deadline
+    except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
+        _log.info("renewing or releasing locks: %s", error)
+        raise Unavailable(str(error)) from error
+
+
+class DeleteRetrier(Unconfirmed):
+    """The thread that retries a client's unconfirmed invalidations.
+
+    It has connections of its own, and both exist only while something is owed. So it
+    works for a client that makes no more calls, and for one whose event loop stands still."""
+
+    def __init__(self, options: Options, background: Background, near: NearCache | None) -> None:
+        super().__init__(near, remembers=options.swallows)
+        self._background = background
+        self._timeout = max(options.timeout, LEAST_TIMEOUT_S)
+        self._thread = OnDemand("tiercluster-deletes")
+        self._ends_at = math.inf
+        self._has_warned = False
+
+    def retry_soon(self) -> None:
+        _owing.add(self)
+        self._background.learn()
+        with suppress(RuntimeError):  # no thread can be started; the next call tries again
+            self._thread.start(self._is_due, self._retry)
+
+    def _is_due(self) -> bool:
+        return bool(self.debts) and monotonic() < self._ends_at
+
+    def _retry(self) -> None:
+        while self._is_due():
+            # When no member answers we begin anew, so that no state of a connection can last.
+            with self._background.pool() as pool, suppress(TierclusterError):
+                while self._is_due():
+                    run(self.retry_all(self._timeout), partial(self._carry_out, pool))
+                    self._rest()
+            self._rest()
+        self._warn_if_lost()
+
+    def _rest(self) -> None:
+        if self._is_due():
+            time.sleep(AGAIN_S)
+
+    def _carry_out(self, pool: Pool, step: Step) -> None:
+        assert isinstance(step, Operation)
+        if not self._is_due():
+            raise Unavailable("no retries are left")
+        pool.call(step, min(self._timeout, self._ends_at - monotonic()))
+
+    def stop_soon(self) -> None:
+        """Remember nothing more, and give up after LAST_S."""
+        self.is_closed = True
+        self._ends_at = min(self._ends_at, monotonic() + LAST_S)
+
+    def close(self) -> Script[None]:
+        """`stop_soon`, and wait until nothing is owed or the time is up."""
+        self.stop_soon()
+        while self._is_due():
+            self.retry_soon()
+            yield Pause(POLL_S)
+        self._warn_if_lost()
+
+    def _warn_if_lost(self) -> None:
+        if self.debts and not self._is_due() and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "a client was closed with %d invalidations that the cluster has not confirmed: "
+                "stale values may remain until they expire",
+                len(self.debts),
+            )
+
+
+@atexit.register
+def _close_all() -> None:
+    owing = list(_owing)
+    for one in owing:
+        one.stop_soon()
+    for one in owing:
+        run(one.close(), lambda _: time.sleep(POLL_S))
+
+
+class EventWatcher:
+    """The thread that passes the events after version ``since`` to callbacks: each once, in order.
+    It owns one session of the pool. A callback that raises is logged and stays registered."""
+
+    def __init__(self, pool: Pool, since: int, timeout: float) -> None:
+        self._pool = pool
+        self._since = since
+        self._timeout = timeout
+        self._callbacks: tuple[Callable[[Event], object], ...] = ()
+        self._is_stopped = False
+        self._thread = threading.Thread(target=self._run, name="tiercluster-events", daemon=True)
+
+    def add(self, callback: Callable[[Event], object]) -> None:
+        self._callbacks = (*self._callbacks, callback)
+        if not self._thread.ident:
+            self._thread.start()
+
+    def stop(self) -> None:
+        """Stop the thread and join it, unless called from it."""
+        self._is_stopped = True
+        if self._thread.ident and threading.current_thread() is not self._thread:
+            self._thread.join()
+
+    def _run(self) -> None:
+        try:
+            session = self._pool.open()
+        except TierclusterError:
+            return  # the pool was closed meanwhile
+        try:
+            self._follow(session)
+        finally:
+            self._pool.release(session)
+
+    def _follow(self, session: Session) -> None:
+        seen, again = -1, True
+        while not self._is_stopped:
+            try:
+                is_newer = session.wait_for_map(seen, monotonic() + EVENTS_POLL_S)
+                # Fetch once more after the last change: the member asked may have been behind.
+                if is_newer or again:
+                    self._deliver(run(fetch_events(self._since), partial(self._call, session)))
+                    seen, again = session.feed.version, is_newer
+            except TierclusterError as error:
+                _log.info("following events: %s: %s", type(error).__name__, error)
+                self._rest()
+
+    def _rest(self) -> None:
+        until = monotonic() + EVENTS_AGAIN_S
+        while not self._is_stopped and monotonic() < until:
+            time.sleep(EVENTS_POLL_S)
+
+    def _call(self, session: Session, step: Step) -> None:
+        assert isinstance(step, Operation)
+        if (error := session.run(step, self._timeout)) is not None:
+            raise error
+
+    def _deliver(self, events: list[Event]) -> None:
+        for event in events:
+            for callback in self._callbacks:
+                try:
+                    callback(event)
+                except Exception:  # noqa: BLE001 - the user's code; logged
+                    _log.exception("an on_event callback failed")
+        self._since = max([self._since, *(event.version for event in events)])

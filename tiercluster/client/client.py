@@ -1,0 +1,823 @@
+"""The blocking client: runs the scripts of `calls` on the sessions of a pool."""
+
+from __future__ import annotations
+
+import io
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
+from contextlib import nullcontext
+from types import TracebackType
+from typing import Any, ParamSpec, Protocol, Self, TypeVar, overload
+
+from tiercluster.calls import cluster, scans
+from tiercluster.calls.api import Api
+from tiercluster.calls.files import open_file
+from tiercluster.calls.locks import LockState, wait_s
+from tiercluster.calls.pipelines import PipelineCalls
+from tiercluster.calls.rate_limits import rate_limit
+from tiercluster.calls.results import Allowance, Item, Placement, Stats, TierStatus
+from tiercluster.cluster.near_cache.copies import ABSENT
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.options import Options
+from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.session.operations import GetOp, Operation
+from tiercluster.cluster.session.session import Pool
+from tiercluster.cluster.session.steps import Pause, Script, Step, run
+from tiercluster.errors import TierclusterError
+from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
+from tiercluster.memoize.function_keys import KeyMaker, Version
+from tiercluster.memoize.single_flight import get_or_set
+from tiercluster.tiermap import Event
+from tiercluster.values.keys import Key
+from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default
+
+from .background import EventWatcher
+from .files import as_file
+from .functions import CachedFunction
+from .setup import Handle
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+class Client(Handle[Pool]):
+    """A blocking client for a cluster, safe to share between threads and across forks.
+
+    The client connects on its first call. It routes each request to the node that owns the key, and
+    retries on another node after a failure. Create one client per program, and close it with
+    `close` or by using it as a context manager.
+
+    A cache key is a ``str`` or ``bytes`` of 1 to 1,024 bytes; any other key raises `InvalidKey`.
+    Any call that reaches the cluster can raise `Unavailable`, `DeadlineExceeded` or another
+    `TierclusterError`, unless ``on_error`` turns the failure into a miss.
+
+    Args:
+        nodes: Addresses of one or more nodes, as ``"host:port,host:port"`` or an iterable. One
+            reachable node is enough; the client discovers the others.
+        namespace: Keeps this client's keys separate from those of other namespaces.
+        default_ttl: Time to live for writes that specify none, in seconds or as a timedelta. None
+            never expires.
+        serializer: ``"cbor"``, ``"json"``, ``"pickle"``, ``"bytes"``, or a custom `Serializer`.
+        timeout: Seconds that one call may wait for the cluster, including all retries. For a value
+            above 8 MiB, the seconds allowed without progress. Serialization does not count.
+        on_error: What to do when the cluster fails. ``"raise"`` raises the error. With ``"miss"``,
+            reads return their default and writes return False; a failed delete or overwrite is
+            retried in the background, as a delete, until it is confirmed.
+        near_cache: The number of values to keep in this process; 0 turns the near cache off. Nodes
+            notify the client when these values change.
+        credentials: A credentials directory created by ``tiercluster keygen``.
+        keys: An alias for ``credentials``.
+
+    Raises:
+        ValueError: An argument has an invalid value.
+        TypeError: An argument has the wrong type.
+    """
+
+    _watcher: EventWatcher | None = None
+
+    def _connect(self, options: Options, curve: CurveKeys | None) -> Pool:
+        return Pool(options.seeds, curve)
+
+    def close(self) -> None:
+        """Close all connections. Later calls raise `Unavailable`.
+
+        Calls that are still running in other threads finish first. Unconfirmed invalidations (see
+        `Stats`) are retried for up to 2 more seconds."""
+        if self._watcher is not None:
+            self._watcher.stop()
+        self._run(self._close())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self.close()
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    def get(self, key: Key, default: Any = None) -> Any:
+        """Return the value of a key, or ``default`` if the key does not exist.
+
+        Args:
+            key: The cache key.
+            default: What to return on a miss. A stored None is a hit, and is returned as None.
+
+        Raises:
+            SerializationError: This client cannot decode the stored value.
+        """
+        api, near = self._api, self._near
+        if near is not None and (value := near.find(api.space.prefix, key)) is not ABSENT:
+            return value
+        wires = (api.space.wire(key),)
+        read = GetOp(wires) if near is None else near.new_read(wires)
+        try:  # `Api.get` without its generator, which would take 5 % of the call's time
+            self._carry_out(read)
+            if read.flags[0] == ENVELOPE:
+                self._run(api.unseal(read))
+            return read.value(api.values, default)
+        except TierclusterError as error:
+            if not api.swallows(error):
+                raise
+            return default
+
+    def gets(self, key: Key) -> Item[Any] | None:
+        """Return the value of a key with its version, remaining TTL and location.
+
+        This call always asks the cluster, even if the client has a near cache.
+
+        Args:
+            key: The cache key.
+
+        Returns:
+            The item, or None on a miss. Pass its version to `cas` or `delete`.
+        """
+        return self._run_or_miss(self._api.gets(key), None)
+
+    def get_many(self, keys: Iterable[Key]) -> dict[Any, Any]:
+        """Return the values of several keys, with one request per node.
+
+        Args:
+            keys: The cache keys.
+
+        Returns:
+            A dict of the keys that exist and their values. If part of the cluster fails and
+            ``on_error`` is ``"miss"``, it holds the values that could be read.
+        """
+        found: dict[Any, Any] = {}
+        return self._run_or_miss(self._api.get_many(keys, found), found)
+
+    def exists(self, key: Key) -> bool:
+        """Return whether a key exists. ``key in cache`` does the same.
+
+        Args:
+            key: The cache key.
+        """
+        return self._run_or_miss(self._api.exists(key), False)
+
+    def __contains__(self, key: Key) -> bool:
+        """Return whether a key exists: ``key in cache`` is the same as `exists`."""
+        return self.exists(key)
+
+    def ttl(self, key: Key) -> float | None:
+        """Return the remaining time to live of a key.
+
+        Args:
+            key: The cache key.
+
+        Returns:
+            The seconds left, ``math.inf`` if the key never expires, or None if it does not exist.
+        """
+        return self._run_or_miss(self._api.ttl(key), None)
+
+    # --- writes ---------------------------------------------------------------------------------
+
+    def set(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> bool:
+        """Store a value, replacing any previous value of the key.
+
+        Args:
+            key: The cache key.
+            value: The value to store. Values above 8 MiB are split into chunks automatically.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``. With 0, the value expires immediately.
+            tags: Up to 32 tags. `invalidate_tag` on any of them invalidates the value.
+
+        Returns:
+            True if the value was stored. False if no tier could take it, or if the cluster failed
+            and ``on_error`` is ``"miss"``.
+
+        Raises:
+            CannotWrite: The serializer cannot store the value.
+            ValueTooLarge: The value is larger than the cluster's disks can hold.
+        """
+        return self._run_or_miss(self._api.set(key, value, ttl, tags), False)
+
+    def set_many(
+        self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> list[Any]:
+        """Store several values. The call is not atomic.
+
+        Args:
+            mapping: The cache keys and their values.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+            tags: Tags for each of the values, as for `set`.
+
+        Returns:
+            The keys that were **not** stored, so an empty list means success. If the cluster failed
+            and ``on_error`` is ``"miss"``, all keys are returned.
+
+        Raises:
+            CannotWrite: The serializer cannot store one of the values.
+            ValueTooLarge: A value is larger than the cluster's disks can hold.
+        """
+        return self._run_or_miss(self._api.set_many(mapping, ttl, tags), list(mapping))
+
+    def delete(self, key: Key, *, version: int | None = None) -> bool:
+        """Delete a key.
+
+        Args:
+            key: The cache key.
+            version: Delete the key only if it still has this version, as returned by `gets`.
+
+        Returns:
+            True if a value was deleted. False if there was none, or if the cluster failed and
+            ``on_error`` is ``"miss"``; the client then retries the delete in the background.
+        """
+        return self._run_or_miss(self._api.delete(key, version), False)
+
+    def delete_many(self, keys: Iterable[Key]) -> int:
+        """Delete several keys.
+
+        Args:
+            keys: The cache keys.
+
+        Returns:
+            The number of keys that existed, or 0 if the cluster failed and ``on_error`` is
+            ``"miss"``.
+        """
+        return self._run_or_miss(self._api.delete_many(keys), 0)
+
+    def invalidate_tag(self, tag: Key) -> int:
+        """Invalidate every value that was stored with a tag.
+
+        Once this call has succeeded, no read returns any of those values. It takes the same time
+        however many there are.
+
+        Args:
+            tag: A tag, as passed to `set`.
+
+        Returns:
+            1 on success, or 0 if the cluster failed and ``on_error`` is ``"miss"``. This is not the
+            number of values.
+        """
+        return self._run_or_miss(self._api.tags.invalidate(tag), 0)
+
+    def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> bool:
+        """Set a new time to live for a key, without changing its value.
+
+        Args:
+            key: The cache key.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+
+        Returns:
+            True if the key exists.
+        """
+        return self._run_or_miss(self._api.touch(key, ttl), False)
+
+    def open(
+        self,
+        key: Key,
+        mode: str = "rb",
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        size: int = 0,
+    ) -> io.BufferedIOBase:
+        """Open a ``bytes`` value as a binary file, to stream it in a bounded amount of memory.
+
+        A file opened with ``"rb"`` is seekable, and reads the value that the key had when it was
+        opened. Reads raise `Unavailable` if that value is no longer available.
+
+        A file opened with ``"wb"`` stores its contents when it is closed without an error. Until
+        then the key keeps its old value. Use it in a ``with`` block. Failures of a write are raised
+        even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            mode: ``"rb"`` to read, or ``"wb"`` to write.
+            ttl: When writing, the time to live, as for `set`.
+            tags: When writing, the tags, as for `set`.
+            size: When writing, the expected size in bytes, if known. A value that is too large is
+                then rejected before any data is sent.
+
+        Raises:
+            KeyError: The key to read does not exist.
+            SerializationError: The value to read is not ``bytes``.
+            ValueTooLarge: ``size`` is more than the cluster's disks can hold.
+        """
+        return as_file(self._run, self._run(open_file(self._api, key, mode, ttl, tags, size)))
+
+    # --- atomic operations: they always raise ---------------------------------------------------
+
+    def add(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+    ) -> bool:
+        """Atomically store a value only if the key does not exist.
+
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+            tags: Tags for the value, as for `set`.
+
+        Returns:
+            True if the value was stored, False if the key already exists. A value whose tag was
+            invalidated does not count as existing.
+        """
+        return self._run(self._api.add(key, value, ttl, tags))
+
+    def replace(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
+        """Atomically store a value only if the key already exists.
+
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+
+        Returns:
+            True if the value was stored, False if the key does not exist.
+        """
+        return self._run(self._api.stored_once(Mode.REPLACE, key, value, ttl))
+
+    def cas(self, key: Key, value: Any, version: int, ttl: TTL | Default = DEFAULT) -> bool:
+        """Compare and set: store a value only if the key has not changed since `gets`.
+
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            value: The value to store.
+            version: The version that `gets` returned.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+
+        Returns:
+            True if the value was stored, False if the key has another version or does not exist.
+        """
+        return self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version))
+
+    def incr(
+        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+    ) -> int:
+        """Atomically add to a 64-bit counter, and return its new value.
+
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            delta: The amount to add.
+            initial: The value that a missing counter starts from, before ``delta`` is applied.
+            ttl: The time to live of a new counter, as for `set`. An existing counter keeps its own;
+                use `touch` to change it.
+
+        Raises:
+            KeyError: The counter does not exist and ``initial`` is None.
+            SerializationError: The value is not an integer, has tags, or would overflow.
+        """
+        return self._run(self._api.incr(key, delta, initial, ttl))
+
+    def decr(
+        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+    ) -> int:
+        """Atomically subtract from a 64-bit counter, and return its new value.
+
+        Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            key: The cache key.
+            delta: The amount to subtract.
+            initial: The value that a missing counter starts from, before ``delta`` is applied.
+            ttl: The time to live of a new counter, as for `set`. An existing counter keeps its own;
+                use `touch` to change it.
+
+        Raises:
+            KeyError: The counter does not exist and ``initial`` is None.
+            SerializationError: The value is not an integer, has tags, or would overflow.
+        """
+        return self._run(self._api.incr(key, -delta, initial, ttl))
+
+    def get_or_set(
+        self,
+        key: Key,
+        default: Any,
+        ttl: TTL | Default = DEFAULT,
+        *,
+        lock: bool | float | None = None,
+        tags: Iterable[Key] = (),
+    ) -> Any:
+        """Return the value of a key. On a miss, compute the value, store it and return it.
+
+        Args:
+            key: The cache key.
+            default: The value to store on a miss, or a function without arguments that computes it.
+            ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
+                client's ``default_ttl``.
+            lock: Turns on single flight: one caller in the cluster computes the value, and the
+                others wait for as long as the cluster is reachable. With True, the lock is renewed
+                while the function runs, for up to a day; if the process dies, another caller takes
+                over 10 s after the last renewal. With a number of seconds, the lock is not renewed,
+                and another caller takes over after that time. With a number and
+                ``on_error="miss"``, no caller waits longer than that time plus ``timeout``.
+            tags: Tags for the stored value, as for `set`.
+        """
+        return self._run(get_or_set(self._api, key, default, ttl, lock, tags))
+
+    # --- the whole namespace --------------------------------------------------------------------
+
+    def scan(
+        self, prefix: Key = "", *, match: Key | None = None, limit: int | None = None
+    ) -> Iterator[str]:
+        """Iterate over the keys of the namespace, in no particular order.
+
+        Keys are fetched a page at a time. A key that exists for the whole scan is yielded exactly
+        once, even while nodes fail, leave or join. A key that is added or deleted during the scan
+        may or may not be yielded. Cluster failures are raised even with ``on_error="miss"``.
+
+        Args:
+            prefix: Yield only keys that start with this prefix.
+            match: Yield only keys that match this Redis-style glob pattern, such as
+                ``"user:*:name"``.
+            limit: The maximum number of keys to yield.
+        """
+        scan = scans.KeyScan(self._api, prefix, match, limit)
+        while not scan.is_done:
+            yield from self._run(scan.page())
+
+    def delete_prefix(self, prefix: Key) -> int:
+        """Delete all keys that start with a prefix.
+
+        The keys are deleted on all nodes first, and counted afterwards.
+
+        Args:
+            prefix: The start of the keys to delete.
+
+        Returns:
+            The number of keys deleted. If ``timeout`` cuts the counting short, the keys are still
+            gone and the number is a lower bound.
+        """
+        return self._run_or_miss(scans.delete_prefix(self._api, prefix), 0)
+
+    def delete_pattern(self, pattern: Key) -> int:
+        """Delete all keys that match a glob pattern.
+
+        This scans the keys, and must finish within ``timeout``. `delete_prefix` is much faster, as
+        is a pattern whose only wildcard is a trailing ``*``.
+
+        Args:
+            pattern: A Redis-style glob pattern, such as ``"user:*:name"``.
+
+        Returns:
+            The number of keys deleted.
+        """
+        return self._run_or_miss(scans.delete_pattern(self._api, pattern), 0)
+
+    def clear(self) -> int:
+        """Delete all keys of this client's namespace.
+
+        Returns:
+            The number of keys deleted, as for `delete_prefix`.
+        """
+        return self.delete_prefix("")
+
+    # --- locks and cached functions -------------------------------------------------------------
+
+    def lock(self, name: Key, ttl: TTL = 30, *, wait: float | None = None) -> Lock:
+        """Return a cluster-wide lock, for use in a ``with`` block.
+
+        Args:
+            name: The name of the lock. Lock names do not collide with cache keys.
+            ttl: How long the lock is held unless it is released or extended, in seconds or as a
+                timedelta.
+            wait: Seconds to wait for the lock. 0 tries once, and None waits indefinitely. If the
+                wait runs out, entering the block raises `DeadlineExceeded`.
+
+        Raises:
+            ValueError: ``ttl`` is None, infinite, or less than 0.01 s.
+        """
+        return Lock(self._run, LockState(self._api, name, ttl), name, wait)
+
+    @overload
+    def cached(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
+    @overload
+    def cached(
+        self,
+        /,
+        ttl: TTL | Default = DEFAULT,
+        key: KeyMaker = None,
+        *,
+        version: Version = None,
+        cache_none: bool = True,
+        unless: Callable[[Any], bool] | None = None,
+        tags: Sequence[str] = (),
+        lock: bool | float | None = None,
+        jitter: float = 0.0,
+        stale: float = 0.0,
+        early: float = 0.0,
+    ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]: ...
+    def cached(
+        self,
+        first: TTL | Default | Callable[P, T] = DEFAULT,
+        /,
+        key: KeyMaker = None,
+        *,
+        ttl: TTL | Default = DEFAULT,
+        version: Version = None,
+        cache_none: bool = True,
+        unless: Callable[[Any], bool] | None = None,
+        tags: Sequence[str] = (),
+        lock: bool | float | None = None,
+        jitter: float = 0.0,
+        stale: float = 0.0,
+        early: float = 0.0,
+    ) -> Any:
+        """Return a decorator that caches a function's results in the cluster.
+
+        ``@cache.cached`` without parentheses is the same as ``@cache.cached()``.
+
+        Args:
+            first: The function to cache, when there are no parentheses. Otherwise ``ttl``, given
+                by position.
+            ttl: Time to live of each result, as for `set`.
+            key: A template such as ``"user:{id}"`` or ``"cart:{self.id}"``, or a function that
+                builds the cache key from the arguments. By default the key is derived from the
+                function's code, its closure and its arguments.
+            version: Part of every key. Change it when something outside the function changes its
+                results.
+            cache_none: Whether to cache a result of None.
+            unless: A function of the result. If it returns true, the result is not cached.
+            tags: Tag templates, such as ``"user:{id}"``. Pass the formatted tag to
+                `invalidate_tag`.
+            lock: Turns on single flight, as for `get_or_set`.
+            jitter: Shorten each TTL by a random fraction of up to this much (0 to 1), so that
+                results do not all expire at once.
+            stale: Seconds after the TTL during which the old result is still served while one
+                caller recomputes it.
+            early: Recompute a result shortly before it expires, at a random time that depends on
+                how long it took to compute (XFetch). 0 turns this off, 1 is the usual value, and
+                higher values recompute earlier.
+
+        Raises:
+            TypeError: The decorated function is a generator or a coroutine function. For coroutine
+                functions, use `AsyncClient.cached`.
+        """
+
+        bare, ttl = function_and_ttl(first, ttl)
+        fresh = Freshness(jitter, stale, early)
+        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
+
+        def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
+            return CachedFunction(self, function, caching)
+
+        return decorate if bare is None else decorate(bare)
+
+    def mapping(self, ttl: TTL | Default = None) -> MutableMapping[str, Any]:
+        """Return a dict-like view of the namespace.
+
+        ``len()`` and iteration scan all keys of the namespace.
+
+        Args:
+            ttl: Time to live of the values written through the view, as for `set`, except that by
+                default they never expire.
+        """
+        return CacheMapping(self._run, self._api, self.scan, ttl)
+
+    def pipeline(self) -> Pipeline:
+        """Return a pipeline, which queues calls and sends them together."""
+        return Pipeline(self._run, self._api)
+
+    def rate_limit(self, name: Key, limit: int, per: TTL, *, cost: int = 1) -> Allowance:
+        """Count a request against a sliding-window rate limit.
+
+        Rejected requests are not counted. If the cluster fails and ``on_error`` is ``"miss"``, the
+        request is allowed.
+
+        Args:
+            name: What is being limited, such as ``"login:ada"``.
+            limit: The approximate number of requests to allow in any window.
+            per: The length of the window, in seconds or as a timedelta.
+            cost: How many requests this one counts as.
+
+        Returns:
+            A result that is true if the request is allowed.
+        """
+        return self._run(rate_limit(self._api, name, limit, per, cost))
+
+    # --- the cluster ----------------------------------------------------------------------------
+
+    def ping(self) -> float:
+        """Return the round-trip time to a node, in seconds."""
+        start = time.perf_counter()
+        self._run(cluster.fetch_map())
+        return time.perf_counter() - start
+
+    def explain(self, key: Key) -> Placement:
+        """Return which nodes and tiers are responsible for a key, and why.
+
+        Args:
+            key: The cache key. It does not have to exist.
+        """
+        return self._run(cluster.explain(self._api, key))
+
+    def tiers(self) -> list[TierStatus]:
+        """Return the status of every tier of every node."""
+        return self._run(cluster.tiers(self._api))
+
+    def on_event(self, callback: Callable[[Event], object]) -> None:
+        """Subscribe to changes of the tier map, such as failovers, until the client is closed.
+
+        Args:
+            callback: Called with each new `Event`, in commit order, from a background thread.
+        """
+        if self._watcher is None:
+            since = self._run(cluster.fetch_map()).version
+            self._watcher = EventWatcher(self._connection, since, self._options.timeout)
+        self._watcher.add(callback)
+
+    def stats(self) -> Stats:
+        """Return the counters of this client, including those of its `namespaced` clients."""
+        return self._stats()
+
+    # --- running scripts ------------------------------------------------------------------------
+
+    def _run_or_miss(self, script: Script[T], fallback: T) -> T:
+        try:
+            return run(script, self._carry_out)
+        except TierclusterError as error:
+            if not self._api.swallows(error):
+                raise
+            return fallback
+
+    def _run(self, script: Script[T]) -> T:
+        return run(script, self._carry_out)
+
+    def _carry_out(self, step: Step) -> Any:
+        if not isinstance(step, Operation):
+            if isinstance(step, Pause):
+                return time.sleep(step.seconds)
+            with step.context():
+                return step.function()
+        if self._near is None and not self._debts:
+            return self._connection.call(step, self._options.timeout)
+        with nullcontext() if self._near is None else self._near.around(step):
+            if not self._debts:
+                return self._connection.call(step, self._options.timeout)
+            return run(self._api.unconfirmed.guarded(step, self._options.timeout), self._send)
+
+    def _send(self, step: Step) -> Any:
+        if isinstance(step, Operation):
+            return self._connection.call(step, self._options.timeout)
+        return self._carry_out(step)
+
+
+class RunScript(Protocol):
+    """Runs a script, blocking."""
+
+    def __call__(self, script: Script[T], /) -> T: ...
+
+
+class Lock:
+    """A cluster-wide lock, returned by `Client.lock`. Create one per thread.
+
+    The lock expires ``ttl`` seconds after it was acquired or last extended, even if its holder is
+    still working. If it expires inside a ``with`` block, leaving the block raises `LockLost`.
+
+    `fence` increases with every acquisition and extension, so a resource that checks it can reject
+    writes from an earlier holder. Cluster failures are raised even with ``on_error="miss"``."""
+
+    def __init__(self, run: RunScript, state: LockState, name: Key, wait: float | None) -> None:
+        self._run, self._state, self._name, self._wait = run, state, name, wait
+
+    def __repr__(self) -> str:
+        return f"Lock({self._name!r}, fence={self.fence})"
+
+    @property
+    def fence(self) -> int:
+        """The fencing token of the last acquisition or extension, or 0 if the lock is not held."""
+        return self._state.version
+
+    def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
+        """Acquire the lock. The arguments are those of ``threading.Lock.acquire``.
+
+        Args:
+            blocking: Whether to wait for the lock. False tries once.
+            timeout: Seconds to wait. -1 uses the ``wait`` that the lock was created with.
+
+        Returns:
+            True if the lock was acquired.
+        """
+        return self._run(self._state.acquire(wait_s(blocking, timeout, self._wait)))
+
+    def release(self) -> bool:
+        """Release the lock.
+
+        If this call raises or is cancelled, the client keeps trying in the background. It is also
+        safe to call it again.
+
+        Returns:
+            False if the lock was not held, had already expired, or was lost.
+        """
+        return self._run(self._state.release())
+
+    def extend(self, ttl: TTL = None) -> bool:
+        """Restart the lock's time to live.
+
+        Args:
+            ttl: How long to hold the lock from now, in seconds or as a timedelta. None uses the
+                original TTL.
+
+        Returns:
+            False if the lock is no longer held.
+        """
+        return self._run(self._state.extend(ttl))
+
+    def locked(self) -> bool:
+        """Return whether any client holds the lock, or may still hold it after a node crash."""
+        return self._run(self._state.locked())
+
+    def __enter__(self) -> Self:
+        self._run(self._state.enter(self._wait, self._name))
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._run(self._state.leave(error, self._name))
+
+
+class Pipeline(PipelineCalls):
+    """A batch of calls, returned by `Client.pipeline`.
+
+    Each method queues a call and returns the pipeline, so calls can be chained. `execute` sends
+    them in as few requests per node as possible. Leaving a ``with`` block discards calls that were
+    not sent. A pipeline holds at most 100,000 calls.
+
+    A pipeline is not a transaction: only calls on the same key are guaranteed to take effect in
+    order. Do not share a pipeline between threads."""
+
+    def __init__(self, run: RunScript, api: Api) -> None:
+        super().__init__(api)
+        self._run = run
+
+    def execute(self, raise_on_error: bool = True) -> list[Any]:
+        """Send the queued calls, and empty the pipeline.
+
+        If some calls fail, the others still run. The client's ``timeout`` applies to each request.
+
+        Args:
+            raise_on_error: Whether to raise the first error once all calls have run. If False, each
+                exception is returned in place of its result.
+
+        Returns:
+            The result of each call, in the order in which the calls were queued.
+        """
+        return self._run(self._execution(raise_on_error))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.reset()
+
+
+class CacheMapping(MutableMapping[str, Any]):
+    """A namespace as a mapping; ``len`` and iteration scan all its keys."""
+
+    def __init__(
+        self, run: RunScript, api: Api, scan: Callable[[], Iterator[str]], ttl: TTL | Default
+    ) -> None:
+        api.ttl_of(ttl)  # report an invalid TTL now, not on the first write
+        self._run, self._api, self._scan, self._ttl = run, api, scan, ttl
+
+    def __getitem__(self, key: Key) -> Any:
+        found = self._run(self._api.or_miss(self._api.lookup(self._api.space.wire(key)), None))
+        if found is None:
+            raise KeyError(key)
+        return found.value
+
+    def __setitem__(self, key: Key, value: Any) -> None:
+        self._run(self._api.or_miss(self._api.set(key, value, self._ttl), False))
+
+    def __delitem__(self, key: Key) -> None:
+        if not self._run(self._api.or_miss(self._api.delete(key, None), False)):
+            raise KeyError(key)
+
+    def __contains__(self, key: object) -> bool:
+        if not isinstance(key, str | bytes):
+            return False
+        return self._run(self._api.or_miss(self._api.exists(key), False))
+
+    def __iter__(self) -> Iterator[str]:
+        return self._scan()
+
+    def __len__(self) -> int:
+        return sum(1 for _ in self._scan())
+
+    def clear(self) -> None:
+        self._run(self._api.or_miss(scans.delete_prefix(self._api, ""), 0))

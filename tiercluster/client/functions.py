@@ -1,0 +1,193 @@
+"""The cached functions of both clients."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import sys
+from collections.abc import Callable
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
+
+from tiercluster.memoize.cached_calls import CachedCalls, Caching
+from tiercluster.memoize.fingerprints import (
+    StandsFor,
+    label_script_class,
+    label_script_classes,
+    own_attributes,
+)
+from tiercluster.values.classes import SCRIPT, module_of
+from tiercluster.values.keys import Key
+
+from .setup import Handle, api_of, runner_of
+
+T = TypeVar("T")
+P = ParamSpec("P")
+Q = ParamSpec("Q")
+
+
+class _Cached(StandsFor):
+    """What the functions of both clients share."""
+
+    # `functools.wraps` copies ``__dict__`` into a decorator above, which may be pickled by value.
+    __slots__ = ("_calls", "_first", "_run")
+    __wrapped__: Callable[..., Any]
+    __qualname__: str
+    __made_of__: Callable[[], tuple[Any, Any, Caching]]  # so named that fingerprints pass it over
+
+    def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
+        # First, as it copies the attributes of the function, which may be a cached one itself.
+        functools.update_wrapper(self, function)  # type: ignore[arg-type]
+        self._run, self._calls = runner_of(client), CachedCalls(api_of(client), function, caching)
+        self._first: tuple[Any, ...] = ()  # the instance of a method
+        self.__made_of__ = lambda: (client, function, caching)
+        self.__made_of__.__module__ = self.__module__
+        self.__made_of__.__qualname__ = f"{getattr(self, '__qualname__', '')}.__made_of__"
+        if module_of(self) == SCRIPT:  # its classes may be pickled before this function is
+            label_script_classes()
+
+    def __set_name__(self, owner: type, name: str) -> None:
+        """A class is copied for a worker before its methods are, too early for `__getstate__`."""
+        path = f"{owner.__qualname__}.{name}"
+        is_written_there = getattr(self, "__qualname__", "") == path and "<locals>" not in path
+        if is_written_there and module_of(owner) == SCRIPT:
+            label_script_class(owner)
+
+    @property
+    def __globals__(self) -> dict[str, Any]:
+        """Where frameworks look up the names in annotations."""
+        return getattr(inspect.unwrap(self.__wrapped__), "__globals__", {})
+
+    def _bound(self, instance: object) -> Self:
+        if instance is None:
+            return self
+        method = object.__new__(type(self))
+        method.__dict__.update(self.__dict__)
+        method._run, method._calls, method._first = self._run, self._calls, (instance,)
+        return method
+
+    def _stands_for(self) -> object:
+        caching = self.__made_of__()[2]
+        own = own_attributes(self, getattr(self, "__qualname__", ""))
+        return self.__wrapped__, self._first, caching.key, caching.version, own
+
+    def __getstate__(self) -> tuple[Any, tuple[Any, ...]]:
+        label_script_classes()
+        # Pickle writes a function as its name, and that of a decorated one leads to this object.
+        # But `__made_of__` can be found by its own. If the other process could not import it, as
+        # with the workers of joblib and a script, cloudpickle writes it with what it closes over.
+        found: Any = sys.modules.get(self.__made_of__.__module__)
+        for name in self.__made_of__.__qualname__.split("."):
+            found = getattr(found, name, None)
+        return (self.__made_of__ if found is self.__made_of__ else self.__made_of__()), self._first
+
+    def __setstate__(self, state: tuple[Any, tuple[Any, ...]]) -> None:
+        origin, first = state
+        _Cached.__init__(self, *(origin() if callable(origin) else origin))
+        self._first = first
+        if callable(origin):
+            self.__made_of__ = origin
+
+
+class CachedFunction(_Cached, Generic[P, T]):
+    """A function decorated with `Client.cached`.
+
+    Call it like the original function, which is available as ``__wrapped__``. It works as a method,
+    and can be pickled. If no exact cache key can be derived from the arguments, a call raises
+    `SerializationError`; pass ``key`` to the decorator in that case."""
+
+    def __init__(self, client: Handle[Any], function: Callable[P, T], caching: Caching) -> None:
+        if inspect.iscoroutinefunction(function) or isinstance(function, AsyncCachedFunction):
+            raise TypeError(f"{function!r} is a coroutine function: use AsyncClient.cached")
+        super().__init__(client, function, caching)
+
+    @overload
+    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+    @overload
+    def __get__(
+        self: CachedFunction[Concatenate[Any, Q], T], instance: object, owner: type | None = None
+    ) -> CachedFunction[Q, T]: ...
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        """Bind as a method: the instance becomes the first argument of every call."""
+        return self._bound(instance)
+
+    def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Return the cached result for these arguments, or call the function and cache it."""
+        result: T = self._run(self._calls.call(self._first + args, kwargs))
+        return result
+
+    def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call the function now, cache the result, and return it.
+
+        The result replaces that of any call that started earlier, even one that is still
+        running."""
+        result: T = self._run(self._calls.refresh(self._first + args, kwargs))
+        return result
+
+    def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Delete the cached result for these arguments, even if it is still being computed.
+
+        Returns:
+            True if a result was cached or being computed. With ``on_error="miss"``, also False if
+            the cluster has failed; the deletion is then retried in the background.
+        """
+        return bool(self._run(self._calls.invalidate(self._first + args, kwargs)))
+
+    def clear(self) -> None:
+        """Invalidate the results for all arguments.
+
+        With the default key, results stored before the function was edited are not removed.
+        Cluster failures are raised even with ``on_error="miss"``."""
+        self._run(self._calls.clear())
+
+    def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
+        """Return the cache key for these arguments, without contacting the cluster."""
+        return self._calls.key_for(self._first + args, kwargs)
+
+
+class AsyncCachedFunction(_Cached, Generic[P, T]):
+    """A coroutine function decorated with `AsyncClient.cached`. See `CachedFunction`."""
+
+    @overload
+    def __get__(self, instance: None, owner: type | None = None) -> Self: ...
+    @overload
+    def __get__(
+        self: AsyncCachedFunction[Concatenate[Any, Q], T],
+        instance: object,
+        owner: type | None = None,
+    ) -> AsyncCachedFunction[Q, T]: ...
+    def __get__(self, instance: object, owner: type | None = None) -> Any:
+        """Bind as a method: the instance becomes the first argument of every call."""
+        return self._bound(instance)
+
+    async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Return the cached result for these arguments, or call the function and cache it."""
+        result: T = await self._run(self._calls.call(self._first + args, kwargs))
+        return result
+
+    async def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        """Call the function now, cache the result, and return it.
+
+        The result replaces that of any call that started earlier, even one that is still
+        running."""
+        result: T = await self._run(self._calls.refresh(self._first + args, kwargs))
+        return result
+
+    async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
+        """Delete the cached result for these arguments, even if it is still being computed.
+
+        Returns:
+            True if a result was cached or being computed. With ``on_error="miss"``, also False if
+            the cluster has failed; the deletion is then retried in the background.
+        """
+        return bool(await self._run(self._calls.invalidate(self._first + args, kwargs)))
+
+    async def clear(self) -> None:
+        """Invalidate the results for all arguments.
+
+        With the default key, results stored before the function was edited are not removed.
+        Cluster failures are raised even with ``on_error="miss"``."""
+        await self._run(self._calls.clear())
+
+    def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
+        """Return the cache key for these arguments, without contacting the cluster."""
+        return self._calls.key_for(self._first + args, kwargs)

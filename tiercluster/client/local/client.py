@@ -1,0 +1,148 @@
+"""`tiercluster.local`, and what its clients add to the others: they see to it that a node runs."""
+
+from __future__ import annotations
+
+import os
+from copy import copy
+from pathlib import Path
+from typing import Any, TypedDict, Unpack
+
+from tiercluster.client.client import Client
+from tiercluster.client.setup import Handle
+from tiercluster.cluster.local_directory import LocalDirectory
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.cluster.session.steps import Script, Step, run
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import Unavailable
+from tiercluster.values.serialization import TTL, Serializer
+
+from .node import LINGER_S, LocalNode, Size, sleep
+
+TIMEOUT_S = 10.0  # a call may have to start the node, on a machine that is busy computing
+
+
+class ClientOptions(TypedDict, total=False):
+    """The arguments of `Client` that do not say where the cluster is."""
+
+    namespace: str
+    default_ttl: TTL
+    serializer: str | Serializer
+    timeout: float
+    on_error: str
+    near_cache: int
+
+
+def local(
+    directory: str | os.PathLike[str] | None = None,
+    *,
+    hot: Size = None,
+    warm: Size = None,
+    cold: Size = None,
+    linger: float = LINGER_S,
+    **options: Unpack[ClientOptions],
+) -> Client:
+    """Return a client for a cache on this machine, starting its node if necessary.
+
+    All of the current user's processes that name the same directory share one node; other users
+    cannot access it. The node stops after its last client has gone, and the cache is kept for the
+    next start unless the node was killed. If the node dies, the next call starts a new one.
+
+    Tier sizes are given in bytes, or as a string such as ``"20GiB"``. None keeps the size from the
+    last run. If the node already has other clients, it keeps its sizes and a warning is logged.
+
+    Args:
+        directory: A directory on a local disk. The default is ``$XDG_CACHE_HOME`` or ``~/.cache``.
+            All files are kept in its subdirectory ``tiercluster-UID``.
+        hot: The size of the memory tier; initially 128 MiB.
+        warm: The size of the compressed memory tier; initially 128 MiB.
+        cold: The size of the disk tier; initially a quarter of the free space, at most 16 GiB.
+        linger: Seconds that the node waits for a new client before it stops. With 0, the last
+            client blocks in `Client.close`, or at exit, until the node has saved the cache and
+            stopped. Use 0 in containers, CI and batch jobs.
+        **options: ``namespace``, ``default_ttl``, ``serializer``, ``timeout``, ``on_error`` and
+            ``near_cache``, as for `Client`. ``timeout`` defaults to 10 s.
+
+    Raises:
+        ValueError: An argument has an invalid value.
+        TypeError: An argument is unknown or has the wrong type.
+        Unavailable: The directory cannot be used, or the node cannot start.
+        DeadlineExceeded: The node did not start within 120 s.
+        ProtocolError: The directory is in use by an incompatible version of tiercluster.
+    """
+    node = LocalNode.of(directory, linger, hot=hot, warm=warm, cold=cold)
+    client = LocalClient(node, **checked(options))
+    run(join_first(client), sleep)
+    return client
+
+
+def checked(options: ClientOptions) -> dict[str, Any]:
+    if unknown := options.keys() - ClientOptions.__annotations__.keys():
+        raise TypeError(f"a local client takes no argument {min(unknown)!r}")
+    return {"timeout": TIMEOUT_S, **options}
+
+
+def join_first(client: LocalHandle) -> Script[None]:
+    """Join before the first call, for as long as a start may take."""
+    node = client._node
+    try:
+        yield from node.join()
+    except BaseException:  # a notebook keeps the traceback, and with it the client
+        node.leave()
+        raise
+
+
+class LocalHandle(Handle[Any]):
+    """The common part of both local clients. A copy made by pickling joins at its first call."""
+
+    def __init__(self, nodes: LocalNode, **options: Any) -> None:
+        node = copy(nodes)  # a copied client is closed by itself
+        node.prepare()
+        options["credentials"] = node.directory.keys
+        super().__init__(node, **options)
+
+    def _load_keys(self, directory: str) -> CurveKeys:
+        try:
+            return LocalDirectory(Path(directory).parents[1]).client_keys()
+        except ValueError as error:
+            text = f"corrupt credentials in {directory}: remove that directory"
+            raise Unavailable(text) from error
+
+    @property
+    def _node(self) -> LocalNode:
+        node = self._options.seeds
+        assert isinstance(node, LocalNode)
+        return node
+
+    def __repr__(self) -> str:
+        parent = str(self._node.directory.parent)
+        return f"{type(self).__name__}({parent!r}, namespace={self.namespace!r})"
+
+    def _stands_for(self) -> object:
+        """Not the address, which is another one next time."""
+        return str(self._node.directory.parent), self.namespace
+
+    def _join_for(self, operation: Operation) -> Script[None]:
+        """Waiting for a node is part of the operation's time."""
+        operation.until = min(operation.until, monotonic() + self._options.timeout)
+        yield from self._node.join(operation.until - monotonic())
+        for session in self._connection.sessions():
+            session.forget_outages()
+
+    def _close(self) -> Script[None]:
+        try:
+            yield from super()._close()
+        except BaseException:
+            self._node.leave()
+            raise
+        if self._owns_connection:
+            yield from self._node.close()
+
+
+class LocalClient(LocalHandle, Client):
+    """A `Client` that `local` has made."""
+
+    def _carry_out(self, step: Step) -> Any:
+        if isinstance(step, Operation) and not self._node.is_joined:
+            run(self._join_for(step), sleep)
+        return super()._carry_out(step)

@@ -1,0 +1,326 @@
+"""A client's hold on a local node: it joins the one that serves, or starts one.
+
+`cluster/local_directory.py` describes the files, and `node/workers/local.py` is the other side.
+Nothing here waits for a lock, so threads, tasks, signal handlers and forks may all use it at once.
+"""
+
+from __future__ import annotations
+
+import atexit
+import fcntl
+import json
+import logging
+import math
+import os
+import subprocess
+import time
+import weakref
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import lru_cache, partial
+from pathlib import Path
+from typing import Any, Self
+
+from tiercluster.cluster.local_directory import (
+    START_S,
+    LocalDirectory,
+    LockFile,
+    Serving,
+    default_parent,
+    this_network,
+)
+from tiercluster.cluster.session.members import ChangingSeeds
+from tiercluster.cluster.session.steps import Pause, Script, Step, run
+from tiercluster.common.clock import awake_time
+from tiercluster.common.codec import PROTOCOL
+from tiercluster.common.interpreter import python_command, python_environment
+from tiercluster.common.units import check_tier_size, exact_size, parse_size
+from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
+
+Size = int | str | None
+
+LINGER_S = 10.0
+MAX_LINGER_S = 86_400.0
+POLL_S = 0.02
+FAILED_S = 2.0  # after a start has failed, callers get its error instead of another start
+MAX_STARTS = 3  # in one call, of nodes that end without a word
+SILENT = "it exited without an error message; check for a full disk or low memory"
+
+# It forks, so that the node is no child of the program: nothing waits for it or kills it as such.
+BOOT = """\
+import os, sys
+if os.fork(): os._exit(0)
+from tiercluster.node.workers.local import main
+sys.exit(main(*sys.argv[1:]))
+"""
+
+_log = logging.getLogger("tiercluster")
+_joined: weakref.WeakSet[LocalNode] = weakref.WeakSet()
+_without_linger: set[Path] = set()
+
+
+class LocalNode(ChangingSeeds):
+    """Keeps the node alive from `join` until it is closed or collected. ``sizes``: bytes, of the
+    tiers for which the caller has given any."""
+
+    def __init__(self, parent: Path, sizes: Mapping[str, int], linger_s: float) -> None:
+        self.directory = LocalDirectory(parent)
+        self._sizes, self._linger_s = sizes, linger_s
+        self._users: LockFile | None = None
+        self._serving: LockFile | None = None
+        self._is_closed = False
+
+    @classmethod
+    def of(
+        cls,
+        directory: str | os.PathLike[str] | None = None,
+        linger: float = LINGER_S,
+        **sizes: Size,
+    ) -> Self:
+        """From the arguments of `tiercluster.local`; ValueError or TypeError if one is wrong."""
+        if not isinstance(linger, int | float) or not 0 <= linger <= MAX_LINGER_S:
+            raise ValueError(f"linger must be from 0 to {MAX_LINGER_S:g} s, not {linger!r}")
+        if directory is not None and not os.fspath(directory):
+            raise ValueError("the directory is an empty string: pass a path or None")
+        given = {tier: _size_bytes(tier, size) for tier, size in sizes.items() if size is not None}
+        parent = default_parent() if directory is None else os.path.expanduser(directory)
+        return cls(Path(os.path.realpath(parent)), given, float(linger))
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return LocalNode, (self.directory.parent, self._sizes, self._linger_s)
+
+    def prepare(self) -> None:
+        """Make the directory and the keys; Unavailable if the place cannot be used."""
+        with self._on_disk():
+            self.directory.prepare()
+
+    def __iter__(self) -> Iterator[str]:
+        """The address is read each time: every node has another port, and the threads of a client
+        must find the node that another process has started."""
+        last = None
+        with suppress(OSError, Unavailable), self.directory.opened() as directory:
+            last = directory.last_serving()
+        return iter([last[1].address] if last else [])
+
+    @property
+    def is_joined(self) -> bool:
+        """Whether the node that was joined last still serves. Takes one system call."""
+        serving = self._serving
+        try:
+            return serving is not None and not serving.take(fcntl.LOCK_SH)
+        except OSError:  # the program has closed our file
+            return False
+
+    # --- joining --------------------------------------------------------------------------------
+
+    def join(self, timeout_s: float = START_S) -> Script[None]:
+        """Wait until a node serves; DeadlineExceeded after ``timeout_s`` of `awake_time`.
+        Unavailable if none can start or it cannot be reached, ProtocolError if it is of a version
+        that this one cannot talk to."""
+        until = awake_time() + timeout_s
+        self._check_open()
+        self.prepare()  # the directory may have been removed
+        with self._on_disk(), self.directory.opened() as directory:
+            file, serving = yield from self._find(directory, until)
+            if self._objection(serving) or self._other_sizes(serving):
+                self.leave()
+                yield from _end_if_unused(self.directory, until)
+                file, serving = yield from self._find(directory, until)
+        if (error := self._objection(serving)) is not None:
+            self.leave()
+            raise error
+        if other := self._other_sizes(serving):
+            _warn_of_sizes(self.directory.parent, serving.pid, other)
+        self._serving = file
+        if self._is_closed:  # meanwhile, by another thread
+            self.leave()
+
+    def _find(self, directory: LocalDirectory, until: float) -> Script[tuple[LockFile, Serving]]:
+        # A node stops for want of clients only while it has the lock of `users` to itself, and it
+        # unlocks `serving` before it gives that up. So one that serves after `_enter` stays.
+        while not self._enter(directory):
+            yield from self._pause(until)
+        starts = 0
+        while (found := _find_serving(directory)) is None:
+            starts += self._start(directory, starts)
+            yield from self._pause(until)
+        if starts and found[1].began_empty:
+            _log.warning(
+                "the local node of %s did not stop cleanly, so its cache is empty (see %s); if "
+                "all processes exit with the program, as in a container, use linger=0",
+                self.directory.parent,
+                self.directory.log,
+            )
+        return found
+
+    def _enter(self, directory: LocalDirectory) -> bool:
+        """Become one of the clients; False if that must be tried again."""
+        users = LockFile(directory.users)
+        if not users.take(fcntl.LOCK_SH):
+            return False
+        users.write(_linger_text(self._linger_s))
+        self._users = users
+        _joined.add(self)
+        if not self._linger_s:
+            _without_linger.add(self.directory.parent)
+        return True
+
+    def _start(self, directory: LocalDirectory, earlier: int) -> bool:
+        """Start a node, unless somebody has. Unavailable if one has just failed to start, or too
+        many ``earlier`` ones have."""
+        starting = LockFile(directory.starting)
+        try:
+            if not starting.take(fcntl.LOCK_EX):
+                return False
+            if _find_serving(directory) is not None:  # it became ready a moment ago
+                starting.release()
+                return False
+            if why := _recent_failure(starting) or (SILENT if earlier >= MAX_STARTS else ""):
+                starting.release()
+                raise Unavailable(f"the local node of {self.directory.parent} cannot start: {why}")
+            starting.write("")
+            self._spawn(starting)
+        finally:
+            starting.close()
+        return True
+
+    def _spawn(self, starting: LockFile) -> None:
+        """The node inherits the lock of ``starting`` as its stderr. It gets a session of its own,
+        so that neither ctrl-c nor the end of this terminal reaches it."""
+        subprocess.run(
+            python_command("-c", BOOT, str(self.directory.parent), json.dumps(self._sizes)),
+            env=python_environment(os.environ),
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=starting.descriptor,
+            cwd="/",
+            start_new_session=True,
+            umask=0o077,
+            check=False,
+        )
+
+    def _pause(self, until: float) -> Script[None]:
+        if awake_time() >= until:
+            raise DeadlineExceeded(
+                f"the local node of {self.directory.parent} has not started yet; see "
+                f"{self.directory.log}"
+            )
+        yield Pause(POLL_S)
+        self._check_open()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise Unavailable("the client is closed")
+
+    def _other_sizes(self, serving: Serving) -> str:
+        """The node's sizes, where they differ from those that were asked for."""
+        other = [(t, size) for t, size in serving.sizes.items() if self._sizes.get(t, size) != size]
+        return ", ".join(f"{tier}={exact_size(size)}" for tier, size in other)
+
+    def _objection(self, serving: Serving) -> TierclusterError | None:
+        whose = f"{self.directory.parent} is in use by a local node"
+        if serving.protocol != PROTOCOL:
+            return ProtocolError(
+                f"{whose} of tiercluster {serving.version} (process {serving.pid}), which is "
+                "incompatible with this version: stop the programs that use it, or choose "
+                "another directory"
+            )
+        if serving.network and this_network() not in ("", serving.network):
+            return Unavailable(
+                f"{whose} on another machine or in another container ({serving.host}): give each "
+                "a separate directory, or run a cluster"
+            )
+        return None
+
+    # --- leaving --------------------------------------------------------------------------------
+
+    def leave(self) -> None:
+        """Stop being a client, until the next `join`. The children of forks remain clients."""
+        users, self._users, self._serving = self._users, None, None
+        if users is not None:
+            users.close()
+
+    def close(self) -> Script[None]:
+        """Leave for good. Without a linger, the last client waits until the node has ended."""
+        self._is_closed, was_client = True, self._users is not None
+        self.leave()
+        if was_client and not self._linger_s:
+            yield from _end_if_unused(self.directory, awake_time() + START_S)
+
+    @contextmanager
+    def _on_disk(self) -> Iterator[None]:
+        try:
+            yield
+        except TierclusterError:  # some are OSErrors
+            raise
+        except OSError as error:
+            raise Unavailable(
+                f"cannot run a local node in {self.directory.parent}: {error}"
+            ) from None
+
+
+def _find_serving(directory: LocalDirectory) -> tuple[LockFile, Serving] | None:
+    last = directory.last_serving()
+    return last if last is not None and last[0].is_held else None
+
+
+def _recent_failure(starting: LockFile) -> str:
+    is_recent = abs(time.time() - starting.stat().st_mtime) < FAILED_S
+    return starting.read().strip().rpartition("\n")[2] if is_recent else ""
+
+
+def _end_if_unused(named: LocalDirectory, until: float) -> Script[None]:
+    """Cut the node's linger short, and wait until it has ended or has a client."""
+    # If the directory was removed or replaced, that ends the node, too.
+    with suppress(OSError, Unavailable), named.opened() as directory:
+        existing = partial(LockFile, flags=os.O_RDWR)  # a new file would make its removal fail
+        users, locks = existing(directory.users), (directory.starting, directory.running)
+        while awake_time() < until and any(existing(path).is_held for path in locks):
+            with directory.unused(users) as is_unused:
+                if is_unused:
+                    users.write(_linger_text(0.0))
+                elif is_unused is not None:
+                    return
+            yield Pause(POLL_S)
+
+
+def _size_bytes(tier: str, size: int | str) -> int:
+    if not isinstance(size, int | float | str) or size in (math.inf, -math.inf):
+        raise TypeError(
+            f"{tier} must be a number of bytes or a string such as '1GiB', not {size!r}"
+        )
+    try:
+        return check_tier_size(parse_size(size) if isinstance(size, str) else int(size))
+    except ValueError as error:
+        raise ValueError(f"{tier}: {error}") from None
+
+
+def _linger_text(seconds: float) -> str:
+    """Always of one length, as clients write it at the same time."""
+    return f"{seconds:9.3f}\n"
+
+
+@lru_cache(maxsize=16)  # once for each node: workers unpickle a client with every task
+def _warn_of_sizes(parent: Path, pid: int, sizes: str) -> None:
+    _log.warning(
+        "the local node of %s has other clients, so it keeps %s; new sizes take effect once no "
+        "other client is using it",
+        parent,
+        sizes,
+    )
+
+
+def sleep(step: Step) -> None:
+    """Carries out the steps of the scripts here."""
+    assert isinstance(step, Pause)
+    time.sleep(step.seconds)
+
+
+@atexit.register
+def _see_nodes_out() -> None:
+    """For clients without a linger that were never closed, also those that are collected by now."""
+    for node in list(_joined):
+        if node.directory.parent in _without_linger:
+            node.leave()
+    for parent in list(_without_linger):
+        run(_end_if_unused(LocalDirectory(parent), awake_time() + START_S), sleep)

@@ -1,0 +1,257 @@
+"""What `Client` and `AsyncClient` share: checked options, a namespace, a connection and threads.
+
+Pickled clients name this module, `_unpickled` and `_Module`.
+"""
+
+from __future__ import annotations
+
+import os
+import weakref
+from collections.abc import Callable, Iterable
+from importlib import import_module
+from types import ModuleType
+from typing import Any, Generic, Self, TypeVar
+
+from tiercluster.calls.api import Api, Swallowed
+from tiercluster.calls.public_names import shown_as
+from tiercluster.calls.results import Stats
+from tiercluster.cluster.near_cache.near_cache import NearCache, NearFigures
+from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
+from tiercluster.cluster.options import (
+    DEFAULT_NODES,
+    Options,
+    arguments_of_environment,
+    arguments_of_url,
+    make_options,
+)
+from tiercluster.cluster.session.steps import Script
+from tiercluster.common.credentials import one_directory
+from tiercluster.memoize.fingerprints import StandsFor
+from tiercluster.values.keys import Space, encode_namespace
+from tiercluster.values.serialization import TTL, Serializer
+
+from .background import Background, Connection, DeleteRetrier, LockKeeper
+
+C = TypeVar("C", bound=Connection)
+H = TypeVar("H", bound="Handle[Any]")
+
+
+@shown_as("Client")
+class Handle(StandsFor, Generic[C]):
+    """The common part of `Client` and `AsyncClient`. `Client` describes the arguments."""
+
+    _connection: C
+
+    def __init__(
+        self,
+        nodes: str | Iterable[str] = DEFAULT_NODES,
+        *,
+        namespace: str = "",
+        default_ttl: TTL = None,
+        serializer: str | Serializer = "cbor",
+        timeout: float = 1.0,
+        on_error: str = "raise",
+        near_cache: int = 0,
+        credentials: str | os.PathLike[str] | None = None,
+        keys: str | os.PathLike[str] | None = None,
+    ) -> None:
+        path = one_directory("credentials and keys", credentials, keys)
+        options = make_options(
+            nodes, namespace, default_ttl, serializer, timeout, on_error, near_cache
+        )
+        curve = self._load_keys(path) if path is not None else None
+        near = (
+            NearCache(options.near_cache, options.seeds, curve, options.values)
+            if near_cache
+            else None
+        )
+        self._connection = self._connect(options, curve)
+        self._background = Background(options.seeds, self._connection)
+        self._retrier = DeleteRetrier(options, self._background, near)
+        swallowed = Swallowed(self._retrier)
+        self._keeper = LockKeeper(self._background, swallowed)
+        for stop in (self._keeper.stop_soon, self._retrier.stop_soon):  # if it is never closed
+            weakref.finalize(self._connection, stop).atexit = False
+        self._setup(options, swallowed, options.namespace, near)
+        self._owns_connection = True
+
+    def _load_keys(self, directory: str) -> CurveKeys:
+        return load_client_keys(directory)
+
+    def _connect(self, options: Options, curve: CurveKeys | None) -> C:
+        raise NotImplementedError
+
+    def _setup(
+        self, options: Options, swallowed: Swallowed, name: bytes, near: NearCache | None
+    ) -> None:
+        self._options = options
+        self._swallowed = swallowed
+        self._debts = swallowed.unconfirmed.debts  # every call looks whether it is empty
+        self._near = near
+        self._api = Api(options, Space(name), swallowed, near, self._keeper.holds)
+        self._owns_connection = False
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A client is pickled as its settings, with the path of its credentials but no secret. The
+        copy is a new client."""
+        options, keys = self._options, self._connection.keys
+        serializer = options.serializer
+        arguments = {
+            "nodes": options.seeds,
+            "namespace": self.namespace,
+            "default_ttl": options.default_ttl,
+            "serializer": _Module(serializer) if isinstance(serializer, ModuleType) else serializer,
+            "timeout": options.timeout,
+            "on_error": "miss" if options.swallows else "raise",
+            "near_cache": options.near_cache,
+            "credentials": keys and keys.directory,
+        }
+        return _unpickled, (type(self), arguments)
+
+    @classmethod
+    def from_url(cls, url: str) -> Self:
+        """Create a client from a URL.
+
+        Args:
+            url: For example ``tier://a:7701,b:7701/shop?timeout=0.2&on_error=miss``. The path is
+                the namespace, and the query holds any other arguments of `Client`.
+
+        Raises:
+            ValueError: The URL is malformed, or has an unknown or invalid option.
+        """
+        return cls(**arguments_of_url(url))
+
+    @classmethod
+    def from_env(cls, **defaults: Any) -> Self:
+        """Create a client from environment variables.
+
+        ``TIERCLUSTER_CLUSTER`` sets ``nodes``. ``TIERCLUSTER_NAMESPACE``,
+        ``TIERCLUSTER_DEFAULT_TTL``, ``TIERCLUSTER_SERIALIZER``, ``TIERCLUSTER_TIMEOUT``,
+        ``TIERCLUSTER_ON_ERROR``, ``TIERCLUSTER_NEAR_CACHE`` and ``TIERCLUSTER_CREDENTIALS`` set the
+        arguments of the same names. All are optional.
+
+        Args:
+            **defaults: Arguments of `Client`, for those that no variable sets.
+
+        Raises:
+            ValueError: A variable has an invalid value.
+        """
+        return cls(**defaults | arguments_of_environment(os.environ))
+
+    def __repr__(self) -> str:
+        nodes = ",".join(self._options.seeds)
+        return f"{type(self).__name__}({nodes!r}, namespace={self.namespace!r})"
+
+    def _stands_for(self) -> object:
+        """In the key of a cached function that takes a client, or closes over one."""
+        return set(self._options.seeds), self.namespace
+
+    @property
+    def namespace(self) -> str:
+        """The namespace that this client reads and writes."""
+        return self._api.space.name.decode()
+
+    def namespaced(self, name: str) -> Self:
+        """Return a client for another namespace that shares this client's connections.
+
+        Closing the new client leaves the connections open. Closing the original closes them for
+        both.
+
+        Args:
+            name: The namespace. It replaces this client's namespace; namespaces do not nest.
+        """
+        other = object.__new__(type(self))
+        other._background, other._keeper = self._background, self._keeper
+        other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
+        other._connection, other._retrier = self._connection, self._retrier
+        return other
+
+    def _run(self, script: Script[Any]) -> Any:
+        raise NotImplementedError
+
+    def _close(self) -> Script[None]:
+        if self._owns_connection:
+            self._keeper.close()
+            if self._near is not None:
+                self._near.close()
+            self._connection.close()
+            yield from self._retrier.close()
+
+    def _stats(self) -> Stats:
+        sessions = self._connection.sessions()
+        counts = sum((s.counts for s in sessions), self._connection.retired)
+        near_cache = self._near.figures() if self._near is not None else NearFigures()
+        errors = self._swallowed.counts()
+        return Stats(
+            calls=counts.calls,
+            hits=counts.hits,
+            misses=counts.misses,
+            errors=sum(errors.values()),
+            swallowed=errors,
+            retries=counts.retries,
+            rerouted=counts.rerouted,
+            retries_denied=counts.retries_denied,
+            stale_maps=counts.stale_maps,
+            late_answers=counts.late_answers,
+            bad_answers=counts.bad_answers,
+            connections=sum(len(s.members.links) for s in sessions),
+            map_version=max((s.feed.version for s in sessions), default=0),
+            near_hits=near_cache.hits,
+            near_misses=near_cache.misses,
+            near_entries=near_cache.entries,
+            near_invalidations=near_cache.invalidations,
+            near_resets=near_cache.resets,
+            near_audited=near_cache.audited,
+            near_stale=near_cache.stale,
+            unconfirmed=len(self._debts),
+        )
+
+
+# --- for cached functions and adapters ------------------------------------------------------------
+# Functions rather than methods, because they are no part of a client's public interface.
+
+
+def api_of(client: Handle[Any]) -> Api:
+    return client._api
+
+
+def runner_of(client: Handle[Any]) -> Callable[[Script[Any]], Any]:
+    """What runs a script on this client. That of an `AsyncClient` returns a coroutine."""
+    return client._run
+
+
+def connection_of(client: Handle[C]) -> C:
+    return client._connection
+
+
+def twin_of(client: Handle[Any], kind: type[H]) -> H:
+    """A client of this kind that shares all but its connections with ``client``. So each sees the
+    writes of the other at once, also with a near cache."""
+    twin = object.__new__(kind)
+    # What they share ends with the first one's connections, so the twin keeps those alive.
+    vars(twin).update(vars(client), _twin=client)
+    twin._connection = twin._connect(client._options, client._connection.keys)
+    twin._background.follow(twin._connection)
+    return twin
+
+
+def disconnect_near_cache(client: Handle[Any]) -> None:
+    """Drop its copies and let its thread end. The next read starts another."""
+    if client._near is not None:
+        client._near.disconnect()
+
+
+# --- pickles --------------------------------------------------------------------------------------
+
+
+class _Module:
+    """Stands in a pickle for a serializer that is a module, such as ``msgpack``."""
+
+    def __init__(self, module: ModuleType) -> None:
+        self.name = module.__name__
+
+
+def _unpickled(kind: type[Handle[C]], arguments: dict[str, Any]) -> Handle[C]:
+    if isinstance(serializer := arguments["serializer"], _Module):
+        return kind(**{**arguments, "serializer": import_module(serializer.name)})
+    return kind(**arguments)

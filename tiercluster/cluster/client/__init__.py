@@ -1,1 +1,0 @@
-"""The public clients and the objects that they return."""

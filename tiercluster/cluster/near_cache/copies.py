@@ -1,0 +1,309 @@
+"""Copies of values that this client has read, and how long they may be served. A pure core.
+
+    read --watched by its node--> copy --invalidated, or written here--> dropped
+                                    |
+                                    +--- served only while its node's lease runs
+
+A node numbers the messages of a subscription. All copies from one node share a `NodeLease`. If a
+message is missing, or the subscription is a different one, the lease ends and all its copies with
+it. A copy that may be served is at most one lease behind: it includes every write that was
+acknowledged when this client sent the request for the lease.
+
+Not thread-safe, except for `find`: it changes nothing that other calls rely on.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from typing import Any, Final, NamedTuple, Protocol
+
+from tiercluster.errors import SerializationError
+from tiercluster.values.serialization import ENVELOPE, INT, RAW, Encoding
+
+MAX_ENTRIES = 10_000_000
+MAX_COPY_BYTES = 256 * 1024  # a larger value is not kept
+MAX_DECODED_BYTES = 4096  # a larger one is decoded each time
+MAX_SPARED = 8  # recently used copies skipped per eviction
+RECENT_KEYS = 4096  # invalidated or locally written keys that are tracked individually
+FOREVER = float("inf")
+# A copy is made within the timeout of a read, so pickle and custom serializers must not run then.
+_DECODED_EARLY = frozenset((INT, RAW, int(Encoding.CBOR), int(Encoding.JSON)))
+_IMMUTABLE = frozenset((bytes, str, int, float, bool, type(None)))
+
+
+class Absent(Enum):
+    """Stands for "no copy", because None is a value."""
+
+    ABSENT = "ABSENT"
+
+
+ABSENT: Final = Absent.ABSENT
+
+
+class Decoder(Protocol):
+    def decode(self, data: bytes, flags: int, wire: bytes) -> Any: ...
+
+
+class Read(NamedTuple):
+    """One value returned by a node. ``expires``: monotonic seconds, not after the entry's own
+    expiry; ``ticket``: from `begin_read`, taken before the request was sent."""
+
+    node: str
+    subscription: int
+    seq: int
+    key: bytes
+    data: bytes
+    flags: int
+    version: int
+    expires: float
+    ticket: int
+
+
+class NodeLease:
+    """One node's lease under one subscription. ``seq``: the last message received; ``until``: the
+    end of the lease, in monotonic seconds."""
+
+    __slots__ = ("_forgotten", "_recent", "node", "seq", "subscription", "until")
+
+    def __init__(self, node: str, subscription: int, seq: int, until: float) -> None:
+        self.node, self.subscription, self.seq, self.until = node, subscription, seq, until
+        self._recent: OrderedDict[bytes, int] = OrderedDict()  # invalidated keys: last message
+        self._forgotten = seq  # earlier reads are void; later invalidations are in `_recent`
+
+    def note(self, key: bytes) -> None:
+        """Record that the current message invalidates this key."""
+        self._recent[key] = self.seq
+        self._recent.move_to_end(key)
+        while len(self._recent) > RECENT_KEYS:
+            self._forgotten = self._recent.popitem(last=False)[1]
+
+    def vouches_for(self, key: bytes, seq: int) -> bool:
+        """True if no message after ``seq`` has invalidated the key; False if no longer known."""
+        if seq >= self.seq:
+            return True
+        return seq >= self._forgotten and self._recent.get(key, 0) <= seq
+
+
+class Copy:
+    """``value`` is what callers get if ``is_decoded``; otherwise it is the bytes, which are decoded
+    for each caller."""
+
+    __slots__ = ("expires", "flags", "is_decoded", "is_used", "lease", "seq", "value", "version")
+
+    def __init__(self, lease: NodeLease, read: Read, value: Any, is_decoded: bool) -> None:
+        self.lease = lease
+        self.seq = read.seq
+        self.version = read.version
+        self.expires = read.expires
+        self.flags = read.flags
+        self.value = value
+        self.is_decoded = is_decoded
+        self.is_used = False
+
+
+class Copies:
+    """At most ``limit`` copies. Counts ``hits``, ``invalidations`` (copies that their node
+    invalidated) and ``resets`` (all copies of a node dropped)."""
+
+    def __init__(self, limit: int, decoder: Decoder) -> None:
+        self._limit = limit
+        self._decoder = decoder
+        self._copies: OrderedDict[bytes, Copy] = OrderedDict()
+        self._leases: dict[str, NodeLease] = {}
+        self._clock = 0  # counts our own writes
+        self._wrote: OrderedDict[bytes, int] = OrderedDict()  # keys written here: clock
+        self._forgotten = 0  # all later writes are in `_wrote`
+        self.hits = self.invalidations = self.resets = 0
+
+    def __len__(self) -> int:
+        return len(self._copies)
+
+    def has(self, key: bytes, version: int, node: str, now: float) -> bool:
+        """True if the copy has this version and node, and may be served."""
+        copy = self._copies.get(key)
+        return (
+            copy is not None
+            and copy.version == version
+            and copy.lease.node == node
+            and now < min(copy.lease.until, copy.expires)
+        )
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    def find(self, key: bytes, now: float) -> Any:
+        """The value, or ABSENT."""
+        copy = self._copies.get(key)
+        if copy is None or now >= copy.lease.until or now >= copy.expires:
+            return ABSENT
+        copy.is_used = True
+        if not copy.is_decoded:
+            return self._decoded(copy, key)
+        self.hits += 1
+        return copy.value
+
+    def _decoded(self, copy: Copy, key: bytes) -> Any:
+        try:
+            value = self._decoder.decode(copy.value, copy.flags, key)
+        except SerializationError:
+            return ABSENT  # the caller then asks the node, and gets the error there
+        self.hits += 1
+        return value
+
+    def begin_read(self) -> int:
+        """A ticket for a read that is about to be sent."""
+        return self._clock
+
+    def keep(self, read: Read) -> bool:
+        """Keep a copy of the answer if that is safe; return whether it was kept."""
+        # An answer may be outdated when it arrives, and no invalidation would follow it:
+        # 1. The node answers our read with version 1, on the connection of the call.
+        # 2. Version 2 is written. The invalidation comes first, on the connection of the feed,
+        #    and finds no copy to drop.
+        # 3. The answer arrives. As a copy it would be served until the key is written again.
+        # So the lease remembers recent invalidations (`vouches_for`). Our own writes are
+        # remembered likewise (``ticket``): their invalidation may come after they have returned.
+        lease = self._leases.get(read.node)
+        if (
+            lease is None
+            or lease.subscription != read.subscription
+            or read.flags == ENVELOPE  # its tags may be invalidated any time
+            or len(read.data) > MAX_COPY_BYTES
+            or not lease.vouches_for(read.key, read.seq)
+            or read.ticket < self._forgotten
+            or self._wrote.get(read.key, 0) > read.ticket
+        ):
+            return False
+        known = self._copies.get(read.key)
+        if known is not None and known.lease.until and known.version > read.version:
+            return False  # a later read was answered first
+        self._put(read, lease)
+        return True
+
+    def _put(self, read: Read, lease: NodeLease) -> None:
+        value, is_decoded = self._kept_as(read)
+        if self._copies.pop(read.key, None) is None:
+            self._make_room()
+        self._copies[read.key] = Copy(lease, read, value, is_decoded)
+
+    def _kept_as(self, read: Read) -> tuple[Any, bool]:
+        """The value to keep, and whether it is decoded. Mutable objects stay encoded, because
+        callers must not share them."""
+        is_long = len(read.data) > MAX_DECODED_BYTES and read.flags != RAW
+        if is_long or read.flags not in _DECODED_EARLY:
+            return read.data, False
+        try:
+            value = self._decoder.decode(read.data, read.flags, read.key)
+        except SerializationError:
+            return read.data, False
+        return (value, True) if type(value) in _IMMUTABLE else (read.data, False)
+
+    def _make_room(self) -> None:
+        spared = 0
+        while len(self._copies) >= self._limit:
+            key, copy = self._copies.popitem(last=False)
+            if copy.is_used and copy.lease.until and spared < MAX_SPARED:
+                spared += 1
+                copy.is_used = False
+                self._copies[key] = copy
+
+    # --- our own writes -------------------------------------------------------------------------
+
+    def begin_write(self, keys: Iterable[bytes]) -> None:
+        for key in keys:
+            self._copies.pop(key, None)
+
+    def wrote(self, keys: Iterable[bytes]) -> None:
+        """Our own write was answered or abandoned: answers to reads sent before now are not
+        kept."""
+        self._clock += 1
+        for key in keys:
+            self._copies.pop(key, None)
+            self._wrote[key] = self._clock
+            self._wrote.move_to_end(key)
+        while len(self._wrote) > RECENT_KEYS:
+            self._forgotten = self._wrote.popitem(last=False)[1]
+
+    def wrote_all(self) -> None:
+        """Like `wrote`, for a write whose keys are unknown."""
+        self._clock += 1
+        self._forgotten = self._clock
+        self._wrote.clear()
+        self._copies.clear()
+
+    def saw(self, key: bytes, version: int) -> None:
+        """A node has answered a read that is not kept. Drop our copy if it has another version."""
+        copy = self._copies.get(key)
+        if copy is not None and copy.version != version:
+            del self._copies[key]
+
+    # --- messages from nodes --------------------------------------------------------------------
+
+    def subscription(self, node: str) -> int:
+        """The subscription under which the node reports changes to us; 0 if there is none."""
+        lease = self._leases.get(node)
+        return 0 if lease is None else lease.subscription
+
+    def granted(self, node: str, subscription: int, seq: int, until: float) -> bool:
+        """The node has granted a lease: its copies may be served ``until`` then. Returns False if
+        one of its messages was lost, so that a new subscription is needed."""
+        lease = self._leases.get(node)
+        if lease is None or lease.subscription != subscription:
+            self.lost(node)
+            if subscription:
+                self._leases[node] = NodeLease(node, subscription, seq, until)
+            return True
+        if seq != lease.seq:
+            self.lost(node)
+            return False
+        lease.until = max(lease.until, until)
+        return True
+
+    def invalidated(
+        self, node: str, subscription: int, seq: int, keys: Iterable[bytes], everything: bool
+    ) -> bool:
+        """Apply an invalidation from the node. Returns False if an earlier message was lost."""
+        lease = self._leases.get(node)
+        if lease is None or lease.subscription != subscription:
+            return True  # from an earlier subscription
+        if seq != lease.seq + 1:
+            self.lost(node)
+            return False
+        if everything:
+            self._leases[node] = NodeLease(node, subscription, seq, lease.until)
+            lease.until = 0.0
+            self.resets += 1
+            return True
+        lease.seq = seq
+        for key in keys:
+            self._recall(lease, key)
+        return True
+
+    def _recall(self, lease: NodeLease, key: bytes) -> None:
+        lease.note(key)
+        copy = self._copies.get(key)
+        # A copy under another lease is from an earlier owner, whose own message is still to come.
+        if copy is not None and (copy.lease is not lease or copy.seq < lease.seq):
+            del self._copies[key]
+            self.invalidations += 1
+
+    def lost(self, node: str) -> None:
+        """The connection, a message or the subscription was lost: stop serving copies of this
+        node."""
+        lease = self._leases.pop(node, None)
+        if lease is not None:
+            lease.until = 0.0
+            self.resets += 1
+
+    def lost_all(self) -> None:
+        for node in tuple(self._leases):
+            self.lost(node)
+
+    # --- inspection -----------------------------------------------------------------------------
+
+    def copies(self, now: float) -> Iterator[tuple[bytes, int, str]]:
+        """Keys, versions and nodes of the copies that may be served now."""
+        for key, copy in list(self._copies.items()):
+            if now < copy.lease.until and now < copy.expires:
+                yield key, copy.version, copy.lease.node

@@ -1,0 +1,243 @@
+"""The near cache of a client and of those made from it by `namespaced`: copies, lock and thread.
+
+The lock protects the copies from the thread that receives invalidations; a hit needs no lock. A
+signal handler or finalizer may interrupt the holder of the lock. It can neither wait for the holder
+nor know what is half done, so it replaces everything with an empty cache. The child of a fork does
+the same; copies it inherited are served only until their leases end.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+import weakref
+from collections.abc import Callable, Iterable, Sequence
+from types import TracebackType
+from typing import Any, NamedTuple
+
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.session.operations import DeletePrefixOp, GetOp, Operation, ScanOp, WatchOp
+from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import process
+from tiercluster.values.keys import Key
+
+from .copies import ABSENT, FOREVER, Copies, Decoder, Read
+from .feed import NearFeed
+
+
+class NearFigures(NamedTuple):
+    """See `Stats`."""
+
+    hits: int = 0
+    misses: int = 0
+    entries: int = 0
+    invalidations: int = 0
+    resets: int = 0
+    audited: int = 0
+    stale: int = 0
+
+
+class NearState:
+    """The state of one process, always replaced as a whole."""
+
+    def __init__(self, limit: int, decoder: Decoder) -> None:
+        self.process = process()
+        self.lock = threading.RLock()
+        self.copies = Copies(limit, decoder)
+        self.feed: NearFeed | None = None
+        self.detach_finalizer: Callable[[], object] = lambda: None  # that of the feed
+
+    def stop_soon(self) -> None:
+        """Tell the thread to end, without waiting for it."""
+        if self.feed is not None and self.process == process():
+            self.feed.stop_soon()
+            self.detach_finalizer()
+
+    def keep(self, operation: WatchOp) -> None:
+        """Keep copies of the values that were read, where that is safe."""
+        if self.feed is None or self.feed.client != operation.watcher:
+            return  # the state was replaced since the request
+        ticket = operation.ticket
+        for index, node, subscription, seq, version, ttl in operation.kept:
+            key, data, flags = operation.keys[index], operation.datas[index], operation.flags[index]
+            expires = FOREVER if ttl is None else operation.began + ttl
+            if data is not None:
+                read = Read(node, subscription, seq, key, data, flags, version, expires, ticket)
+                self.copies.keep(read)
+
+    def drop_outdated(self, operation: GetOp) -> None:
+        """Drop the copies of which this read has seen another version."""
+        for index, key in enumerate(operation.keys):
+            found = operation.found(index)
+            self.copies.saw(key, found.version if found else 0)
+
+
+class NearCache:
+    """Safe to share between threads, tasks and event loops."""
+
+    def __init__(
+        self, limit: int, seeds: Iterable[str], keys: CurveKeys | None, decoder: Decoder
+    ) -> None:
+        self._limit, self._seeds, self._keys, self._decoder = limit, seeds, keys, decoder
+        self._inherited: list[NearState] = []  # a child must not touch or collect its parent's
+        self._is_closed = False
+        self.misses = 0
+        self._own = NearState(limit, decoder)
+
+    def _restart(self) -> NearState:
+        past, self._own = self._own, NearState(self._limit, self._decoder)
+        if past.process == process():
+            past.stop_soon()
+        else:
+            self._inherited.append(past)
+        return self._own
+
+    def _ours(self) -> NearState:
+        """The state of this process. After a fork several threads may each create one; the last one
+        stays."""
+        own = self._own
+        return own if own.process == process() else self._restart()
+
+    def _locked(self, work: Callable[[NearState], None]) -> None:
+        """Do the work under the lock; repeat it if the state was replaced meanwhile."""
+        own = None
+        while own is not self._own:
+            own = self._ours()
+            if own.lock._is_owned():  # type: ignore[attr-defined]
+                own = self._restart()
+            try:
+                with own.lock:
+                    work(own)
+            except BaseException:
+                self._restart()
+                raise
+            if own is not self._own:
+                own.stop_soon()
+
+    @property
+    def copies(self) -> Copies:
+        return self._own.copies
+
+    def disconnect(self) -> None:
+        """Drop the copies and let the thread end. The next read starts another."""
+        self._restart()
+
+    def close(self) -> None:
+        """Stop the thread. Nothing is served from this cache any more."""
+        self._is_closed = True
+        if self._own.feed is not None and self._own.process == process():
+            self._own.feed.stop()
+
+    # --- reads ----------------------------------------------------------------------------------
+
+    def find(self, prefix: bytes, key: Key) -> Any:
+        """The value of a user's key; ABSENT if there is no copy or the key is invalid."""
+        if isinstance(key, str):
+            try:
+                wire = prefix + key.encode()
+            except UnicodeEncodeError:  # lone surrogates from `decode_text`
+                return ABSENT
+        elif isinstance(key, bytes):
+            wire = prefix + key
+        else:
+            return ABSENT
+        return self.copies.find(wire, monotonic())
+
+    def find_wire(self, wire: bytes) -> Any:
+        return self.copies.find(wire, monotonic())
+
+    def new_read(self, keys: Sequence[bytes]) -> GetOp:
+        """The operation that reads the missing keys from their nodes and, if possible, keeps the
+        values."""
+        self.misses += len(keys)
+        feed = self._own_feed()
+        if feed is None or not feed.may_watch:
+            return GetOp(keys)
+        return WatchOp(keys, feed.client, monotonic(), self.copies.begin_read())
+
+    def _own_feed(self) -> NearFeed | None:
+        if self._ours().feed is None and not self._is_closed:
+            self._locked(self._start_feed)
+        feed = self._own.feed
+        if feed is not None:
+            feed.reads += 1
+        return feed
+
+    def _start_feed(self, own: NearState) -> None:
+        if own.feed is not None:
+            return
+        own.feed = feed = NearFeed(self._seeds, self._keys, own.copies, own.lock)
+        # The thread does not keep this object alive. It ends with it if nobody calls `close`.
+        own.detach_finalizer = weakref.finalize(self, _stop_in_process, own.process, feed).detach
+        feed.start()
+
+    # --- around calls ---------------------------------------------------------------------------
+
+    def around(self, operation: Operation) -> _Around:
+        """A context manager that spans the operation, from sending to answer or failure."""
+        return _Around(self, operation)
+
+    def begin(self, operation: Operation) -> None:
+        if operation.is_write and not isinstance(operation, DeletePrefixOp):
+            self._locked(lambda own: own.copies.begin_write(operation.keys))
+
+    def end(self, operation: Operation) -> None:
+        if isinstance(operation, WatchOp):
+            if operation.kept:
+                self._locked(lambda own: own.keep(operation))
+        elif isinstance(operation, DeletePrefixOp) or (
+            isinstance(operation, ScanOp) and operation.to_delete
+        ):
+            self.forget(None)
+        elif operation.is_write:
+            self._locked(lambda own: own.copies.wrote(operation.keys))
+        elif isinstance(operation, GetOp) and operation.meta:
+            self._locked(lambda own: own.drop_outdated(operation))
+
+    def forget(self, keys: Sequence[bytes] | None) -> None:
+        """Drop the copies of these keys (None: of all), and keep none from reads under way."""
+        self._locked(lambda own: own.copies.wrote_all() if keys is None else own.copies.wrote(keys))
+
+    # --- inspection -----------------------------------------------------------------------------
+
+    def figures(self) -> NearFigures:
+        copies, feed = self._own.copies, self._own.feed
+        audited, stale = (feed.audited, feed.stale) if feed is not None else (0, 0)
+        return NearFigures(
+            copies.hits,
+            self.misses,
+            len(copies),
+            copies.invalidations,
+            copies.resets,
+            audited,
+            stale,
+        )
+
+    def sample(self, count: int) -> list[tuple[bytes, int, str]]:
+        """Some of the copies that may be served now: wire keys, versions, nodes."""
+        copies: list[tuple[bytes, int, str]] = []
+        self._locked(lambda own: copies.extend(own.copies.copies(monotonic())))
+        return random.sample(copies, min(count, len(copies)))
+
+
+class _Around:
+    __slots__ = ("_near", "_operation")
+
+    def __init__(self, near: NearCache, operation: Operation) -> None:
+        self._near, self._operation = near, operation
+
+    def __enter__(self) -> None:
+        self._near.begin(self._operation)
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._near.end(self._operation)
+
+
+def _stop_in_process(of: tuple[int, int], feed: NearFeed) -> None:
+    if of == process():
+        feed.stop()

@@ -1,0 +1,143 @@
+"""The options of a client, checked when it is created: from arguments, a URL or the environment."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import parse_qsl, unquote
+
+from tiercluster.cluster.near_cache.copies import MAX_ENTRIES
+from tiercluster.cluster.session.members import ChangingSeeds
+from tiercluster.common.addresses import join, split
+from tiercluster.common.credentials import directory_in
+from tiercluster.values.keys import encode_namespace
+from tiercluster.values.numbers import integer
+from tiercluster.values.serialization import TTL, Serializer, ValueCodec, seconds
+
+DEFAULT_NODES = "127.0.0.1:7701"
+DEFAULT_PORT = 7701
+MAX_SEEDS = 64
+MAX_TIMEOUT_S = 3600.0
+SCHEME = "tier"
+_ENVIRONMENT = {
+    "TIERCLUSTER_CLUSTER": "nodes",
+    "TIERCLUSTER_NAMESPACE": "namespace",
+    "TIERCLUSTER_DEFAULT_TTL": "default_ttl",
+    "TIERCLUSTER_SERIALIZER": "serializer",
+    "TIERCLUSTER_TIMEOUT": "timeout",
+    "TIERCLUSTER_ON_ERROR": "on_error",
+    "TIERCLUSTER_NEAR_CACHE": "near_cache",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """Checked arguments of a client; times in seconds."""
+
+    seeds: Iterable[str]
+    namespace: bytes
+    default_ttl: float | None
+    values: ValueCodec
+    timeout: float
+    swallows: bool  # on_error="miss"
+    near_cache: int = 0  # entries
+    serializer: str | Serializer = field(default="cbor", repr=False)  # as it was given
+
+
+def make_options(
+    nodes: str | Iterable[str],
+    namespace: str,
+    default_ttl: TTL,
+    serializer: str | Serializer,
+    timeout: float,
+    on_error: str,
+    near_cache: int,
+) -> Options:
+    """Check the arguments; ValueError or TypeError says which one is wrong, and why."""
+    if on_error not in ("raise", "miss"):
+        raise ValueError(f"on_error must be 'raise' or 'miss', not {on_error!r}")
+    return Options(
+        seeds=nodes if isinstance(nodes, ChangingSeeds) else parse_nodes(nodes),
+        namespace=encode_namespace(namespace),
+        default_ttl=seconds(default_ttl),
+        values=serializer if isinstance(serializer, ValueCodec) else ValueCodec(serializer),
+        timeout=check_timeout(timeout),
+        swallows=on_error == "miss",
+        near_cache=integer("near_cache", near_cache, 0, MAX_ENTRIES),
+        serializer=serializer,
+    )
+
+
+def check_timeout(timeout: float) -> float:
+    """Check that a timeout is above 0 and at most an hour."""
+    if not isinstance(timeout, int | float) or not 0 < timeout <= MAX_TIMEOUT_S:
+        raise ValueError(
+            f"timeout must be above 0 and at most {MAX_TIMEOUT_S:g} s, not {timeout!r}"
+        )
+    return float(timeout)
+
+
+def parse_nodes(nodes: str | Iterable[str]) -> tuple[str, ...]:
+    """Parse ``h:p,h:p`` or an iterable of ``h:p`` into addresses; the port is optional."""
+    texts = nodes.split(",") if isinstance(nodes, str) else list(nodes)
+    found = tuple(dict.fromkeys(_address(text) for text in texts))
+    if not 0 < len(found) <= MAX_SEEDS:
+        raise ValueError(f"specify 1 to {MAX_SEEDS} nodes, as HOST:PORT[,HOST:PORT...]")
+    return found
+
+
+def _address(text: str) -> str:
+    if not isinstance(text, str):
+        raise ValueError(f"{text!r} is not an address: expected HOST:PORT")
+    return join(*split(text.strip(), DEFAULT_PORT))
+
+
+_PARSERS: dict[str, Callable[[str], Any]] = {
+    "default_ttl": lambda text: None if text.lower() in ("", "none") else float(text),
+    "serializer": str,
+    "timeout": float,
+    "on_error": str,
+    "near_cache": int,
+    "credentials": str,
+    "keys": str,
+}
+
+
+def _parsed(name: str, text: str) -> Any:
+    try:
+        return _PARSERS.get(name, str)(text)
+    except ValueError:
+        raise ValueError(f"{name} cannot be {text!r}") from None
+
+
+def arguments_of_url(url: str) -> dict[str, Any]:
+    """Parse ``tier://h:p,h:p/namespace?timeout=0.2&on_error=miss`` into the arguments of a
+    client."""
+    scheme, _, rest = url.partition("://")
+    if scheme != SCHEME:
+        # The URL is not quoted: if it is another service's, it may contain a password.
+        raise ValueError(f"not a cluster URL: expected {SCHEME}://HOST:PORT/NAMESPACE")
+    # urlsplit accepts one IPv6 address, but not a list of them.
+    place, _, query = rest.partition("?")
+    nodes, _, namespace = place.partition("/")
+    arguments: dict[str, Any] = {"nodes": nodes or DEFAULT_NODES, "namespace": unquote(namespace)}
+    for name, text in parse_qsl(query, keep_blank_values=True, strict_parsing=False):
+        if name not in _PARSERS:
+            raise ValueError(
+                f"unknown option {name!r} in a URL; valid options: {', '.join(sorted(_PARSERS))}"
+            )
+        arguments[name] = _parsed(name, text)
+    return arguments
+
+
+def arguments_of_environment(environment: Mapping[str, str]) -> dict[str, Any]:
+    """Read the arguments of a client from the ``TIERCLUSTER_*`` variables."""
+    arguments = {
+        name: _parsed(name, environment[variable])
+        for variable, name in _ENVIRONMENT.items()
+        if environment.get(variable)
+    }
+    if credentials := directory_in(environment):
+        arguments["credentials"] = credentials
+    return arguments

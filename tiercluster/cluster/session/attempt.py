@@ -1,0 +1,611 @@
+"""One call, from its first request to its last answer, as a pure state machine.
+
+Each part of the operation (the keys of one owner) is a `Subcall`, and goes through
+
+    waiting --send--> asked --OK--> done
+       ^                |
+       |                +-- STALE_MAP: not applied; is planned again
+       |                +-- RETRY: not applied; waits for the node, is planned again
+       |                +-- SHED: not applied; waits a moment, is planned again (a retry)
+       |                +-- the node is DOWN in a newer map: planned again, as a new request (but
+       |                    never applied twice by a node that restarted with its data)
+       +----------------+-- silence, or the connection was lost: the same request again (same id,
+                            marked as a retry), to the same node, which applies it once
+
+Retries have a budget (`RetryBudget`). Once it is spent, a call that needs a retry fails at once,
+and a call whose answer may still come waits for it.
+
+The shell calls `step` whenever something may have changed, and sends what it returns. It
+reports back through `note_sent` and `note_reply`. Nothing here touches a socket or a clock; times
+are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable
+from itertools import count
+from typing import NamedTuple, assert_never
+
+from tiercluster.cluster.protocol.messages import PRIOR_S, Refusal, Reply, Status
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.errors import (
+    DeadlineExceeded,
+    NoQuorum,
+    ProtocolError,
+    Refused,
+    TierclusterError,
+    Unauthorized,
+    Unavailable,
+    UnknownRef,
+)
+from tiercluster.tiermap import Member, NodeState, Tier
+
+from .operations import MapOp, Operation, Part
+
+MAX_SHED = 3  # SHED answers to one part of a call, after which the call fails
+MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one part of a SET, after which it fails
+MAX_ASKED = 64  # parts of a call that one node has not answered; the others wait
+BACKOFF_S = 0.004
+MAX_BACKOFF_S = 0.06
+SILENCE_S = 0.15  # the shortest wait before a request is repeated; doubles each time
+MAX_SILENCE_S = 1.0
+
+RETRY_SHARE = 0.1  # of all calls
+RESERVE = 10.0  # retries at the start, so that a client with few calls may retry, too
+RESERVE_PER_S = 0.5  # refills the reserve, however few calls there are
+MAX_SAVED = 100.0  # the most retries saved up: those of a thousand calls
+POLL_S = 0.02
+
+_NUMBERS = count(1)  # unlike an `id`, a number does not pass to a later call
+_NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.SHED})  # by the node asked last
+
+Reach = Callable[[str], int | None]  # epoch of the connection to a node, None: not usable now
+
+
+class Attempt:
+    """``subcalls``: the parts that are not done; ``error``: why the call failed, once it has."""
+
+    __slots__ = (
+        "_budget",
+        "_calls",
+        "_jitter",
+        "_silence",
+        "_unplanned",
+        "began",
+        "deadline",
+        "error",
+        "number",
+        "operation",
+        "rerouted",
+        "retries",
+        "rids",
+        "subcalls",
+    )
+
+    def __init__(
+        self,
+        operation: Operation,
+        began: float,
+        deadline: float,
+        jitter: Callable[[], float],
+        parts: Iterable[Part] | None = None,
+        budget: RetryBudget | None = None,
+        calls: int = 0,
+    ) -> None:
+        """``jitter`` draws from 0 to 1; ``parts``: the keys to ask for, None: all; ``budget``: that
+        of the session, None: one for this call alone; ``calls``: how many the session has made so
+        far."""
+        self.number = next(_NUMBERS)
+        self.operation = operation
+        self.began = began
+        self.deadline = deadline
+        self.rids: list[int] = []  # of all requests sent
+        if parts is None:
+            parts = [tuple(range(len(operation.keys)))] if operation.keys else []
+        self.subcalls = list(map(Subcall, parts))
+        self.error: TierclusterError | None = None
+        self.retries = 0
+        self.rerouted = 0
+        self._jitter = jitter
+        self._budget = budget or RetryBudget()
+        self._calls = calls
+        # An open connection loses nothing, so there is no hurry to ask a slow node twice.
+        self._silence = min(max((deadline - began) / 3, SILENCE_S), MAX_SILENCE_S)
+        self._unplanned = bool(self.subcalls)
+
+    @property
+    def is_done(self) -> bool:
+        return not self.subcalls or self.error is not None
+
+    def fail(self, error: TierclusterError) -> None:
+        if self.error is None:
+            self.error = error
+
+    def succeed(self) -> None:
+        """The shell has completed the operation by other means."""
+        self.subcalls.clear()
+
+    # --- what was sent before the attempt began ---------------------------------------------------
+
+    def resume(self, part: Part, member: Member | None, sent: Sent, now: float) -> Subcall:
+        """Add a part that is waiting for its reply. ``member``: its node's record in the map."""
+        subcall = Subcall(part)
+        self.subcalls.append(subcall)
+        subcall.note_incarnation(member)
+        subcall.note_sent(sent, self.began, now + self._silence)
+        self.rids.append(sent.rid)
+        return subcall
+
+    def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
+        """Before the first step: the whole operation was already sent to ``node``, as request
+        ``rid``, and may have been applied there before its key moved. ``member``: that node's
+        record in the map."""
+        if len(self.operation.keys) == 1 or self.operation.is_set:
+            self.subcalls[0].follow_up(node, member, rid, sent_at)
+
+    # --- what to send -----------------------------------------------------------------------------
+
+    def step(self, now: float, router: Router | None, reach: Reach) -> list[Subcall]:
+        """The parts to send now. Those with ``rid`` 0 need a new id, the others are retries."""
+        if self.is_done:
+            return []
+        if now >= self.deadline:
+            self.fail(self._timeout_error(router))
+            return []
+        if router is None or isinstance(self.operation, MapOp):
+            return []
+        for subcall in self.subcalls:
+            if subcall.node is not None and self._is_lost(subcall, router):
+                self._reroute(subcall, now, router)
+        if router.tier_map.ring_version > self.operation.ring_version:
+            self._check_serves(router)
+        if self.error is not None:
+            return []
+        if self._unplanned:
+            self._plan(router)
+        allowed = self.subcalls if len(self.subcalls) <= MAX_ASKED else self._within_window(router)
+        return [subcall for subcall in allowed if self._is_due(subcall, now, router, reach)]
+
+    def note_sent(self, subcall: Subcall, sent: Sent, now: float) -> None:
+        """The shell has sent this part."""
+        subcall.note_sent(sent, now, now + self._silence * 2 ** min(subcall.tries, 5))
+        self.rids.append(sent.rid)
+        if subcall.tries > 1:
+            self.retries += 1
+
+    def target(self, subcall: Subcall, router: Router) -> str | None:
+        """The node to ask."""
+        if subcall.node is not None:
+            return subcall.node
+        return self.operation.node or router.owner_of(self.operation.keys[subcall.part[0]])
+
+    def wake_at(self) -> float:
+        """When to step again if nothing happens."""
+        times = [s.repeat_at if s.node is not None else s.not_before for s in self.subcalls]
+        return min([self.deadline, *[t for t in times if t > 0]])
+
+    def _is_lost(self, subcall: Subcall, router: Router) -> bool:
+        """True if the map says that the node asked will not answer."""
+        if subcall.is_gone(router.tier_map.member(subcall.node or "")):
+            return True
+        if self.operation.is_write or self.operation.node is not None:
+            return False  # may have been applied: wait until the node answers or dies
+        return router.owner_of(self.operation.keys[subcall.part[0]]) != subcall.node
+
+    def _check_serves(self, router: Router) -> None:
+        """Its slots are with others now, so the caller must ask these."""
+        member = router.tier_map.member(self.operation.node or "")
+        if member is None or not member.serves:
+            self.fail(Unavailable(f"{self.operation.node} is no longer serving keys"))
+
+    def _reroute(self, subcall: Subcall, now: float, router: Router) -> None:
+        self.rerouted += 1
+        if self.operation.node is not None:
+            self.fail(Unavailable(f"{self.operation.node} went down"))
+        subcall.doubt_node()
+        if subcall.may_be_copied(self.operation, router):
+            self._name_prior(subcall)
+        self._replan(subcall, "its node went down", now)
+
+    def _name_prior(self, subcall: Subcall) -> None:
+        if not subcall.name_prior(self.operation):
+            self._fail_as_unknown("two nodes went down during the request")
+
+    def _replan(self, subcall: Subcall, why: str, not_before: float) -> None:
+        """Plan this part again, as a new request."""
+        subcall.reset(why, not_before)
+        self._unplanned = True
+
+    def _plan(self, router: Router) -> None:
+        """Split the waiting parts by owner, each small enough for one message."""
+        self._unplanned, operation = False, self.operation
+        if operation.node is not None:
+            return
+        waiting = [subcall for subcall in self.subcalls if subcall.node is None]
+        self.subcalls = [subcall for subcall in self.subcalls if subcall.node is not None]
+        for subcall in waiting:
+            for indices in router.by_owner(operation.keys, subcall.part).values():
+                self.subcalls += map(subcall.piece, operation.split(tuple(indices)))
+
+    def _within_window(self, router: Router) -> list[Subcall]:
+        """The parts that were sent, and those for which their node has room."""
+        allowed = [subcall for subcall in self.subcalls if subcall.node is not None]
+        asked = Counter[str | None](subcall.node for subcall in allowed)
+        for subcall in self.subcalls:
+            if subcall.node is None and asked[node := self.target(subcall, router)] < MAX_ASKED:
+                asked[node] += 1
+                allowed.append(subcall)
+        return allowed
+
+    def _is_due(self, subcall: Subcall, now: float, router: Router, reach: Reach) -> bool:
+        if subcall.node is None and now < subcall.not_before:
+            return False
+        node = self.target(subcall, router)
+        if node is None:
+            what = "no such member" if self.operation.node else "no member is serving"
+            if router.tier_map.is_stopped and not self.operation.node:
+                what = f"{router.tier_map.why_stopped}: {what}"
+            self._replan(subcall, f"{what} in the latest map", now + MAX_BACKOFF_S)
+            return False
+        link_epoch = reach(node)
+        if link_epoch is None:
+            return False
+        if subcall.node is not None:
+            return self._may_repeat(subcall, link_epoch, now)
+        if subcall.polls and not self._budget.may_poll(node, now):
+            subcall.postpone(self._budget.poll_at(node))
+            return False
+        return self._may_send_anew(subcall, node, router.tier_map.member(node), now)
+
+    def _may_repeat(self, subcall: Subcall, link_epoch: int, now: float) -> bool:
+        """The first retry on a new connection is free, because the original request was lost."""
+        if link_epoch != subcall.link_epoch and not subcall.repeats:
+            return True
+        if now < (subcall.repeat_at if link_epoch == subcall.link_epoch else subcall.not_before):
+            return False
+        if self._budget.spend(self._calls, now):
+            return True
+        subcall.postpone(now + self._silence)
+        return False
+
+    def _may_send_anew(
+        self, subcall: Subcall, node: str, member: Member | None, now: float
+    ) -> bool:
+        if not self.operation.is_repeatable:
+            if subcall.prior and now - self.began > PRIOR_S:
+                self._fail_as_unknown("its node went down too long ago to check with a replica")
+                return False
+            # A restart forgets the ids of requests, but not their effects:
+            # 1. The node applies our INCR, and its reply is lost.
+            # 2. It stops cleanly, with the counter on its disk, and joins again.
+            # 3. It owns the key again, and would count a new request a second time.
+            if subcall.is_in_doubt(node, member):
+                self._fail_as_unknown(f"{node} restarted with its data")
+                return False
+        subcall.note_incarnation(member)
+        return True
+
+    # --- what came back ---------------------------------------------------------------------------
+
+    def note_reply(self, subcall: Subcall, reply: Reply, now: float) -> None:
+        """Handle a reply to this part. For STALE_MAP the shell has already applied the new map."""
+        if subcall not in self.subcalls:
+            return
+        status, node = reply.status, subcall.node
+        text = reply.fields.text if isinstance(reply.fields, Refusal) else ""
+        subcall.note_status(status)
+        if subcall.repeats and status is not Status.OK:
+            # The refusal of a repeated request does not prove that it was never applied:
+            # 1. The owner applies our INCR, replicates it, and dies before it replies.
+            # 2. A new process listens at its address. We repeat the request there.
+            # 3. That process serves no keys yet, and refuses.
+            # 4. We send a new request to the next owner, which has the copy from step 1.
+            # It would count again, unless the new request names the first as its prior.
+            subcall.doubt_node()
+            is_copied = subcall.may_be_copied(self.operation, self.operation.router)
+            if subcall.hopped and status in _NOT_APPLIED and is_copied:
+                self._name_prior(subcall)
+        match status:
+            case Status.OK:
+                self._complete(subcall, reply)
+            case Status.STALE_MAP:
+                delay = 0.0 if subcall.tries < 2 else self._backoff(subcall)
+                self._replan(subcall, "the map was stale", now + delay)
+            case Status.RETRY:
+                self._replan(subcall, text or "not ready", now + self._backoff(subcall))
+            case Status.SHED:
+                self._shed(subcall, now, text)
+            case Status.DEADLINE:
+                self._late(subcall, now)
+            case Status.UNKNOWN_OUTCOME:
+                self._unknown(subcall, now, text, subcall.unknown_at.count(node) >= MAX_UNKNOWN)
+            case Status.MOVED:  # before the key's new owner had confirmed this write
+                subcall.doubt_node()
+                self._name_prior(subcall)
+                self._replan(subcall, text, now + self._backoff(subcall))
+            case Status.BAD_REQUEST:
+                self.fail(self.operation.bad_request(f"{node} refused the request: {text}"))
+            case Status.REFUSED:
+                self.fail(Refused(text))
+            case Status.NO_QUORUM:
+                self.fail(NoQuorum(text or "too few voters can reach each other"))
+            case Status.READ_ONLY:
+                self.fail(NoQuorum(text or "quorum is lost, so the cluster is read-only"))
+            case Status.UNKNOWN_REF:
+                self.fail(UnknownRef(text))
+            case Status.FORBIDDEN:
+                self.fail(Unauthorized(text or f"{node} does not allow this"))
+            case _:
+                assert_never(status)
+
+    def _complete(self, subcall: Subcall, reply: Reply) -> None:
+        left: Part = ()
+        try:
+            left = self.operation.read_reply(subcall.part, reply)
+        except ProtocolError as error:
+            self.fail(error)
+        self.subcalls.remove(subcall)
+        if subcall.polls and subcall.node is not None:
+            self._budget.note_ready(subcall.node)
+        if left:
+            self.subcalls.append(Subcall(left))
+            self._unplanned = True
+
+    def _shed(self, subcall: Subcall, now: float, text: str) -> None:
+        why = f"{subcall.node} is shedding load" + (f": {text}" if text else "")
+        if subcall.shed >= MAX_SHED:
+            self.fail(Unavailable(why))
+        self._retry(subcall, now, why, self._backoff(subcall))
+
+    def _late(self, subcall: Subcall, now: float) -> None:
+        why = f"{subcall.node} got the request after its deadline (overloaded node or slow network)"
+        if subcall.reason and self.deadline - now < (self.deadline - self.began) / 4:
+            why = subcall.reason  # the last of many retries is often late, which explains nothing
+        if subcall.repeats and self.operation.is_write:
+            # The node forgets a write at its deadline: the first request may have been in time.
+            self._unknown(subcall, now, "the retry reached the node after its deadline", True)
+        elif subcall.tries < 2:  # its clock is known now
+            self._replan(subcall, why, now + BACKOFF_S)
+        else:
+            self._retry(subcall, now, why, BACKOFF_S)
+
+    def _unknown(self, subcall: Subcall, now: float, why: str, is_last_try: bool) -> None:
+        """The node cannot tell whether the request was applied. A SET may try again, because the
+        reply has improved our estimate of the node's clock, by which the node decides."""
+        if self.operation.is_set:
+            self._name_prior(subcall)
+        if not self.operation.is_repeatable or (self.operation.is_set and is_last_try):
+            self._fail_as_unknown(why)
+        self._retry(subcall, now, why, self._backoff(subcall))
+
+    def _retry(self, subcall: Subcall, now: float, why: str, delay: float) -> None:
+        """Plan a retry; fail if the budget is spent."""
+        if self.error is None and not self._budget.spend(self._calls, now):
+            self.fail(Unavailable(f"{why}; no retry left (the budget is a tenth of all calls)"))
+        self._replan(subcall, why, now + delay)
+
+    def _backoff(self, subcall: Subcall) -> float:
+        limit: float = min(BACKOFF_S * 2 ** min(subcall.tries, 5), MAX_BACKOFF_S)
+        return limit * (0.5 + 0.5 * self._jitter())
+
+    # --- errors -----------------------------------------------------------------------------------
+
+    def _fail_as_unknown(self, why: str) -> None:
+        self.fail(DeadlineExceeded(f"it is not known whether this was applied: {why}"))
+
+    def _timeout_error(self, router: Router | None) -> TierclusterError:
+        allowed_s = max(self.deadline - self.began, 0)
+        waited = f"waited {allowed_s:.3g} s" if allowed_s else "earlier steps used up the timeout"
+        if router is None:
+            return DeadlineExceeded(f"no member responded in time ({waited})")
+        asked = {subcall.node for subcall in self.subcalls if subcall.node is not None}
+        why = next((subcall.reason for subcall in self.subcalls if subcall.reason), "")
+        refused = why and f"timed out after {allowed_s:.3g} s: {why}"
+        if asked:  # perhaps only a moment ago, after many refusals
+            silent = f"no response in time from {', '.join(sorted(asked))}"
+            text = f"{refused}; then {silent}" if refused else f"{silent} ({waited})"
+            return DeadlineExceeded(text)
+        if refused:
+            return Unavailable(refused)
+        node = self.target(self.subcalls[0], router)
+        return DeadlineExceeded(f"could not connect in time to {node} ({waited})")
+
+
+class Sent(NamedTuple):
+    """A request as it was sent. ``link_epoch``: that of the connection; ``stamp``: its deadline, in
+    ms on the node's clock."""
+
+    node: str
+    rid: int
+    link_epoch: int
+    stamp: int
+
+
+class Subcall:
+    """One part of the operation, and the state of its request. Only its own methods change it."""
+
+    __slots__ = (
+        "_cold",
+        "_doubt",
+        "_incarnation",
+        "_was_up",
+        "began",
+        "hopped",
+        "link_epoch",
+        "node",
+        "not_before",
+        "part",
+        "polls",
+        "prior",
+        "reason",
+        "repeat_at",
+        "repeats",
+        "rid",
+        "shed",
+        "stamp",
+        "tries",
+        "unknown_at",
+    )
+
+    def __init__(self, part: Part) -> None:
+        self.part = part
+        # The request under way: see `Sent`.
+        self.node: str | None = None  # None: there is none, the part is waiting
+        self.rid = self.link_epoch = self.stamp = 0
+        self.repeats = 0  # how often it was sent again
+        self.hopped = False  # it was sent on more than one connection
+        self.repeat_at = 0.0
+        # Its node, as the map showed it then.
+        self._incarnation = ""
+        self._was_up = True
+        self._cold = 0  # the generation of its cold tier
+        # Earlier requests that may have been applied.
+        self._doubt: tuple[str, str, int] | None = None  # by this node, incarnation and cold tier
+        self.prior = 0  # the id of one, for the next owner to look up
+        self.began = 0.0  # when the first of them was sent
+        # All requests so far.
+        self.tries = 0
+        self.shed = 0
+        self.unknown_at: tuple[str | None, ...] = ()  # the node of each UNKNOWN_OUTCOME
+        self.polls = False  # a node was not ready
+        self.reason = ""  # why the last one was not applied
+        self.not_before = 0.0
+
+    def piece(self, part: Part) -> Subcall:
+        """Some of the keys of a waiting subcall, with what is known of its earlier requests."""
+        piece = Subcall(part)
+        piece._doubt, piece.prior, piece.began = self._doubt, self.prior, self.began
+        piece.tries, piece.shed, piece.unknown_at = self.tries, self.shed, self.unknown_at
+        piece.polls, piece.reason, piece.not_before = self.polls, self.reason, self.not_before
+        return piece
+
+    def note_incarnation(self, member: Member | None) -> None:
+        """``member``: the record of the node that is about to be asked."""
+        self._incarnation = member.incarnation if member else ""
+        self._was_up = member is None or member.state is NodeState.UP
+        self._cold = member.tier(Tier.COLD).generation if member else 0
+
+    def note_sent(self, sent: Sent, at: float, repeat_at: float) -> None:
+        """With the same id as before, the request was repeated."""
+        is_repeated = sent.rid == self.rid
+        if not is_repeated and not self.prior:
+            self.began = at
+        self.repeats = self.repeats + 1 if is_repeated else 0
+        self.hopped = is_repeated and (self.hopped or sent.link_epoch != self.link_epoch)
+        self.node, self.rid, self.link_epoch, self.stamp = sent
+        self.tries += 1
+        self.repeat_at = repeat_at
+
+    def note_status(self, status: Status) -> None:
+        if status is Status.SHED:
+            self.shed += 1
+        elif status is Status.RETRY:
+            self.polls = True
+        elif status is Status.UNKNOWN_OUTCOME:
+            self.unknown_at += (self.node,)
+
+    def postpone(self, until: float) -> None:
+        self.repeat_at = self.not_before = until
+
+    def reset(self, reason: str, not_before: float) -> None:
+        """Give the request up; the next one gets a new id."""
+        self.node, self.rid, self.stamp = None, 0, 0
+        self.reason, self.not_before = reason, not_before
+
+    def is_gone(self, member: Member | None) -> bool:
+        """Whether the process that was asked has ended; ``member``: its node's record in the map. A
+        node that was not UP when asked (by an operator restoring it, say) can still answer."""
+        if not self._was_up:
+            return False
+        if member is None or member.state is not NodeState.UP:
+            return True
+        return member.incarnation != self._incarnation
+
+    # --- requests that may have been applied ------------------------------------------------------
+
+    def doubt_node(self) -> None:
+        """Record that the node may have applied the request, regardless of later answers."""
+        self._doubt = (self.node or "", self._incarnation, self._cold)
+
+    def follow_up(self, node: str, member: Member | None, rid: int, sent_at: float) -> None:
+        self.note_incarnation(member)
+        self._doubt, self.prior, self.began = (node, self._incarnation, self._cold), rid, sent_at
+
+    def may_be_copied(self, operation: Operation, router: Router | None) -> bool:
+        """Whether another node may know of the request. Without replicas none could vouch for a
+        SET, unless the node asked has handed over its keys, or has left."""
+        if router is None or not router.tier_map.may_have_copies:
+            return False
+        has_left = all(m.id != self.node or m.handed_over for m in router.tier_map.present)
+        return not operation.is_set or router.tier_map.copies > 1 or has_left
+
+    def name_prior(self, operation: Operation) -> bool:
+        """Make the next request refer to this one, because the new owner may have replicated the
+        write under this id. All attempts of a SET use the first id. Other writes can refer to only
+        one earlier request; returns False if a second one leaves the outcome unknown."""
+        if operation.is_set:
+            self.prior = self.prior or self.rid
+        elif operation.is_write and len(self.part) == 1:
+            earlier, self.prior = self.prior, self.rid
+            return not earlier or operation.is_repeatable
+        return True
+
+    def is_in_doubt(self, node: str, member: Member | None) -> bool:
+        """Whether the node may hold the effect of an earlier request for this part without
+        remembering the request: it restarted, and its cold tier was kept."""
+        if self._doubt is None or member is None:
+            return False
+        doubted, incarnation, cold = self._doubt
+        has_rejoined = doubted == node and incarnation != member.incarnation
+        return has_rejoined and cold == member.tier(Tier.COLD).generation
+
+
+class RetryBudget:
+    """The budget for the retries of one session, and one poller at a time for a node that is not
+    ready. ``denied`` counts the retries refused for lack of budget.
+
+    A retry repeats the same work after silence, a lost connection, or an answer that the node is
+    overloaded. Retries are at most RETRY_SHARE of all calls, beyond a small reserve, so a failing
+    cluster is not hit with a multiple of its load. Corrections of the route (a newer map, a node
+    that went down) are not retries. Nor is waiting for a node that is not ready yet: one call per
+    node asks again every POLL_S, and the others wait for its answer."""
+
+    def __init__(self) -> None:
+        self._saved = RESERVE
+        self._calls = 0
+        self._at = float("-inf")
+        self._poll_at: dict[str, float] = {}
+        self.denied = 0
+
+    def spend(self, calls: int, now: float) -> bool:
+        """Take one retry from the budget; False if it is spent. ``calls``: all calls made so
+        far."""
+        self._save(calls, now)
+        if self._saved < 1.0:
+            self.denied += 1
+            return False
+        self._saved -= 1.0
+        return True
+
+    def _save(self, calls: int, now: float) -> None:
+        if self._saved < RESERVE:
+            passed_s = max(0.0, now - self._at) if self._at > float("-inf") else 0.0
+            self._saved = min(RESERVE, self._saved + RESERVE_PER_S * passed_s)
+        self._saved = min(MAX_SAVED, self._saved + RETRY_SHARE * (calls - self._calls))
+        self._calls, self._at = calls, now
+
+    def may_poll(self, node: str, now: float) -> bool:
+        """Whether a call may poll a node that was not ready; at most one does per POLL_S."""
+        if now < self._poll_at.get(node, now):
+            return False
+        self._poll_at[node] = now + POLL_S
+        return True
+
+    def poll_at(self, node: str) -> float:
+        """When the next call may ask it."""
+        return self._poll_at.get(node, 0.0)
+
+    def note_ready(self, node: str) -> None:
+        """A call that had to wait was answered: the others may go at once."""
+        self._poll_at.pop(node, None)

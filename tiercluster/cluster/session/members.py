@@ -1,0 +1,653 @@
+"""What a session knows of the members: its links to them, the newest tier map, and their outages.
+
+`Members` opens links, greets each member, and keeps a subscription to the map at one that answers.
+Times are monotonic seconds.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import count
+from operator import attrgetter
+
+import zmq
+
+from tiercluster.cluster.net.curve_keys import CurveKeys, renewed
+from tiercluster.cluster.net.direct import ConnectDirect, connect_direct, offer_in
+from tiercluster.cluster.net.link import Link
+from tiercluster.cluster.net.sockets import Context
+from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.messages import (
+    Fields,
+    Hello,
+    Kind,
+    MapUpdate,
+    Reply,
+    Request,
+    Subscribe,
+    Welcome,
+)
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
+from tiercluster.tiermap import (
+    Member,
+    NodeState,
+    TierMap,
+    decode_delta,
+    decode_map,
+    patch,
+    process_of,
+)
+
+from .attempt import SILENCE_S, Attempt
+from .operations import MapOp
+
+RENEW_S = 2.0  # between renewals of the subscription to map changes
+HURRIED_RENEW_S = 0.1  # while an answer is overdue
+ELSEWHERE_S = 0.5  # between questions to other members, while one refuses calls
+GREETING_S = 0.3  # until a greeting is repeated
+MAX_SEEDS_S = 0.25  # after the first seed's answer, for the others to name their cluster
+BEHIND_S = 1.0  # between greetings to a member whose map stays older than ours
+SEARCH_S = 0.005  # between checks whether a name has resolved
+KEYS_S = 5.0  # between checks of the key directory for new keys
+KEYS_HURRIED_S = 0.1  # the same, when a member has rejected our key
+OLD_KEYS_S = 0.3  # after new keys were read, a failure may still be that of the old ones
+NO_CLUSTER = TierMap().identity  # reported by a member that has not caught up
+MAX_SPARE_LINKS = 8  # opened at once in search of one that is alive: to members, and to seeds
+
+PROBE_EVERY_S = 1.0
+PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
+ANYBODY = ""  # instead of a node: the whole cluster
+PATIENCE_S = 5.0  # for one node: the others may need this long to take over its keys
+
+_decoded = lru_cache(1)(decode_map)  # every member's welcome brings the same map
+
+
+class ChangingSeeds(Iterable[str]):
+    """Addresses that are asked for again whenever no member answers."""
+
+
+class DifferentClusters(Unavailable):
+    """The seeds are not all of one cluster."""
+
+
+class Members:
+    """``feed`` holds the newest map; ``has_changed`` is set when a connection or the map changes;
+    ``last_rid`` is the id of the last request of the session."""
+
+    def __init__(
+        self,
+        context: Context,
+        seeds: Iterable[str],
+        keys: CurveKeys | None,
+        client: bytes,
+        router: Router | None = None,
+        opened: Callable[[Link], None] | None = None,
+        closing: Callable[[Link], None] | None = None,
+        connect: ConnectDirect = connect_direct,
+    ) -> None:
+        """See `Session`."""
+        self._context = context
+        self._seeds = seeds
+        self._keys = keys and renewed(keys)  # the client may be older than the last rotation
+        self._keys_at = 0.0  # when they were read last
+        self._trusted_at = 0.0  # calls that began earlier do not give up before their deadline
+        self._client = client
+        self._opened, self._closing = opened or _ignore, closing or _ignore
+        self._connect_direct = connect
+        self.feed = MapFeed(router)
+        self.has_changed = True
+        self.last_rid = 0
+        self.links: dict[str, Link] = {}  # by address
+        self.by_node: dict[str, Link] = {}
+        self.routed: Router | None = None  # the one that by_node was made for
+        self._dialled_in = 0  # the version of the last map that `route` has seen
+        self._own: dict[int, Link] = {}  # our own pending requests: greetings, subscriptions
+        self._strangers: set[str] = set()  # addresses where another cluster answered last
+        self._offers: dict[Link, TierMap] = {}  # the seeds' maps, until one of them is chosen
+        self._choose_by = math.inf
+        self._needed_by = math.inf  # when a waiting call has used half of its time
+        self.conflict: TierclusterError | None = None  # the seeds are of different clusters
+        self._subscribed: Link | None = None
+        self.renew_at = 0.0
+        self._elsewhere_at, self._elsewhere_turn = 0.0, 0
+
+    def __iter__(self) -> Iterator[Link]:
+        return iter(tuple(self.links.values()))
+
+    # --- the state of links ---------------------------------------------------------------------
+
+    def maintain(self, link: Link, now: float) -> None:
+        """Process the link's monitor events. Greet the member if it is new, or had no map at the
+        last greeting: it may turn out to belong to another cluster."""
+        if link.read_monitor(now):
+            self.has_changed = True
+            if link.is_key_refused:
+                self._reload_keys(now, KEYS_HURRIED_S)
+                self._greet_others(now)
+            if not link.is_ready:  # our own requests there will not be answered
+                self._own = {rid: k for rid, k in self._own.items() if k is not link}
+        is_known = link.offset_ms is not None and link.cluster != NO_CLUSTER
+        if self._subscribed is None and not link.is_up and link.is_searching:
+            self.renew_by(now + SEARCH_S)
+        if link.is_up and not is_known and now >= link.greeted_at + GREETING_S:
+            self._greet(link, now)
+
+    def maintain_direct(self, link: Link, now: float) -> None:
+        """Open a direct connection where the member offers one, and close one that is broken, or
+        whose offer has ended."""
+        direct = link.direct
+        if direct is None:
+            if link.open_direct(self._connect_direct, self._client, now):
+                self._opened(link)
+            return
+        if direct.is_ready:
+            direct.proceed(now)
+        elif not direct.is_broken:
+            direct.greet(now)
+        if direct.is_broken or not link.is_up or direct.offer != link.offer:
+            self._closing(link)
+            link.close_direct()
+            self._opened(link)
+            self.has_changed = True
+
+    def watch_directs(self, now: float) -> None:
+        """After all is sent: the wait for answers begins, and the caller is to wait for room in
+        exactly those sockets that have more to send."""
+        for link in self.links.values():
+            if (direct := link.direct) is None:
+                continue
+            direct.begin_wait(now)
+            if direct.is_writing != direct.is_watched:
+                self._closing(link)
+                direct.is_watched = not direct.is_watched
+                self._opened(link)
+
+    def _reload_keys(self, now: float, period_s: float = KEYS_S) -> None:
+        """Reconnect all links with the new keys if the keys were rotated. Pending requests are sent
+        again on the new connections."""
+        if self._keys is None or now < self._keys_at + period_s:
+            return
+        self._keys_at = now
+        keys = renewed(self._keys)
+        if keys is not self._keys:
+            self._trusted_at = now + OLD_KEYS_S
+            self.use_keys(keys)
+
+    def use_keys(self, keys: CurveKeys) -> None:
+        self._keys = keys
+        self.has_changed = True
+        for link in self:
+            link.use_keys(keys)
+
+    def _greet_others(self, now: float) -> None:
+        """One member rejects our key. Send the others a request, which shows whether they still
+        accept it."""
+        for link in self:
+            if link.is_up and link not in self._own.values():
+                self._greet(link, now)
+
+    def pop_own(self, rid: int) -> bool:
+        """Whether this was a greeting or a subscription; it is no longer pending."""
+        return self._own.pop(rid, None) is not None
+
+    def apply_map(self, link: Link, reply: Reply) -> None:
+        """Apply the map of a reply, if it carries one; ProtocolError if the map cannot be read."""
+        before = self.feed.router
+        if isinstance(reply.fields, Welcome):
+            link.offer = offer_in(reply.fields, reply.body, has_keys=self._keys is not None)
+            self._apply_welcome(link, reply.fields)
+        elif isinstance(reply.fields, MapUpdate) and before is None:
+            if reply.fields.base == 0:
+                self._offer(link, _read_map(reply.fields.data))
+        elif isinstance(reply.fields, MapUpdate):
+            is_applied = self.feed.apply(reply.fields, reply.map_version)
+            if not is_applied:
+                self.ask_for_map(link)
+        if self.feed.router is not before:
+            self.has_changed = True
+
+    def _apply_welcome(self, link: Link, welcome: Welcome) -> None:
+        """Apply a member's map. One that does not continue ours is accepted only if none of our
+        members is left, which means that the whole cluster, not just this member, was recreated or
+        put back from a copy."""
+        tier_map = _read_map(welcome.map)
+        link.node, link.cluster = welcome.node, tier_map.identity
+        self.has_changed = True
+        if self.feed.router is None:
+            self._offer(link, tier_map)
+            return
+        if is_foreign := _is_other_history(welcome, tier_map, self.feed.router.tier_map):
+            self._strangers.add(link.address)
+            if not self._may_switch(link, tier_map):
+                self._close(link)
+                self.open_more()
+                return
+            self._strangers.clear()
+        self._strangers.discard(link.address)
+        self.feed.use(tier_map, another_cluster=is_foreign)
+        self._check_node(link)
+
+    def _may_switch(self, link: Link, tier_map: TierMap) -> bool:
+        """Whether no node of our cluster is left. Another cluster must also answer at a seed: any
+        other address comes from our map, and may have changed hands."""
+        ours = self.feed.cluster
+        if any(other.cluster == ours for other in self if other.address not in self._strangers):
+            return False
+        is_named = tier_map.identity == ours or link.address in list(self._seeds)
+        return is_named and all(map(self._is_gone, self._up_addresses()))
+
+    def _check_node(self, link: Link) -> None:
+        """Reconnect if another node answers than the one that the map has at this address."""
+        there = {m.id for m in self._up() if m.address == link.address}
+        if there and link.node not in there:
+            link.reconnect_later(link.greeted_at)
+
+    def limit_seed_wait(self, now: float, deadline: float) -> None:
+        """A call waits for the first map. A silent seed may take only half of the call's time."""
+        earlier = self._needed_by if self._needed_by > now else math.inf
+        self._needed_by = min(earlier, (now + deadline) / 2)
+
+    def _offer(self, link: Link, tier_map: TierMap) -> None:
+        link.cluster, self._offers[link] = tier_map.identity, tier_map
+
+    def _choose_cluster(self, now: float) -> None:
+        """Take the first map once every seed has answered or failed, or the time for that is over.
+        If the seeds are of different clusters, take none: clients that chose differently would
+        miss each other's writes."""
+        self._offers = {
+            link: tier_map
+            for link, tier_map in self._offers.items()
+            if tier_map.members and link.cluster == tier_map.identity  # None after a disconnect
+        }
+        had_conflict, self.conflict = self.conflict, _conflict_among(self._offers)
+        self.has_changed |= (had_conflict is None) != (self.conflict is None)
+        if not self._offers or self.conflict is not None:
+            self._choose_by = math.inf
+            return
+        self._choose_by = min(self._choose_by, now + MAX_SEEDS_S, self._needed_by)
+        is_open = any(not (link.cluster or link.failed_at or link.refusal) for link in self)
+        if is_open and now < self._choose_by:
+            return
+        offers, self._offers, self.has_changed = self._offers, {}, True
+        self._choose_by, self.renew_at = math.inf, now
+        self.feed.use(max(offers.values(), key=attrgetter("version")))
+        for link in offers:
+            self._check_node(link)
+
+    @property
+    def due(self) -> float:
+        """When `follow` has to be called, even if nothing arrives."""
+        return min(self.renew_at, self._choose_by)
+
+    def note_behind(self, link: Link, now: float) -> None:
+        """This member's map is older than ours. Its welcome shows whether it only lags."""
+        if now >= link.greeted_at + BEHIND_S:
+            self._greet(link, now)
+
+    def _is_gone(self, address: str) -> bool:
+        """Whether our member at this address is gone: nobody answers there, or another cluster
+        does."""
+        link = self.links.get(address)
+        return address in self._strangers or (link is not None and link.failed_at > 0)
+
+    # --- the map --------------------------------------------------------------------------------
+
+    def send(self, link: Link, kind: Kind, fields: Fields) -> int:
+        """Send a request without a deadline, over ZeroMQ. Returns its id; 0 if it was not sent."""
+        self.last_rid += 1
+        request = Request(kind, self.last_rid, self.feed.version, 0, self._client, False, fields)
+        return request.rid if link.send(encode_request(request)) else 0
+
+    def _send_own(self, link: Link, kind: Kind, fields: Fields) -> bool:
+        """Send a request whose reply is for `apply_map`."""
+        if rid := self.send(link, kind, fields):
+            self._own[rid] = link
+        return bool(rid)
+
+    def _greet(self, link: Link, now: float) -> None:
+        if self._send_own(link, Kind.HELLO, Hello()):
+            link.greeted_at = now
+
+    def ask_for_map(self, link: Link) -> None:
+        """Ask this member for its newer map, unless a request of ours to it is pending. Before
+        the first map is chosen, every member seems to have a newer one."""
+        if self.feed.router is not None and link not in self._own.values():
+            self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version))
+
+    def ask_others_for_map(self, refusing: Link, now: float) -> None:
+        """Ask the other members for the map, in turn. One that refuses calls, or is in a minority,
+        may be cut off, as may the one that we follow: then neither hears who has its keys now."""
+        if now < self._elsewhere_at:
+            return
+        self._elsewhere_at, self._elsewhere_turn = now + ELSEWHERE_S, self._elsewhere_turn + 1
+        others = [member.id for member in _spread(self._up()) if member.id != refusing.node]
+        link = self._connect(others[self._elsewhere_turn % len(others)]) if others else None
+        if link is not None and link.is_ready:  # else its welcome brings the map
+            self.ask_for_map(link)
+
+    def follow(self, now: float, is_awaited: Callable[[], bool]) -> None:
+        """Keep a subscription at a member that answers; renew it sooner if a call waits for the
+        map."""
+        self._reload_keys(now)
+        if self._offers:
+            self._choose_cluster(now)
+        self.route()
+        link = self._subscribed
+        if link is None or not link.is_ready or _is_silent(link, now):
+            link = self._live_link(now)
+        elif now < self.renew_at:
+            return
+        if link is None:
+            self._subscribed = None
+            self.renew_at = now + GREETING_S
+            self.open_more()
+        elif self._send_own(link, Kind.SUBSCRIBE, Subscribe(self.feed.version)):
+            link.silent_since = link.silent_since or now
+            self._subscribed = link
+            self.renew_at = now + (GREETING_S if is_awaited() else RENEW_S)
+
+    def renew_by(self, at: float) -> None:
+        """Renew the subscription, and so fetch the newest map, no later than this."""
+        self.renew_at = min(self.renew_at, at)
+
+    def _live_link(self, now: float) -> Link | None:
+        links = [k for k in self.links.values() if k.is_ready and not _is_silent(k, now)]
+        return links[0] if links else None
+
+    def route(self) -> None:
+        """Assign the links to the nodes of the newest map; close those that lead to no member."""
+        router = self.feed.router
+        if router is self.routed or router is None:
+            return
+        self.routed = router
+        members = router.members
+        known, self._dialled_in = self._dialled_in or router.version, router.version
+        for member in self._up():
+            if member.since_version > known and member.address in self.links:
+                self.links[member.address].redial()
+        addresses = {m.address for m in members}
+        if any(k.is_ready and k.address in addresses for k in self.links.values()):
+            for link in tuple(self.links.values()):
+                if link.address not in addresses:
+                    self._close(link)
+        self.by_node = {m.id: self.links[m.address] for m in members if m.address in self.links}
+        for node, link in self.by_node.items():
+            link.node = node
+
+    # --- links ----------------------------------------------------------------------------------
+
+    def _open(self, address: str) -> Link:
+        try:
+            link = Link(self._context, address, self._keys)
+        except zmq.ZMQError as error:
+            raise Unavailable(f"cannot connect to {address}: {error}") from None
+        self.links[address] = link
+        self._opened(link)
+        return link
+
+    def _close(self, link: Link) -> None:
+        self._closing(link)
+        link.close()
+        self.links.pop(link.address, None)
+        self.by_node = {node: k for node, k in self.by_node.items() if k is not link}
+        self._own = {rid: k for rid, k in self._own.items() if k is not link}
+        if self._subscribed is link:
+            self._subscribed = None
+
+    def open_more(self) -> None:
+        """Connect to further members and seeds, in search of one that is alive."""
+        for addresses in ([m.address for m in _spread(self._up())], list(self._seeds)):
+            tried = filter(None, map(self.links.get, addresses))
+            spare = MAX_SPARE_LINKS - sum(not link.is_ready for link in tried)
+            for address in addresses:
+                if spare > 0 and address not in self.links:
+                    self._open(address)
+                    self.routed = None
+                    spare -= 1
+
+    def _addresses(self) -> list[str]:
+        return [*self._up_addresses(), *self._seeds]
+
+    def _up_addresses(self) -> list[str]:
+        return [m.address for m in self._up()]
+
+    def _up(self) -> list[Member]:
+        router = self.feed.router
+        members = router.tier_map.members if router else ()
+        return [m for m in members if m.state is NodeState.UP]
+
+    def reach(self, node: str) -> int | None:
+        link = self.by_node.get(node) or self._connect(node)
+        return link.epoch if link is not None and link.is_ready else None
+
+    def _connect(self, node: str) -> Link | None:
+        router = self.feed.router
+        members = router.members if router else ()
+        member = next((m for m in members if m.id == node), None)
+        if member is None or not member.address:
+            return None
+        link = self.links.get(member.address) or self._open(member.address)
+        link.node = node
+        self.by_node[node] = link
+        return link
+
+    def close(self) -> None:
+        for link in self:
+            self._close(link)
+
+    # --- members that a call cannot reach -------------------------------------------------------
+
+    def refusal(self, attempt: Attempt) -> TierclusterError | None:
+        """The refusal from a member that the call needs, or the reason why there is no map yet."""
+        if self.feed.router is None:
+            return _first_refusal(self) or self._no_map_error()
+        return _first_refusal(filter(None, self._needed(attempt).values()))
+
+    def absent(self, attempt: Attempt) -> list[str]:
+        """The members that the call needs, if none of them is connected; ANYBODY if no member
+        is."""
+        if not any(link.is_up for link in self.links.values()):
+            return [ANYBODY]
+        needed = self._needed(attempt)
+        may_answer = any(link is None or link.is_up for link in needed.values())
+        return [] if may_answer or isinstance(attempt.operation, MapOp) else sorted(needed)
+
+    def _needed(self, attempt: Attempt) -> dict[str, Link | None]:
+        router = self.feed.router
+        if router is None:
+            return {}
+        nodes = {attempt.target(subcall, router) or "" for subcall in attempt.subcalls}
+        return {node: self.by_node.get(node) for node in nodes}
+
+    def all_failed_since(self, since: float) -> bool:
+        """Whether every known address has failed or refused since then. If only those that were
+        tried have, more are tried."""
+        if since < self._trusted_at or not all(_has_failed(k, since) for k in self.links.values()):
+            return False
+        if all(address in self.links for address in self._addresses()):
+            return True
+        self.open_more()
+        return False
+
+    def unreachable_error(self, absent: list[str]) -> TierclusterError:
+        """The error of a call that does not wait for these members."""
+        if absent != [ANYBODY]:
+            return Unavailable(f"no connection to {', '.join(absent)}, which the map says is up")
+        where = ", ".join(self.links)
+        why = next((f": it responds, but {link.objection}" for link in self if link.objection), "")
+        if not why and self._has_only_one_address():
+            why = " (list several addresses, in case one node is down)"
+        return _first_refusal(self) or Unavailable(f"no member reachable at {where}{why}")
+
+    def _has_only_one_address(self) -> bool:
+        """Whether the user gave one address, and no map has named others."""
+        is_given = not isinstance(self._seeds, ChangingSeeds)
+        return is_given and self.feed.router is None and len(self._addresses()) == 1
+
+    def _no_map_error(self) -> TierclusterError:
+        answering = [link.address for link in self if link.is_ready]
+        if answering:
+            return DeadlineExceeded(
+                f"reached {', '.join(answering)}, but the cluster has not formed yet: if this "
+                "persists, a node's log says what it is waiting for"
+            )
+        return DeadlineExceeded(
+            f"no response in time from {', '.join(self.links)}: the node may be busy or "
+            "unreachable, or this may be its Redis or HTTP port instead of its client port"
+        )
+
+
+def _ignore(link: Link) -> None:
+    pass
+
+
+def _read_map(data: bytes) -> TierMap:
+    try:
+        return _decoded(data)
+    except ValueError as error:
+        raise ProtocolError(f"cannot decode the tier map: {error}") from None
+
+
+def _is_other_history(welcome: Welcome, theirs: TierMap, ours: TierMap) -> bool:
+    """Whether the map of a welcome is of another cluster, or of ours after a rollback."""
+    if not theirs.cluster or theirs.identity != ours.identity:
+        return bool(theirs.cluster)
+    # A lower version alone only means that the member lags, or is still reading its log. But a
+    # process that our map does not know can have joined only in a later version than ours.
+    joined, known = theirs.member(welcome.node), ours.member(welcome.node)
+    has_joined = joined is not None and joined.incarnation == welcome.incarnation
+    is_new = known is None or known.process != process_of(welcome.incarnation)
+    return has_joined and is_new and theirs.version <= ours.version
+
+
+def _conflict_among(offers: dict[Link, TierMap]) -> TierclusterError | None:
+    clusters = defaultdict[tuple[str, str], list[str]](list)
+    for link, tier_map in offers.items():
+        clusters[tier_map.identity].append(link.address)
+    if len(clusters) < 2:
+        return None
+    parties = " and ".join(sorted(",".join(sorted(addresses)) for addresses in clusters.values()))
+    return DifferentClusters(
+        f"the addresses {parties} belong to different clusters: list the nodes of only one. If a "
+        "node has lost its data and started a cluster of its own, empty its --data and start it "
+        "with --join"
+    )
+
+
+def _spread(members: list[Member]) -> list[Member]:
+    """Zones take turns, and so do hosts: the members of one fail together."""
+    for level in attrgetter("machine"), attrgetter("domain"):
+        turns = defaultdict[str, Iterator[int]](count)
+        turn_of = {member.id: next(turns[level(member)]) for member in members}
+        members = sorted(members, key=lambda member: turn_of[member.id])
+    return members
+
+
+def _first_refusal(links: Iterable[Link]) -> TierclusterError | None:
+    return next((link.refusal for link in links if link.refusal is not None), None)
+
+
+def _is_silent(link: Link, now: float) -> bool:
+    return bool(link.silent_since) and now - link.silent_since > SILENCE_S
+
+
+def _has_failed(link: Link, since: float) -> bool:
+    return not link.is_ready and (link.failed_at >= since or link.refusal is not None)
+
+
+class MapFeed:
+    """Holds a Router. Accepts snapshots and deltas if they are newer and of the same cluster."""
+
+    __slots__ = ("router", "version")
+
+    def __init__(self, router: Router | None = None) -> None:
+        self.router = router
+        self.version = router.version if router else 0
+
+    @property
+    def cluster(self) -> tuple[str, str] | None:
+        """The identity of the cluster; None before a map is known."""
+        return self.router.tier_map.identity if self.router else None
+
+    def apply(self, update: MapUpdate, version: int) -> bool:
+        """Apply an update. True if the map is now at ``version`` or newer; False: ask for a
+        snapshot. ProtocolError for an invalid map."""
+        if self.router is not None and version <= self.router.version:
+            return True
+        try:
+            if update.base == 0:
+                return self.use(decode_map(update.data))
+            delta = decode_delta(update.data)
+            if self.router is None or (delta.cluster, delta.founded) != self.cluster:
+                return False
+            if (delta.base_version, delta.base_digest) != (
+                self.version,
+                self.router.tier_map.digest,
+            ):
+                return False
+            return self.use(patch(self.router.tier_map, delta))
+        except ValueError as error:
+            raise ProtocolError(f"cannot decode the tier map: {error}") from None
+
+    def use(self, tier_map: TierMap, *, another_cluster: bool = False) -> bool:
+        """Replace the map if this one is newer and of the same cluster. A map without members is
+        ignored: its node has not caught up."""
+        if not tier_map.members:
+            return False
+        known = self.router
+        if known is not None and not another_cluster:
+            if tier_map.identity != known.tier_map.identity:
+                return False
+            if tier_map.version <= known.version:
+                return True
+        self.router, self.version = Router(tier_map), tier_map.version
+        return True
+
+
+@dataclass(slots=True)
+class _Outage:
+    began: float
+    probe_at: float = 0.0
+    prober: int = 0  # the call that is waiting for the member
+
+
+class Outages:
+    """Outages of members, as seen by all calls of one client. Its threads share it without a lock:
+    each step is atomic. ``current`` is empty while all is well.
+
+        answers --a call waited for it in vain--> suspected --still so after PATIENCE_S--> away
+           ^                                                                                |
+           +------------------- it answers a call, or it has reconnected -------------------+
+
+    A call that needs a member that is away fails at once. Reconnecting continues meanwhile, and
+    every PROBE_EVERY_S one call waits for the member, up to PROBE_S. So clients that call rarely
+    also notice its return."""
+
+    def __init__(self) -> None:
+        self.current: dict[str, _Outage] = {}
+
+    def note(self, who: str, now: float) -> None:
+        """Record that a call has waited for ``who`` in vain."""
+        outage = self.current.setdefault(who, _Outage(now))
+        outage.probe_at, outage.prober = now + PROBE_EVERY_S, 0
+
+    def end(self, who: str) -> None:
+        self.current.pop(who, None)
+
+    def should_fail_fast(self, who: str, call: int, began: float, now: float) -> bool:
+        """Whether a call that needs ``who`` should fail now; ``call``: a number unique to it."""
+        outage = self.current.get(who)
+        patience_s = 0.0 if who == ANYBODY else PATIENCE_S
+        if outage is None or began < outage.began + patience_s:
+            return False
+        if outage.prober == call:
+            return now >= began + PROBE_S
+        if now < outage.probe_at:
+            return True
+        outage.prober, outage.probe_at = call, now + PROBE_S + PROBE_EVERY_S
+        return False

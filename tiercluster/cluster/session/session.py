@@ -1,0 +1,952 @@
+"""Sessions, which carry out operations, and the pool that lends them to threads.
+
+A blocking call reads from the top of this file downwards:
+
+    Pool.call                 takes an idle session, and gives it back afterwards
+      Session.run
+        Session.try_fast_path sends each owner its part and reads the replies; most calls end here
+        Session.pump          otherwise: drives an `Attempt`, which retries and reroutes
+
+A session has the links of one thread or event loop (`Members`). `pump` never waits, so a caller may
+wait on the sockets in its own way: `SharedSession` does, and so do `event_loop` and the Redis port.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+import random
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, fields
+from typing import NamedTuple
+
+import zmq
+
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.net.direct import QUICK_WAIT_MS, ConnectDirect, Direct, connect_direct
+from tiercluster.cluster.net.link import EVENTS_LOST_S, Link, has_greenlets, wait_for
+from tiercluster.cluster.net.sockets import Context, close_all, new_context, share
+from tiercluster.cluster.protocol.codec import encode_request
+from tiercluster.cluster.protocol.messages import (
+    CLIENT_ID_BYTES,
+    OK,
+    Kind,
+    MapUpdate,
+    Refusal,
+    Reply,
+    Request,
+    Status,
+    WireError,
+)
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import OnDemand, fork_lock, process
+from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
+
+from .attempt import Attempt, RetryBudget, Sent, Subcall
+from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages
+from .operations import MapOp, Operation, Part
+
+MAX_SESSIONS = 10  # of a pool; each takes five file descriptors for each node
+CHORES_S = 0.05  # between checks of all connections while the fast path succeeds
+STEP_S = 0.005  # between checks of all waiting calls, unless something happened
+IDLE_S = 5.0  # without a call: the thread of the shared session ends, and closes that session
+LATE_S = 1.0  # after its deadline a caller stops waiting for that thread
+# Time to allow for each owner, so that the fast path can be left before the deadline.
+_LEAST_TIME_S = 2 * QUICK_WAIT_MS / 1000
+_ONE: Part = (0,)
+
+
+class Pool:
+    """The sessions of one client: one for each concurrent call, each used by one thread at a time.
+    Calls beyond MAX_SESSIONS share one more.
+
+    A thread takes the idle session that was used last, and gives it back. Nothing here can
+    deadlock: signal handlers and finalizers may call the client while their thread is in this code.
+    An exception may end a call anywhere; a session that is not given back is closed with its last
+    reference. After a fork the child leaves everything it inherited alone and starts with nothing.
+
+    ``router``: the map that new sessions begin with, because the seeds may be gone by then."""
+
+    def __init__(
+        self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None = None
+    ) -> None:
+        self.router = router
+        self.seeds = seeds
+        self.keys = keys
+        self.is_closed = False
+        self._retired = Counts()
+        self._own = _ProcessSessions()
+        # After a fork this also holds the parent's state: the child must neither touch it nor let
+        # it be collected.
+        self._owns = {self._own.process: self._own}
+
+    def call(self, operation: Operation, timeout: float) -> None:
+        """Carry out the operation within ``timeout`` seconds; raises its error, if any."""
+        session = self._acquire()
+        if isinstance(session, SharedSession):
+            session.call(operation, timeout)
+            return
+        try:
+            error = session.run(operation, timeout)
+        except BaseException:  # interrupted at an unknown point
+            self.discard(session)
+            raise
+        self.release(session)
+        if error is not None:
+            raise error
+
+    def _acquire(self) -> Session | SharedSession:
+        """A session for one call: an idle one, a new one, or the shared one, which is not released.
+        Unavailable once closed."""
+        own = self._ours()
+        try:
+            return own.idle.pop()
+        except IndexError:
+            pass
+        if own.sockets.count < MAX_SESSIONS:
+            session = self._make(own)
+            if own.sockets.count <= MAX_SESSIONS:  # else other threads have made theirs meanwhile
+                return session
+            self.discard(session)
+        shared = self.shared()
+        return self._make(own) if shared.thread.is_here else shared
+
+    def release(self, session: Session) -> None:
+        """Return a session to the pool."""
+        own = self._ours()
+        self.router = session.feed.router or self.router
+        own.idle.append(session)
+        if self.is_closed:
+            self._close_idle(own)
+
+    def _ours(self) -> _ProcessSessions:
+        own = self._own
+        if own.process[0] != os.getpid():
+            own = self._own = self._owns.setdefault(process(), _ProcessSessions())
+        return own
+
+    def wait_for_map(self, version: int, until: float) -> Router | None:
+        """The newest map, once it is newer than ``version`` or ``until`` has come."""
+        session = self.open()
+        try:
+            session.wait_for_map(version, until)
+            return session.feed.router
+        finally:
+            self.release(session)
+
+    def open(self) -> Session:
+        """A session for longer than a call, whatever the limit. Unavailable once closed."""
+        own = self._ours()
+        try:
+            return own.idle.pop()
+        except IndexError:
+            return self._make(own)
+
+    def shared(self) -> SharedSession:
+        """Unavailable once closed."""
+        if self.is_closed:
+            raise Unavailable("the client is closed")
+        known = self._ours().shared
+        return known.get("ours") or known.setdefault("ours", SharedSession(self))
+
+    def _make(self, own: _ProcessSessions) -> Session:
+        if not self.is_closed:
+            session = own.sockets.session(self.seeds, self.keys, self.router)
+            if not self.is_closed:
+                return session
+            self.discard(session)
+        raise Unavailable("the client is closed")
+
+    def discard(self, session: Session) -> None:
+        """Close a session whose state is unknown."""
+        own = self._ours()
+        session.is_closed = True
+        own.sockets.close(session.context)
+        with fork_lock():
+            self._retired = self._retired + session.counts
+        if self.is_closed:
+            own.sockets.end()
+
+    def close(self) -> None:
+        """Close all idle sessions; those in use are closed when they are given back."""
+        self.is_closed = True
+        own = self._own
+        if own.process == process():
+            self._close_idle(own)
+            if (shared := own.shared.pop("ours", None)) is not None:
+                shared.close()
+            own.sockets.end()
+
+    def sessions(self) -> list[Session]:
+        return self._ours().sockets.sessions()
+
+    @property
+    def retired(self) -> Counts:
+        """The counts of all closed sessions."""
+        return self._retired
+
+    def _close_idle(self, own: _ProcessSessions) -> None:
+        while True:
+            try:
+                session = own.idle.popleft()
+            except IndexError:
+                return
+            self.discard(session)
+
+
+class Session:
+    """Not thread-safe, but one thread may hand it over to another."""
+
+    def __init__(
+        self,
+        context: Context,
+        seeds: Iterable[str],
+        keys: CurveKeys | None,
+        router: Router | None = None,
+        opened: Callable[[Link], None] | None = None,
+        closing: Callable[[Link], None] | None = None,
+        outages: Outages | None = None,
+        connect: ConnectDirect = connect_direct,
+    ) -> None:
+        """``opened`` and ``closing`` are called when the sockets of a link change, for a caller
+        that waits on them; ``router``: a map to start with; ``outages``: shared by all sessions of
+        a client; ``connect``: makes the socket of a direct connection."""
+        self.context = context
+        self.client = os.urandom(CLIENT_ID_BYTES)
+        self.members = Members(context, seeds, keys, self.client, router, opened, closing, connect)
+        self.feed = self.members.feed
+        self.counts = Counts()
+        self.keeps_finished = opened is not None  # see `pop_finished`
+        self.is_closed = False
+        self._budget = RetryBudget()
+        self._outages = outages if outages is not None else Outages()
+        self._attempts: dict[int, Attempt] = {}  # by id()
+        self._pending: dict[int, tuple[Attempt, Subcall]] = {}  # by request id
+        self._fresh: list[Attempt] = []  # to be stepped by the next pump
+        self._finished: list[Attempt] = []
+        self._chores_at = 0.0
+        self._step_at = 0.0
+
+    # --- blocking calls ---------------------------------------------------------------------------
+
+    def run(self, operation: Operation, timeout: float) -> TierclusterError | None:
+        """Carry out the operation within ``timeout`` seconds, and return its error, if any. If this
+        raises, the state of the session is unknown."""
+        now = monotonic()
+        if now + timeout < operation.until:
+            operation.until = now + timeout
+        try:
+            if has_greenlets():  # the fast path waits in the kernel, which would stop them all
+                attempt: Attempt | None = self.begin(operation, now, operation.until)
+            else:
+                attempt = self.try_fast_path(operation, now, operation.until, monotonic)
+            if attempt is None:
+                return None
+            try:
+                while not attempt.is_done:
+                    self.wait()
+                    self.pump(monotonic())
+            finally:
+                self.end(attempt)
+        except zmq.ZMQError as error:
+            raise Unavailable(f"the connection failed: {error}") from error
+        return attempt.error
+
+    def wait(self, until: float = math.inf, *others: int) -> None:
+        """Wait until a link or one of the descriptors ``others`` is readable, or a pump is due."""
+        seconds = min(self.wake_at(), until) - monotonic()
+        wait_for(self.members, min(seconds, EVENTS_LOST_S), *others)
+
+    def wait_for_map(self, version: int, until: float) -> bool:
+        """Wait for a map newer than ``version``; False if none came before ``until``."""
+        while self.feed.version <= version:
+            now = monotonic()
+            if now >= until:
+                return False
+            self.pump(now)
+            if self.feed.version <= version:
+                self.wait(until)
+        return True
+
+    # --- the fast path ----------------------------------------------------------------------------
+
+    def try_fast_path(
+        self, operation: Operation, now: float, deadline: float, clock: Callable[[], float]
+    ) -> Attempt | None:
+        """Send each owner its part, then read the replies in turn; None if that completes the call.
+
+        Nothing is polled, planned or repeated here, so it costs a quarter of an `Attempt`. Anything
+        unusual (no connection, a newer map, a reply that is not OK or does not come at once) ends
+        the path. The attempt that is returned then is continued with `pump`."""
+        if now >= self._chores_at and not self._attempts:
+            self.pump(now)
+        members, router = self.members, self.feed.router
+        if router is None or router is not members.routed or self._attempts:
+            return self.begin(operation, now, deadline)
+        parts = _parts_by_link(operation, router, members.by_node)
+        if not parts or deadline - now < len(parts) * _LEAST_TIME_S:
+            return self.begin(operation, now, deadline)
+        waiting: list[_InFlight] = []
+        for link, part in parts:
+            members.last_rid = rid = members.last_rid + 1
+            epoch, stamp = link.epoch, link.stamp(deadline)
+            way = link.send_request(self._encode(operation, part, rid, stamp))
+            if way is None:
+                break
+            waiting.append(_InFlight(way, link, part, rid, epoch, stamp))
+        unsent, detour = parts[len(waiting) :], None
+        while waiting and (detour := self._await_reply(waiting[0], operation, clock)) is None:
+            del waiting[0]
+        if detour is None and not unsent:
+            self._count(operation)
+            return None
+        left, detour = [part for _, part in unsent], detour or _Detour()
+        if detour.left:
+            left, waiting = [detour.left, *left], waiting[1:]
+        attempt = self._new_attempt(operation, now, deadline, left)
+        self._leave_fast_path(attempt, router, waiting, detour, clock())
+        return attempt
+
+    def _await_reply(
+        self, request: _InFlight, operation: Operation, clock: Callable[[], float]
+    ) -> _Detour | None:
+        """None if the reply was OK, and has been read."""
+        frames, link = request.way.frames(), request.link
+        if frames is None:  # timed out
+            return _Detour()
+        try:
+            reply = link.decode(frames, clock())
+        except WireError as error:
+            return _Detour(invalid=str(error))
+        if reply.rid != request.rid or reply.status is not OK or reply.kind is not operation.kind:
+            return _Detour(reply)
+        self._note_answer(link, operation)
+        try:
+            left = operation.read_reply(request.part, reply)
+        except ProtocolError:
+            self.counts.bad_answers += 1
+            self._count(operation)
+            raise
+        if reply.map_version > self.feed.version:
+            self._chores_at = 0.0
+            self.members.ask_for_map(link)
+        return _Detour(left=left) if left else None
+
+    def _leave_fast_path(
+        self,
+        attempt: Attempt,
+        router: Router,
+        waiting: list[_InFlight],
+        detour: _Detour,
+        now: float,
+    ) -> None:
+        """Hand the unanswered requests to the attempt. ``detour`` happened to the first of them."""
+        for request in waiting:
+            link = request.link
+            sent = Sent(link.node, request.rid, request.link_epoch, request.stamp)
+            subcall = attempt.resume(request.part, router.tier_map.member(link.node), sent, now)
+            self._expect_reply(link, attempt, subcall, now)
+        self._add(attempt)
+        if detour.reply is not None:
+            waiting[0].link.silent_since = 0.0  # it has replied; else it is never asked for the map
+            self._dispatch(waiting[0].link, detour.reply, now)
+        if detour.invalid:
+            self._bad_answer(waiting[0].link, detour.invalid)
+        self._first_pump(attempt, now)
+
+    # --- what both paths share --------------------------------------------------------------------
+
+    def _encode(
+        self,
+        operation: Operation,
+        part: Part,
+        rid: int,
+        stamp: int,
+        is_retry: bool = False,
+        prior: int = 0,
+        began_ms: int = 0,
+    ) -> list[bytes]:
+        asked, body = operation.build_request(part)
+        kind, version = operation.kind, self.feed.version
+        return encode_request(
+            Request(kind, rid, version, stamp, self.client, is_retry, asked, body, prior, began_ms)
+        )
+
+    def _expect_reply(self, link: Link, attempt: Attempt, subcall: Subcall, now: float) -> None:
+        link.silent_since = link.silent_since or now
+        self._pending[subcall.rid] = (attempt, subcall)
+
+    def _note_answer(self, link: Link, operation: Operation) -> None:
+        operation.answered_by, operation.router = link.node, self.feed.router
+        if self._outages.current:
+            self._outages.end(ANYBODY)
+            self._outages.end(link.node)
+
+    def _count(self, operation: Operation) -> None:
+        counts, (hits, misses) = self.counts, operation.hits_and_misses()
+        counts.calls += operation.calls
+        counts.hits += hits
+        counts.misses += misses
+
+    # --- attempts ---------------------------------------------------------------------------------
+
+    def begin(
+        self, operation: Operation, now: float, deadline: float, *, pumps: bool = True
+    ) -> Attempt:
+        """Start a call and, if ``pumps``, send what can be sent now. End it with `end`."""
+        attempt = self._new_attempt(operation, now, deadline)
+        if self.feed.router is None:
+            self.members.limit_seed_wait(now, deadline)
+        if isinstance(operation, MapOp):
+            operation.asked_after = self.members.last_rid
+            self.members.renew_by(now)
+        if not attempt.is_done:
+            self._add(attempt)
+            if pumps:
+                self._first_pump(attempt, now)
+        return attempt
+
+    def _new_attempt(
+        self, operation: Operation, began: float, deadline: float, parts: list[Part] | None = None
+    ) -> Attempt:
+        return Attempt(
+            operation, began, deadline, random.random, parts, self._budget, self.counts.calls
+        )
+
+    def _add(self, attempt: Attempt) -> None:
+        self._attempts[id(attempt)] = attempt
+        self._fresh.append(attempt)
+
+    def _first_pump(self, attempt: Attempt, now: float) -> None:
+        try:
+            self.pump(now)
+        except BaseException:
+            self.end(attempt)
+            raise
+
+    def pop_finished(self) -> list[Attempt]:
+        """The calls that are done and were not returned before, if ``keeps_finished``. One may be
+        listed twice, or may have been ended already."""
+        finished, self._finished = self._finished, []
+        return finished
+
+    def end(self, attempt: Attempt) -> None:
+        """Forget a call; answers that still come count as late."""
+        self._attempts.pop(id(attempt), None)
+        for rid in attempt.rids:
+            self._pending.pop(rid, None)
+        self.counts.retries += attempt.retries
+        self.counts.retries_denied = self._budget.denied
+        self.counts.rerouted += attempt.rerouted
+        self._count(attempt.operation)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether every call that was begun has been ended."""
+        return not self._attempts
+
+    # --- the pump ---------------------------------------------------------------------------------
+
+    def pump(self, now: float, *, only_directly: bool = False) -> None:
+        """Process all that has arrived and send all that is due. Never waits. ``only_directly``:
+        nothing has arrived over ZeroMQ, so it is checked only every CHORES_S."""
+        members = self.members
+        if only_directly and now < self._chores_at:
+            for link in members:
+                self._receive(link, now, only_directly=True)
+                members.maintain_direct(link, now)
+            self._step(now)
+        else:
+            if not members.links:
+                members.open_more()
+            for link in members:
+                members.maintain(link, now)
+                self._receive(link, now)
+                members.maintain_direct(link, now)
+            members.follow(now, self._awaits_map)
+            self._step(now)
+            self._chores_at = now + CHORES_S
+        members.watch_directs(now)
+
+    def pump_or_fail(self, now: float, *, only_directly: bool = False) -> None:
+        """`pump` for a session of many callers: an error fails their calls, and is not raised."""
+        try:
+            self.pump(now, only_directly=only_directly)
+        except Unavailable as error:  # an address that no socket can connect to
+            self._fail_all(error)
+        except zmq.ZMQError as error:
+            self._fail_all(Unavailable(f"the connection failed: {error}"))
+
+    def wake_at(self) -> float:
+        """When to pump again if nothing arrives."""
+        return min(self._step_at, self.members.due)
+
+    def _awaits_map(self) -> bool:
+        return any(isinstance(a.operation, MapOp) for a in self._attempts.values())
+
+    # --- the pump: what has arrived ---------------------------------------------------------------
+
+    def _receive(self, link: Link, now: float, *, only_directly: bool = False) -> None:
+        while True:
+            try:
+                reply = link.receive(now, only_directly=only_directly)
+            except WireError as error:
+                self._bad_answer(link, str(error))
+                continue
+            if reply is None:
+                return
+            self._dispatch(link, reply, now)
+
+    def _dispatch(self, link: Link, reply: Reply, now: float) -> None:
+        pending = self._pending.get(reply.rid)
+        if pending is not None and reply.kind is not pending[0].operation.kind:
+            self._bad_answer(link, f"a {reply.kind.name} reply does not match the request")
+            return
+        self._pending.pop(reply.rid, None)
+        if pending is not None and pending[1].rid == reply.rid:
+            self._handle_answer(link, reply, *pending, now)
+        elif reply.rid == 0:
+            self._handle_push(link, reply)
+        elif self.members.pop_own(reply.rid):
+            self._apply_map(link, reply)
+            self._complete_map_calls(link, reply.rid)
+            if isinstance(reply.fields, MapUpdate) and reply.fields.is_alone:
+                self.members.ask_others_for_map(link, now)
+        else:
+            self.counts.late_answers += 1
+        if reply.map_version > self.feed.version:
+            self.members.ask_for_map(link)
+        elif reply.map_version < self.feed.version:
+            self.members.note_behind(link, now)
+
+    def _handle_answer(
+        self, link: Link, reply: Reply, attempt: Attempt, subcall: Subcall, now: float
+    ) -> None:
+        if reply.status is Status.STALE_MAP:
+            self.counts.stale_maps += 1
+            self._apply_map(link, reply)
+        elif reply.status is Status.DEADLINE:
+            link.offset_ms = reply.clock_ms - now * 1000
+        elif reply.status in (Status.RETRY, Status.READ_ONLY):
+            self.members.ask_others_for_map(link, now)
+        self._note_answer(link, attempt.operation)
+        attempt.note_reply(subcall, reply, now)
+        self._fresh.append(attempt)
+
+    def _handle_push(self, link: Link, reply: Reply) -> None:
+        if isinstance(reply.fields, Refusal):
+            self._bad_answer(link, reply.fields.text)
+        elif reply.kind is Kind.MAP_PUSH:
+            self._apply_map(link, reply)
+
+    def _apply_map(self, link: Link, reply: Reply) -> None:
+        try:
+            self.members.apply_map(link, reply)
+        except ProtocolError as error:
+            self._bad_answer(link, str(error))
+
+    def _complete_map_calls(self, link: Link, rid: int) -> None:
+        """A member answered a greeting or a subscription. That completes each `MapOp` that began
+        before the request was sent."""
+        if self.feed.router is None:
+            return
+        for attempt in self._attempts.values():
+            operation = attempt.operation
+            if isinstance(operation, MapOp) and rid > operation.asked_after:
+                operation.answered_by, operation.router = link.node, self.feed.router
+                attempt.succeed()
+        self.members.has_changed = True
+
+    def _bad_answer(self, link: Link, text: str) -> None:
+        """Fail all calls that wait for this member: an unreadable answer may belong to any of
+        them."""
+        self.counts.bad_answers += 1
+        link.refusal = ProtocolError(
+            f"this client cannot read a message from {link.address}: {text}"
+        )
+        for attempt in self._attempts.values():
+            if any(subcall.node == link.node for subcall in attempt.subcalls):
+                attempt.fail(link.refusal)
+        self.members.has_changed = True
+
+    # --- the pump: what is due --------------------------------------------------------------------
+
+    def _step(self, now: float) -> None:
+        """Advance the calls with new events, or all calls after a change that may affect any."""
+        self.members.route()
+        if self.members.has_changed or now >= self._step_at:
+            self.members.has_changed = False
+            attempts = list(self._attempts.values())
+            self._step_at = now + RENEW_S
+        else:
+            attempts = [a for a in self._fresh if id(a) in self._attempts]
+        self._fresh.clear()
+        for attempt in attempts:
+            if not attempt.is_done:
+                self._step_one(attempt, now)
+            if attempt.is_done and self.keeps_finished:
+                self._finished.append(attempt)
+        self._step_at = max(self._step_at, now + 0.0005)
+
+    def _step_one(self, attempt: Attempt, now: float) -> None:
+        if self._outages.current and (error := self._outage_error(attempt, now)) is not None:
+            _give_up(attempt, error)
+            return
+        if self.members.conflict is not None:
+            _give_up(attempt, self.members.conflict)
+        elif self.members.all_failed_since(attempt.began):
+            _give_up(attempt, self.members.unreachable_error([ANYBODY]))
+        elif now >= attempt.deadline and (error := self.members.refusal(attempt)) is not None:
+            _give_up(attempt, error)
+        else:
+            for subcall in attempt.step(now, self.feed.router, self.members.reach):
+                if not self._send(attempt, subcall, now):
+                    self._step_at = min(self._step_at, now + STEP_S)
+            self._step_at = min(self._step_at, attempt.wake_at())
+        if attempt.error is not None:
+            for who in self.members.absent(attempt):
+                self._outages.note(who, now)
+
+    def _outage_error(self, attempt: Attempt, now: float) -> TierclusterError | None:
+        """The error to fail with at once, if earlier calls have waited in vain for all members that
+        this one needs."""
+        absent, call = self.members.absent(attempt), attempt.number
+        self._step_at = min(self._step_at, now + PROBE_S)
+        should_fail = self._outages.should_fail_fast
+        if not absent or not all(should_fail(who, call, attempt.began, now) for who in absent):
+            return None
+        return self.members.unreachable_error(absent)
+
+    def _send(self, attempt: Attempt, subcall: Subcall, now: float) -> bool:
+        router, members = self.feed.router, self.members
+        assert router is not None
+        node = attempt.target(subcall, router)
+        assert node is not None
+        link, is_repeated, prior = members.by_node[node], subcall.rid != 0, subcall.prior
+        if is_repeated:
+            # It keeps its first deadline, even if our estimate of the node's clock has changed:
+            # 1. We read a reply two seconds late, and take the node's clock to be that far behind.
+            # 2. We send an INCR, whose deadline is therefore two seconds early.
+            # 3. The node applies it, and forgets its id at that deadline. The reply is lost.
+            # 4. We repeat it. With the true deadline it would be in time, and be counted again.
+            rid, stamp = subcall.rid, subcall.stamp
+        else:
+            members.last_rid = rid = members.last_rid + 1
+            stamp = link.stamp(attempt.deadline)
+        is_retry, began_ms = is_repeated or bool(prior), link.stamp(subcall.began) if prior else 0
+        frames = self._encode(
+            attempt.operation, subcall.part, rid, stamp, is_retry, prior, began_ms
+        )
+        if link.send_request(frames) is None:
+            return False
+        attempt.note_sent(subcall, Sent(node, rid, link.epoch, stamp), now)
+        self._expect_reply(link, attempt, subcall, now)
+        if is_repeated:
+            members.renew_by(now + HURRIED_RENEW_S)
+        return True
+
+    # --- the whole session ------------------------------------------------------------------------
+
+    def forget_outages(self) -> None:
+        """The members are known to be back, so calls wait for them again. From any thread."""
+        self._outages.current.clear()
+
+    def use_keys(self, keys: CurveKeys) -> None:
+        """Reconnect with these keys; pending requests are resent."""
+        self.members.use_keys(keys)
+
+    def close(self) -> None:
+        self.is_closed = True
+        self.members.close()
+        self._fail_all(Unavailable("the client was closed"))
+
+    def _fail_all(self, error: TierclusterError) -> None:
+        for attempt in self._attempts.values():
+            attempt.fail(error)
+            self._finished.append(attempt)
+
+
+def _give_up(attempt: Attempt, error: TierclusterError) -> None:
+    if attempt.operation.is_write and attempt.rids:
+        error = Unavailable(f"it is not known whether this was applied: {error}")
+    attempt.fail(error)
+
+
+def _parts_by_link(
+    operation: Operation, router: Router, links: Mapping[str, Link]
+) -> Sequence[tuple[Link, Part]]:
+    """The part of each owner with the connection to it. Empty if the fast path cannot be tried: a
+    connection is missing, or the keys do not fit in one message."""
+    keys = operation.keys
+    if len(keys) == 1:
+        link = links.get(operation.node or router.owner_of(keys[0]) or "")
+        if link is None or link.offset_ms is None or type(operation) is MapOp:
+            return ()
+        return ((link, _ONE),)
+    if not keys or not operation.fits_one_message():
+        return ()
+    node, every = operation.node or router.sole_owner(keys), range(len(keys))
+    parts = {node: every} if node else router.by_owner(keys, every)
+    linked = []
+    for owner, part in parts.items():
+        link = links.get(owner or "")
+        if link is None or link.offset_ms is None:
+            return ()
+        linked.append((link, tuple(part)))
+    return linked
+
+
+@dataclass(slots=True)
+class _InFlight:
+    """A request of the fast path. ``way``: the connection that delivers its reply. For the other
+    fields see `Sent`."""
+
+    way: Direct | Link
+    link: Link
+    part: Part
+    rid: int
+    link_epoch: int
+    stamp: int
+
+
+class _Detour(NamedTuple):
+    """Why the fast path ends: an unexpected ``reply``, a message that is ``invalid``, keys that are
+    ``left`` to request again, or, if none of these, silence."""
+
+    reply: Reply | None = None
+    invalid: str = ""
+    left: Part = ()
+
+
+@dataclass(slots=True)
+class Counts:
+    """The counters of a session. Only the thread that uses it writes them."""
+
+    calls: int = 0
+    hits: int = 0
+    misses: int = 0
+    retries: int = 0
+    retries_denied: int = 0
+    rerouted: int = 0
+    stale_maps: int = 0
+    late_answers: int = 0
+    bad_answers: int = 0
+
+    def __add__(self, other: Counts) -> Counts:
+        return Counts(*(getattr(self, f.name) + getattr(other, f.name) for f in fields(self)))
+
+
+class SharedSession:
+    """One session for all calls that find none of their own, pumped by a thread.
+
+    Connections are bounded this way, and yet no call waits for another: a queue for the pool's
+    sessions would make calls to healthy nodes wait behind those to a node that hangs. It belongs to
+    one process. Its inbox holds at most one call of each thread or task."""
+
+    def __init__(self, pool: Pool) -> None:
+        """Unavailable if the process has run out of file descriptors."""
+        try:
+            self._woken, self._waker = os.pipe()
+        except OSError as error:
+            raise Unavailable(f"cannot open a connection: {error}") from error
+        for descriptor in (self._woken, self._waker):
+            weakref.finalize(self, os.close, descriptor).atexit = False
+            os.set_blocking(descriptor, False)
+        self._pool = weakref.ref(pool)  # it owns us
+        self._inbox: deque[SharedCall] = deque()
+        self._waiting: dict[Attempt, SharedCall] = {}
+        self.thread = OnDemand("tiercluster-calls")
+
+    # --- in the threads of callers --------------------------------------------------------------
+
+    def call(self, operation: Operation, timeout: float) -> None:
+        """Run the operation within ``timeout`` seconds; raises its error, if any."""
+        done = threading.Lock()
+        done.acquire()
+        errors: list[TierclusterError | None] = []
+
+        def finish(error: TierclusterError | None) -> None:
+            errors.append(error)
+            done.release()
+
+        call = SharedCall(operation, finish)
+        try:
+            self.submit(call, timeout)
+            if not done.acquire(timeout=max(operation.until - monotonic(), 0.0) + LATE_S):
+                raise DeadlineExceeded(
+                    "no response in time: the client's background thread did not run"
+                )
+        except BaseException:
+            self.withdraw(call)
+            raise
+        if errors[0] is not None:
+            raise errors[0]
+
+    def submit(self, call: SharedCall, timeout: float) -> None:
+        call.operation.until = min(call.operation.until, monotonic() + timeout)
+        pool = self._pool()
+        assert pool is not None
+        self._inbox.append(call)
+        try:
+            self.thread.start(lambda: bool(self._inbox), lambda: self._serve(pool))
+        except RuntimeError as error:
+            raise Unavailable(f"cannot open a connection: {error}") from error
+        self._wake()
+
+    def withdraw(self, call: SharedCall) -> None:
+        """The caller has stopped waiting: nothing more is sent for it."""
+        call.is_withdrawn = True
+        with suppress(ValueError):  # the thread has taken it
+            self._inbox.remove(call)
+            return
+        self._inbox.append(call)
+        self._wake()
+
+    def close(self) -> None:
+        """The pool is closed: the thread ends with its last call."""
+        self._wake()
+        self.thread.join(LATE_S)
+
+    def _wake(self) -> None:
+        with suppress(BlockingIOError):  # it has been woken often enough
+            os.write(self._waker, b"!")
+
+    # --- in its own thread ----------------------------------------------------------------------
+
+    def _serve(self, pool: Pool) -> None:
+        try:
+            session = pool.open()
+        except Unavailable as error:
+            while call := self._next():
+                call.finish(error)
+            return
+        session.keeps_finished = True
+        try:
+            self._loop(pool, session)
+        finally:
+            for attempt in list(self._waiting):  # none, unless this thread has failed
+                attempt.fail(Unavailable("the client's background thread failed"))
+                self._end(session, attempt)
+            pool.discard(session)
+
+    def _loop(self, pool: Pool, session: Session) -> None:
+        used_at = 0.0
+        while True:
+            with suppress(BlockingIOError):
+                os.read(self._woken, 65536)
+            now = monotonic()
+            used_at = now if self._inbox or self._waiting else used_at
+            self._turn(session, now)
+            if not self._waiting and (pool.is_closed or now >= used_at + IDLE_S):
+                return
+            session.wait(math.inf, self._woken)
+
+    def _turn(self, session: Session, now: float) -> None:
+        while call := self._next():
+            self._admit(session, call, now)
+        session.pump_or_fail(now)
+        for attempt in session.pop_finished():
+            self._end(session, attempt)
+
+    def _next(self) -> SharedCall | None:
+        try:
+            return self._inbox.popleft()
+        except IndexError:
+            return None
+
+    def _admit(self, session: Session, call: SharedCall, now: float) -> None:
+        if call.attempt is None and not call.is_withdrawn:
+            call.attempt = session.begin(call.operation, now, call.operation.until, pumps=False)
+            self._waiting[call.attempt] = call
+        if call.attempt is not None and (call.is_withdrawn or call.attempt.is_done):
+            self._end(session, call.attempt)
+
+    def _end(self, session: Session, attempt: Attempt) -> None:
+        call = self._waiting.pop(attempt, None)
+        if call is not None:
+            session.end(attempt)
+            call.finish(attempt.error)
+
+
+class SharedCall:
+    """``finish`` is called in the session's thread, with the error of the operation or None."""
+
+    __slots__ = ("attempt", "finish", "is_withdrawn", "operation")
+
+    def __init__(
+        self, operation: Operation, finish: Callable[[TierclusterError | None], object]
+    ) -> None:
+        self.operation, self.finish = operation, finish
+        self.attempt: Attempt | None = None
+        self.is_withdrawn = False
+
+
+class _ProcessSessions:
+    """The sessions and the context of one process."""
+
+    def __init__(self) -> None:
+        self.process = process()
+        self.idle: deque[Session] = deque()
+        self.shared: dict[str, SharedSession] = {}  # one or none
+        self.sockets = _ProcessSockets()
+        # Runs when this object is collected, whether or not the client was closed.
+        weakref.finalize(self, self.sockets.end, everything=True).atexit = False
+
+
+class _ProcessSockets:
+    """The ZeroMQ context of one process, and the sockets of each session in it. It refers to
+    sessions only weakly, because it outlives them."""
+
+    def __init__(self) -> None:
+        self._pid = os.getpid()
+        self._contexts: dict[str, Context] = {}  # one or none
+        self._outages = Outages()
+        self._parts: dict[Context, weakref.ref[Session]] = {}
+
+    def session(
+        self, seeds: Iterable[str], keys: CurveKeys | None, router: Router | None
+    ) -> Session:
+        """A new session, closed when it is collected. It opens nothing before it is used."""
+        context = self._contexts.get("ours") or self._first(new_context(has_many=True))
+        part = share(context)
+        session = Session(part, seeds, keys, router, outages=self._outages)
+        weakref.finalize(session, self.close, part).atexit = False
+        self._parts[part] = weakref.ref(session)
+        return session
+
+    def _first(self, made: Context) -> Context:
+        """Keep the first context if several threads have made one."""
+        context = self._contexts.setdefault("ours", made)
+        if context is not made:
+            made.term()
+        return context
+
+    def sessions(self) -> list[Session]:
+        found = [known() for known in list(self._parts.values())]
+        return [session for session in found if session is not None]
+
+    @property
+    def count(self) -> int:
+        return len(self._parts)
+
+    def close(self, part: Context) -> None:
+        """Close the sockets of one session. Does nothing in the child of a fork."""
+        if os.getpid() == self._pid:
+            close_all(part)
+            self._parts.pop(part, None)
+
+    def end(self, *, everything: bool = False) -> None:
+        """End the context unless a session uses it. ``everything``: close the sockets of all
+        sessions first."""
+        if os.getpid() != self._pid:
+            return
+        for part, known in list(self._parts.items()):
+            if everything or known() is None:  # its finalizer was interrupted
+                self.close(part)
+        if not self._parts and (context := self._contexts.pop("ours", None)) is not None:
+            context.term()

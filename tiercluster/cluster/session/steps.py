@@ -1,0 +1,129 @@
+"""The steps of a script: an operation to carry out, a pause, or a function to call.
+
+A script is a generator: it yields steps and returns the result. It does no I/O, so `Client` and
+`AsyncClient` run the same ones.
+
+`with_deadline`, `run` and `run_async` are the same loop around ``yield``, a call and ``await``. A
+shared helper could not contain those, and would add a call to each step of every request.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Awaitable, Callable, Generator
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from math import inf
+from typing import Any, TypeVar
+
+from .operations import Operation
+
+S = TypeVar("S")
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class Pause:
+    seconds: float
+
+
+@dataclass(frozen=True, slots=True)
+class Make:
+    """Call the function and send its result to the script. AsyncClient awaits it if necessary. Both
+    happen within ``context``."""
+
+    function: Callable[[], Any]
+    context: Callable[[], AbstractContextManager[None]] = nullcontext
+
+
+@dataclass(frozen=True, slots=True)
+class Just:
+    """Wraps a value that was found, because it may be None."""
+
+    value: Any
+
+
+Step = Operation | Pause | Make
+Script = Generator[Step, Any, T]
+
+
+def with_one_timeout(script: Script[T]) -> Script[T]:
+    """Run a script whose operations share the client's timeout, which starts with the first.
+
+    The timeout limits the wait for the cluster, not the application's own work. So the script must
+    encode values before its first operation, and decode them after its last."""
+    return with_deadline(None, script)
+
+
+def with_deadline(until: float | None, script: Script[T]) -> Script[T]:
+    """Run a script with one deadline (monotonic seconds) for all its operations; None: that of the
+    first. It ends where a large value begins to move, which may take as long as it makes
+    progress."""
+    try:
+        step = next(script)
+        while True:
+            if isinstance(step, Operation):
+                until = inf if step.is_transfer else until
+                step.until = step.until if until is None else min(step.until, until)
+            try:
+                answer = yield step
+            except BaseException as error:  # noqa: BLE001 - the script handles it
+                until = _shared(until, step)
+                step = script.throw(error)
+            else:
+                until = _shared(until, step)
+                step = script.send(answer)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+
+
+def _shared(until: float | None, done: Step) -> float | None:
+    return done.until if until is None and isinstance(done, Operation) else until
+
+
+def run(
+    script: Generator[S, Any, T],
+    carry_out: Callable[[S], Any],
+    interruption: BaseException | None = None,
+) -> T:
+    """Run a script in this thread. ``interruption``: an exception that a signal handler raised
+    between two of its steps."""
+    try:
+        step = next(script) if interruption is None else script.throw(interruption)
+        while True:
+            try:
+                answer = carry_out(step)
+            except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
+                step = script.throw(error)
+            else:
+                step = script.send(answer)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    except BaseException as error:
+        if inspect.getgeneratorstate(script) == inspect.GEN_CLOSED:
+            raise
+        return run(script, carry_out, error)
+
+
+async def run_async(script: Generator[S, Any, T], carry_out: Callable[[S], Awaitable[Any]]) -> T:
+    """Run a script in this task. Once cancelled it raises CancelledError, however the script's
+    cleaning up ends."""
+    cancelled = None
+    try:
+        step = next(script)
+        while True:
+            try:
+                answer = await carry_out(step)
+            except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
+                cancelled = cancelled if isinstance(error, Exception) else error
+                step = script.throw(error)
+            else:
+                step = script.send(answer)
+    except StopIteration as stop:
+        result: T = stop.value
+        return result
+    finally:
+        if cancelled is not None:
+            raise cancelled

@@ -1,0 +1,64 @@
+"""How to start a child process that runs Python: its command, and its environment.
+
+A child imports the same tiercluster as its parent. It does not search the current directory or the
+directory of the parent's script, where a file named like a module may be another user's code.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+
+_ROOT = os.path.abspath(os.path.join(__file__, "../../.."))  # contains the package tiercluster
+
+
+def python_command(*arguments: str) -> tuple[str, ...]:
+    """The command for this interpreter; run it with `python_environment`."""
+    return sys.executable, "-P", *(["-s"] if sys.flags.no_user_site else []), *arguments
+
+
+def python_environment(environ: Mapping[str, str]) -> dict[str, str]:
+    """``environ`` with the module search path of a child."""
+    given = "" if sys.flags.ignore_environment else environ.get("PYTHONPATH", "")
+    configured = [os.path.normpath(path) for path in given.split(os.pathsep) if os.path.isabs(path)]
+    added, installed = _split_search_path()
+    implicit = _implicit_directories([path for path in added if path not in configured], given)
+    # Directories that the program has added come last: they may hold a dependency, but must not
+    # hide Python's own modules.
+    paths = [*configured, *installed, *(p for p in added if os.path.realpath(p) not in implicit)]
+    if _ROOT not in (*configured, *installed):
+        paths.insert(len(configured), _ROOT)
+    usable = (path for path in dict.fromkeys(paths) if os.pathsep not in path)
+    return {**environ, "PYTHONPATH": os.pathsep.join(usable)}
+
+
+def _split_search_path() -> tuple[list[str], list[str]]:
+    """The absolute entries of `sys.path`: those before the standard library, and the rest."""
+    paths = [path for path in sys.path if isinstance(path, str) and os.path.isabs(path)]
+    library = os.path.dirname(os.__file__)
+    at = paths.index(library) if library in paths else 0
+    return paths[:at], paths[at:]
+
+
+def _implicit_directories(added: list[str], given: str) -> set[str]:
+    """The real paths of the directories that Python searches only because -P was not given, or
+    because ``given``, the PYTHONPATH, has relative entries. ``added``: the other entries before the
+    standard library. The program may have changed its directory since it started."""
+    main = sys.modules.get("__main__")
+    spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
+    scripts = [*sys.argv[:1], *([file] if file and spec is None else [])]  # only `file` is absolute
+    # Python does not record the directory in which it started. The entries that it derived from
+    # that directory are the last before its own: one for -m, and the relative ones of PYTHONPATH.
+    is_module = spec is not None and spec.name != "__main__" and not sys.flags.safe_path
+    entries = given.split(os.pathsep) if given else []
+    count = is_module + len({os.path.normpath(path) for path in entries if not os.path.isabs(path)})
+    directories = [path for path in added if not path.endswith(".zip")]
+    found = set(map(os.path.realpath, directories[-count:] if count else ()))
+    for script in scripts:
+        with suppress(OSError):  # the current directory was removed
+            found.add(os.path.dirname(os.path.realpath(script)))
+    with suppress(OSError):
+        found.add(os.getcwd())
+    return found

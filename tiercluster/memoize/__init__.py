@@ -1,0 +1,1 @@
+"""Cached functions: a key for each call, and one computation for each missing result."""

@@ -1,0 +1,1 @@
+"""How keys and values become bytes, and how a reader checks them. No sockets."""

@@ -1,0 +1,195 @@
+"""Checks that an Arrow IPC stream costs no more to read than its size suggests.
+
+Arrow checks that a stream is well formed, but would inflate compressed buffers, call the code of
+extension types, and copy a name once for each of a million fields that point to it. So the headers
+of the messages are read here first, and the same checks decide what is written.
+
+The format: https://arrow.apache.org/docs/format/Columnar.html. The numbers of the slots are those
+of its Message.fbs and Schema.fbs.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from typing import Final
+
+from tiercluster.values.sections import Buffer
+
+MAX_CELLS_PER_BYTE: Final = 16  # a column of nulls has any length in no bytes
+MAX_DICTIONARY_READS: Final = 256  # times the stream's size; each batch checks its dictionaries
+MAX_TYPE_DEPTH: Final = 32
+_V5 = 4
+_SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
+_TIMESTAMP, _BINARY_VIEW, _STRING_VIEW = 10, 23, 24
+# From Null to LargeList, without Union (14). Later come run-end encoding and the views.
+_ALLOWED_TYPES = frozenset((*range(1, 14), *range(15, 22)))
+_PREFIX = struct.Struct("<II")
+_CONTINUATION = 0xFFFFFFFF
+_PAIR = struct.Struct("<QQ")
+
+
+def padding_needed(stream: Iterable[Buffer]) -> int:
+    """How many bytes must be added after the end of the stream to pay for its cells. ValueError or
+    `struct.error` if it must not be read for any other reason."""
+    source = _Source(stream)
+    cells = reads = 0
+    dictionaries: dict[int, int] = {}
+    for number, (kind, header, body_bytes) in enumerate(_messages(source)):
+        if kind == _SCHEMA and not number:
+            _check_schema(header)
+        elif kind == _DICTIONARY and not header.number(2, "B"):  # no delta, which is copied
+            cells += _cells(header.table(1), body_bytes)
+            dictionaries[header.number(0, "q")] = body_bytes
+        elif kind == _BATCH:
+            cells += _cells(header, body_bytes)
+            reads += sum(dictionaries.values())
+        else:
+            raise ValueError("an Arrow stream has an unexpected message")
+    if reads > MAX_DICTIONARY_READS * source.size_bytes:
+        raise ValueError("too many chunks share a large dictionary; call combine_chunks() first")
+    return max(0, cells // MAX_CELLS_PER_BYTE - source.size_bytes)
+
+
+def _messages(source: _Source) -> Iterator[tuple[int, _Table, int]]:
+    """The kind of each message, its header, and the size of its body."""
+    while True:
+        mark, size = _PREFIX.unpack(b"".join(source.take(_PREFIX.size)))
+        if mark != _CONTINUATION or size % 8:
+            raise ValueError("a table is not an Arrow stream")
+        if not size:
+            return
+        message = _Header(b"".join(source.take(size))).table_at(0)
+        if message.number(0, "h") != _V5 or message.has(4):  # metadata once named a compression
+            raise ValueError("an Arrow message has another version, or metadata")
+        body_bytes = message.number(3, "Q")
+        source.take(body_bytes)
+        yield message.number(1, "B"), message.table(2), body_bytes
+
+
+def _cells(batch: _Table, body_bytes: int) -> int:
+    if batch.has(3):
+        raise ValueError("compressed Arrow data is not allowed")
+    if sum(size for _, size in _PAIR.iter_unpack(batch.vector(2, _PAIR.size))) > body_bytes:
+        raise ValueError("the buffers of an Arrow batch overlap")
+    lengths = (length for length, _ in _PAIR.iter_unpack(batch.vector(1, _PAIR.size)))
+    return max(batch.number(0, "Q"), sum(lengths))
+
+
+def _check_schema(schema: _Table) -> None:
+    if schema.number(0, "h"):
+        raise ValueError("big-endian Arrow data is not allowed")
+    _metadata_keys(schema, 2)
+    fields = _fields(schema.tables(1), MAX_TYPE_DEPTH)
+    ids = [field.table(4).number(0, "q") for field in map(_checked_field, fields) if field.has(4)]
+    if len(set(ids)) < len(ids):
+        raise ValueError("Arrow fields share a dictionary")
+
+
+def _fields(fields: Iterable[_Table], levels: int) -> Iterator[_Table]:
+    for field in fields:
+        if not levels:
+            raise ValueError(f"an Arrow type is nested more than {MAX_TYPE_DEPTH} levels deep")
+        yield field
+        yield from _fields(field.tables(5), levels - 1)
+
+
+def _checked_field(field: _Table) -> _Table:
+    name, kind = field.vector(0).decode(errors="replace"), field.number(2, "B")
+    if b"ARROW:extension:name" in _metadata_keys(field, 6):
+        raise ValueError(f"{name!r:.100} has an extension type; cast it to its storage type")
+    if kind in (_BINARY_VIEW, _STRING_VIEW):  # each of its cells may span all of its bytes
+        raise ValueError(f"{name!r:.100} has a view type; cast it to large_string or large_binary")
+    if kind not in _ALLOWED_TYPES:
+        raise ValueError(
+            f"{name!r:.100} has an unsupported Arrow type, such as a union, a list view or run-end "
+            "encoding; convert it to a struct, a list or plain values"
+        )
+    if kind == _TIMESTAMP:
+        field.table(3).vector(1)  # counts its zone
+    return field
+
+
+def _metadata_keys(owner: _Table, slot: int) -> list[bytes]:
+    pairs = [(pair.vector(0), pair.vector(1)) for pair in owner.tables(slot)]
+    return [key for key, _ in pairs]
+
+
+class _Source:
+    """Buffers that are read as if they were one."""
+
+    def __init__(self, buffers: Iterable[Buffer]) -> None:
+        self._left = [memoryview(buffer) for buffer in buffers][::-1]
+        self.size_bytes = sum(map(len, self._left))
+
+    def take(self, size: int) -> list[memoryview]:
+        taken = []
+        while size:
+            if not self._left:
+                raise ValueError("an Arrow stream is cut off")
+            buffer = self._left.pop()
+            if len(buffer) > size:
+                self._left.append(buffer[size:])
+            taken.append(buffer[:size])
+            size -= len(taken[-1])
+        return taken
+
+
+class _Header:
+    """A FlatBuffer (https://flatbuffers.dev/internals). Its parts may point to the same bytes, so
+    reading stops once its vectors and strings add up to more than its size."""
+
+    def __init__(self, data: bytes) -> None:
+        self._data, self._unread = data, len(data)
+
+    def number(self, at: int, form: str) -> int:
+        if at < 0:
+            raise ValueError("an Arrow header points outside of itself")
+        return int(struct.unpack_from("<" + form, self._data, at)[0])
+
+    def table_at(self, pointer: int) -> _Table:
+        return _Table(self, pointer + self.number(pointer, "I"))
+
+    def vector_at(self, pointer: int, item_bytes: int) -> tuple[int, bytes]:
+        """Where its items start, and their bytes."""
+        at = pointer + self.number(pointer, "I")
+        size = self.number(at, "I") * item_bytes
+        self._unread -= size
+        if self._unread < 0:
+            raise ValueError("the parts of an Arrow header overlap")
+        return at + 4, self._data[at + 4 : at + 4 + size]
+
+
+class _Table:
+    """A table of a FlatBuffer. A slot that is absent reads as zero, or as empty."""
+
+    def __init__(self, header: _Header, at: int) -> None:
+        self._header, self._at = header, at
+        self._slots = at - header.number(at, "i")
+        self._slots_bytes = header.number(self._slots, "H")
+
+    def _place(self, slot: int) -> int:
+        entry = 4 + 2 * slot
+        offset = self._header.number(self._slots + entry, "H") if entry < self._slots_bytes else 0
+        return offset and self._at + offset
+
+    def has(self, slot: int) -> bool:
+        return bool(self._place(slot))
+
+    def number(self, slot: int, form: str) -> int:
+        place = self._place(slot)
+        return place and self._header.number(place, form)
+
+    def table(self, slot: int) -> _Table:
+        if not (place := self._place(slot)):
+            raise ValueError("a part of an Arrow header is missing")
+        return self._header.table_at(place)
+
+    def vector(self, slot: int, item_bytes: int = 1) -> bytes:
+        place = self._place(slot)
+        return self._header.vector_at(place, item_bytes)[1] if place else b""
+
+    def tables(self, slot: int) -> Iterator[_Table]:
+        if place := self._place(slot):
+            start, pointers = self._header.vector_at(place, 4)
+            yield from map(self._header.table_at, range(start, start + len(pointers), 4))

@@ -1,0 +1,220 @@
+"""numpy's arrays as .npy, and its scalars. Arrays of objects are lists in CBOR, never pickles.
+
+The format: https://numpy.org/doc/stable/reference/generated/numpy.lib.format.html. Its header is
+read here, as numpy would parse any dtype that is named there, and some of them crash it.
+"""
+
+from __future__ import annotations
+
+import ast
+import math
+import re
+import struct
+from collections.abc import Iterator, Sequence
+from functools import lru_cache
+from typing import Any, Final
+
+import numpy
+from numpy.lib.format import descr_to_dtype, dtype_to_descr
+
+from tiercluster.values.allowed import exactly
+from tiercluster.values.sections import ALIGNMENT, Buffer, Section, digest
+from tiercluster.values.shapes import Shape
+
+MAX_DTYPE_CHARS: Final = 32 * 1024  # about 1,500 fields
+MAX_DTYPES: Final = 64  # whose reading is remembered
+_ASCII, _UTF8 = b"\x93NUMPY\x01\x00", b"\x93NUMPY\x03\x00"
+_HEADER_LENGTH = {_ASCII: struct.Struct("<H"), _UTF8: struct.Struct("<I")}
+_HEADER = re.compile(
+    r"\{'descr': (.+), 'fortran_order': (True|False), 'shape': \(([0-9, ]{0,1400})\), \} *\n"
+)
+# Not long doubles: "<f16" is one kind of number on x86, and another on ARM.
+_TYPE = re.compile(
+    r"[<>|](b1|[iu][1248]|f[248]|c8|c16|[SUV][1-9][0-9]{0,8}"
+    r"|[mM]8(\[([1-9][0-9]{0,8})?([YMWDhms]|[munpfa]s)\])?)"
+)
+
+
+class Npy(Section):
+    """An array of anything but objects. It keeps Fortran order; any other comes back in C order."""
+
+    def __init__(self, array: Any) -> None:
+        self._array = array
+
+    def buffers(self) -> Sequence[Buffer]:
+        array = self._array
+        return [header(array.dtype, array.shape, array.flags.fnc), elements(array)]
+
+    def content(self) -> object:
+        array = self._array
+        # The padding between fields holds whatever was in memory, unless they lie over a number.
+        if array.dtype.names and array.dtype.kind == "V":
+            found: object = [array[name] for name in array.dtype.names]
+        else:
+            found = array.tolist() if array.dtype.hasobject else digest([elements(array)])
+        return [repr(array.dtype), array.dtype.metadata, array.shape, array.flags.fnc, found]
+
+
+def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
+    """What precedes the elements. TypeError if the dtype would not come back."""
+    text = f"{{'descr': {_described(dtype)}, 'fortran_order': {is_fortran}, 'shape': {shape}, }}"
+    magic, data = _ASCII if text.isascii() else _UTF8, text.encode()
+    length = _HEADER_LENGTH[magic]
+    data += b" " * (-(len(magic) + length.size + len(data) + 1) % ALIGNMENT) + b"\n"
+    return magic + length.pack(len(data)) + data
+
+
+def elements(array: Any) -> memoryview:
+    """A copy only if there are gaps between them."""
+    return memoryview(array.ravel("F" if array.flags.fnc else "C").view(numpy.uint8))
+
+
+def read_npy(section: Any, aligned: Any = ()) -> Any:
+    """The array on the section's own memory. ``aligned``: see `_alignment_parts`."""
+    length = _HEADER_LENGTH.get(bytes(exactly(memoryview, section)[: len(_ASCII)]))
+    if length is None:
+        raise ValueError("an array is not in the .npy format")
+    start = len(_ASCII) + length.size
+    end = start + min(length.unpack_from(section, len(_ASCII))[0], 8 * MAX_DTYPE_CHARS)
+    found = _HEADER.fullmatch(str(section[start:end], "utf-8"))
+    if found is None or end % ALIGNMENT:
+        raise ValueError("an array has an invalid header")
+    dtype = _own_dtype(found[1], aligned)
+    shape = [int(size) for size in found[3].replace(",", " ").split()]
+    if math.prod(shape) * dtype.itemsize != len(section) - end:
+        raise ValueError("an array does not have the size that its header says")
+    return numpy.frombuffer(section[end:], dtype).reshape(shape, order=_order(found[2] == "True"))
+
+
+def _order(is_fortran: bool) -> str:
+    return "F" if is_fortran else "C"
+
+
+# --- dtypes ---------------------------------------------------------------------------------------
+
+
+def _described(dtype: Any) -> str:
+    try:
+        if _is_plain(dtype) and _dtype(text := repr(_descr(dtype))) == dtype:
+            return text
+    except ValueError:
+        pass
+    raise TypeError(
+        f"the dtype {dtype!s:.100} cannot be serialized without changing it; convert it with "
+        "astype(), or create the client with serializer='pickle'"
+    )
+
+
+def _descr(dtype: Any) -> Any:
+    """`dtype_to_descr` of numpy 1 warns about the empty metadata of an unpickled datetime64."""
+    return dtype.str if dtype.names is None else dtype_to_descr(dtype)
+
+
+def _is_plain(dtype: Any) -> bool:
+    base = dtype.base
+    if base.metadata or base.hasobject or base.type not in _SCALARS:
+        return False
+    return all(_is_plain(base[name]) for name in base.names or ())
+
+
+@lru_cache(MAX_DTYPES)
+def _dtype(text: str) -> Any:
+    if len(text) > MAX_DTYPE_CHARS:
+        raise ValueError(f"a dtype of more than {MAX_DTYPE_CHARS} characters")
+    descr = ast.literal_eval(text) if text.startswith("[") else text.strip("'")
+    if not _is_known(descr) or not (dtype := descr_to_dtype(descr)).itemsize:
+        raise ValueError(f"the dtype {text:.100} is not allowed")
+    return dtype
+
+
+def _own_dtype(text: str, aligned: Any) -> Any:
+    """Not the one that is remembered: whoever has a dtype can rename its fields."""
+    return _rebuilt(_dtype(text), iter(exactly(tuple, aligned)))
+
+
+def _rebuilt(dtype: Any, aligned: Iterator[Any]) -> Any:
+    if dtype.subdtype:
+        return numpy.dtype((_rebuilt(dtype.base, aligned), dtype.shape))
+    if dtype.names is None:
+        return dtype
+    is_aligned = exactly(bool, next(aligned, False))
+    fields = [(*dtype.fields[name], None) for name in dtype.names]
+    layout = {
+        "names": dtype.names,
+        "formats": [_rebuilt(field[0], aligned) for field in fields],
+        "offsets": [field[1] for field in fields],
+        "titles": [field[2] for field in fields],
+        "itemsize": dtype.itemsize,
+    }
+    return numpy.dtype(layout, align=is_aligned)
+
+
+def _alignment_parts(dtype: Any) -> list[Any]:
+    """Which of its structures have ``align=True``, if any has: .npy keeps only their offsets."""
+    aligned = tuple(_alignments(dtype))
+    return [aligned] if any(aligned) else []
+
+
+def _alignments(dtype: Any) -> Iterator[bool]:
+    if (base := dtype.base).names is not None:
+        yield base.isalignedstruct
+        for name in base.names:
+            yield from _alignments(base[name])
+
+
+def _is_known(descr: Any) -> bool:
+    if type(descr) is list:
+        return bool(descr) and all(map(_is_field, descr))
+    return type(descr) is str and bool(_TYPE.fullmatch(descr))
+
+
+def _is_field(field: Any) -> bool:
+    match field:
+        case (_, descr):
+            return _is_known(descr)
+        case (_, descr, tuple(shape)):  # anything else in its place would be taken for a dtype
+            return _is_known(descr) and all(type(size) is int for size in shape)
+    return False
+
+
+# --- shapes ---------------------------------------------------------------------------------------
+
+
+def _array_parts(array: Any) -> list[Any]:
+    if array.dtype.kind != "O" or array.dtype.metadata:
+        return [Npy(array), *_alignment_parts(array.dtype)]
+    return [array.shape, array.flags.fnc, array.ravel(_order(array.flags.fnc)).tolist()]
+
+
+def _of_array(kind: type, *parts: Any) -> Any:
+    if len(parts) < 3:
+        return read_npy(*parts)
+    shape, is_fortran, items = parts
+    array = numpy.fromiter(exactly(list, items), object, len(items))
+    sizes = [exactly(int, size) for size in exactly(tuple, shape)]
+    return array.reshape(sizes, order=_order(exactly(bool, is_fortran)))
+
+
+def _scalar_parts(scalar: Any) -> list[Any]:
+    return [_described(scalar.dtype), scalar.tobytes(), *_alignment_parts(scalar.dtype)]
+
+
+def _of_scalar(kind: type, descr: Any, data: Any, aligned: Any = ()) -> Any:
+    dtype = _own_dtype(exactly(str, descr), aligned)
+    if len(exactly(bytes, data)) != dtype.itemsize:
+        raise ValueError("a scalar does not have the size of its dtype")
+    if dtype.kind in "iu" and dtype == kind:  # ``longlong`` is described as ``int64`` is
+        dtype = numpy.dtype(kind)
+    return exactly(kind, numpy.frombuffer(bytearray(data), dtype)[0])
+
+
+_SCALARS = frozenset(numpy.dtype(code).type for code in "?bhilqBHILQefdFDmMSUV")
+SHAPES: Final[dict[type, Shape]] = {
+    numpy.ndarray: Shape(_array_parts, _of_array),
+    **dict.fromkeys(_SCALARS, Shape(_scalar_parts, _of_scalar)),
+    # Not by way of an array, which drops the zeros at their end.
+    numpy.str_: Shape(lambda text: ["".join(text)], lambda kind, text: kind(exactly(str, text))),
+    numpy.bytes_: Shape(
+        lambda data: [bytes(memoryview(data))], lambda kind, data: kind(exactly(bytes, data))
+    ),
+}

@@ -1,0 +1,534 @@
+"""Frames, series, indexes and scalars of pandas, taken apart into the arrays that they are made of.
+
+Not by `pyarrow.Table.from_pandas`, which changes objects, labels and frequencies, and whose way
+back follows instructions in the table's metadata. See docs/decisions/0037-arrays-and-tables.md.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import timedelta, timezone, tzinfo
+from importlib import import_module
+from itertools import groupby
+from typing import Any, Final
+
+import numpy
+import pandas
+from pandas import arrays
+from pandas.api.extensions import ExtensionArray
+from pandas.tseries.frequencies import to_offset
+
+from tiercluster.values.allowed import checked_keys, checked_text, exactly
+from tiercluster.values.classes import (
+    calendar_of,
+    check_no_added_attributes,
+    class_named,
+    derives_from,
+)
+from tiercluster.values.sections import Buffer, Section, digest
+from tiercluster.values.shapes import Shape
+
+from .of_numpy import elements, header, read_npy
+
+MAX_LEVELS: Final = 64  # of a MultiIndex, whose lookup table grows with their square
+MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long one
+MAX_PERIOD_DTYPES: Final = 1024  # that are left in pandas's cache, which has no limit of its own
+SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one by one
+MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
+_CONCAT_COPIES = pandas.__version__.startswith("2.")
+_PLAIN = "biufcmM"  # kinds of dtypes
+_PYTZ = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
+_OWN_ATTRIBUTES = frozenset(  # unpickling sets `_typ`
+    (*vars(pandas.Series()), *pandas.DataFrame._internal_names_set, "_typ")
+)
+_FIXED_STEPS = (pandas.offsets.Tick, pandas.offsets.Day)
+_LONG_SUFFIX = re.compile(r"[A-Za-z]-\d{3}")
+
+
+# --- frames and series ----------------------------------------------------------------------------
+
+
+class _Columns(Section):
+    """Neighbouring columns of one dtype, as one .npy array in Fortran order."""
+
+    def __init__(self, frame: Any, first: int, end: int) -> None:
+        self._frame, self._first, self._end = frame, first, end
+
+    def buffers(self) -> Sequence[Buffer]:
+        frame, first, end = self._frame, self._first, self._end
+        if len(frame) < SHORT_ROWS:
+            found = [numpy.asfortranarray(frame.iloc[:, first:end].to_numpy())]
+        else:  # pandas 2 may copy a slice of columns
+            found = [frame.iloc[:, at].to_numpy() for at in range(first, end)]
+        return [header(found[0].dtype, (len(frame), end - first), True), *map(elements, found)]
+
+    def content(self) -> object:
+        return digest(self.buffers())
+
+
+def _frame_parts(frame: Any) -> list[Any]:
+    return [_notes(frame), _axis_part(frame.index), _axis_part(frame.columns), *_runs(frame)]
+
+
+def _runs(frame: Any) -> Iterator[Any]:
+    dtypes, has_rows = list(frame.dtypes), len(frame) > 0
+    kinds = [one.str if has_rows and _is_plain(one) else at for at, one in enumerate(dtypes)]
+    for _, run in groupby(range(len(kinds)), kinds.__getitem__):
+        first, *others = run
+        if others:
+            yield _Columns(frame, first, others[-1] + 1)
+        else:
+            yield _values(frame.iloc[:, first])
+
+
+def _is_plain(dtype: Any) -> bool:
+    return isinstance(dtype, numpy.dtype) and dtype.kind in _PLAIN
+
+
+def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
+    index, columns, pieces = _axis(rows), _axis(labels), [*map(_piece, runs)]
+    width = sum(piece.shape[1] for piece in pieces)
+    if width != len(columns) or any(len(piece) != len(index) for piece in pieces):
+        raise ValueError("the columns of a frame do not fit its labels")
+    frame = _joined(pieces, width) if pieces else kind(index=index)
+    frame.index, frame.columns = index, columns
+    return _with_notes(frame, *exactly(tuple, notes))
+
+
+def _joined(pieces: list[Any], width: int) -> Any:
+    if len(pieces) == 1:
+        return pieces[0]
+    if _CONCAT_COPIES and len(pieces[0]) >= SHORT_ROWS and width < MAX_BLOCKS:
+        columns = (column for piece in pieces for _, column in piece.items())
+        return pandas.DataFrame(dict(enumerate(columns)), copy=False)
+    return pandas.concat(pieces, axis=1, ignore_index=True)
+
+
+def _piece(run: Any) -> Any:
+    if type(run) is not memoryview:
+        return pandas.Series(_column(run), dtype=run.dtype, copy=False).to_frame()
+    block = read_npy(run)
+    if block.ndim != 2 or not block.size or not _is_plain(block.dtype):
+        raise ValueError("these are not columns of a frame")
+    return pandas.DataFrame(block, copy=False)
+
+
+def _series_parts(series: Any) -> list[Any]:
+    return [_notes(series), _axis_part(series.index), _name(series.name), _values(series)]
+
+
+def _of_series(kind: Any, notes: Any, rows: Any, name: Any, values: Any) -> Any:
+    series = kind(_column(values), dtype=values.dtype, name=_name(name), copy=False)
+    series.index = _axis(rows)
+    return _with_notes(series, *exactly(tuple, notes))
+
+
+def _notes(item: Any) -> tuple[Any, ...]:
+    check_no_added_attributes(item, _OWN_ATTRIBUTES.__contains__, "put it in .attrs")
+    if not item.flags.allows_duplicate_labels:
+        _check_unique(item.axes)
+    return (item.attrs, item.flags.allows_duplicate_labels)
+
+
+def _with_notes(item: Any, attrs: Any, allows_duplicates: Any) -> Any:
+    item.attrs = exactly(dict, attrs)
+    if not exactly(bool, allows_duplicates):
+        _check_unique(item.axes)
+        item.flags.allows_duplicate_labels = False
+    return item
+
+
+def _values(labelled: Any) -> Any:
+    is_numpy = isinstance(labelled.dtype, numpy.dtype)
+    return _column(labelled.to_numpy() if is_numpy else labelled.array)
+
+
+def _column(values: Any) -> Any:
+    return values if isinstance(values, ExtensionArray) else _vector(values, _PLAIN + "O")
+
+
+def _vector(values: Any, kinds: str) -> Any:
+    if exactly(numpy.ndarray, values).ndim != 1 or values.dtype.kind not in kinds:
+        raise ValueError(f"a column has the dtype {values.dtype!s:.100}; convert it with astype()")
+    return values
+
+
+# --- indexes --------------------------------------------------------------------------------------
+
+
+class _Zeros(Section):
+    """Pays for the labels of a range, where pandas may spell them out as the value is read."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+
+    def buffers(self) -> Sequence[Buffer]:
+        return [bytes(self._count)]
+
+    def content(self) -> object:
+        return None
+
+
+def _axis_part(index: Any) -> Any:
+    """A range needs no `_Zeros` here: it is as long as the columns that it labels."""
+    return (_range(index), *_names(index)) if type(index) is pandas.RangeIndex else index
+
+
+def _axis(part: Any) -> Any:
+    if type(part) is not tuple:
+        return _index(part)
+    labels, name = part
+    return pandas.RangeIndex(exactly(range, labels), name=_name(name))
+
+
+def _range(index: Any) -> range:
+    return range(index.start, index.stop, index.step)
+
+
+def _of_range(kind: type, part: Any, zeros: Any) -> Any:
+    index = _axis(exactly(tuple, part))
+    if len(index) != len(exactly(memoryview, zeros)):
+        raise ValueError("a range has too many labels for its size")
+    return index
+
+
+def _index(part: Any) -> Any:
+    if not isinstance(part, pandas.Index):
+        raise ValueError(f"expected an index, found {type(part).__name__}")
+    return part
+
+
+def _flat(part: Any) -> Any:
+    if isinstance(_index(part), pandas.MultiIndex):
+        raise ValueError("a MultiIndex serves as categories or as a level; use to_flat_index()")
+    return part
+
+
+def _labels(values: Any) -> Any:
+    """pandas turns labels into objects to compare them, which would undo Arrow's encodings."""
+    kind = getattr(values.dtype, "pyarrow_dtype", None)
+    if kind is not None and (kind.num_fields or hasattr(kind, "index_type")):
+        raise ValueError(f"an index has the dtype {values.dtype!s:.100}; convert it with astype()")
+    return values
+
+
+def _name(name: Any) -> Any:
+    """pandas hashes the name of an index or a series."""
+    checked_keys([name])
+    return name
+
+
+def _names(index: Any) -> list[Any]:
+    """The names of an index that is to be written."""
+    check_no_added_attributes(index, _is_own_to_index, "store it separately")
+    return [*map(_name, index.names)]
+
+
+def _is_own_to_index(attribute: str) -> bool:
+    return attribute.startswith("_") or attribute == "sortorder"
+
+
+def _with_shared_nan(label: Any) -> Any:
+    """Tuples are equal only if their NaNs are one object, and pandas mostly uses numpy's."""
+    if type(label) is not tuple:
+        return label
+    return tuple([numpy.nan if type(one) is float and one != one else one for one in label])
+
+
+def _of_index(kind: type, values: Any, name: Any) -> Any:
+    labels = _labels(_column(values))
+    if labels.dtype == object and tuple in set(map(type, labels)):
+        labels = numpy.fromiter(map(_with_shared_nan, labels), object, len(labels))
+    index = pandas.Index(
+        labels, dtype=labels.dtype, name=_name(name), copy=False, tupleize_cols=False
+    )
+    return exactly(kind, index)
+
+
+def _levels(levels: list[Any]) -> list[Any]:
+    if len(levels) > MAX_LEVELS:
+        raise ValueError(f"a MultiIndex has more than {MAX_LEVELS} levels")
+    _check_unique(map(_flat, levels))
+    return levels
+
+
+def _check_unique(indexes: Iterable[Any]) -> None:
+    """In place of pandas's own check. Its hash table compares any two labels, even if their hashes
+    differ, and labels can be chosen to collide in it. Its error spells out every label."""
+    for index in indexes:
+        if not _is_unique(index):
+            raise ValueError("labels that must be unique are not")
+        index._cache["is_unique"] = True  # where pandas remembers the answer
+
+
+def _is_unique(index: Any) -> bool:
+    if type(index) is pandas.RangeIndex:
+        return True
+    columns = _sort_keys(index)
+    if columns is None:
+        labels = index.tolist()
+        return len(set(checked_keys(labels))) == len(labels)
+    order = numpy.lexsort(columns)
+    repeats = [one[order[1:]] == one[order[:-1]] for one in columns]
+    return not numpy.logical_and.reduce(repeats).any()
+
+
+def _sort_keys(index: Any) -> list[Any] | None:
+    """Arrays of numbers that tell the labels apart, if there are any."""
+    if isinstance(index, pandas.MultiIndex):
+        return [*index.codes]
+    if isinstance(index, pandas.CategoricalIndex):
+        return [index.codes]
+    if isinstance(index, pandas.DatetimeIndex | pandas.TimedeltaIndex | pandas.PeriodIndex):
+        return [index.asi8]
+    return [index.to_numpy()] if _is_plain(index.dtype) else None
+
+
+def _multi_parts(index: Any) -> list[Any]:
+    levels = _levels([*index.levels])
+    return [levels, _codes([*index.codes], levels), _names(index), index.sortorder]
+
+
+def _codes(codes: list[Any], levels: list[Any]) -> list[Any]:
+    """In place of pandas's own check, which turns the codes of a level's NaN into -1. The missing
+    group of ``groupby(dropna=False)`` has such codes, and would no longer align."""
+    if len(codes) != len(levels) or len({len(_vector(one, "i")) for one in codes}) != 1:
+        raise ValueError("the codes of a MultiIndex do not fit its levels")
+    for one, level in zip(codes, levels, strict=True):
+        if len(one) and not -1 <= one.min() <= one.max() < len(level):
+            raise ValueError("a code of a MultiIndex has no label")
+    return codes
+
+
+def _of_multi(kind: Any, levels: Any, codes: Any, names: Any, sortorder: Any) -> Any:
+    return kind(
+        _levels(exactly(list, levels)),
+        _codes(exactly(list, codes), levels),
+        sortorder=None if sortorder is None else exactly(int, sortorder),
+        names=[*map(_name, exactly(list, names))],
+        verify_integrity=False,
+    )
+
+
+# --- times ----------------------------------------------------------------------------------------
+
+
+def _times_parts(index: Any) -> list[Any]:
+    zone = getattr(index, "tz", None)
+    moments = (index if zone is None else index.tz_convert(None)).to_numpy()
+    try:  # a name says nothing of holidays, and another zone may no longer fit the frequency
+        freq = index.freq and _times(moments, zone, index.freqstr).freq
+    except ValueError:
+        freq = None
+    if freq != index.freq or calendar_of(freq) != calendar_of(index.freq):
+        raise TypeError(f"the frequency {index.freq} would be lost; set the index's freq to None")
+    return [moments, _zone_part(zone), index.freqstr, *_names(index)]
+
+
+def _of_times(kind: type, moments: Any, zone: Any, freq: Any, name: Any) -> Any:
+    index = _times(_vector(moments, "mM"), _zone(zone), freq)
+    index.name = _name(name)
+    return exactly(kind, index)
+
+
+def _times(moments: Any, zone: tzinfo | None, freq: Any) -> Any:
+    utc = pandas.Index(moments, copy=False)
+    index = _in_zone(utc, zone)
+    if freq is not None:
+        offset = to_offset(_freq(freq))
+        if not (_fits(utc, offset) or (zone and _fits(index.tz_localize(None), offset))):
+            raise ValueError(f"the labels do not fit the frequency {freq}")
+        # The setter of `freq` would put the labels into a hash table, where they can be chosen to
+        # collide. pandas 3.1 has moved the frequency from the array to the index.
+        (index if hasattr(index, "_freq") else index._data)._freq = offset
+    return index
+
+
+def _fits(labels: Any, offset: Any) -> bool:
+    """Whether times without a zone have this frequency. pandas steps through a calendar in Python,
+    so for months or business hours only the order and the two ends are checked. That is enough
+    to bound the length of any range that pandas generates between two of the labels."""
+    is_fixed = isinstance(offset, _FIXED_STEPS)
+    if labels.hasnans or (labels.dtype.kind == "m" and not is_fixed):
+        return False
+    if len(labels) < 2:
+        return True
+    if is_fixed:
+        return bool((labels[:-1] + offset).equals(labels[1:]))
+    ascending = labels.asi8 if offset.n > 0 else labels.asi8[::-1]
+    is_ordered = (ascending[:-1] < ascending[1:]).all()
+    return bool(is_ordered) and _are_steps_apart(labels[0], labels[-1], len(labels) - 1, offset)
+
+
+def _are_steps_apart(first: Any, last: Any, steps: int, offset: Any) -> bool:
+    if first.unit == "ns":  # in which a span of more than 292 years overflows
+        first, last = first.as_unit("us"), last.as_unit("us")
+    # Else one step past the end: in business hours, 17:00 and the next 09:00 are the same label.
+    return bool(first + steps * offset == last or first + (steps + 1) * offset == last + offset)
+
+
+def _freq(part: Any) -> Any:
+    if len(exactly(str, part)) > MAX_FREQ_CHARS:
+        raise ValueError(f"a frequency has more than {MAX_FREQ_CHARS} characters")
+    if _LONG_SUFFIX.search(part):  # pandas keeps each suffix that it has parsed
+        raise ValueError(f"{part} is not the name of a frequency")
+    return part
+
+
+def _in_zone(utc: Any, zone: tzinfo | None) -> Any:
+    return utc if zone is None else utc.tz_localize("UTC").tz_convert(zone)
+
+
+def _zone_part(zone: Any) -> Any:
+    """pandas 2 takes its zones from pytz. They go by name, or a fixed offset by its minutes."""
+    if not any(derives_from(type(zone), name) for name in _PYTZ):
+        return zone
+    part = zone.zone or zone.utcoffset(None) // timedelta(minutes=1)
+    found = _zone(part)
+    if type(found) is not type(zone) or (not zone.zone and repr(found) != repr(zone)):
+        raise TypeError(f"pytz cannot look up the zone {zone!r}; convert it with tz_convert()")
+    return part
+
+
+def _zone(part: Any) -> Any:
+    if type(part) is str:
+        return import_module("pytz").timezone(checked_text(part))
+    if type(part) is int:
+        return import_module("pytz").FixedOffset(part)
+    if part is not None and not isinstance(part, tzinfo):
+        raise ValueError(f"expected a time zone, found {type(part).__name__}")
+    return part
+
+
+def _timestamp_parts(moment: Any) -> list[Any]:
+    parts = [moment.asm8, _zone_part(moment.tz), moment.fold]
+    if moment.tz is not None and type(moment.tz) is not timezone:
+        found = _of_timestamp(type(moment), *parts)
+        if found.isoformat() != moment.isoformat():
+            raise TypeError(f"{moment} does not exist in {moment.tz}; make it with tz_localize()")
+    return parts
+
+
+def _of_timestamp(kind: Any, utc: Any, zone: Any, fold: Any) -> Any:
+    moment = _in_zone(kind(exactly(numpy.datetime64, utc)), _zone(zone))
+    return moment if moment.fold == exactly(int, fold) else moment.replace(fold=fold)
+
+
+def _of_periods(kind: Any, ordinals: Any, dtype: Any) -> Any:
+    if len(pandas.PeriodDtype._cache_dtypes) >= MAX_PERIOD_DTYPES:
+        pandas.PeriodDtype.reset_cache()
+    return kind(_vector(ordinals, "i"), dtype=pandas.PeriodDtype(_freq(dtype)))
+
+
+# --- other arrays ---------------------------------------------------------------------------------
+
+
+def _categories(part: Any) -> Any:
+    _check_unique([_flat(part)])
+    return part
+
+
+def _of_categorical(kind: Any, codes: Any, categories: Any, is_ordered: Any) -> Any:
+    dtype = pandas.CategoricalDtype(_categories(categories), exactly(bool, is_ordered))
+    return kind.from_codes(_vector(codes, "i"), dtype=dtype)
+
+
+def _masked_parts(array: Any) -> list[Any]:
+    dtype = array.dtype.numpy_dtype
+    return [array.to_numpy(dtype, na_value=dtype.type(0)), array.isna()]
+
+
+def _text_dtype(storage: str, has_na: Any) -> Any:
+    missing = {} if exactly(bool, has_na) else {"na_value": numpy.nan}
+    return pandas.StringDtype(storage, **missing)
+
+
+def _has_na(array: Any) -> bool:
+    return array.dtype.na_value is pandas.NA
+
+
+def _of_texts(kind: type, texts: Any, has_na: Any) -> Any:
+    if not all(issubclass(one, str | None) for one in set(map(type, _vector(texts, "O")))):
+        raise ValueError("a column of text holds something else")
+    return pandas.array(texts, _text_dtype("python", has_na))
+
+
+def _of_arrow_texts(kind: type, column: Any, has_na: Any) -> Any:
+    if str(_arrow(column).type) not in ("string", "large_string"):
+        raise ValueError("a column of text holds something else")
+    return _text_dtype("pyarrow", has_na).__from_arrow__(column)
+
+
+def _arrow_part(array: Any) -> Any:
+    return array.__arrow_array__().slice(0)  # without the name that it had in an Arrow table
+
+
+def _arrow(part: Any) -> Any:
+    if type(part) is not class_named("pyarrow:ChunkedArray"):
+        raise ValueError(f"expected an Arrow column, found {type(part).__name__}")
+    return part
+
+
+def _of_intervals(kind: Any, left: Any, right: Any, closed: Any) -> Any:
+    if not all(_index(ends).dtype.kind in "iufmM" for ends in (left, right)):
+        raise ValueError("the ends of intervals are neither numbers nor times")
+    return kind.from_arrays(left, right, exactly(str, closed))
+
+
+SHAPES: Final[dict[type, Shape]] = {
+    pandas.DataFrame: Shape(_frame_parts, _of_frame),
+    pandas.Series: Shape(_series_parts, _of_series),
+    **dict.fromkeys(
+        (pandas.Index, pandas.CategoricalIndex, pandas.PeriodIndex, pandas.IntervalIndex),
+        Shape(lambda index: [_labels(_values(index)), *_names(index)], _of_index),
+    ),
+    **dict.fromkeys((pandas.DatetimeIndex, pandas.TimedeltaIndex), Shape(_times_parts, _of_times)),
+    pandas.RangeIndex: Shape(lambda index: [_axis_part(index), _Zeros(len(index))], _of_range),
+    pandas.MultiIndex: Shape(_multi_parts, _of_multi),
+    pandas.Categorical: Shape(
+        lambda array: [array.codes, _categories(array.categories), bool(array.ordered)],
+        _of_categorical,
+    ),
+    **dict.fromkeys(
+        (arrays.IntegerArray, arrays.FloatingArray, arrays.BooleanArray),
+        Shape(
+            _masked_parts,
+            lambda kind, values, mask: kind(_vector(values, "biuf"), _vector(mask, "b")),
+        ),
+    ),
+    **dict.fromkeys(
+        (arrays.DatetimeArray, arrays.TimedeltaArray),
+        Shape(
+            lambda array: [pandas.Index(array, copy=False)],
+            lambda kind, index: exactly(kind, _flat(index)._data),  # ``array`` may be read-only
+        ),
+    ),
+    arrays.PeriodArray: Shape(lambda array: [array.asi8, str(array.dtype)], _of_periods),
+    arrays.IntervalArray: Shape(
+        lambda array: [array.left, array.right, array.closed], _of_intervals
+    ),
+    arrays.StringArray: Shape(
+        lambda array: [array.to_numpy(object, na_value=None), _has_na(array)], _of_texts
+    ),
+    arrays.ArrowStringArray: Shape(
+        lambda array: [_arrow_part(array), _has_na(array)], _of_arrow_texts
+    ),
+    arrays.ArrowExtensionArray: Shape(
+        lambda array: [_arrow_part(array)], lambda kind, column: kind(_arrow(column))
+    ),
+    pandas.Timestamp: Shape(_timestamp_parts, _of_timestamp),
+    pandas.Timedelta: Shape(
+        lambda one: [one.asm8], lambda kind, span: kind(exactly(numpy.timedelta64, span))
+    ),
+    pandas.Period: Shape(
+        lambda one: [one.ordinal, one.freqstr],
+        lambda kind, ordinal, freq: kind(ordinal=exactly(int, ordinal), freq=_freq(freq)),
+    ),
+    pandas.Interval: Shape(
+        lambda one: [one.left, one.right, one.closed],
+        lambda kind, left, right, closed: kind(left, right, exactly(str, closed)),
+    ),
+    type(pandas.NA): Shape(lambda missing: [], lambda kind: pandas.NA),
+    type(pandas.NaT): Shape(lambda missing: [], lambda kind: pandas.NaT),
+}

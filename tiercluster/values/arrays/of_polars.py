@@ -1,0 +1,179 @@
+"""Frames and series of polars as Arrow IPC streams.
+
+They go by way of pyarrow, which validates a stream before polars sees it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Any, Final
+
+import polars
+from pyarrow import compute, types
+
+from tiercluster.values.allowed import exactly
+from tiercluster.values.classes import check_no_added_attributes
+from tiercluster.values.shapes import Shape
+
+from .of_pyarrow import Stream, read_stream
+
+# Earlier ones export a slice with nulls with its offset applied twice. Arrow refuses that for a
+# struct, but not for an ``Array``: it reads other cells, or ends the process.
+SOUND_VERSION: Final = (1, 44, 2)
+_VERSION = tuple(map(int, re.findall(r"\d+", polars.__version__)))
+
+# polars 1 hashes a category again for each cell that has it. This limits the bytes that it hashes,
+# for each cell and each byte of the categories.
+MAX_CATEGORY_READS: Final = 1024
+
+# What polars writes. Other types it would convert, which may multiply their size.
+_FLAT = (types.is_primitive, types.is_decimal128, types.is_large_string, types.is_large_binary)
+_NESTED = (types.is_struct, types.is_large_list, types.is_fixed_size_list)
+_UNSORTED, _ASCENDING, _DESCENDING = range(3)
+
+
+def _frame_parts(frame: Any) -> list[Any]:
+    _check_attributes(frame)
+    if _VERSION < SOUND_VERSION and "Array(" in repr(frame.dtypes):
+        raise TypeError(
+            "the Array dtype requires a newer polars: pip install 'tiercluster[polars]'"
+        )
+    try:
+        table = frame.rechunk().to_arrow()
+        is_kept = _frame(frame.clear().to_arrow()).schema == frame.schema
+    except (ValueError, polars.exceptions.PanicException):
+        is_kept = False
+    if not is_kept:
+        raise TypeError(
+            "Arrow does not support one of its dtypes, such as Object or Int128; convert it with "
+            f"cast(): {frame.schema!s:.200}"
+        )
+    _check_categories(table)
+    orders = bytes(map(_order_of, frame.get_columns()))
+    return [Stream(table), orders] if any(orders) else [Stream(table)]
+
+
+def _series_parts(series: Any) -> list[Any]:
+    _check_attributes(series)
+    return _frame_parts(series.to_frame())
+
+
+def _check_attributes(item: Any) -> None:
+    check_no_added_attributes(item, ("_df", "_s").__contains__, "store it separately")
+
+
+def _order_of(column: Any) -> int:
+    """The column's sorted flag. That of a nested column is left out: it is costly to check."""
+    flags = column.flags
+    if column.dtype.is_nested() or not (flags["SORTED_ASC"] or flags["SORTED_DESC"]):
+        return _UNSORTED
+    _check_sorted(column, is_descending=flags["SORTED_DESC"])
+    return _DESCENDING if flags["SORTED_DESC"] else _ASCENDING
+
+
+def _with_order(column: Any, order: int) -> Any:
+    if order == _UNSORTED:
+        return column
+    if order > _DESCENDING or column.dtype.is_nested():
+        raise ValueError("this sorted flag was not written by polars")
+    _check_sorted(column, is_descending=order == _DESCENDING)
+    return column.set_sorted(descending=order == _DESCENDING)
+
+
+def _check_sorted(column: Any, *, is_descending: bool) -> None:
+    """polars trusts the flag: `max`, joins and groups give wrong results if it is false."""
+    name, is_text = column.name, column.dtype == polars.Categorical
+    column = column.alias("cells")  # polars would take a name such as ``^a$`` for a pattern
+    if is_text:  # compare each category once, as many cells may have the same long one
+        codes = column.to_physical()
+        column = column.filter(codes.ne_missing(codes.shift(1)))
+    # `is_sorted` would trust the flag too, so the cells are compared with their neighbours.
+    nulls = column.null_count()
+    cells = column.slice(nulls) if column.head(1).null_count() else column.head(len(column) - nulls)
+    is_sorted = not cells.null_count() and not (is_text and cells.n_unique() < len(cells))
+    if is_sorted and len(cells) > 1:
+        cells = cells.cast(polars.String) if is_text else cells.to_physical()
+        earlier, later = cells.head(-1), cells.slice(1)
+        is_sorted = (earlier >= later if is_descending else earlier <= later).all()
+    if not is_sorted:
+        raise ValueError(f"the column {name!r:.100} is flagged as sorted, but is not; sort() it")
+
+
+def _frame(table: Any, orders: bytes = b"") -> Any:
+    if not _are_native(table.schema) or any(column.num_chunks > 1 for column in table.columns):
+        raise ValueError("this table was not written by polars")
+    _check_categories(table)
+    if names := table.column_names:  # it would make up a name for a column whose name is empty
+        table = table.rename_columns([str(at) for at in range(len(names))])
+    try:
+        frame = polars.from_arrow(table, rechunk=False)
+        if exactly(bytes, orders):
+            pairs = zip(frame.get_columns(), orders, strict=True)
+            frame = polars.DataFrame([_with_order(column, order) for column, order in pairs])
+        frame.columns = names
+    except polars.exceptions.PanicException as error:  # not an `Exception`
+        raise ValueError(f"polars cannot read this table: {error}") from None
+    return frame
+
+
+def _check_categories(table: Any) -> None:
+    arrays = [chunk for column in table.columns for chunk in column.chunks]
+    while arrays:
+        kind = (array := arrays.pop()).type
+        if types.is_struct(kind):
+            arrays += map(array.field, range(kind.num_fields))
+        elif kind.num_fields:
+            arrays.append(array.values)
+        elif types.is_dictionary(kind) and _repeats_long_categories(array):
+            raise ValueError(
+                f"many cells repeat categories of more than {MAX_CATEGORY_READS} bytes; shorten "
+                "the categories, or cast() the column to String"
+            )
+
+
+def _repeats_long_categories(array: Any) -> bool:
+    lengths = compute.binary_length(array.dictionary)
+    if (compute.max(lengths).as_py() or 0) <= MAX_CATEGORY_READS:
+        return False
+    hashed_bytes = compute.sum(lengths.take(array.indices), min_count=0).as_py()
+    return bool(hashed_bytes > MAX_CATEGORY_READS * (len(array) + compute.sum(lengths).as_py()))
+
+
+def _are_native(fields: Iterable[Any]) -> bool:
+    return all(_is_native(field.type) and _is_utf8(field) for field in fields)
+
+
+def _is_utf8(field: Any) -> bool:
+    """Arrow does not validate the texts of a schema, and polars panics on one that is not UTF-8."""
+    try:
+        texts = [field.name, getattr(field.type, "tz", None)]  # pyarrow decodes these two
+        texts += (text.decode() for pair in (field.metadata or {}).items() for text in pair)
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def _is_native(kind: Any) -> bool:
+    if types.is_dictionary(kind):
+        return bool(types.is_large_string(kind.value_type))
+    if types.is_fixed_size_list(kind) and not kind.list_size:  # polars 1 cannot read it back
+        return False
+    if any(is_it(kind) for is_it in _NESTED):
+        return _are_native(map(kind.field, range(kind.num_fields)))
+    return types.is_null(kind) or any(is_it(kind) for is_it in _FLAT)
+
+
+def _of_frame(kind: type, section: Any, orders: Any = b"") -> Any:
+    return _frame(read_stream(section), orders)
+
+
+def _of_series(kind: type, section: Any, orders: Any = b"") -> Any:
+    (series,) = _of_frame(kind, section, orders).get_columns()
+    return series
+
+
+SHAPES: Final[dict[type, Shape]] = {
+    polars.DataFrame: Shape(_frame_parts, _of_frame),
+    polars.Series: Shape(_series_parts, _of_series),
+}

@@ -1,0 +1,241 @@
+"""Arrow's tables, batches and arrays as IPC streams. The metadata of a schema is kept, not read."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import groupby
+from struct import calcsize
+from typing import Any, Final, Literal
+
+import pyarrow
+import pyarrow.compute
+from pyarrow import types
+
+from tiercluster.values.allowed import exactly
+from tiercluster.values.sections import Buffer, Section, digest
+from tiercluster.values.shapes import Shape
+
+from .ipc import padding_needed
+
+_WRITE = pyarrow.ipc.IpcWriteOptions(use_threads=False)  # else the environment picks the version
+_READ = pyarrow.ipc.IpcReadOptions(use_threads=False)
+_OFFSETS: dict[str, Literal["i", "q"]] = {
+    "string": "i",
+    "binary": "i",
+    "large_string": "q",
+    "large_binary": "q",
+}
+
+
+class Stream(Section):
+    def __init__(self, table: Any) -> None:
+        self._table = table
+
+    def buffers(self) -> Sequence[Buffer]:
+        self._table.validate(full=True)  # as its readers will
+        stream = _written(self._table)
+        return [*stream, bytes(padding_needed(stream))]
+
+    def content(self) -> object:
+        table = self._table
+        columns = [_content(column.type, column.chunks) for column in table.columns]
+        return [table.schema.serialize().to_pybytes(), table.num_rows, columns]
+
+
+def read_stream(section: Any) -> Any:
+    """The table on the section's own memory. Each column has a chunk: otherwise Arrow, pandas or
+    polars would build an array from the type alone, and no stored bytes would limit its size."""
+    if padding_needed([exactly(memoryview, section)]):
+        raise ValueError("an Arrow stream has too many cells for its size")
+    table = pyarrow.ipc.open_stream(pyarrow.py_buffer(section), options=_READ).read_all()
+    if not all(column.num_chunks for column in table.columns):
+        raise ValueError("an Arrow stream has no batch")
+    table.validate(full=True)  # or an offset may point anywhere in this process
+    return table
+
+
+class _Sink:
+    """A file that keeps what is written to it as it is: Arrow hands over the columns' buffers."""
+
+    closed = False
+
+    def __init__(self) -> None:
+        self.buffers: list[Buffer] = []
+
+    def write(self, data: Any) -> None:
+        self.buffers.append(_view(data))
+
+
+def _written(table: Any) -> list[Buffer]:
+    batches = table.to_batches() if table.num_rows else [_as_batch(table)]
+    batches = [*map(_rebased, batches)]
+    kinds = [*_in_dictionaries(table.schema.types)]
+    if len(batches) == 1 or not any(map(types.is_floating, kinds)):
+        return _stream(table.schema, batches)
+    # A writer leaves out a dictionary that equals the one before it, and to Arrow -0.0 equals 0.0.
+    # So the batches get another writer wherever the bytes of their dictionaries change.
+    runs = groupby(batches, lambda batch: digest(_stream(table.schema, [batch.slice(0, 0)])))
+    streams = [_stream(table.schema, run) for _, run in runs]
+    *head, end = _stream(table.schema, [])
+    return [*head, *(buffer for one in streams for buffer in one[len(head) : -1]), end]
+
+
+def _rebased(batch: Any) -> Any:
+    """The batch with offsets that start at 0, which those of a slice from polars do not. The writer
+    of pyarrow 18 would drop the items before the first offset, but keep the offsets."""
+    if not any(map(_starts_late, batch.columns)):
+        return batch
+    columns = [pyarrow.concat_arrays([one]) if _starts_late(one) else one for one in batch.columns]
+    if any(map(_starts_late, columns)):
+        raise TypeError("a dictionary has offsets that do not start at 0; call dictionary_decode()")
+    return pyarrow.RecordBatch.from_arrays(columns, schema=batch.schema)
+
+
+def _starts_late(array: Any) -> bool:
+    kind = array.type
+    if types.is_dictionary(kind):
+        return _starts_late(array.dictionary)
+    if types.is_struct(kind) or types.is_union(kind):
+        return any(_starts_late(array.field(at)) for at in range(kind.num_fields))
+    is_short_list = types.is_list(kind) or types.is_map(kind)
+    form = "i" if is_short_list else "q" if types.is_large_list(kind) else _OFFSETS.get(str(kind))
+    if form and any(_view(array.buffers()[1])[: calcsize(form)]):
+        return True
+    return hasattr(array, "values") and _starts_late(array.values)
+
+
+def _stream(schema: Any, batches: Iterable[Any]) -> list[Buffer]:
+    sink = _Sink()
+    with pyarrow.ipc.new_stream(sink, schema, options=_WRITE) as writer:
+        for batch in batches:
+            writer.write_batch(batch)
+    return sink.buffers
+
+
+def _in_dictionaries(kinds: Iterable[Any], is_within: bool = False) -> Iterator[Any]:
+    """The types within dictionaries. TypeError if one is directly another: IPC cannot say that."""
+    for kind in kinds:
+        if is_within:
+            yield kind
+        if isinstance(kind, pyarrow.BaseExtensionType):
+            yield from _in_dictionaries([kind.storage_type], is_within)
+        elif not types.is_dictionary(kind):
+            inner = [kind.field(at).type for at in range(kind.num_fields)]
+            yield from _in_dictionaries(inner, is_within)
+        elif types.is_dictionary(kind.value_type):
+            raise TypeError("nested dictionaries are not supported; call dictionary_decode()")
+        else:
+            yield from _in_dictionaries([kind.value_type], is_within=True)
+
+
+def _view(buffer: Any) -> memoryview:
+    return memoryview(buffer or b"").cast("B")
+
+
+def _as_batch(table: Any) -> Any:
+    """A table that has no rows, or one batch. Without rows, its dictionaries are still kept."""
+    if table.num_rows:
+        (batch,) = table.to_batches()
+        return batch
+    if not all(column.num_chunks for column in table.columns):  # only in the writer
+        padding_needed(_stream(table.schema, []))  # checks the types: `nulls` crashes on a union
+    arrays = [
+        one.chunk(0) if one.num_chunks else pyarrow.nulls(0, one.type) for one in table.columns
+    ]
+    return pyarrow.RecordBatch.from_arrays(arrays, schema=table.schema)
+
+
+def _as_table(column: Any) -> Any:
+    return pyarrow.Table.from_arrays([column], schema=pyarrow.schema([("values", column.type)]))
+
+
+# --- content --------------------------------------------------------------------------------------
+
+
+def _content(kind: Any, chunks: Sequence[Any]) -> object:
+    """The same however the column is sliced and chunked, and whatever lies beneath its nulls."""
+    if types.is_dictionary(kind):
+        indices = _content(kind.index_type, [chunk.indices for chunk in chunks])
+        runs = groupby(chunks, lambda chunk: _content(kind.value_type, [chunk.dictionary]))
+        return [indices, [(dictionary, sum(map(len, run))) for dictionary, run in runs]]
+    if not _has_cells(kind):  # equal columns may differ here, but no others are the same
+        return digest(_written(_as_table(pyarrow.chunked_array(chunks, kind))))
+    chunks = [chunk for chunk in chunks if len(chunk)]
+    present = [chunk.drop_null() if chunk.null_count else chunk for chunk in chunks]
+    return [_numbers(chunk.is_valid() for chunk in chunks), _cells(kind, [*filter(len, present)])]
+
+
+def _has_cells(kind: Any) -> bool:
+    is_fixed = types.is_primitive(kind) or types.is_decimal(kind)
+    return is_fixed or types.is_struct(kind) or _is_list(kind) or str(kind) in _OFFSETS
+
+
+def _is_list(kind: Any) -> bool:
+    return bool(types.is_list(kind) or types.is_large_list(kind) or types.is_fixed_size_list(kind))
+
+
+def _cells(kind: Any, chunks: Sequence[Any]) -> object:
+    if types.is_struct(kind):
+        fields = enumerate(kind)
+        return [_content(one.type, [chunk.field(at) for chunk in chunks]) for at, one in fields]
+    if _is_list(kind):
+        items = _content(kind.value_type, [chunk.flatten() for chunk in chunks])
+        return [_numbers(chunk.value_lengths() for chunk in chunks), items]
+    if str(kind) in _OFFSETS:
+        lengths = (pyarrow.compute.binary_length(chunk) for chunk in chunks)
+        return [_numbers(lengths), digest(map(_characters, chunks))]
+    return _numbers(chunks)
+
+
+def _numbers(chunks: Iterable[Any]) -> bytes:
+    whole = (one.cast(pyarrow.uint8()) if types.is_boolean(one.type) else one for one in chunks)
+    return digest(_window(chunk, chunk.type.bit_width // 8, len(chunk)) for chunk in whole)
+
+
+def _characters(chunk: Any) -> memoryview:
+    form = _OFFSETS[str(chunk.type)]
+    offsets = _window(chunk, calcsize(form), len(chunk) + 1).cast(form)
+    return _view(chunk.buffers()[2])[offsets[0] : offsets[-1]]
+
+
+def _window(chunk: Any, item_bytes: int, count: int) -> memoryview:
+    return _view(chunk.buffers()[1])[chunk.offset * item_bytes :][: count * item_bytes]
+
+
+# --- shapes ---------------------------------------------------------------------------------------
+
+
+def _column_parts(column: Any) -> list[Any]:
+    """The column of a table remembers its name, and gives it to the result of `to_pandas`."""
+    return [Stream(_as_table(column)), *([] if column._name is None else [column._name])]
+
+
+def _of_column(kind: type, section: Any, name: Any = None) -> Any:
+    table = read_stream(section)
+    (column,) = table.columns
+    if name is None:
+        return pyarrow.chunked_array(column.chunks, column.type)
+    return table.rename_columns([exactly(str, name)]).column(0)
+
+
+def _of_array(kind: type, section: Any, name: Any = None) -> Any:
+    (array,) = _of_column(kind, section).chunks
+    if name is not None:
+        array = pyarrow.RecordBatch.from_arrays([array], [exactly(str, name)]).column(0)
+    return exactly(kind, array)
+
+
+_ARRAYS = [
+    kind
+    for kind in vars(pyarrow.lib).values()
+    if isinstance(kind, type) and issubclass(kind, pyarrow.Array)
+]
+SHAPES: Final[dict[type, Shape]] = {
+    pyarrow.Table: Shape(lambda table: [Stream(table)], lambda kind, section: read_stream(section)),
+    pyarrow.RecordBatch: Shape(
+        lambda batch: [Stream(pyarrow.Table.from_batches([batch]))],
+        lambda kind, section: _as_batch(read_stream(section)),
+    ),
+    pyarrow.ChunkedArray: Shape(_column_parts, _of_column),
+    **dict.fromkeys(_ARRAYS, Shape(_column_parts, _of_array)),
+}

@@ -1,0 +1,152 @@
+"""Keys and namespaces of users, checked and converted to the bytes on the wire."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from tiercluster.errors import InvalidKey
+
+from .limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
+
+Key = str | bytes
+
+
+def wire_key(namespace: bytes, key: bytes) -> bytes:
+    """A key with its namespace, unambiguous for any bytes in either."""
+    return bytes((len(namespace),)) + namespace + key
+
+
+# Each user namespace has companion namespaces for its locks, tags and rate limits, so that scans
+# and clears of data do not touch them. No user namespace starts with a NUL byte.
+LOCKS_MARK = b"\0lock:"
+TAGS_MARK = b"\0tags:"
+RATES_MARK = b"\0rate:"
+MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
+
+# The wire prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.
+DATABASE_MARK = b"redis-db"
+DATABASES = tuple(wire_key(DATABASE_MARK + b"%d" % n if n else b"", b"") for n in range(16))
+SCRIPTS = wire_key(b"redis-scripts", b"")  # of the sources from SCRIPT LOAD, by their digests
+
+
+def encode_key(key: Key) -> bytes:
+    """Encode a key to 1 to 1024 bytes; InvalidKey says why that is impossible."""
+    if isinstance(key, str):
+        encoded = encode_text(key)
+    elif isinstance(key, bytes):
+        encoded = bytes(key)
+    else:
+        raise InvalidKey(f"a key must be str or bytes, not {type(key).__name__}")
+    if not 0 < len(encoded) <= MAX_KEY_BYTES:
+        raise InvalidKey(f"a key must be 1 to {MAX_KEY_BYTES} bytes long, not {len(encoded)}")
+    return encoded
+
+
+def encode_text(text: str) -> bytes:
+    """Encode as UTF-8; lone surrogates from `decode_text` become the original bytes again."""
+    try:
+        return text.encode("utf-8", "surrogateescape")
+    except UnicodeEncodeError as error:
+        raise InvalidKey(f"a key must be encodable as UTF-8: {error.reason}") from None
+
+
+def decode_text(key: bytes) -> str:
+    """A key as scans return it: bytes that are not UTF-8 become lone surrogates (PEP 383)."""
+    return key.decode("utf-8", "surrogateescape")
+
+
+def encode_prefix(prefix: Key) -> bytes:
+    """Encode the start of a key, 0 to 1024 bytes; InvalidKey for anything else."""
+    return b"" if prefix in ("", b"") else encode_key(prefix)
+
+
+def encode_namespace(namespace: str) -> bytes:
+    """Encode a namespace; ValueError if it is too long or starts with a NUL byte."""
+    if not isinstance(namespace, str):
+        raise TypeError(f"a namespace must be str, not {type(namespace).__name__}")
+    encoded = namespace.encode()
+    if len(encoded) > MAX_USER_NAMESPACE_BYTES or encoded.startswith(b"\0"):
+        raise ValueError(
+            f"a namespace is at most {MAX_USER_NAMESPACE_BYTES} bytes and cannot start with NUL"
+        )
+    return encoded
+
+
+def is_internal(wire: bytes) -> bool:
+    """Whether a wire key is one of the cache's own: a lock, a tag, a rate limit or a chunk."""
+    return wire[0] > 0 and wire[1] == 0
+
+
+def namespace_of(wire: bytes) -> bytes:
+    """The namespace of a wire key; for a lock, a tag or a rate limit, the one that it is for."""
+    name = wire[1 : 1 + wire[0]]
+    is_companion = name.startswith((LOCKS_MARK, TAGS_MARK, RATES_MARK))
+    return name.partition(b":")[2] if is_companion else name
+
+
+# Separates keys that are encoded at once. If a key contains it, they are encoded one by one.
+_BETWEEN = "\x1e"
+
+
+class Space:
+    """One namespace: adds its prefix to keys and removes it again."""
+
+    __slots__ = ("_prefix_text", "name", "prefix")
+
+    def __init__(self, name: bytes) -> None:
+        self.name = name
+        self.prefix = wire_key(name, b"")
+        self._prefix_text = _text_or_none(self.prefix)
+
+    def wire(self, key: Key) -> bytes:
+        if type(key) is str and key.isascii() and 0 < len(key) <= MAX_KEY_BYTES:
+            return self.prefix + key.encode()
+        return self.prefix + encode_key(key)
+
+    def wires(self, keys: Sequence[Key]) -> list[bytes]:
+        """`wire` for each key; strings are encoded and checked together."""
+        found = self._wires_of_texts(keys)
+        sizes = {size - len(self.prefix) for size in set(map(len, found))}
+        if len(found) == len(keys) > 0 and 0 < min(sizes) <= max(sizes) <= MAX_KEY_BYTES:
+            return found
+        return [self.wire(key) for key in keys]
+
+    def _wires_of_texts(self, keys: Sequence[Key]) -> list[bytes]:
+        """Encode all keys at once. If some are not strings or contain `_BETWEEN`, the result does
+        not have the length of ``keys``."""
+        prefix = self._prefix_text
+        if prefix is None:
+            return []
+        try:
+            joined = prefix + (_BETWEEN + prefix).join(keys)  # type: ignore[arg-type]
+            return joined.encode().split(_BETWEEN.encode())
+        except (TypeError, UnicodeEncodeError):  # bytes; lone surrogates from `decode_text`
+            return []
+
+    def starting_with(self, prefix: Key) -> bytes:
+        return self.prefix + encode_prefix(prefix)
+
+    def text(self, wire: bytes) -> str:
+        """The user's key for a wire key of this namespace."""
+        return decode_text(wire[len(self.prefix) :])
+
+    def locks(self) -> Space:
+        """The companion namespace for locks."""
+        return Space(LOCKS_MARK + self.name)
+
+    def tags(self) -> Space:
+        """The companion namespace for tag tokens."""
+        return Space(TAGS_MARK + self.name)
+
+    def rates(self) -> Space:
+        """The companion namespace for rate limits."""
+        return Space(RATES_MARK + self.name)
+
+
+def _text_or_none(prefix: bytes) -> str | None:
+    """The prefix as text if it can be put before keys in bulk, else None."""
+    try:
+        text = prefix.decode()
+    except UnicodeDecodeError:  # the length byte of a long namespace is not valid UTF-8
+        return None
+    return None if _BETWEEN in text else text

@@ -1,0 +1,6 @@
+"""The limits of one entry, which clients check before sending and nodes check on receipt."""
+
+MAX_KEY_BYTES = 1024  # the user's key, in UTF-8
+MAX_NAMESPACE_BYTES = 200
+MAX_VALUE_BYTES = 8 * 2**20  # of one entry; clients store a larger value in chunks
+MAX_TTL_S = 10**15  # 30 million years

@@ -1,0 +1,522 @@
+"""Values to bytes and back; the flags byte of an entry names its encoding.
+
+Integers of up to 64 bits are stored as ASCII decimals under INT, whatever the serializer, so that
+the owner can increment them. The stored flag decides how a value is read, but the writer chooses
+that flag. So a client reads only the encodings that `_READABLE` lists for its serializer.
+
+A value with arrays is stored in `sections`, and has an encoding of its own.
+
+A value that has tags, or took time to compute, is stored in an envelope:
+
+    flags of the value | number of tags | seconds to make it | tag, token | ... | value
+
+The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code, such
+as the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
+
+A value that does not fit one entry is `Large`: it is stored in `chunks`.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import pickle
+import re
+import struct
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from datetime import date, datetime, timedelta
+from enum import Enum, IntEnum
+from fractions import Fraction
+from functools import partial
+from typing import Any, ClassVar, Final, NamedTuple, NoReturn, Protocol, TypeVar
+from uuid import UUID
+
+import cbor2
+from xxhash import xxh3_128_digest
+
+from tiercluster.errors import CannotWrite, SerializationError
+
+from . import sections, shapes
+from .allowed import checked_keys, checked_text, exactly
+from .keys import Key, encode_key
+from .limits import MAX_TTL_S, MAX_VALUE_BYTES
+from .sections import Buffer, Section
+
+K = TypeVar("K")
+TTL = float | int | timedelta | None  # seconds; None: never expires; <= 0: expires at once
+MAX_INT: Final = 2**63 - 1
+MIN_INT: Final = -(2**63)
+_ALL_BYTES = frozenset((bytes,))
+_DECIMAL = re.compile(rb"-?[0-9]{1,20}")
+_ESCAPE = re.compile(rb'\\["\\]')
+_SQUARE_BRACKETS = bytes.maketrans(b"{}", b"[]")
+_NOT_MARKS = bytes(set(range(256)) - set(b'[]{}"'))
+
+
+class Default(Enum):
+    """Stands for "the client's default" where None has a meaning of its own."""
+
+    DEFAULT = "DEFAULT"
+
+    def __repr__(self) -> str:
+        return "DEFAULT"
+
+
+DEFAULT: Final = Default.DEFAULT
+"""The default of ``ttl`` arguments: use the client's ``default_ttl``. None means "never expire"."""
+
+
+def seconds(ttl: TTL) -> float | None:
+    """Convert a TTL to seconds, as on the wire; None: it never expires."""
+    if ttl is None:
+        return None
+    if isinstance(ttl, timedelta):
+        return ttl.total_seconds()
+    if not isinstance(ttl, int | float) or isinstance(ttl, bool):
+        raise TypeError(f"a TTL must be a number of seconds, a timedelta or None, not {ttl!r}")
+    if ttl != ttl:
+        raise ValueError("a TTL cannot be NaN")
+    return None if ttl == math.inf else float(max(min(ttl, MAX_TTL_S), -1))
+
+
+class Encoding(IntEnum):
+    """The flags byte of an entry. INT is 0, which is also the flag of counters created by a
+    node."""
+
+    INT = 0
+    RAW = 1
+    CBOR = 2
+    JSON = 3
+    PICKLE = 4
+    CUSTOM = 5
+    ENVELOPE = 6  # another encoding, wrapped with metadata
+    MANIFEST = 7  # of a large value; only inside an envelope
+    CHUNK = 8
+    CBOR_SECTIONS = 9
+    PICKLE_SECTIONS = 10
+
+
+# As plain integers, for the fast path.
+INT: Final = int(Encoding.INT)
+RAW: Final = int(Encoding.RAW)
+ENVELOPE: Final = int(Encoding.ENVELOPE)
+MANIFEST: Final = int(Encoding.MANIFEST)
+CHUNK: Final = int(Encoding.CHUNK)
+IN_SECTIONS: Final = frozenset(map(int, (Encoding.CBOR_SECTIONS, Encoding.PICKLE_SECTIONS)))
+RAW_FLAGS: Final = bytes((RAW,))  # for one value
+
+
+# --- Serializers ----------------------------------------------------------------------------------
+
+
+class Serializer(Protocol):
+    """The interface of a custom ``serializer``. A module such as ``msgpack`` satisfies it."""
+
+    def dumps(self, value: Any, /) -> bytes:
+        """Encode a value."""
+
+    def loads(self, data: bytes, /) -> Any:
+        """Decode what `dumps` returned."""
+
+
+class _InSections(NamedTuple):
+    """What a built-in serializer returns in place of bytes for a value with arrays."""
+
+    buffers: list[Buffer]
+    flags: int
+
+
+class _Bytes:
+    def dumps(self, value: Any) -> bytes:
+        if not isinstance(value, bytes | bytearray | memoryview):
+            raise TypeError("the bytes serializer takes bytes (and 64-bit integers) only")
+        return bytes(value)
+
+    def loads(self, data: bytes) -> Any:
+        return data
+
+
+class _Json:
+    def dumps(self, value: Any) -> bytes:
+        shapes.check_json(value)
+        return json.dumps(value, separators=(",", ":"), ensure_ascii=False).encode()
+
+    def loads(self, data: bytes) -> Any:
+        _check_json_depth(data)
+        return json.loads(data.decode())
+
+
+def _check_json_depth(data: bytes) -> None:
+    """The parser recurses, and overflows the stack if the program has raised Python's limit."""
+    if len(data) <= shapes.MAX_DEPTH:
+        return
+    if b"\\" in data:
+        data = _ESCAPE.sub(b"", data)
+    marks = data.translate(_SQUARE_BRACKETS, _NOT_MARKS).replace(b'""', b"")
+    brackets = b"".join(marks.split(b'"')[::2])  # those outside of strings
+    for _ in range(shapes.MAX_DEPTH):
+        if not (brackets := brackets.replace(b"[]", b"")):  # removes the innermost level
+            return
+    raise ValueError(f"JSON that is cut off, or nested more than {shapes.MAX_DEPTH} levels deep")
+
+
+MAX_BIG_INT_BYTES: Final = 1024  # arithmetic on an integer takes the square of its length
+_LONG_INT_HEADS = (b"\xc2\x59", b"\xc3\x59", b"\xc2\x5a", b"\xc3\x5a")  # of 256 bytes or more
+
+
+def _big_int(item: Any) -> int:
+    if type(item) is not bytes or len(item) > MAX_BIG_INT_BYTES:
+        raise ValueError(f"an integer of more than {MAX_BIG_INT_BYTES} bytes")
+    return int.from_bytes(item, "big")
+
+
+def _negative_big_int(item: Any) -> int:
+    return -1 - _big_int(item)
+
+
+def _pair_of(kind: type, item: Any) -> tuple[Any, Any]:
+    first, second = exactly(list, item)
+    return exactly(kind, first), exactly(kind, second)
+
+
+class _Tags(dict[int, Any]):
+    """The decoders of the allowed tags. After a KeyError cbor2 would use a decoder of its own: with
+    references, a few bytes can double a value again and again, and a regular expression or a mail
+    can take a second for each kilobyte."""
+
+    def __missing__(self, tag: int) -> NoReturn:
+        raise ValueError(f"the CBOR tag {tag} is not allowed in a value")
+
+    def plus(self, readers: Mapping[int, Callable[[Any], Any]]) -> _Tags:
+        """A copy with these functions, each of which takes the content of its tag."""
+        return _Tags({**self, **{tag: _decoder(read) for tag, read in readers.items()}})
+
+
+def _decoder(read: Callable[[Any], Any]) -> Any:
+    """cbor2 calls a decoder of this form half a microsecond faster than a plain function."""
+    return cbor2.shareable_decoder(lambda immutable: (None, read))
+
+
+_DECODERS = _Tags().plus(
+    {
+        0: lambda item: datetime.fromisoformat(checked_text(item)),
+        2: _big_int,
+        3: _negative_big_int,
+        shapes.NAMED: shapes.read_named,
+        30: lambda item: Fraction(*_pair_of(int, item)),
+        37: lambda item: UUID(bytes=exactly(bytes, item)),
+        258: lambda item: set(checked_keys(exactly(list, item))),
+        1004: date.fromisoformat,  # takes only a string of at most ten characters
+        43000: lambda item: complex(*_pair_of(float, item)),
+    }
+)
+_WITHOUT_NAMED = _DECODERS.plus({shapes.NAMED: lambda item: None})
+MIN_PICKLE_SECTION_BYTES: Final = 64 * 1024  # a smaller buffer is cheaper to copy
+
+
+def _load_cbor(data: Buffer, decoders: _Tags = _DECODERS) -> Any:
+    return cbor2.loads(
+        data,
+        semantic_decoders=decoders,
+        max_depth=shapes.MAX_CONTAINERS,
+        allow_indefinite=False,
+        strict_hashable_types=True,  # the keys of a map are strings or bytes
+    )
+
+
+class _Cbor:
+    def dumps(self, value: Any) -> bytes | _InSections:
+        arrays: list[Section] = []
+        data = shapes.dumps(value, arrays)
+        if len(data) > MAX_BIG_INT_BYTES and any(map(data.__contains__, _LONG_INT_HEADS)):
+            try:  # rare, and cheaper than a look at each integer of each value
+                _load_cbor(data, _WITHOUT_NAMED)
+            except cbor2.CBORDecodeError as error:
+                raise ValueError(f"{error.__cause__ or error}; store it as bytes") from None
+        if not arrays:
+            return data
+        buffers = sections.join([[data], *(array.buffers() for array in arrays)])
+        return _InSections(buffers, int(Encoding.CBOR_SECTIONS))
+
+    loads = staticmethod(_load_cbor)
+
+
+def _load_cbor_sections(data: Buffer) -> Any:
+    found = sections.split(data)
+    named = partial(shapes.read_named_with, found)
+    return _load_cbor(bytes(next(found)), _DECODERS.plus({shapes.NAMED: named}))
+
+
+class _Pickle:
+    def dumps(self, value: Any) -> bytes | _InSections:
+        arrays: list[list[Buffer]] = []
+        data = pickle.dumps(value, protocol=5, buffer_callback=partial(_stays_in_band, arrays))
+        if not arrays:
+            return data
+        return _InSections(sections.join([[data], *arrays]), int(Encoding.PICKLE_SECTIONS))
+
+    def loads(self, data: bytes) -> Any:
+        return pickle.loads(data)  # noqa: S301 - only for clients that asked for pickle
+
+
+def _stays_in_band(arrays: list[list[Buffer]], buffer: pickle.PickleBuffer) -> bool:
+    raw = buffer.raw()
+    if len(raw) < MIN_PICKLE_SECTION_BYTES:
+        return True
+    arrays.append([raw])
+    return False
+
+
+def _load_pickle_sections(data: Buffer) -> Any:
+    found = sections.split(data)
+    return pickle.loads(next(found), buffers=found)  # noqa: S301 - as above
+
+
+_BUILT_IN: dict[str, tuple[Encoding, Serializer | _Cbor | _Pickle]] = {
+    "bytes": (Encoding.RAW, _Bytes()),
+    "cbor": (Encoding.CBOR, _Cbor()),
+    "json": (Encoding.JSON, _Json()),
+    "pickle": (Encoding.PICKLE, _Pickle()),
+}
+_READERS: dict[Encoding, Callable[[Any], Any]] = {
+    **{flags: one.loads for flags, one in _BUILT_IN.values()},
+    Encoding.CBOR_SECTIONS: _load_cbor_sections,
+    Encoding.PICKLE_SECTIONS: _load_pickle_sections,
+}
+_WITHOUT_PICKLE = (Encoding.RAW, Encoding.JSON, Encoding.CBOR, Encoding.CBOR_SECTIONS)
+# What a client reads besides integers, by the encoding that it writes.
+_READABLE: dict[Encoding, tuple[Encoding, ...]] = {
+    Encoding.RAW: (Encoding.RAW,),
+    Encoding.JSON: (Encoding.JSON,),
+    Encoding.CBOR: _WITHOUT_PICKLE,
+    Encoding.PICKLE: (*_WITHOUT_PICKLE, Encoding.PICKLE, Encoding.PICKLE_SECTIONS),
+    Encoding.CUSTOM: (*_WITHOUT_PICKLE, Encoding.CUSTOM),
+}
+
+
+class ValueCodec:
+    """How one client encodes and decodes values. ``wire``: the key of the entry, with its
+    namespace, for a subclass that signs them."""
+
+    __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "name")
+    signs: ClassVar[bool] = False
+
+    def __init__(self, serializer: str | Serializer) -> None:
+        """ValueError for an unknown name, TypeError for an object without dumps and loads."""
+        if isinstance(serializer, str):
+            if serializer not in _BUILT_IN:
+                raise ValueError(
+                    f"unknown serializer {serializer!r}: {', '.join(sorted(_BUILT_IN))}, "
+                    "or an object with dumps and loads"
+                )
+            self.name = serializer
+            self._encoding, chosen = _BUILT_IN[serializer]
+        else:
+            if not callable(getattr(serializer, "dumps", None)) or not callable(
+                getattr(serializer, "loads", None)
+            ):
+                raise TypeError("a serializer must be a name or an object with dumps and loads")
+            self.name = type(serializer).__name__
+            self._encoding, chosen = Encoding.CUSTOM, serializer
+        self._dumps: Callable[[Any], bytes | _InSections] = chosen.dumps
+        readers = {**_READERS, Encoding.CUSTOM: chosen.loads}
+        self._readers = {int(flags): readers[flags] for flags in _READABLE[self._encoding]}
+        self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
+
+    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes | Large, int]:
+        """Return (bytes, flags), as `as_entry` does. SerializationError if that fails."""
+        kind = type(value)
+        if kind is int and MIN_INT <= value <= MAX_INT:
+            return b"%d" % value, INT
+        if kind is bytes and self._takes_bytes:
+            data, flags = value, RAW
+        else:
+            data, flags = self._serialize(value), int(self._encoding)
+            if type(data) is _InSections:
+                return as_entry(*data)
+        return (data, flags) if len(data) <= MAX_VALUE_BYTES else as_entry((data,), flags)
+
+    def encode_buffers(self, value: Any, wire: bytes = b"") -> tuple[Sequence[Buffer], int]:
+        """Like `encode`, but always as buffers that are to be stored one after the other.
+        Those of a large value's arrays are the arrays' own memory, and change if they do."""
+        data, flags = self.encode(value, wire)
+        return (data.buffers, data.flags) if isinstance(data, Large) else ((data,), flags)
+
+    def encode_many(
+        self, values: Collection[Any], wires: Sequence[bytes]
+    ) -> tuple[Sequence[bytes | Large], bytes]:
+        """`encode` for each value: the bytes of each, and all flags, one byte each."""
+        if self._takes_bytes and _ALL_BYTES.issuperset(map(type, values)):
+            datas = tuple(values)
+            if max(map(len, datas), default=0) <= MAX_VALUE_BYTES:
+                return datas, RAW_FLAGS * len(datas)
+        encoded = list(map(self.encode, values))
+        return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
+
+    def _serialize(self, value: Any) -> bytes | _InSections:
+        try:
+            data = self._dumps(value)
+        except Exception as error:
+            raise CannotWrite(
+                f"{self.name} cannot serialize {type(value).__name__}: {error}"
+            ) from error
+        if not isinstance(data, bytes) and type(data) is not _InSections:
+            raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
+        return data
+
+    def decode(self, data: Buffer, flags: int, wire: bytes = b"") -> Any:
+        """The value; SerializationError if the bytes do not match the flags, or need a serializer
+        that this client does not have.
+
+        Writable ``data`` is given away: the value's arrays are built on it, without a copy if it
+        starts at a multiple of 16, as a `bytearray` does. Of other data they are copies."""
+        if type(data) is not bytes and flags not in IN_SECTIONS:
+            data = bytes(data)
+        if flags == RAW and RAW in self._readers:
+            return data
+        if flags == INT:
+            if not _DECIMAL.fullmatch(data):
+                raise SerializationError("stored bytes are not a valid integer")
+            return int(data)
+        reader = self._readers.get(flags)
+        if reader is None:
+            name = Encoding(flags).name.lower() if flags in list(Encoding) else f"flags {flags}"
+            name = "bytes" if flags == RAW else name.removesuffix("_sections")
+            raise SerializationError(
+                f"the value was written with {name}; this client reads {self.name}"
+            )
+        try:
+            return reader(data)
+        except Exception as error:
+            why = error.__cause__ or error  # cbor2 wraps the errors of our own readers
+            raise SerializationError(f"stored bytes cannot be deserialized: {why}") from error
+
+    def decode_many(
+        self,
+        keys: Iterable[K],
+        datas: Sequence[bytes | None],
+        flags: bytes | bytearray,
+        wires: Sequence[bytes],
+    ) -> Iterable[tuple[K, Any]]:
+        """`decode` for each item that is not None, with its key. If one cannot be read,
+        SerializationError comes at the end."""
+        if flags.count(RAW) == len(flags) and RAW in self._readers and all(datas):
+            return zip(keys, datas, strict=True)
+        return self._decode_each(keys, datas, flags, wires)
+
+    def _decode_each(
+        self,
+        keys: Iterable[K],
+        datas: Sequence[bytes | None],
+        flags: bytes | bytearray,
+        wires: Sequence[bytes],
+    ) -> Iterator[tuple[K, Any]]:
+        decode, failed = self.decode, None
+        for key, data, flag, wire in zip(keys, datas, flags, wires, strict=True):
+            if data is None:
+                continue
+            try:
+                value = decode(data, flag, wire)
+            except SerializationError as error:
+                failed = failed or error
+            else:
+                yield key, value
+        if failed is not None:
+            raise failed
+
+
+# --- Envelopes ------------------------------------------------------------------------------------
+
+MAX_TAGS = 32  # of one entry
+TOKEN_BYTES = 8
+_HEAD = struct.Struct(">BBf")
+_TAG = struct.Struct(f">16s{TOKEN_BYTES}s")
+
+Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it had
+
+
+class Notes(NamedTuple):
+    """``cost_s``: how long it took to make the value, 0 if unknown."""
+
+    tokens: Tokens = ()
+    cost_s: float = 0.0
+
+
+NO_NOTES = Notes()
+
+
+class Envelope(NamedTuple):
+    notes: Notes
+    data: bytes
+    flags: int
+
+
+class Large(NamedTuple):
+    """An encoded value that does not fit one entry. ``buffers`` may be the memory of its arrays."""
+
+    buffers: Sequence[Buffer]
+    flags: int
+    notes: Notes = NO_NOTES
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(map(len, self.buffers))
+
+
+def as_entry(buffers: Sequence[Buffer], flags: int) -> tuple[bytes | Large, int]:
+    """The bytes and flags of the value's entry; `Large` stands for a manifest that is to come."""
+    if sum(map(len, buffers)) > MAX_VALUE_BYTES:
+        return Large(buffers, flags), ENVELOPE
+    return b"".join(buffers), flags
+
+
+def checked_tags(tags: Iterable[Key]) -> tuple[Key, ...]:
+    """ValueError for too many tags, InvalidKey for a tag that is not a valid key, TypeError for a
+    string instead of a list."""
+    if isinstance(tags, str | bytes):
+        raise TypeError(f"tags must be a list of tags, not {tags!r}")
+    known = tuple(tags)
+    if len(known) > MAX_TAGS:
+        raise ValueError(f"an entry can have at most {MAX_TAGS} tags, not {len(known)}")
+    for tag in known:
+        encode_key(tag)
+    return known
+
+
+def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
+    """The distinct ids of the tags. Raises like `checked_tags`."""
+    return tuple(dict.fromkeys(xxh3_128_digest(encode_key(tag)) for tag in checked_tags(tags)))
+
+
+def seal(data: bytes | Large, flags: int, notes: Notes) -> tuple[bytes | Large, int]:
+    """An entry with these notes. They may make its value `Large`."""
+    if isinstance(data, Large):
+        return data._replace(notes=notes), flags
+    if notes == NO_NOTES:
+        return data, flags
+    sealed = in_envelope(data, flags, notes)
+    return sealed if len(sealed) <= MAX_VALUE_BYTES else Large((data,), flags, notes), ENVELOPE
+
+
+def in_envelope(data: bytes, flags: int, notes: Notes) -> bytes:
+    tokens = b"".join([_TAG.pack(*one) for one in notes.tokens])
+    return _HEAD.pack(flags, len(notes.tokens), notes.cost_s) + tokens + data
+
+
+def is_manifest(data: bytes, flags: int) -> bool:
+    """Whether this entry stands for a large value."""
+    return flags == ENVELOPE and data[:1] == bytes((MANIFEST,))
+
+
+def unseal(sealed: bytes) -> Envelope:
+    """SerializationError if the bytes are not a valid envelope."""
+    try:
+        flags, count, cost_s = _HEAD.unpack_from(sealed)
+        start = _HEAD.size
+        end = start + count * _TAG.size
+        tokens = tuple(_TAG.iter_unpack(sealed[start:end]))
+    except struct.error:
+        raise SerializationError("stored bytes are not a valid envelope") from None
+    if len(tokens) != count or count > MAX_TAGS or flags == ENVELOPE or not cost_s >= 0:
+        raise SerializationError("stored bytes are not a valid envelope")
+    return Envelope(Notes(tokens, cost_s), sealed[end:], flags)
