@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import sys
+from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -24,7 +25,7 @@ def python_environment(environ: Mapping[str, str]) -> dict[str, str]:
     given = "" if sys.flags.ignore_environment else environ.get("PYTHONPATH", "")
     configured = [os.path.normpath(path) for path in given.split(os.pathsep) if os.path.isabs(path)]
     added, installed = _split_search_path()
-    implicit = _implicit_directories([path for path in added if path not in configured], given)
+    implicit = _implicit_directories([*Counter(added) - Counter(set(configured))], given)
     # Directories that the program has added come last: they may hold a dependency, but must not
     # hide Python's own modules.
     paths = [*configured, *installed, *(p for p in added if os.path.realpath(p) not in implicit)]
@@ -49,13 +50,15 @@ def _implicit_directories(added: list[str], given: str) -> set[str]:
     main = sys.modules.get("__main__")
     spec, file = getattr(main, "__spec__", None), getattr(main, "__file__", None)
     scripts = [*sys.argv[:1], *([file] if file and spec is None else [])]  # only `file` is absolute
-    # Python does not record the directory in which it started. The entries that it derived from
-    # that directory are the last before its own: one for -m, and the relative ones of PYTHONPATH.
+    # Python does not record the directory in which it started. It derives entries from it: one for
+    # -m, and the relative ones of PYTHONPATH. It searched them before the program could add any, so
+    # they come first in its cache of finders.
     is_module = spec is not None and spec.name != "__main__" and not sys.flags.safe_path
     entries = given.split(os.pathsep) if given else []
     count = is_module + len({os.path.normpath(path) for path in entries if not os.path.isabs(path)})
-    directories = [path for path in added if not path.endswith(".zip")]
-    found = set(map(os.path.realpath, directories[-count:] if count else ()))
+    searched = dict.fromkeys([*sys.path_importer_cache, *reversed(added)])
+    directories = [path for path in searched if path in added and not path.endswith(".zip")]
+    found = set(map(os.path.realpath, directories[:count]))
     for script in scripts:
         with suppress(OSError):  # the current directory was removed
             found.add(os.path.dirname(os.path.realpath(script)))

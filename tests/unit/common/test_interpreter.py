@@ -66,16 +66,17 @@ def test_no_other_module_starts_python_by_itself() -> None:
     assert files == [PACKAGE / "common/interpreter.py"]
 
 
+@pytest.mark.parametrize("position", [0, 1])
 @pytest.mark.parametrize(
     ("arguments", "given"),
     [(["app/main.py"], ""), (["-m", "app.main"], ""), (["-P", "app/main.py"], "app")],
 )
 def test_a_change_of_directory_does_not_reveal_where_the_program_started(
-    tmp_path: Path, arguments: list[str], given: str
+    tmp_path: Path, arguments: list[str], given: str, position: int
 ) -> None:
     (tmp_path / "app").mkdir()
     (tmp_path / "app/main.py").write_text(
-        "import os, sys; os.chdir('/'); sys.path.insert(0, '/vendored')\n"
+        f"import os, sys; os.chdir('/'); sys.path.insert({position}, '/vendored')\n"
         "from tiercluster.common.interpreter import python_environment\n"
         "print(python_environment(os.environ)['PYTHONPATH'])"
     )
@@ -84,3 +85,14 @@ def test_a_change_of_directory_does_not_reveal_where_the_program_started(
     paths = subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
     assert str(tmp_path) not in paths
     assert "/vendored" in paths
+
+
+def test_a_start_directory_in_pythonpath_does_not_cost_an_added_directory(tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text(
+        "import os, sys; sys.path.insert(0, '/vendored')\n"
+        "from tiercluster.common.interpreter import python_environment\n"
+        "print(python_environment(os.environ)['PYTHONPATH'])"
+    )
+    env = {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(PACKAGE.parent)])}
+    command = [sys.executable, "-m", "app"]
+    assert "/vendored" in subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
