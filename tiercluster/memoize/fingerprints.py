@@ -304,6 +304,9 @@ def _type_parts(hint: Any) -> Any:
         # `Union`, a `TypeVar` or a `NewType`, which count by their names as classes do
         base = getattr(hint, "__supertype__", None)
         return ("named", module_of(hint), repr(hint), _type_parts(base))
+    if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
+        unset = sys.modules["pydantic_core"].PydanticUndefined
+        return ("field", {name: one for name, one in attributes(hint).items() if one is not unset})
     return hint
 
 

@@ -224,6 +224,7 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "type argument": lambda n: Box[(int, int | None)[n - 1]](1),
     "literal type argument": lambda n: Box[Callable[[Any, Literal[n]], None]](1),
     "new type as an argument": lambda n: Box[NewType("Id", (int, str)[n - 1])](1),
+    "field of a type argument": lambda n: Box[Annotated[int, pydantic.Field(gt=n)]](1),
     "relative offset": lambda n: pandas.DateOffset(days=n),
     "url": lambda n: pydantic.AnyUrl(f"http://host/{n}"),
     "zone of pydantic": lambda n: pydantic.TypeAdapter(datetime).validate_python(
