@@ -27,7 +27,7 @@ from tiercluster.cluster.protocol.codec import (
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Fields, Kind, Reply, Request
 from tiercluster.node.control.actions import AskBarrier, TellShard
 from tiercluster.node.control.coordinator import Coordinator
-from tiercluster.node.control.following import Follower
+from tiercluster.node.control.map_subscription import MapSubscriber
 from tiercluster.node.settings import NodeSettings, RecoverySettings
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import PeerReplied, Requested, TurnEnded
@@ -73,7 +73,9 @@ class Node:
         self._control = Coordinator(settings, member.process, map(str, count()).__next__, float, 0)
         self._reports: deque[Any] = deque([Applied(cluster.state)])
         self._reports.append(LeaderStatus("n0", False, True, int(member.votes)))
-        self._follower = Follower(member.id, "", "", cluster.state, self, self._reports.append)
+        self._subscriber = MapSubscriber(
+            member.id, "", "", cluster.state, self, self._reports.append
+        )
         self._upstream = ""
 
     def turn(self) -> None:
@@ -81,8 +83,8 @@ class Node:
         if now >= self._core.due:
             drive(self._core, self, TurnEnded(False), now)
         if not self.votes:
-            self._follower.tick(now)
-            self._follower.link_checked(True, False, now)
+            self._subscriber.tick(now)
+            self._subscriber.link_checked(True, False, now)
         if now >= self._control_at:
             while self._reports:
                 self._carry_out(self._control.handle(self._reports.popleft(), now, now))
@@ -103,7 +105,7 @@ class Node:
     def _replied(self, sender: bytes, frames: list[bytes]) -> None:
         reply, now = decode_reply(frames), self._cluster.now
         if sender == FEED:
-            self._follower.replies_received([reply], now)
+            self._subscriber.replies_received([reply], now)
         else:
             drive(self._core, self, PeerReplied(sender.decode(), reply), now)
             drive(self._core, self, TurnEnded(True), now)
@@ -191,7 +193,7 @@ def measure(members: int, seconds: float) -> None:
     cluster.run(seconds)
     assert all(node.serves for node in cluster.nodes.values())
     map_bytes = len(encode_map(cluster.state.map))
-    for role, votes in ("follower", False), ("voter", True):
+    for role, votes in ("non-voter", False), ("voter", True):
         if nodes := [node for node in cluster.nodes.values() if node.votes is votes]:
             messages = mean(node.messages for node in nodes) / seconds
             kilobytes = mean(node.bytes for node in nodes) / seconds / 1000

@@ -38,7 +38,7 @@ def run_node(arguments: list[str]) -> None:
     runpy.run_module("tiercluster", run_name="__main__")
 
 
-def wait_until_settled(addresses: list[str]) -> None:
+def wait_until_stable(addresses: list[str]) -> None:
     """Until nothing has been decided for CALM_S."""
     with Admin(addresses) as admin:
         began = since = time.monotonic()
@@ -77,7 +77,7 @@ def main() -> None:
         addresses, pids = start_nodes(stack, 2, "16MiB", program)
         with Client(addresses, timeout=5.0) as client:
             wait_until_all_serve(client)
-        wait_until_settled(addresses)
+        wait_until_stable(addresses)
         began, before = time.monotonic(), [threads(pid) for pid in pids]
         time.sleep(args.seconds)
         took, after = time.monotonic() - began, [threads(pid) for pid in pids]

@@ -87,7 +87,7 @@ BULK_BYTES = 4 * MiB  # the most that a bulk read asks for
 OLD_SHARE = 0.75  # of the load: what has left every server's memory
 TURN_KEYS = 200
 SAMPLE_KEYS = 1000  # of each size, for the share that was kept
-LEAST_FROM_DISK = 0.95
+MIN_FROM_DISK = 0.95
 
 
 # --- servers ------------------------------------------------------------------------------------
@@ -294,9 +294,9 @@ def from_disk(store: Store, uncached: bool) -> Iterator[list[int]]:
     reads, device_bytes = store.disk_reads(), read_from_device(store)
     yield sizes
     reads, device_bytes = store.disk_reads() - reads, read_from_device(store) - device_bytes
-    if reads < LEAST_FROM_DISK * len(sizes):
+    if reads < MIN_FROM_DISK * len(sizes):
         raise SystemExit(f"{store.name} read only {reads} of {len(sizes)} entries from its disk")
-    if uncached and device_bytes < LEAST_FROM_DISK * sum(sizes):
+    if uncached and device_bytes < MIN_FROM_DISK * sum(sizes):
         raise SystemExit(f"{store.name} read only {device_bytes} of {sum(sizes)} bytes uncached")
 
 

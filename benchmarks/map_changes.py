@@ -19,7 +19,7 @@ from tiercluster.node.shard.core import ShardCore
 from tiercluster.tiermap import (
     Command,
     MapState,
-    NodeFilled,
+    NodeBackfilled,
     NodeJoined,
     Rebalanced,
     ReportUnreachable,
@@ -85,7 +85,9 @@ def run(members: int) -> None:
 
     def fill(name: str) -> None:
         known = world.state.map.version
-        world.commit(NodeFilled, name, node=name, incarnation=world.incarnation(name), known=known)
+        world.commit(
+            NodeBackfilled, name, node=name, incarnation=world.incarnation(name), known=known
+        )
 
     changes: dict[str, list[Callable[[], None]]] = {
         "a new member": [

@@ -31,7 +31,7 @@ from tiercluster.common.units import parse_size
 from tiercluster.errors import TierclusterError
 
 BATCH_BYTES, BATCH_KEYS = 4 * 2**20, 1000
-PATIENCE_S = 3600.0
+TIMEOUT_S = 3600.0
 
 
 class Relay:
@@ -86,7 +86,7 @@ def store(client: Client, numbers: list[int], is_changed: bool, size: int) -> No
 
 
 def wait_until(is_so: Callable[[], bool], what: str) -> None:
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + TIMEOUT_S
     while time.monotonic() < until:
         with suppress(TierclusterError):
             if is_so():
@@ -105,7 +105,7 @@ def is_complete(nodes: list[Node]) -> bool:
     with Admin([nodes[0].address]) as admin:
         tier_map = admin.hello()
         is_up = len(tier_map.serving) == len(nodes) and not tier_map.old_ring
-        return is_up and all(counters_of(admin, n).get("slots_to_fill") == 0 for n in nodes)
+        return is_up and all(counters_of(admin, n).get("slots_to_backfill") == 0 for n in nodes)
 
 
 def has_ended(pid: int) -> bool:

@@ -20,20 +20,20 @@ from tiercluster.node.changes import Batch
 from tiercluster.node.effects import Origin
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record
+from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.tiers.warm import Block
 from tiercluster.node.usage.reads import ReadCounts
 from tiercluster.node.workers.process import GC_THRESHOLDS
 from tiercluster.tiermap import MapState, Member, TierMap
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 SHARES = {b"large": 0.5, b"medium": 0.05, b"small": 0.005}  # of the entries
 TICK_S = 0.01
 
 
 def cost_of_reads() -> None:
-    keys = [wire_key(b"sessions", b"user:%d" % n) for n in range(100_000)]
+    keys = [namespaced_key(b"sessions", b"user:%d" % n) for n in range(100_000)]
     for size in (1, 100):
         reads, sizes = ReadCounts(), [1] * size
         gets = [Get(tuple(keys[at : at + size])) for at in range(0, len(keys), size)]
@@ -55,17 +55,17 @@ def filled(entries: int, others: int) -> tuple[ShardEngine, Counter[bytes], Coun
     shard.store.set_slots(1, [0] * SLOTS, 0, bytes((1,)) * SLOTS)
     shard.sweep.tick = lambda now: None  # the expired rows stay
     packed, block, counts, sizes = shard.store.packed, Block(), Counter(), Counter()
-    block.count, block.live = MOST_ENTRIES, 2**MOST_ENTRIES - 1
+    block.count, block.live = MAX_ENTRIES, 2**MAX_ENTRIES - 1
     for name in (*SHARES, *(b"%d" % n for n in range(min(others, 200)))):  # names need no disk
-        key = wire_key(name, b"hot")
+        key = namespaced_key(name, b"hot")
         shard.store.put_hot(Batch.of(Record(key, 1, 1, b""), slot_of(key), NEVER))
     names, weights = [*SHARES, b""], [*SHARES.values(), 1 - sum(SHARES.values())]
-    for first in range(0, entries, MOST_ENTRIES):
+    for first in range(0, entries, MAX_ENTRIES):
         packed.disk.add(number := packed.numbers.next(), packed.disk.reserve(1), block)
-        for at, name in enumerate(rng.choices(names, weights, k=MOST_ENTRIES)):
-            key = wire_key(name or b"%d" % rng.randrange(others), b"%d" % (first + at))
+        for at, name in enumerate(rng.choices(names, weights, k=MAX_ENTRIES)):
+            key = namespaced_key(name or b"%d" % rng.randrange(others), b"%d" % (first + at))
             size, is_alive = min(20 + int(rng.lognormvariate(6, 1.5)), 2**23), at % 10 > 0
-            address = number * MOST_ENTRIES + at
+            address = number * MAX_ENTRIES + at
             packed.index.put(key, slot_of(key), address, NEVER if is_alive else 0.0, size)
             counts[name] += is_alive
             sizes[name] += is_alive * size

@@ -66,7 +66,7 @@ def main() -> None:
         ClusterUnderTest(Path(directory, "cluster"), sizes=SIZES) as cluster,
         cluster.client(on_error="miss") as cache,
     ):
-        cluster.settled()
+        cluster.wait_until_stable()
         cache.set_many({f"report:{number}": value() for number in range(KEYS)})
         browser.open(f"http://127.0.0.1:{cluster.ports['n1'].http}/", WIDTH, 1000)
         read_for(STEP_S, cache)

@@ -24,7 +24,7 @@ from pathlib import Path
 
 SOURCE = Path(__file__).resolve().parents[1] / "tiercluster"
 PROGRAM = Path(sys.executable).with_name("tiercluster")
-PATIENCE_S = 60
+WAIT_TIMEOUT_S = 60
 PORT = 13701  # of n1; `tiercluster dev` has HTTP 200 above it, and Redis 300
 
 
@@ -105,7 +105,7 @@ def values_survive_a_drain() -> None:
 
     where = "--cluster", f"127.0.0.1:{PORT}"
     values = {f"key:{number}": {"number": number} for number in range(100)}
-    with Client(where[1], timeout=PATIENCE_S) as cache:
+    with Client(where[1], timeout=WAIT_TIMEOUT_S) as cache:
         assert all(cache.set(key, value) for key, value in values.items())
         output_of(PROGRAM, "tier", "drain", "n2/hot", "--wait", *where)
         states = {tier.ref: tier.state for tier in cache.tiers()}
@@ -115,7 +115,7 @@ def values_survive_a_drain() -> None:
 
 def a_lua_script_runs() -> None:
     script = b"return redis.call('INCRBY', KEYS[1], ARGV[1])"
-    with socket.create_connection(("127.0.0.1", PORT + 300), PATIENCE_S) as connection:
+    with socket.create_connection(("127.0.0.1", PORT + 300), WAIT_TIMEOUT_S) as connection:
         connection.sendall(b'EVAL "%s" 1 counter 42\r\n' % script)
         with connection.makefile("rb") as answers:
             assert (answer := answers.readline()) == b":42\r\n", answer
@@ -133,7 +133,9 @@ def the_dashboard_is_served() -> None:
 
 def fetched(name: str) -> str:
     without_proxy = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-    with without_proxy.open(f"http://127.0.0.1:{PORT + 200}/{name}", timeout=PATIENCE_S) as answer:
+    with without_proxy.open(
+        f"http://127.0.0.1:{PORT + 200}/{name}", timeout=WAIT_TIMEOUT_S
+    ) as answer:
         return answer.read().decode()
 
 

@@ -15,8 +15,8 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tiercluster import Client
 from tiercluster.errors import TierclusterError
 
-BUSY, LONGEST_S = 3, 120  # programs, and after that they end by themselves
-HOG = f"import time; t = time.time() + {LONGEST_S}\nwhile time.time() < t: sum(range(1000))"
+BUSY, MAX_S = 3, 120  # programs, and after that they end by themselves
+HOG = f"import time; t = time.time() + {MAX_S}\nwhile time.time() < t: sum(range(1000))"
 KEYS = [f"k{i}" for i in range(60)]
 
 
@@ -53,7 +53,7 @@ def test_on_a_busy_host_only_the_dead_node_is_voted_out_and_all_keys_are_served_
         wait_until(lambda: serves_all(client), "the others serve all keys")
         cluster.restart("n3")
         cluster.wait_state("n3", "UP")
-        cluster.settled()
+        cluster.wait_until_stable()
         assert serves_all(client)
         with cluster.admin() as admin:
             lost = [event.ref for event in admin.events(0) if event.to_state == "DOWN"]

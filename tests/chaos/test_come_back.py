@@ -31,7 +31,7 @@ REREAD_S = 1.0
 BUSY_READERS, BUSY_S = 2, 0.2
 SMALL = {"hot": "1MiB", "warm": "1MiB"}
 # else the hold-down doubles with each round, and latches the tier after ten: as it should
-PATIENT = {
+LONG_TIMEOUTS = {
     "TIERCLUSTER_RECOVERY_HOLD_DOWN_MAX_S": "2",
     "TIERCLUSTER_RECOVERY_LATCH_RELAPSES": "1000",
 }
@@ -40,8 +40,8 @@ PATIENT = {
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     directory = tmp_path_factory.mktemp("come_back")
-    with ClusterUnderTest(directory, sizes=SMALL, env=PATIENT) as cluster:
-        cluster.settled()
+    with ClusterUnderTest(directory, sizes=SMALL, env=LONG_TIMEOUTS) as cluster:
+        cluster.wait_until_stable()
         yield cluster
 
 

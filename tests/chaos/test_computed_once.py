@@ -20,9 +20,9 @@ from tests.harness.figures import report
 from tests.harness.process import NodeProcess, environment
 from tiercluster import AsyncClient, Client
 from tiercluster.client.setup import api_of, connection_of
-from tiercluster.memoize.single_flight import MAKER_LOCK_S, lock_name
+from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S, lock_name
 
-FUNCTION_S = float(os.environ.get("TIERCLUSTER_FUNCTION_S", 2.5 * MAKER_LOCK_S))
+FUNCTION_S = float(os.environ.get("TIERCLUSTER_FUNCTION_S", 2.5 * SINGLE_FLIGHT_LOCK_S))
 CALLERS = 20
 KEY = "result"
 
@@ -80,13 +80,13 @@ class Callers:
 
 @contextmanager
 def calling(cluster: ClusterUnderTest) -> Iterator[Callers]:
-    cluster.settled()
+    cluster.wait_until_stable()
     callers = Callers(cluster)
     try:
         for process in callers.processes:
             process.wait_ready(120)
         wait_until(lambda: bool(callers.runs()), "the function runs")
-        time.sleep(MAKER_LOCK_S / 2)  # the last caller has seen the lock
+        time.sleep(SINGLE_FLIGHT_LOCK_S / 2)  # the last caller has seen the lock
         yield callers
     finally:
         for process in callers.processes:
@@ -99,11 +99,13 @@ def test_it_runs_once_although_a_node_is_killed(tmp_path: Path, owner_of: str) -
         with cluster.client() as client:
             node, api = client.explain(KEY).owner, api_of(client)
             if owner_of == "the lock":
-                node = connection_of(client).router.owner_of(lock_name(api, api.space.wire(KEY)))
+                node = connection_of(client).router.owner_of(
+                    lock_name(api, api.space.encode_key(KEY))
+                )
         cluster.kill(node)
         results = callers.results()
-        [(maker, _)] = callers.runs()
-        assert results == [maker] * CALLERS
+        [(loader, _)] = callers.runs()
+        assert results == [loader] * CALLERS
 
 
 def test_it_runs_twice_if_its_process_is_killed(tmp_path: Path) -> None:
@@ -121,7 +123,7 @@ def test_it_runs_twice_if_its_process_is_killed(tmp_path: Path) -> None:
         report("computed_once", callers=CALLERS, function_s=FUNCTION_S, taken_over_s=free_s)
         [_, (second, _)] = callers.runs()
         assert results == [second] * (CALLERS - 1)
-        assert free_s < 1.5 * MAKER_LOCK_S
+        assert free_s < 1.5 * SINGLE_FLIGHT_LOCK_S
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from tests.harness import contenders
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.contenders import CHECKERS, FLAWS, ITEMS, History, Reading
 from tests.harness.figures import report
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 
 PROCESSES = 3
 ROOT = Path(__file__).parents[2]
@@ -41,7 +41,7 @@ def contending(cluster: ClusterUnderTest, flaw: str = "") -> Iterator[History]:
             processes.append(process)
         yield history
         for process in processes:
-            printed, _ = process.communicate(timeout=PATIENCE_S)
+            printed, _ = process.communicate(timeout=WAIT_TIMEOUT_S)
             assert process.returncode == 0
             for line in printed.splitlines():
                 history.add(line)
@@ -76,7 +76,7 @@ def faults(cluster: ClusterUnderTest, node: str) -> None:
 @pytest.mark.slow
 def test_locks_cached_results_and_deletes_stay_correct_through_faults(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         with contending(cluster) as history:
             for node in cluster.ids:
                 faults(cluster, node)

@@ -29,7 +29,7 @@ NEEDS_JOIN = "start it with --join"
 NEEDS_NO_PEER = "start it without --peer"
 FILES = ("cluster", "raft/member", "raft/journal", "raft/vote", "raft/snapshot", "cold/clean")
 OF_A_VOTER = ("intact", "wiped", "raft lost", *FILES, "older copy", "copy of the founder")
-OF_A_FOLLOWER = ("intact", "wiped", "cluster", "cold/clean", "older copy")
+OF_A_NON_VOTER = ("intact", "wiped", "cluster", "cold/clean", "older copy")
 
 
 class Growing(ClusterUnderTest):
@@ -51,8 +51,8 @@ class Growing(ClusterUnderTest):
             "join": [f"--join={self.address(peers[0])}" for _ in peers[:1]],
         }[self.flags.get(node, "join")]
 
-    def grow(self, voters: Sequence[str], followers: Sequence[str]) -> None:
-        for node in (*voters, *followers):
+    def grow(self, voters: Sequence[str], non_voters: Sequence[str]) -> None:
+        for node in (*voters, *non_voters):
             self.join(node)
         self.write()
         if voters:
@@ -172,14 +172,14 @@ def try_cell(cluster: Growing, node: str, damage: str, flags: str, are_others_up
 @pytest.fixture
 def grown(tmp_path: Path) -> Iterator[Growing]:
     with Growing(tmp_path) as cluster:
-        cluster.grow(voters=["n2", "n3"], followers=["n4"])
+        cluster.grow(voters=["n2", "n3"], non_voters=["n4"])
         yield cluster
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("are_others_up", [True, False], ids=["others up", "others later"])
 @pytest.mark.parametrize("flags", ["none", "peer", "join"])
-@pytest.mark.parametrize(("node", "damages"), [("n1", OF_A_VOTER), ("n4", OF_A_FOLLOWER)])
+@pytest.mark.parametrize(("node", "damages"), [("n1", OF_A_VOTER), ("n4", OF_A_NON_VOTER)])
 def test_a_node_serves_or_says_what_to_do(
     grown: Growing, node: str, damages: tuple[str, ...], flags: str, are_others_up: bool
 ) -> None:
@@ -220,7 +220,7 @@ def doctor(cluster: Growing) -> str:
 
 
 @pytest.mark.slow
-def test_a_follower_starts_while_its_seed_is_away(grown: Growing) -> None:
+def test_a_non_voter_starts_while_its_seed_is_away(grown: Growing) -> None:
     assert grown.order("stop").code == 0
     for node in grown.ids:
         grown.processes[node].wait()
@@ -231,11 +231,11 @@ def test_a_follower_starts_while_its_seed_is_away(grown: Growing) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("are_followers_up", [True, False])
-def test_the_only_voter_is_put_back_from_a_copy(tmp_path: Path, are_followers_up: bool) -> None:
+@pytest.mark.parametrize("are_non_voters_up", [True, False])
+def test_the_only_voter_is_put_back_from_a_copy(tmp_path: Path, are_non_voters_up: bool) -> None:
     """Its followers know of versions that its log lacks, so the cluster begins anew, empty."""
     with Growing(tmp_path) as cluster:
-        cluster.grow(voters=[], followers=["n2", "n3"])
+        cluster.grow(voters=[], non_voters=["n2", "n3"])
         assert cluster.order("stop").code == 0
         for node in cluster.ids:
             cluster.back_up(node, "older copy")
@@ -244,7 +244,7 @@ def test_the_only_voter_is_put_back_from_a_copy(tmp_path: Path, are_followers_up
         with cluster.client() as running:
             cluster.write()
             running.get("k0")
-            cluster.kill(*(["n1"] if are_followers_up else cluster.ids))
+            cluster.kill(*(["n1"] if are_non_voters_up else cluster.ids))
             cluster.damage("n1", "older copy")
             cluster.launch(*[node for node in cluster.ids if not cluster.is_alive(node)])
             cluster.wait_ready("n1")
@@ -284,7 +284,7 @@ def test_a_copy_of_a_running_node_does_not_start(tmp_path: Path) -> None:
         assert (done.code, "is a copy of its directory" in done.err) == (1, True)
 
 
-def test_a_follower_keeps_its_cluster_in_its_directory_and_founds_no_other(tmp_path: Path) -> None:
+def test_a_non_voter_keeps_its_cluster_in_its_directory_and_founds_no_other(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         cluster.join("n2")
         assert cluster.stop("n2") == 0

@@ -15,14 +15,14 @@ import pytest
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.lab.preload import Call, SickDisk
 from tests.harness.mounts import Ext4Disk, fill, mount_tmpfs
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster.node.failover.probes import TRIM_AFTER_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.root]
 
 SMALL = {"hot": "1MiB", "warm": "1MiB", "cold": "32MiB"}
 SOON = {"TIERCLUSTER_RECOVERY_ROUTINE_PROBE_S": "1"}
-WAIT = "--wait", "--timeout", str(PATIENCE_S)
+WAIT = "--wait", "--timeout", str(WAIT_TIMEOUT_S)
 REF = "n2/cold"
 BATCH = 100
 
@@ -146,7 +146,7 @@ def test_a_disk_that_takes_no_writes_is_made_writable(site: Site, disk: Ext4Disk
         site.has_lost_nothing()
 
 
-def test_a_cold_process_that_died_is_replaced_and_its_tier_refilled(
+def test_a_cold_process_that_died_is_replaced_and_its_tier_backfilled(
     site: Site, disk: Ext4Disk
 ) -> None:
     with site:
@@ -233,7 +233,7 @@ def test_a_tier_shrinks_on_a_full_disk_and_grows_when_space_is_freed(site: Site)
         wait_until(lambda: site.shows("shrunk", "doctor"), "doctor sees it")
         assert site.states()[REF] == "UP"
         filler.unlink()
-        wait_until(lambda: not site.shows("shrunk", "doctor"), "it grows", 2 * PATIENCE_S)
+        wait_until(lambda: not site.shows("shrunk", "doctor"), "it grows", 2 * WAIT_TIMEOUT_S)
 
 
 def take_all(site: Site) -> None:
@@ -256,7 +256,7 @@ def test_with_all_disks_full_the_cluster_decides_and_the_tier_makes_room(site: S
         wait_until(
             lambda: not site.shows("its disk is full", "doctor"),
             "all have made room",
-            TRIM_AFTER_S + 2 * PATIENCE_S,
+            TRIM_AFTER_S + 2 * WAIT_TIMEOUT_S,
         )
         site.do("tier", "drain", REF, "--force", *WAIT)
         assert not list(site.cold.glob("*.blocks"))
@@ -291,7 +291,7 @@ def test_a_slow_disk_returns_with_its_data_when_it_is_as_fast_as_the_others(tmp_
             return site.states()[REF] == "DOWN"
 
         site.disks["n2"].set(Call.READ, delay_s=0.05)
-        wait_until(is_out, "it is taken out", 2 * PATIENCE_S)
+        wait_until(is_out, "it is taken out", 2 * WAIT_TIMEOUT_S)
         site.is_down("slow: p95 of reads")
         site.disks["n2"].set(Call.READ)
         site.has_lost_nothing()

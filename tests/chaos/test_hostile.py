@@ -17,7 +17,7 @@ from tests.harness.bomb import Bomb
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.figures import report
 from tests.harness.ports import free_ports
-from tests.harness.process import PATIENCE_S, environment
+from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tests.harness.promise import Oracle
 from tests.harness.traffic import Plan, Traffic, write
 
@@ -63,7 +63,7 @@ def noisy(cluster: ClusterUnderTest, seconds: float, timeout_s: float, scenario:
     oracle, keys = Oracle(), [f"k{i}" for i in range(100)]
     with cluster.client() as client:
         assert all(write(client, oracle, key) for key in keys)
-    before = cluster.settled()
+    before = cluster.wait_until_stable()
     ports = [port for p in cluster.ports.values() for port in (p.client, p.raft, p.http)]
     plan = Plan(threads=1, deletes=0, client={"on_error": "raise", "timeout": timeout_s})
     with Traffic(cluster.addresses, keys, plan, oracle) as traffic:
@@ -85,7 +85,7 @@ def noisy(cluster: ClusterUnderTest, seconds: float, timeout_s: float, scenario:
 
 
 def test_noise_on_every_port_harms_no_node_or_client(cluster: ClusterUnderTest) -> None:
-    noisy(cluster, 2.0, PATIENCE_S, "noise_fast")
+    noisy(cluster, 2.0, WAIT_TIMEOUT_S, "noise_fast")
 
 
 @pytest.mark.slow
@@ -109,7 +109,7 @@ def test_a_pickle_on_any_port_is_never_loaded(cluster: ClusterUnderTest, tmp_pat
     for ports in cluster.ports.values():
         for port in (ports.raft, ports.client, ports.http):
             for frame in framed(payload):
-                with socket.create_connection(("127.0.0.1", port), PATIENCE_S) as s:
+                with socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S) as s:
                     s.sendall(frame)
     time.sleep(0.5)
     assert not evidence.exists()
@@ -131,7 +131,12 @@ def test_a_node_off_loopback_without_keys_does_not_start_and_says_how_to_make_th
     command += ["--advertise", f"localhost:{client}"]
     command += ["--raft", f"127.0.0.1:{raft}", "--data", str(tmp_path / "data")]
     done = subprocess.run(
-        command, env=environment(), capture_output=True, text=True, timeout=PATIENCE_S, check=False
+        command,
+        env=environment(),
+        capture_output=True,
+        text=True,
+        timeout=WAIT_TIMEOUT_S,
+        check=False,
     )
     assert done.returncode in (2, 6), done
     assert "keygen" in done.stderr

@@ -61,7 +61,7 @@ def test_a_cluster_client_goes_on_and_reads_nothing_old(
     name: str, modules: Path, tmp_path: Path
 ) -> None:
     with RedisClusterUnderTest(tmp_path) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         out = tmp_path / "calls"
         command = ["node", str(PROGRAM), name, str(cluster.redis_port()), str(out)]
         client = NodeProcess(command, tmp_path / name, environment(NODE_PATH=str(modules)))

@@ -90,7 +90,7 @@ def test_a_node_that_was_paused_says_so_and_returns(cluster: ClusterUnderTest) -
     has_lost_nothing(cluster)
 
 
-def test_a_follower_that_will_not_come_back_is_removed(cluster: ClusterUnderTest) -> None:
+def test_a_non_voter_that_will_not_come_back_is_removed(cluster: ClusterUnderTest) -> None:
     cluster.join("n4")
     order(cluster, "status --wait")
     cluster.kill("n4")
@@ -154,7 +154,8 @@ def test_a_fenced_node_serves_once_a_majority_runs(tmp_path: Path) -> None:
 
 
 def test_a_node_that_starts_alone_waits_for_the_others(cluster: ClusterUnderTest) -> None:
-    cluster.settled()  # killed in its first second, a node comes back without a map to show
+    # Killed in its first second, a node comes back without a map to show.
+    cluster.wait_until_stable()
     cluster.kill("n1", "n2", "n3")
     cluster.launch("n1")
     serves_no_keys(cluster, "n1", "waiting for the other voters")

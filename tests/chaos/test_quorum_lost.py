@@ -22,7 +22,7 @@ def quorum_lost(tmp_path: Path) -> float:
         ClusterUnderTest(tmp_path) as cluster,
         cluster.client() as client,
     ):
-        cluster.settled()
+        cluster.wait_until_stable()
         keys = owned_by(client, "n1", 50)
         assert all(write(client, oracle, key) for key in keys)
         cluster.kill("n2", "n3")

@@ -12,7 +12,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.figures import report
 from tests.harness.lab.preload import Call, SickDisk
 
-VICTIM, HANGS_S, KNOWS_S, LONGEST_CALL_S = "n3", 8.0, 5.0, 3.0
+VICTIM, HANGS_S, KNOWS_S, MAX_CALL_S = "n3", 8.0, 5.0, 3.0
 KEYS = [f"k{i}" for i in range(60)]
 
 
@@ -54,4 +54,4 @@ def test_a_member_whose_journal_hangs_learns_what_the_others_decide(tmp_path: Pa
         wait_until(lambda: "raft_resumed" in cluster.log(VICTIM), "its Raft worker goes on")
         wait_until(lambda: cluster.status(at=VICTIM)["quorum"], "it has a quorum")
         report("raft_disk_hangs", known_s=known_s, longest_call_s=longest, hangs_s=HANGS_S)
-    assert longest < LONGEST_CALL_S
+    assert longest < MAX_CALL_S

@@ -62,7 +62,7 @@ class Counting(Crew):
 @pytest.mark.slow
 def test_no_transaction_is_halved_lost_or_doubled_when_its_owner_dies(tmp_path: Path) -> None:
     with RedisClusterUnderTest(tmp_path, faults=False) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         with cluster.client() as ours:
             owner = ours.explain(A).owner
         ports = [cluster.redis_port(node) for node in cluster.ports if node != owner]

@@ -16,7 +16,7 @@ from tests.harness.cluster import ClusterUnderTest, NodePorts, wait_until, with_
 from tests.harness.figures import report
 from tests.harness.forked import PROGRAM
 from tests.harness.ports import free_ports
-from tests.harness.process import PATIENCE_S, NodeProcess, environment
+from tests.harness.process import WAIT_TIMEOUT_S, NodeProcess, environment
 from tests.harness.traffic import Plan, Traffic
 from tiercluster import Client
 from tiercluster.cluster.session import members
@@ -32,7 +32,7 @@ LOOK_S = 0.3  # instead of 5, between a client's checks of its directory
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     directory = tmp_path_factory.mktemp("rotation")
     with with_keys(directory, applications=("web", "gone", "going")) as cluster:
-        cluster.settled()  # so that owners do not change
+        cluster.wait_until_stable()  # so that owners do not change
         yield cluster
 
 
@@ -95,7 +95,7 @@ def test_all_keys_are_rotated_and_no_call_fails(
 ) -> None:
     # KEYS_S is bound as a default, so a patch of that name would come too late.
     monkeypatch.setattr(Members._reload_keys, "__defaults__", (LOOK_S,))  # noqa: SLF001
-    web = {"keys": str(keys / "clients" / "web"), "timeout": PATIENCE_S}
+    web = {"keys": str(keys / "clients" / "web"), "timeout": WAIT_TIMEOUT_S}
     pids = [p.pid for p in cluster.processes.values()]
     idle = opened(cluster.client(**web))
     idle.set("idle", 1)
@@ -181,7 +181,7 @@ def test_a_call_says_when_only_its_node_rejects_the_key(
 
 def test_the_key_of_a_stolen_voter_is_revoked_without_a_restart(tmp_path: Path) -> None:
     with with_keys(tmp_path) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         keys, stolen = tmp_path / "keys", tmp_path / "stolen"
         stolen.mkdir()
         shutil.copy(keys / "cluster.key", stolen)
@@ -220,7 +220,7 @@ def test_keys_that_cannot_be_read_change_nothing(cluster: ClusterUnderTest, keys
 
 
 @pytest.mark.slow
-def test_a_rotation_leaves_a_follower_following_and_the_map_unchanged(
+def test_a_rotation_leaves_a_non_voter_subscribed_and_the_map_unchanged(
     cluster: ClusterUnderTest, keys: Path, tmp_path: Path
 ) -> None:
     client, http = free_ports(2)
@@ -231,13 +231,13 @@ def test_a_rotation_leaves_a_follower_following_and_the_map_unchanged(
     command = [*PROGRAM, "start", "--id", "n4", "--listen", f"127.0.0.1:{client}"]
     command += ["--http", f"127.0.0.1:{http}", "--data", str(cluster.data("n4"))]
     command += ["--join", cluster.address("n1")]
-    follower = NodeProcess(command, tmp_path / "n4", env)
-    cluster.processes["n4"] = follower
+    non_voter = NodeProcess(command, tmp_path / "n4", env)
+    cluster.processes["n4"] = non_voter
     cluster.ids.append("n4")
     cluster.ports["n4"] = NodePorts(client, 0, http)
-    follower.wait_ready()
+    non_voter.wait_ready()
     cluster.wait_state("n4", "UP")
-    before = cluster.settled()["version"]
+    before = cluster.wait_until_stable()["version"]
     for step in ("start", "switch", "finish"):
         rotate(cluster, keys, step)
     assert cluster.status()["version"] == before

@@ -43,7 +43,7 @@ def samples(machines: Machines, name: str) -> dict[str, float]:
 
 def test_one_machine_has_one_door_of_each_kind_and_outlives_a_shard(tmp_path: Path) -> None:
     with Machines(tmp_path, nodes=1, shards=3) as machines:
-        machines.wait_settled("n1")
+        machines.wait_for_stable_shards("n1")
         values, port = fill(machines), machines.redis_port("n1")
         assert machines.processes["n1"].said().count("ready") == 1
         assert [member["id"] for member in machines.status()["nodes"]] == ["n1", "n1.1", "n1.2"]
@@ -112,7 +112,7 @@ def test_shards_use_the_key_of_their_machine_and_restart_while_the_first_is_down
     machines.own_flags = {node: ["--redis="] for node in machines.ids}
     assert machines.cli("keygen", "--out", keys).code == 0
     with machines:
-        machines.wait_settled("n1")
+        machines.wait_for_stable_shards("n1")
         pids = machines.pids("n1")
         os.kill(pids["n1"], signal.SIGSTOP)
         os.kill(pids["n1.1"], signal.SIGKILL)
@@ -134,7 +134,7 @@ def test_only_the_cold_tiers_on_a_failed_disk_fail_over(tmp_path: Path) -> None:
 
     with machines:
         machines.shards["n1"] = 4
-        machines.wait_settled("n1")
+        machines.wait_for_stable_shards("n1")
         values = fill(machines, 3000)
         shutil.move(disks[2], tmp_path / "away")
         disks[2].write_text("no directory can be made here")
@@ -165,7 +165,7 @@ def test_one_of_three_machines_changes_its_shards_and_loses_nothing(
         values = fill(machines)
         for count in (3, 1, 2):
             restart_with(machines, count)
-            machines.wait_settled("n1")
+            machines.wait_for_stable_shards("n1")
             assert len(machines.members()) == 2 + count
             assert missing(machines, values) == 0
 
@@ -181,7 +181,7 @@ def test_a_machine_that_is_the_whole_cluster_changes_its_shards_and_loses_nothin
         values = fill(machines, 900, 40_000)
         for count in (4, 2, 4, 0):
             restart_with(machines, count)
-            machines.wait_settled("n1")
+            machines.wait_for_stable_shards("n1")
             assert len(machines.members()) == max(1, count)
             assert missing(machines, values) == 0, f"with {count} shards"
         assert sorted(os.listdir(machines.data("n1") / "shards")) == ["lock", "record.json"]
@@ -192,18 +192,18 @@ def test_a_change_that_is_interrupted_goes_on_or_back_at_the_next_start(
     tmp_path: Path, then: int
 ) -> None:
     with Machines(tmp_path, nodes=1, shards=3, flags=["--replicas=1"]) as machines:
-        machines.wait_settled("n1")
+        machines.wait_for_stable_shards("n1")
         values = fill(machines)
         restart_with(machines, 1)
         restart_with(machines, then)
-        machines.wait_settled("n1")
+        machines.wait_for_stable_shards("n1")
         assert len(machines.members()) == then
         assert missing(machines, values) == 0
 
 
 def test_the_supervisor_ends_with_its_cluster(tmp_path: Path) -> None:
     with Machines(tmp_path, nodes=1, shards=3) as machines:
-        machines.wait_settled("n1")
+        machines.wait_for_stable_shards("n1")
         values = fill(machines)
         assert machines.cli("stop").code == 0
         assert machines.processes["n1"].wait() == 0

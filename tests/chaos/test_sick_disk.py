@@ -12,7 +12,7 @@ import pytest
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.figures import median, percentile, report
 from tests.harness.growth import memory_bytes
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.promise import Oracle
 from tests.harness.traffic import owned_by, write
 from tiercluster import Client
@@ -75,8 +75,8 @@ def test_a_hung_disk_costs_hot_hits_at_most_a_tenth(tmp_path: Path) -> None:
         healthy.client(on_error="miss") as control,
         cluster.client(on_error="miss", timeout=0.5) as asker,
     ):
-        cluster.settled()
-        healthy.settled()
+        cluster.wait_until_stable()
+        healthy.wait_until_stable()
         work = ColdWork(asker, owned_by(client, "n1", 1500, prefix="cold"))
         work.fill()
         hot = owned_by(client, "n1", 20, prefix="hot")
@@ -90,7 +90,7 @@ def test_a_hung_disk_costs_hot_hits_at_most_a_tenth(tmp_path: Path) -> None:
         injected = time.monotonic()
         during = HotReads(client, control, hot)
         failed_over_s = 0.0
-        while time.monotonic() - injected < PATIENCE_S and not failed_over_s:
+        while time.monotonic() - injected < WAIT_TIMEOUT_S and not failed_over_s:
             work.some()
             during.run(0.1)
             tiers = {t.ref: t.state for t in client.tiers()}
@@ -121,7 +121,7 @@ def burst(tmp_path: Path, mebibytes: int, scenario: str) -> None:
     """Values of 16 KiB through set_many, as fast as they go, into 8 MiB a node."""
     small = {"hot": "1MiB", "warm": "1MiB", "cold": "8MiB"}
     with ClusterUnderTest(tmp_path, sizes=small) as cluster:
-        settled = cluster.settled()["version"]
+        wait_until_stable = cluster.wait_until_stable()["version"]
         stored = lost = 0
         began = time.monotonic()
         with cluster.client(serializer="bytes", on_error="miss") as client:
@@ -130,7 +130,7 @@ def burst(tmp_path: Path, mebibytes: int, scenario: str) -> None:
                 missing = len(client.set_many(values))
                 stored, lost = stored + 100 - missing, lost + missing
         took = time.monotonic() - began
-        events = cluster.cli("events", "--json", "--since", str(settled)).lines
+        events = cluster.cli("events", "--json", "--since", str(wait_until_stable)).lines
         states = cluster.states()
     report(
         scenario,
@@ -138,9 +138,9 @@ def burst(tmp_path: Path, mebibytes: int, scenario: str) -> None:
         seconds=took,
         stored=stored,
         not_stored=lost,
-        decisions=len([e for e in events if e["version"] > settled]),
+        decisions=len([e for e in events if e["version"] > wait_until_stable]),
     )
-    assert [e for e in events if e["version"] > settled] == []
+    assert [e for e in events if e["version"] > wait_until_stable] == []
     assert set(states.values()) == {"UP"}
     assert stored > 0
 

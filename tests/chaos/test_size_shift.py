@@ -49,10 +49,10 @@ def test_memory_returns_to_its_formula_after_each_shift_and_no_value_is_lost(
     node = ClusterUnderTest(tmp_path, nodes=1, sizes=sizes, program=program)
     with node, node.client(timeout=30) as client:
         pid, popular, written = node.processes["n1"].pid, list[str](), list[str]()
-        most_bytes = min(FIXED_BYTES, resident_bytes(pid) + AT_WORK_BYTES) + TIERS_BYTES
+        max_bytes = min(FIXED_BYTES, resident_bytes(pid) + AT_WORK_BYTES) + TIERS_BYTES
         for size in (200, 20_000, 300):
             keys = fill(client, size, popular)
-            wait_until(lambda: resident_bytes(pid) <= most_bytes, f"it fits, at {size} B", 90)
+            wait_until(lambda: resident_bytes(pid) <= max_bytes, f"it fits, at {size} B", 90)
             popular, written = keys[::-20], written + keys
         assert sum(tier.entries for tier in client.tiers()) == len(written)
         assert client.get_many(written[::97]) == {key: value_of(key) for key in written[::97]}

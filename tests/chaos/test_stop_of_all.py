@@ -71,7 +71,7 @@ def filled(directory: Path, *flags: str, **env: str) -> Iterator[tuple[ClusterUn
 def copied(cluster: ClusterUnderTest) -> int:
     with cluster.admin() as admin:
         statuses = [admin.status_of(cluster.address(node)) for node in cluster.ids]
-    return sum(status.count("filled_entries") for status in statuses if status)
+    return sum(status.count("backfilled_entries") for status in statuses if status)
 
 
 @pytest.mark.parametrize("apart_s", [0.0, 1.5])

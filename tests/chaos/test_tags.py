@@ -84,7 +84,7 @@ class Taggers(Crew):
 def test_no_invalidated_value_is_served_whatever_fails(tmp_path: Path) -> None:
     sizes = {"hot": "1MiB", "warm": "1MiB", "cold": "4MiB"}
     with ClusterUnderTest(tmp_path, sizes=sizes) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         with Taggers(cluster.addresses) as taggers:
             for node, ref in (("n1", "n2/cold"), ("n2", "n3/hot"), ("n3", "n1/*")):
                 time.sleep(2.0)

@@ -53,7 +53,7 @@ def scraped(cluster: ClusterUnderTest, metric: str) -> dict[str, float]:
 
 def test_each_entry_counts_once_also_when_a_node_dies(tmp_path: Path) -> None:
     with RedisClusterUnderTest(tmp_path, sizes=SIZES) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         fill(cluster)
         with socket.create_connection(("127.0.0.1", cluster.redis_port())) as redis:
             for command in ((b"SET", b"r", b"v"), *[(b"GET", b"r")] * 5):

@@ -210,7 +210,7 @@ def test_a_survivor_that_was_voted_out_recovers_with_forget_and_serves_nothing_o
 
 
 def test_two_nodes_that_were_each_recovered_become_one_cluster(cluster: ClusterUnderTest) -> None:
-    cluster.settled()
+    cluster.wait_until_stable()
     cluster.kill("n2", "n3")
     recover(cluster, "n1")
     with cluster.client("n1") as first, cluster.admin("n1") as admin:
@@ -248,7 +248,7 @@ def test_voters_that_lost_their_data_rejoin_after_a_recovery(cluster: ClusterUnd
     survives_the_loss_of(cluster, "n1")
 
 
-def test_a_follower_that_is_the_only_survivor_recovers_with_its_cache(tmp_path: Path) -> None:
+def test_a_non_voter_that_is_the_only_survivor_recovers_with_its_cache(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         cluster.join("n2")
         cluster.join("n3")
@@ -260,7 +260,7 @@ def test_a_follower_that_is_the_only_survivor_recovers_with_its_cache(tmp_path: 
 
 
 def test_a_voter_returns_to_a_cluster_that_was_founded_again(cluster: ClusterUnderTest) -> None:
-    cluster.settled()
+    cluster.wait_until_stable()
     cluster.kill("n1", "n2", "n3")
     for node in ("n1", "n2"):
         cluster.wipe(node)

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli.main import cli
@@ -59,7 +59,7 @@ def served() -> Iterator[ServedCluster]:
 
 @pytest.fixture
 def client(served: ServedCluster, namespace: str) -> Iterator[Client]:
-    with Client(served.address, namespace=namespace, timeout=PATIENCE_S) as client:
+    with Client(served.address, namespace=namespace, timeout=WAIT_TIMEOUT_S) as client:
         yield client
 
 

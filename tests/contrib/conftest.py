@@ -38,4 +38,4 @@ def _closes_connections(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     for one in (*pools, *loops, *near_caches):
         one.close()
     for retrier in retriers:
-        retrier.debts.clear()
+        retrier.pending.clear()

@@ -16,7 +16,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
 from tiercluster.client.setup import api_of, connection_of
 from tiercluster.errors import SerializationError, Unavailable, ValueTooLarge
@@ -40,7 +40,7 @@ def django_cache(nodes: str, namespace: str) -> Callable[..., Any]:
         settings.configure()
 
     def make(location: Any = nodes, **params: Any) -> Any:
-        own = {"namespace": namespace, "timeout": PATIENCE_S}
+        own = {"namespace": namespace, "timeout": WAIT_TIMEOUT_S}
         return TierclusterCache(location, {**params, "OPTIONS": own | params.get("OPTIONS", {})})
 
     return make
@@ -330,11 +330,11 @@ def test_a_timeout_of_0_never_expires_in_cachelib(nodes: str, namespace: str) ->
     pytest.importorskip("cachelib")
     from tiercluster.contrib.cachelib import TierclusterCache
 
-    cache = TierclusterCache(nodes, namespace=namespace, timeout=PATIENCE_S, hmac_key=KEY)
+    cache = TierclusterCache(nodes, namespace=namespace, timeout=WAIT_TIMEOUT_S, hmac_key=KEY)
     cache.set("a", None, timeout=0)
     assert cache.has("a")
     assert cache.inc("visits") == 1
-    with Client(nodes, namespace=namespace, timeout=PATIENCE_S) as client:
+    with Client(nodes, namespace=namespace, timeout=WAIT_TIMEOUT_S) as client:
         assert client.ttl("a") == float("inf")
         assert 0 < (client.ttl("visits") or 0) <= 300
 
@@ -344,7 +344,7 @@ def test_cachelib_stores_integers_of_any_size(nodes: str, namespace: str, number
     pytest.importorskip("cachelib")
     from tiercluster.contrib.cachelib import TierclusterCache
 
-    cache = TierclusterCache(nodes, namespace=namespace, timeout=PATIENCE_S)
+    cache = TierclusterCache(nodes, namespace=namespace, timeout=WAIT_TIMEOUT_S)
     assert cache.set("a", number)
     assert cache.get("a") == number
 
@@ -353,7 +353,7 @@ def test_flask_caching_loads_the_backend_by_its_path(nodes: str, namespace: str)
     flask = pytest.importorskip("flask")
     flask_caching = pytest.importorskip("flask_caching")
     app, calls = flask.Flask("shop"), []
-    own = {"nodes": nodes, "namespace": namespace, "timeout": PATIENCE_S}
+    own = {"nodes": nodes, "namespace": namespace, "timeout": WAIT_TIMEOUT_S}
     path = "tiercluster.contrib.flask.TierclusterCache"
     cache = flask_caching.Cache(app, config={"CACHE_TYPE": path, "CACHE_OPTIONS": own})
 
@@ -372,7 +372,12 @@ def test_flask_caching_loads_the_backend_by_its_path(nodes: str, namespace: str)
 
 def test_dogpiles_distributed_lock_excludes_other_processes(nodes: str, namespace: str) -> None:
     dogpile = pytest.importorskip("dogpile.cache")
-    own = {"nodes": nodes, "namespace": namespace, "timeout": PATIENCE_S, "distributed_lock": True}
+    own = {
+        "nodes": nodes,
+        "namespace": namespace,
+        "timeout": WAIT_TIMEOUT_S,
+        "distributed_lock": True,
+    }
     here, elsewhere = (
         dogpile.make_region().configure("tiercluster", arguments=own) for _ in range(2)
     )
@@ -400,8 +405,8 @@ def test_a_ttl_of_0_never_expires_in_aiocache(nodes: str, namespace: str) -> Non
     from tiercluster.contrib.aiocache import TierclusterCache
 
     async def use() -> None:
-        client = {"namespace": namespace, "timeout": PATIENCE_S}
-        async with TierclusterCache(nodes, client=client, timeout=PATIENCE_S) as cache:
+        client = {"namespace": namespace, "timeout": WAIT_TIMEOUT_S}
+        async with TierclusterCache(nodes, client=client, timeout=WAIT_TIMEOUT_S) as cache:
             await cache.set("a", [1], ttl=0)
             assert await cache.get("a") == [1]
             assert await cache.raw("ttl", "a") == float("inf")
@@ -417,7 +422,7 @@ def test_cashews_tags_invalidate_their_values(nodes: str, namespace: str) -> Non
 
     async def use() -> None:
         cache = cashews.Cache()
-        cache.setup(f"tier://{nodes}/{namespace}?timeout={PATIENCE_S}", suppress=False)
+        cache.setup(f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}", suppress=False)
         cache.register_tag("user", "user:{id}")
         await cache.set("user:1", {"name": "Ada"}, tags=["user"])
         await cache.delete_tags("user")
@@ -435,7 +440,7 @@ def tagged(nodes: str, namespace: str) -> Callable[[], Any]:
 
     def make() -> Any:
         cache = cashews.Cache()
-        cache.setup(f"tier://{nodes}/{namespace}?timeout={PATIENCE_S}")
+        cache.setup(f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}")
         return cache
 
     return make
@@ -494,7 +499,7 @@ def test_a_value_is_deleted_if_it_cannot_be_added_to_its_tag(
         with pytest.raises(ValueTooLarge):
             await cache.set("a" * 100, "old", tags=["full"])
         assert await cache.get("a" * 100) is None
-        monkeypatch.setattr("tiercluster.contrib.scripts.MAX_TRIES", 0)
+        monkeypatch.setattr("tiercluster.contrib.procedures.MAX_TRIES", 0)
         await cache.set("b", "old", tags=["contended"])
         assert await cache.get("b") is None
 
@@ -555,7 +560,7 @@ def test_expired_responses_leave_the_cluster(
 
     from tiercluster.contrib.requests_cache import TierclusterCache
 
-    client = {"timeout": PATIENCE_S, "hmac_key": KEY}
+    client = {"timeout": WAIT_TIMEOUT_S, "hmac_key": KEY}
     cache = TierclusterCache(namespace, nodes, client=client, ttl_offset=10)
     cache.responses["a"] = CachedResponse(status_code=200)
     cache.redirects["b"] = "a"
@@ -578,7 +583,7 @@ def test_a_session_that_closes_its_backend_breaks_no_call_of_another(
     pytest.importorskip("requests_cache")
     from tiercluster.contrib.requests_cache import TierclusterCache
 
-    cache = TierclusterCache(namespace, nodes, timeout=PATIENCE_S)
+    cache = TierclusterCache(namespace, nodes, timeout=WAIT_TIMEOUT_S)
     in_use = client_of(cache.redirects)
     connection = connection_of(in_use)
     cache.close()
@@ -597,7 +602,9 @@ def test_many_threads_get_no_more_than_the_limit(nodes: str, namespace: str, str
 
     import tiercluster.contrib.limits  # noqa: F401 - registers the scheme
 
-    storage = limits.storage.storage_from_string(f"tier://{nodes}/{namespace}", timeout=PATIENCE_S)
+    storage = limits.storage.storage_from_string(
+        f"tier://{nodes}/{namespace}", timeout=WAIT_TIMEOUT_S
+    )
     limiter, limit, allowed = getattr(strategies, strategy)(storage), limits.parse("7/day"), []
 
     def hit() -> None:
@@ -624,7 +631,7 @@ def test_a_step_of_the_wall_clock_neither_resets_nor_prolongs_a_limit(
 
     from tiercluster.contrib import limits as adapter
 
-    storage = adapter.TierclusterStorage(f"tier://{nodes}/{namespace}", timeout=PATIENCE_S)
+    storage = adapter.TierclusterStorage(f"tier://{nodes}/{namespace}", timeout=WAIT_TIMEOUT_S)
     limiter, limit = getattr(strategies, strategy)(storage), limits.parse("3 per 10 minutes")
     assert [limiter.hit(limit, "ada") for _ in range(2)] == [True, True]
     stepped = SimpleNamespace(time=lambda: time.time() + step_s)
@@ -642,7 +649,9 @@ def test_hundreds_of_tasks_share_a_moving_window(nodes: str, namespace: str) -> 
     from tiercluster.contrib.limits import AsyncTierclusterStorage
 
     async def use() -> None:
-        storage = AsyncTierclusterStorage(f"async+tier://{nodes}/{namespace}", timeout=PATIENCE_S)
+        storage = AsyncTierclusterStorage(
+            f"async+tier://{nodes}/{namespace}", timeout=WAIT_TIMEOUT_S
+        )
         limiter, limit = MovingWindowRateLimiter(storage), limits.parse("280/day")
         assert sum(await asyncio.gather(*(limiter.hit(limit, "ada") for _ in range(300)))) == 280
 
@@ -675,7 +684,9 @@ def test_connections_are_closed_after_the_calls_of_other_tasks(
     kind: str, nodes: str, namespace: str
 ) -> None:
     async def use() -> None:
-        cache, client, close = _closable(kind, f"tier://{nodes}/{namespace}?timeout={PATIENCE_S}")
+        cache, client, close = _closable(
+            kind, f"tier://{nodes}/{namespace}?timeout={WAIT_TIMEOUT_S}"
+        )
         await cache.set("k", 1)
         (session,) = connection_of(client).sessions()
         calls = [asyncio.create_task(cache.get("k")) for _ in range(3)]
@@ -713,5 +724,5 @@ def test_a_closed_backend_remembers_its_unconfirmed_deletes_and_ends_its_near_ca
     (thread,) = (t for t in set(threading.enumerate()) - before if t.name == "tiercluster-near")
     cache.close()
     assert client_of(cache.responses).stats().unconfirmed == 1
-    thread.join(PATIENCE_S)
+    thread.join(WAIT_TIMEOUT_S)
     assert feed() is None

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
 from tiercluster.errors import SerializationError
 
@@ -74,7 +74,7 @@ def _aiocache(url: str, **options: Any) -> Cache:
 
     client = {"namespace": options.pop("namespace", None)}
     cache = TierclusterCache(
-        url=url, client=client, serializer=PickleSerializer(), timeout=PATIENCE_S, **options
+        url=url, client=client, serializer=PickleSerializer(), timeout=WAIT_TIMEOUT_S, **options
     )
     return Cache(lambda key: cache.set(key, VALUE), cache.get, cache.close)
 
@@ -132,7 +132,7 @@ class Adapter:
         self._make, self._url, self._runner = make, url, runner
 
     def __call__(self, url: str = "", **options: Any) -> Cache:
-        cache = self._make(f"{url or self._url}?timeout={PATIENCE_S}", **options)
+        cache = self._make(f"{url or self._url}?timeout={WAIT_TIMEOUT_S}", **options)
         return Cache(*map(self._blocking, (cache.write, cache.read, cache.close)))
 
     def _blocking(self, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -157,7 +157,7 @@ class AsItIs:
 @pytest.fixture
 def stranger(nodes: str, namespace: str) -> Iterator[Client]:
     """Reaches the cluster, but has no secret."""
-    with Client(nodes, namespace=namespace, serializer=AsItIs, timeout=PATIENCE_S) as client:
+    with Client(nodes, namespace=namespace, serializer=AsItIs, timeout=WAIT_TIMEOUT_S) as client:
         yield client
 
 
@@ -233,7 +233,9 @@ def test_nothing_unsigned_is_read_whatever_its_encoding(
         ("json", [[2e10, 1]]),
     ]
     for serializer, value in forgeries:
-        with Client(nodes, namespace=namespace, serializer=serializer, timeout=PATIENCE_S) as one:
+        with Client(
+            nodes, namespace=namespace, serializer=serializer, timeout=WAIT_TIMEOUT_S
+        ) as one:
             for tags in ((), ("tag",)):
                 one.set(name, value, tags=tags)
                 assert _is_refused(cache, "k"), (serializer, tags)

@@ -22,7 +22,7 @@ from tests import ROOT
 from tests.harness.cluster import wait_until
 from tests.harness.pages import left_to
 from tests.harness.ports import free_ports
-from tests.harness.process import PATIENCE_S, environment, python_output
+from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster.client.setup import api_of
 from tiercluster.errors import SerializationError
 
@@ -39,7 +39,7 @@ class Website:
         """The status and the text."""
         request = Request(self._base + path, method=method)
         try:
-            with urlopen(request, timeout=PATIENCE_S) as answer:
+            with urlopen(request, timeout=WAIT_TIMEOUT_S) as answer:
                 return answer.status, answer.read().decode()
         except HTTPError as error:
             with error:
@@ -66,7 +66,9 @@ def website(request: pytest.FixtureRequest, nodes: str, tmp_path: Path) -> Itera
     process = subprocess.Popen(
         [str(BIN / program), *arguments],
         cwd=ROOT,
-        env=environment(CACHE_URL=f"tier://{nodes}/?timeout={PATIENCE_S}", TMPDIR=str(tmp_path)),
+        env=environment(
+            CACHE_URL=f"tier://{nodes}/?timeout={WAIT_TIMEOUT_S}", TMPDIR=str(tmp_path)
+        ),
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
     )
@@ -184,7 +186,7 @@ def test_cached_endpoints_tell_users_apart_in_every_lifespan(nodes: str, namespa
     fastapi = pytest.importorskip("fastapi")
     from tiercluster.contrib.fastapi import TierclusterCache
 
-    cache = TierclusterCache(nodes, namespace=namespace, timeout=PATIENCE_S)
+    cache = TierclusterCache(nodes, namespace=namespace, timeout=WAIT_TIMEOUT_S)
     app, threads = fastapi.FastAPI(lifespan=cache.lifespan), []
     header, query, dependency = fastapi.Header(), fastapi.Query(2026), fastapi.Depends(cache)
 
@@ -240,7 +242,7 @@ def test_endpoints_with_and_without_async_know_of_each_others_invalidations() ->
     unconfirmed = api_of(client).unconfirmed
     report.invalidate()
     assert asyncio.run(client.stats()).unconfirmed == 1
-    unconfirmed.debts.clear()
+    unconfirmed.pending.clear()
     del cache, report
     gc.collect()
     assert not unconfirmed.is_closed, "the client is still in use"

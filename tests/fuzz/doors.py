@@ -16,13 +16,14 @@ from typing import Any
 import cbor2
 import zmq
 
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.redis_cluster import RedisClusterUnderTest
 from tiercluster.cluster.net.curve_keys import load_client_keys
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
 from tiercluster.cluster.protocol.framing import joined
 from tiercluster.cluster.protocol.messages import (
     KINDS,
+    EncodedKey,
     Fields,
     Hello,
     Int32,
@@ -34,7 +35,6 @@ from tiercluster.cluster.protocol.messages import (
     Store,
     Ttl,
     Welcome,
-    WireKey,
 )
 from tiercluster.common.codec import Unsigned
 from tiercluster.node.redis.table import TABLE
@@ -73,7 +73,7 @@ EDGES: dict[Any, tuple[Any, ...]] = {
     str: ("", "n1", "n2", "n9", "cold", "hot", "a#1", "#", "\0", "é" * 3000),
     bytes: (b"", b"\0", b"\1", b"\xff", b"12345678", bytes(20), *seeds.commands()[-1:]),
     Prefix: (b"\0", b"\0a", b"\0{a}", b"\6\0lock:", b"\0" + b"k" * 1024),
-    WireKey: KEYS,
+    EncodedKey: KEYS,
 }
 WORDS = (
     *NAMES,
@@ -98,7 +98,7 @@ class Doors:
         self._rng = random.Random(seed)
         self._context: zmq.Context[zmq.Socket[bytes]] = zmq.Context()
         self._dealer = self._context.socket(zmq.DEALER)
-        self._dealer.rcvtimeo = round(PATIENCE_S * 1000)
+        self._dealer.rcvtimeo = round(WAIT_TIMEOUT_S * 1000)
         if keys is not None:
             own = load_client_keys(keys)
             self._dealer.curve_publickey, self._dealer.curve_secretkey = own.public, own.secret
@@ -149,7 +149,7 @@ class Doors:
         """Send them with the last one mutated, and read until the node hangs up."""
         messages[-1] = mutated(self._rng, messages)
         with (
-            socket.create_connection(("127.0.0.1", port), PATIENCE_S) as connection,
+            socket.create_connection(("127.0.0.1", port), WAIT_TIMEOUT_S) as connection,
             contextlib.suppress(ConnectionError),
         ):
             connection.sendall(b"".join(messages))
@@ -184,7 +184,7 @@ class Doors:
         return self._rng.choice(edges)
 
     def _store(self) -> tuple[Store, bytes]:
-        rng, keys = self._rng, self._field(Field(WireKey, is_list=True))
+        rng, keys = self._rng, self._field(Field(EncodedKey, is_list=True))
         mode, values = rng.choice([*Mode, Mode.SET]), rng.choices(VALUES, k=len(keys))
         flags = bytes(rng.choices((*range(7), 255), k=len(keys)))
         versions = tuple(rng.choices(INTEGERS, k=len(keys) * (mode is Mode.CAS)))

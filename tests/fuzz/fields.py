@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from types import NoneType
 from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
-from tiercluster.cluster.protocol.messages import Int32, Prefix, Ttl, WireKey
+from tiercluster.cluster.protocol.messages import EncodedKey, Int32, Prefix, Ttl
 from tiercluster.common.codec import Unsigned, annotations_of
 
-_NAMED = (Int32, Prefix, Ttl, Unsigned, WireKey)  # they have values of their own in the tests
+_NAMED = (Int32, Prefix, Ttl, Unsigned, EncodedKey)  # they have values of their own in the tests
 
 
 class Field(NamedTuple):

@@ -19,6 +19,7 @@ from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     KINDS,
+    EncodedKey,
     Int32,
     Kind,
     MapUpdate,
@@ -30,7 +31,6 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Store,
     Ttl,
-    WireKey,
 )
 from tiercluster.common import codec
 from tiercluster.common.codec import Unsigned
@@ -53,11 +53,11 @@ from tiercluster.tiermap import (
     NodeSaved,
     NodeStopped,
     NodeStopping,
-    Overrule,
     RecoverVoters,
     RemoveNode,
     ReportReachable,
     ReportUnreachable,
+    ResolveSplitBrain,
     Restore,
     ResumeCluster,
     StopCluster,
@@ -90,7 +90,7 @@ _ONE: dict[Any, Any] = {
     bool: True,
     str: "text",
     bytes: b"\x01",
-    WireKey: b"\x00key",
+    EncodedKey: b"\x00key",
     Ttl: 1.5,
     Prefix: b"\x00k",
     Int32: 3,
@@ -192,7 +192,7 @@ def _commands() -> tuple[Command, ...]:
         RemoveNode(id="m", node="n3", force=True, **who),
         ChangeVoters(id="v", node="n3", raft="n3:7801", **who),
         RecoverVoters(id="x", node="n3", raft="n3:7801", known=4, survivors=("n3",), **who),
-        Overrule(id="o", since=4, known=5, **who),
+        ResolveSplitBrain(id="o", since=4, known=5, **who),
         VoterReady(id="w", node="n3", incarnation="n3#1", since=4, **who),
         NodeStopping(id="s1", node="n3", incarnation="n3#1", **who),
         StopCluster(id="s2", **who),

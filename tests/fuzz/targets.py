@@ -34,7 +34,7 @@ from tiercluster.errors import InvalidKey, ProtocolError, SerializationError
 from tiercluster.node.cold import marker
 from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
+from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, record_at
 from tiercluster.node.workers.http import HEADERS, MemberReports, StatusPage, make_handler
 from tiercluster.tiermap import (
     TierMap,
@@ -230,7 +230,7 @@ def block(data: bytes) -> None:
     if isinstance(plain, Failure):
         assert plain.kind is FailureKind.CORRUPT
         return
-    for record in filter(None, (record_at(plain, at) for at in range(MOST_ENTRIES))):
+    for record in filter(None, (record_at(plain, at) for at in range(MAX_ENTRIES))):
         assert type(record.key) is type(record.value) is bytes
         assert 0 <= record.flags < 256
 

@@ -30,7 +30,7 @@ FLAGS = (
     "--remote-debugging-pipe",
     *(("--no-sandbox",) if os.geteuid() == 0 else ()),
 )
-PATIENCE_S = 60.0
+WAIT_TIMEOUT_S = 60.0
 
 
 def _pipe() -> tuple[int, int]:
@@ -134,7 +134,7 @@ class Browser:
 
     def wait_for(self, script: str, is_wanted: Callable[[Any], bool] = bool) -> Any:
         """Wait until an expression has the wanted value, and return it."""
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + WAIT_TIMEOUT_S
         while not is_wanted(value := self.run(script)):
             assert time.monotonic() < until, f"{script} is {value!r}"
             time.sleep(0.1)

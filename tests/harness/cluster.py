@@ -31,7 +31,7 @@ from tiercluster.testing.nodes import ALONE, NodePorts
 from tiercluster.tiermap import Member
 
 from .forked import PROGRAM
-from .process import PATIENCE_S, NodeProcess, environment
+from .process import WAIT_TIMEOUT_S, NodeProcess, environment
 
 CALM_S = 1.5  # longer than a node that reported another waits before it takes that back
 NOBODY = 3  # the exit code when no member, or no quorum, answers
@@ -80,7 +80,7 @@ class ClusterUnderTest(Cluster):
         self._flags = (*limits, *(self._flags if faults else ()), *flags)
         self._program = tuple(program)
         self._env = environment(**ALONE | (env or {}))
-        self._followers: set[str] = set()
+        self._non_voters: set[str] = set()
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
         chosen = super()._choose_ports(nodes)
@@ -96,8 +96,8 @@ class ClusterUnderTest(Cluster):
         return self._env
 
     def _joining(self, node: str, voters: Sequence[str]) -> list[str]:
-        first = [n for n in voters if n not in self._followers]
-        if node in self._followers:
+        first = [n for n in voters if n not in self._non_voters]
+        if node in self._non_voters:
             return [f"--join={self.address(next(n for n in first if self.is_alive(n)))}"]
         return super()._joining(node, first)
 
@@ -119,13 +119,13 @@ class ClusterUnderTest(Cluster):
         """Starts one more node, which has no vote yet, and waits until it is ready."""
         self.ids.append(node)
         self.ports |= self._choose_ports([node])
-        self._followers.add(node)
+        self._non_voters.add(node)
         self.restart(node)
 
     def move(self, node: str) -> None:
         """A node that is not running gets other ports, and --join in place of --peer."""
         self.ports |= self._choose_ports([node])
-        self._followers.add(node)
+        self._non_voters.add(node)
 
     # --- faults ---------------------------------------------------------------------------------
 
@@ -168,12 +168,12 @@ class ClusterUnderTest(Cluster):
         return node
 
     def _admin(self, nodes: Sequence[str]) -> Admin:
-        return self.admin(*nodes, timeout_s=PATIENCE_S)
+        return self.admin(*nodes, timeout_s=WAIT_TIMEOUT_S)
 
     def client(self, *nodes: str, **options: Any) -> Client:
         """Like `admin`, with time-outs long enough for a busy machine."""
         addresses = map(self.address, nodes or self.ids)
-        return Client(addresses, **{"timeout": PATIENCE_S, **options})
+        return Client(addresses, **{"timeout": WAIT_TIMEOUT_S, **options})
 
     def cli(self, *arguments: str, at: str | None = None) -> CliResult:
         """One command, against all members or the one named; not from two threads at once."""
@@ -184,7 +184,7 @@ class ClusterUnderTest(Cluster):
         done = CliRunner().invoke(cli, [*where, *arguments], prog_name="tiercluster")
         return CliResult(done.exit_code, done.stdout, done.stderr, time.monotonic() - began)
 
-    def program(self, *arguments: str, timeout_s: float = PATIENCE_S) -> CliResult:
+    def program(self, *arguments: str, timeout_s: float = WAIT_TIMEOUT_S) -> CliResult:
         """Like `cli`, in a separate process."""
         began = time.monotonic()
         done = subprocess.run(
@@ -211,7 +211,7 @@ class ClusterUnderTest(Cluster):
     def status(self, at: str | None = None) -> Any:
         return self.cli("status", "--json", at=at).json
 
-    def settled(self) -> Any:
+    def wait_until_stable(self) -> Any:
         """The status once nothing has been decided for CALM_S. Nodes that start together on few
         cores may report each other as silent, and withdraw that only after they are ready."""
         with self.admin() as admin:
@@ -264,10 +264,12 @@ def with_keys(
 
 
 def _is_in_doubt(member: Member) -> bool:
-    return member.filling or bool(member.apart or member.unreachable_by)
+    return member.backfilling or bool(member.out_of_sync or member.unreachable_by)
 
 
-def wait_until(condition: Callable[[], bool], what: str, timeout_s: float = PATIENCE_S) -> float:
+def wait_until(
+    condition: Callable[[], bool], what: str, timeout_s: float = WAIT_TIMEOUT_S
+) -> float:
     """Poll until the condition holds and return the seconds it took; AssertionError if it never
     does. Pass a limit only if the product promises it: a busy machine is not a failure."""
     began = time.monotonic()

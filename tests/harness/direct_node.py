@@ -14,7 +14,7 @@ from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.node.workers.direct_port import DirectPort
 from tiercluster.node.workers.poller import Poller
 
-from .process import PATIENCE_S
+from .process import WAIT_TIMEOUT_S
 
 CLIENT = b"client-1"
 NOW = 100.0
@@ -32,7 +32,7 @@ KEYS = NodeKeys(
 
 def soon(condition: Callable[[], object]) -> None:
     """Like `wait_until` without pauses, for conditions that do the work themselves."""
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + WAIT_TIMEOUT_S
     while not condition():
         assert time.monotonic() < until
 

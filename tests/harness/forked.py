@@ -21,7 +21,7 @@ from .mounts import own_mounts
 
 PROGRAM = (sys.executable, "-m", "tiercluster")
 KILLED_WITH_PARENT = 1  # PR_SET_PDEATHSIG
-MOST_FILES = 256
+MAX_FILES = 256
 
 _server = multiprocessing.get_context("forkserver")
 _server.set_forkserver_preload(["__main__", "tiercluster.cli.run.start"])
@@ -67,6 +67,6 @@ def _be_the_program(arguments: list[str], out: Path, err: Path, env: dict[str, s
         file = os.open(path, os.O_RDWR | os.O_APPEND)
         os.dup2(file, number)
         os.close(file)
-    os.closerange(3, MOST_FILES)  # by one of them the server knows that its user lives
+    os.closerange(3, MAX_FILES)  # by one of them the server knows that its user lives
     sys.argv = ["tiercluster", *arguments]
     main()

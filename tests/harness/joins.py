@@ -20,5 +20,5 @@ def committed(state: MapState, command: Command) -> MapState:
     new = after.map
     if not isinstance(command, NodeJoined) or new is state.map or new.copies > 1 or new.is_stopped:
         return after
-    members = tuple(replace(member, filling=False) for member in new.members)
+    members = tuple(replace(member, backfilling=False) for member in new.members)
     return replace(after, map=replace(new, members=members, old_ring=(), ring_version=new.version))

@@ -14,10 +14,10 @@ from typing import Any
 
 from .cluster import ClusterUnderTest, NodePorts, wait_until
 from .ports import free_block
-from .process import PATIENCE_S
+from .process import WAIT_TIMEOUT_S
 
-MOST_SHARDS = 8
-RAFT, HTTP, REDIS = MOST_SHARDS, 2 * MOST_SHARDS, 2 * MOST_SHARDS + 1  # above the client port
+MAX_SHARDS = 8
+RAFT, HTTP, REDIS = MAX_SHARDS, 2 * MAX_SHARDS, 2 * MAX_SHARDS + 1  # above the client port
 SIZES = {"hot": "16MiB", "warm": "16MiB", "cold": "256MiB"}
 
 
@@ -31,7 +31,7 @@ class Machines(ClusterUnderTest):
         self.own_flags: dict[str, list[str]] = {node: [] for node in self.ids}
 
     def _choose_ports(self, nodes: Sequence[str]) -> dict[str, NodePorts]:
-        size = REDIS + MOST_SHARDS + 1
+        size = REDIS + MAX_SHARDS + 1
         first = free_block(size * len(nodes))
         blocks = range(first, first + size * len(nodes), size)
         return {n: NodePorts(at, at + RAFT, at + HTTP) for n, at in zip(nodes, blocks, strict=True)}
@@ -73,7 +73,7 @@ class Machines(ClusterUnderTest):
         """The status and the body at the machine's HTTP port."""
         url = f"http://127.0.0.1:{self.ports[node].http}{path}"
         try:
-            with urllib.request.urlopen(url, timeout=PATIENCE_S) as response:
+            with urllib.request.urlopen(url, timeout=WAIT_TIMEOUT_S) as response:
                 return response.status, response.read().decode()
         except urllib.error.HTTPError as error:
             with error:
@@ -84,17 +84,17 @@ class Machines(ClusterUnderTest):
             return [member.id for member in admin.hello().present]
 
     def wait_complete(self) -> None:
-        result = self.order("status", "--wait", "--timeout", str(PATIENCE_S))
+        result = self.order("status", "--wait", "--timeout", str(WAIT_TIMEOUT_S))
         assert result.code == 0, result.err
 
-    def wait_settled(self, node: str) -> None:
+    def wait_for_stable_shards(self, node: str) -> None:
         """Until the supervisor has recorded that the machine has its number of shards."""
 
-        def is_settled() -> bool:
+        def is_handoff_complete() -> bool:
             record = json.loads((self.data(node) / "shards/record.json").read_text())
             return bool(record["kept"] == len(record["disks"]) == max(1, self.shards[node]))
 
-        wait_until(is_settled, f"{node} has {self.shards[node]} shards")
+        wait_until(is_handoff_complete, f"{node} has {self.shards[node]} shards")
         self.wait_complete()
 
 

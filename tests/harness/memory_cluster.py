@@ -52,7 +52,7 @@ from tiercluster.tiermap import (
     Command,
     MapState,
     Member,
-    NodeFilled,
+    NodeBackfilled,
     NodeJoined,
     NodeState,
     NodeStopped,
@@ -64,7 +64,7 @@ from tiercluster.tiermap import (
     apply,
     decode_command,
 )
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 from .joins import committed
 from .voters import with_voters_ready
@@ -72,7 +72,7 @@ from .voters import with_voters_ready
 Answer = tuple[Status, Result, bytes]
 Script = Callable[[Request], Answer | list[bytes] | None]
 
-MOST_ROUNDS = 10_000  # of turns at one instant; more mean that a core never comes to rest
+MAX_ROUNDS = 10_000  # of turns at one instant; more mean that a core never comes to rest
 _TEST, _PEER = b"the test", b"peer "  # identities; a peer's is followed by its id
 _NOBODY = bytes(CLIENT_ID_BYTES)
 _KIND_OF = {spec.request: kind for kind, spec in KINDS.items()}
@@ -155,7 +155,7 @@ class MemoryCluster:
 
     def owner(self, key: str) -> str:
         """The owner of a key of the empty namespace."""
-        return Router(self.map).owner_of(wire_key(b"", key.encode())) or ""
+        return Router(self.map).owner_of(namespaced_key(b"", key.encode())) or ""
 
     def key_of(self, node: str, start: int = 0) -> str:
         """A key of the empty namespace that this node owns."""
@@ -169,10 +169,10 @@ class MemoryCluster:
             if self.map.voter_change.since:
                 self.state = with_voters_ready(self.state, but=self.unable_to_vote())
             for member in self.map.members:
-                if member.fills:
+                if member.is_backfilling:
                     known, incarnation = self.map.version, member.incarnation
                     self._follow_up(
-                        NodeFilled, node=member.id, incarnation=incarnation, known=known
+                        NodeBackfilled, node=member.id, incarnation=incarnation, known=known
                     )
             if self.map.old_ring:
                 self._follow_up(Rebalanced, by="n1", known=self.map.version)
@@ -215,11 +215,11 @@ class MemoryCluster:
         """Read the clock, and let the nodes do all that is due."""
         with self.lock:
             self.now = self._clock()
-            self.settle()
+            self.run_until_stable()
 
-    def settle(self) -> None:
+    def run_until_stable(self) -> None:
         """Deliver messages and end turns until every node waits for a request or a later time."""
-        for _ in range(MOST_ROUNDS):
+        for _ in range(MAX_ROUNDS):
             running = [node for node in self.nodes.values() if node.is_running]
             for node in running:
                 node.end_turn()
@@ -310,7 +310,7 @@ class MemoryNode:
     def _serve(self, identity: bytes, request: Request) -> None:
         self._cluster.turn()
         self.step(Requested(identity, request))
-        self._cluster.settle()
+        self._cluster.run_until_stable()
 
     def step(self, event: Event) -> None:
         drive(self._core or self._start(), self, event, self._cluster.now)

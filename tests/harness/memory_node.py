@@ -12,7 +12,7 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
 from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Make, Pause, Script, Step
+from tiercluster.cluster.session.steps import Compute, Pause, Procedure, Step
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.node.locks import is_lock
 from tiercluster.values.keys import Space
@@ -88,7 +88,7 @@ class Memory:
             raise self.fails[type(step)]
         result = None
         match step:
-            case Make():
+            case Compute():
                 self.made.append(result := step.function())
             case Pause():
                 self.now += step.seconds
@@ -106,23 +106,23 @@ class Memory:
             assert reply.status is Status.OK, reply
             part = operation.read_reply(part, reply)
 
-    def run(self, script: Script[Any], answer: Any = None) -> Any:
+    def run(self, procedure: Procedure[Any], answer: Any = None) -> Any:
         """Run a script to its end; ``answer`` is that of the step that it waits for, if any."""
-        going = Going(self, script, answer)
+        going = Going(self, procedure, answer)
         while not going.is_done:
             going.step()
         return going.result
 
-    def run_all(self, scripts: list[Script[Any]], timeout: float = 1.0) -> list[Outcome]:
+    def run_all(self, procedures: list[Procedure[Any]], timeout: float = 1.0) -> list[Outcome]:
         """Run all scripts concurrently; their functions return `Takes`."""
         order, outcomes = itertools.count(), dict[int, Outcome]()
-        waiting: list[Any] = [(self.now, next(order), i, None) for i in range(len(scripts))]
+        waiting: list[Any] = [(self.now, next(order), i, None) for i in range(len(procedures))]
         while waiting:
             self.now, _, index, answer = heapq.heappop(waiting)
-            script = scripts[index]
+            procedure = procedures[index]
             try:
                 is_raised = isinstance(answer, BaseException)
-                step = script.throw(answer) if is_raised else script.send(answer)
+                step = procedure.throw(answer) if is_raised else procedure.send(answer)
             except StopIteration as stop:
                 outcomes[index] = Outcome(self.now, stop.value)
             except BaseException as error:  # noqa: BLE001 - it is what came of it
@@ -132,7 +132,7 @@ class Memory:
                 heapq.heappush(
                     waiting, (self.now + takes.seconds, next(order), index, takes.result)
                 )
-        return [outcomes[index] for index in range(len(scripts))]
+        return [outcomes[index] for index in range(len(procedures))]
 
     def _begin(self, step: Step, timeout: float) -> Takes:
         if isinstance(step, Pause):
@@ -146,8 +146,8 @@ class Going:
     """A script that is carried out step by step, among others. ``result`` may be an exception only
     if the script returned one; errors are raised."""
 
-    def __init__(self, memory: Memory, script: Script[Any], answer: Any = None) -> None:
-        self._memory, self._script, self._answer = memory, script, answer
+    def __init__(self, memory: Memory, procedure: Procedure[Any], answer: Any = None) -> None:
+        self._memory, self._procedure, self._answer = memory, procedure, answer
         self.is_done = False
         self.result: Any = None
 
@@ -155,9 +155,9 @@ class Going:
         assert not self.is_done, "the script has ended"
         try:
             if isinstance(self._answer, _Raised):
-                step = self._script.throw(self._answer.error)
+                step = self._procedure.throw(self._answer.error)
             else:
-                step = self._script.send(self._answer)
+                step = self._procedure.send(self._answer)
         except StopIteration as stop:
             self.is_done, self.result = True, stop.value
             return

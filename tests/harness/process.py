@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from tiercluster.testing import processes
-from tiercluster.testing.processes import PATIENCE_S, Process, spawn
+from tiercluster.testing.processes import WAIT_TIMEOUT_S, Process, spawn
 
 from .forked import Forked, can_be_forked
 
@@ -30,10 +30,10 @@ class NodeProcess(Process):
             super().__init__(log, partial(spawn, [*_die_with_parent(), *command], env))
         _live.add(self)
 
-    def wait_ready(self, timeout_s: float = PATIENCE_S) -> None:
+    def wait_ready(self, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         processes.wait_ready([self], timeout_s)
 
-    def stop(self, timeout_s: float = PATIENCE_S) -> int:
+    def stop(self, timeout_s: float = WAIT_TIMEOUT_S) -> int:
         """Send SIGTERM, kill the process if it does not end, and return its exit code."""
         self.send(signal.SIGCONT)
         self.send(signal.SIGTERM)
@@ -80,7 +80,7 @@ def environment(**extra: str) -> dict[str, str]:
     return processes.environment(**{"PYTHONUNBUFFERED": "1", **extra})
 
 
-def python_output(*arguments: str | Path, timeout_s: float = PATIENCE_S, **env: str) -> str:
+def python_output(*arguments: str | Path, timeout_s: float = WAIT_TIMEOUT_S, **env: str) -> str:
     """The stdout of a new interpreter, which must exit with 0."""
     done = subprocess.run(
         [sys.executable, *arguments],

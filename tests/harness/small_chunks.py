@@ -11,7 +11,7 @@ from tiercluster.calls import files
 from tiercluster.large import transfer
 from tiercluster.large.chunks import head_for
 from tiercluster.values import serialization
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 
 @contextmanager
@@ -30,4 +30,4 @@ def small_chunks(chunk_bytes: int, *more: tuple[Any, str, Any]) -> Iterator[None
 
 def bytes_in_a_chunk(key: str) -> int:
     """Of a value in the empty namespace."""
-    return transfer.CHUNK_BYTES - len(head_for(wire_key(b"", key.encode())))
+    return transfer.CHUNK_BYTES - len(head_for(namespaced_key(b"", key.encode())))

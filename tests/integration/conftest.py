@@ -74,5 +74,5 @@ def client(make: Make) -> Any:
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
     """Three real nodes that have settled, for the tests of one file."""
     with ClusterUnderTest(tmp_path_factory.mktemp("cluster")) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         yield cluster

@@ -19,7 +19,7 @@ from tests.fuzz.doors import resp
 from tests.harness import measured_node, zmtp
 from tests.harness.cluster import wait_until
 from tests.harness.figures import report
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.redis_cluster import RedisClusterUnderTest
 from tiercluster.cluster.protocol import messages as wire
 from tiercluster.cluster.protocol.codec import decode_reply, encode_request
@@ -237,7 +237,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.PEER_PACE: lambda: plain(wire.Paced("n2", TEXT, "hot", 1, 1, 1, 1)),
     Kind.PEER_CLUSTER: lambda: plain(wire.ClusterInfo("n2", "", 1, TEXT, 1)),
     Kind.REPLICATE: replicate,
-    Kind.FILL: lambda: plain(wire.Fill("n2", "", "", SLOTS * 9)),
+    Kind.BACKFILL: lambda: plain(wire.StartBackfill("n2", "", "", SLOTS * 9)),
     Kind.REPLICA_VERSIONS: lambda: plain(wire.ReplicaVersions(SLOTS * 9, 0, 0)),
     Kind.LOCKS_QUERY: lambda: plain(wire.LocksQuery(0)),
     Kind.LOCKS_REPORT: locks,
@@ -296,7 +296,7 @@ class FullNode:
     @contextmanager
     def _zmq(self) -> Iterator[tuple[Callable[..., object], Callable[[], list[bytes]]]]:
         with zmq.Context() as context, context.socket(zmq.DEALER) as dealer:
-            dealer.linger, dealer.rcvtimeo = 0, round(PATIENCE_S * 1000)
+            dealer.linger, dealer.rcvtimeo = 0, round(WAIT_TIMEOUT_S * 1000)
             dealer.connect(f"tcp://{self.cluster.address('n1')}")
             yield dealer.send_multipart, dealer.recv_multipart
 
@@ -311,7 +311,9 @@ class FullNode:
                 messages.extend(reader.feed(data))
             return messages.pop(0)
 
-        with socket.create_connection(("127.0.0.1", self._direct_port), PATIENCE_S) as connection:
+        with socket.create_connection(
+            ("127.0.0.1", self._direct_port), WAIT_TIMEOUT_S
+        ) as connection:
             yield lambda frames: connection.sendall(joined(frames)), receive
 
     @contextmanager
@@ -389,7 +391,7 @@ def test_a_message_of_a_million_frames_is_thrown_away_over_many_turns(node: Full
 @pytest.mark.slow
 def test_one_huge_hash_tag_is_scanned_and_deleted_within_the_budget(node: FullNode) -> None:
     keys, redis = [f"{{tag}}{n}" for n in range(200_000)], Wire(node.cluster.redis_port())
-    redis.socket.settimeout(PATIENCE_S)
+    redis.socket.settimeout(WAIT_TIMEOUT_S)
     with (
         node.within_budget("tag", "direct"),
         node.cluster.client() as client,
@@ -406,7 +408,7 @@ def test_one_huge_hash_tag_is_scanned_and_deleted_within_the_budget(node: FullNo
 def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
     frame = zmtp.frame(VALUE, more=True)
     with zmtp.connect(node.cluster.ports["n1"].client) as connection:
-        connection.settimeout(PATIENCE_S)
+        connection.settimeout(WAIT_TIMEOUT_S)
         with pytest.raises(ConnectionError):
             any(map(connection.sendall, [frame] * (2 * MAX_UNREAD_REQUEST_BYTES // len(frame))))
 
@@ -415,7 +417,7 @@ def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
 @pytest.mark.parametrize("name", TABLE, ids=bytes.decode)
 def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes) -> None:
     commands, client = COMMANDS[name], Wire(node.cluster.redis_port())
-    client.socket.settimeout(PATIENCE_S)
+    client.socket.settimeout(WAIT_TIMEOUT_S)
     with (
         closing(client.socket),
         node.within_budget(name.decode(), "redis", TURN_S + COPY_S * (name == b"MGET")),

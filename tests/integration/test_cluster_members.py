@@ -79,7 +79,7 @@ def test_a_node_with_a_wiped_disk_rejoins_and_serves(cluster: ClusterUnderTest) 
         assert client.get(key) == 1
 
 
-def test_a_follower_joins_owns_keys_and_leaves_for_good(cluster: ClusterUnderTest) -> None:
+def test_a_non_voter_joins_owns_keys_and_leaves_for_good(cluster: ClusterUnderTest) -> None:
     (port,) = free_ports(1)
     command = [sys.executable, "-m", "tiercluster", "start", "--id", "n4"]
     command += ["--listen", f"127.0.0.1:{port}", "--join", cluster.address("n1")]
@@ -91,14 +91,14 @@ def test_a_follower_joins_owns_keys_and_leaves_for_good(cluster: ClusterUnderTes
         cluster.processes["n4"] = process
         return process
 
-    follower = start()
-    follower.wait_ready()
+    non_voter = start()
+    non_voter.wait_ready()
     cluster.wait_state("n4", "UP")
     with cluster.client() as client:
         key = owned_by(client, "n4", 1)[0]
         assert client.set(key, "on the follower")
         assert client.get(key) == "on the follower"
-    assert follower.stop() == 0
+    assert non_voter.stop() == 0
     cluster.wait_state("n4", "DOWN")
     stopped = [e["reason"] for e in cluster.cli("events", "--json").lines if e["ref"] == "n4"]
     assert stopped[-1] == "stopped"

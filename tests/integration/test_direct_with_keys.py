@@ -18,7 +18,7 @@ import zmq
 
 from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.ports import free_ports
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import AsyncClient
 from tiercluster.client.admin import Admin
 from tiercluster.cluster.net import direct, link
@@ -58,7 +58,11 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
 
 @pytest.fixture(params=["threads", "asyncio"])
 def client(request: pytest.FixtureRequest, cluster: Cluster) -> Iterator[Any]:
-    options: dict[str, Any] = {"keys": cluster.web, "serializer": "bytes", "timeout": PATIENCE_S}
+    options: dict[str, Any] = {
+        "keys": cluster.web,
+        "serializer": "bytes",
+        "timeout": WAIT_TIMEOUT_S,
+    }
     if request.param == "threads":
         with cluster.client(**options) as made:
             yield made
@@ -201,7 +205,7 @@ def test_a_client_that_knows_no_tickets_sees_the_greeting_that_it_always_saw(
     with ExitStack() as stack:
         dealer = stack.enter_context(stack.enter_context(zmq.Context()).socket(zmq.DEALER))
         dealer.curve_publickey, dealer.curve_secretkey = keys.public, keys.secret
-        dealer.curve_serverkey, dealer.rcvtimeo = keys.server, int(PATIENCE_S * 1000)
+        dealer.curve_serverkey, dealer.rcvtimeo = keys.server, int(WAIT_TIMEOUT_S * 1000)
         dealer.connect(f"tcp://{cluster.addresses}")
         hello = Request(Kind.HELLO, 1, 0, 0, bytes(8), False, Hello())
         dealer.send_multipart(encode_request(hello))

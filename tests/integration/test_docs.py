@@ -22,7 +22,7 @@ import tiercluster
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.pages import WITH_EXAMPLES, Block, blocks_of
-from tests.harness.process import PATIENCE_S, environment
+from tests.harness.process import WAIT_TIMEOUT_S, environment
 
 BLOCK = re.compile(r"^```(python|sh|text)\n(.*?)^```", re.DOTALL | re.MULTILINE)
 ROW = re.compile(r"^\| .*? \| `(.+?)`(?: \(.*\))? \| `(.+)` \|$", re.MULTILINE)
@@ -85,7 +85,7 @@ def _python(block: Block, known: dict[str, Any], cluster: ClusterUnderTest) -> N
 def asserting(code: str) -> str:
     """With time-outs long enough for a busy machine."""
     code = re.sub(r"^( *)(.+?)  # -> (.+)$", r"\1assert (\2) == (\3)", code, flags=re.MULTILINE)
-    return code.replace("timeout=0.5", f"timeout={PATIENCE_S}")
+    return code.replace("timeout=0.5", f"timeout={WAIT_TIMEOUT_S}")
 
 
 def _shell(commands: str, cluster: ClusterUnderTest) -> str:
@@ -115,7 +115,7 @@ def test_the_examples_of_any_other_page_are_true_on_a_new_cluster(
     page: str, tmp_path: Path
 ) -> None:
     with ClusterUnderTest(tmp_path) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         run(page, cluster)
 
 

@@ -22,18 +22,18 @@ from tiercluster.client.admin import Admin
 from tiercluster.errors import Refused
 
 SIZES = {"hot": "1MiB", "warm": "1MiB", "cold": "64MiB"}  # a lower tier soon has work
-PATIENCE_S = 240.0
+WAIT_TIMEOUT_S = 240.0
 
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[ClusterUnderTest]:
     with ClusterUnderTest(tmp_path, sizes=SIZES) as cluster:
-        cluster.settled()  # else it is refused
+        cluster.wait_until_stable()  # else it is refused
         yield cluster
 
 
 def gameday(cluster: ClusterUnderTest, *flags: str) -> dict[str, Any]:
-    ran = cluster.program("gameday", "--json", "--yes", *flags, timeout_s=PATIENCE_S)
+    ran = cluster.program("gameday", "--json", "--yes", *flags, timeout_s=WAIT_TIMEOUT_S)
     document: dict[str, Any] = ran.json
     assert document["ok"] is True, [p["problems"] for p in document["scenarios"]]
     assert ran.code == 0
@@ -87,7 +87,7 @@ def supervised(cluster: ClusterUnderTest, node: str) -> Iterator[None]:
 def test_every_scenario_holds(cluster: ClusterUnderTest) -> None:
     with supervised(cluster, "n3"):
         document = gameday(cluster, "--scenario", "all", "--target", "n3", "--duration", "3")
-        cluster.settled()
+        cluster.wait_until_stable()
         assert set(cluster.states().values()) == {"UP"}
         with cluster.client(namespace=document["plan"]["namespace"]) as client:
             assert list(client.scan()) == []

@@ -15,7 +15,7 @@ import redis
 from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.pages import blocks_of
-from tests.harness.process import PATIENCE_S, environment
+from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tests.harness.redis_cluster import RedisClusterUnderTest
 
 from .test_docs import BLOCK, ROW, asserting
@@ -68,13 +68,13 @@ def test_the_examples_of_the_frameworks_page_run(tmp_path: Path) -> None:
     code = python_of(ROOT / "docs/frameworks.md")
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         code = code.replace("127.0.0.1:7701", cluster.addresses)
-        run_script(tmp_path, code.replace('"timeout": 0.5', f'"timeout": {PATIENCE_S}'))
+        run_script(tmp_path, code.replace('"timeout": 0.5', f'"timeout": {WAIT_TIMEOUT_S}'))
 
 
 def test_the_commands_of_the_redis_page_store_a_key_and_delete_it(tmp_path: Path) -> None:
     commands = re.findall(r"^redis-cli (.+)", (ROOT / "docs/redis.md").read_text(), re.MULTILINE)
     with (
         RedisClusterUnderTest(tmp_path, nodes=1) as cluster,
-        redis.Redis(port=cluster.redis_port(), socket_timeout=PATIENCE_S) as client,
+        redis.Redis(port=cluster.redis_port(), socket_timeout=WAIT_TIMEOUT_S) as client,
     ):
         assert [client.execute_command(*shlex.split(one)) for one in commands] == [True, 1]

@@ -25,7 +25,7 @@ from tests import ROOT
 from tests.harness.cluster import ClusterUnderTest, NodePorts, wait_until
 from tests.harness.lab.sandbox import missing, run, run_inside, settle_in
 from tests.harness.pages import DOCS, blocks_of
-from tests.harness.process import PATIENCE_S, environment
+from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tiercluster.node.control.quorum import ALONE_S
 
 TIMEOUT_S = 1800.0  # for the shared cluster on a busy machine
@@ -84,7 +84,7 @@ def nothing(cluster: DefaultPorts) -> None:
 
 def healthy(cluster: DefaultPorts) -> None:
     cluster.start_all()
-    cluster.settled()
+    cluster.wait_until_stable()
 
 
 def shared(cluster: DefaultPorts) -> None:
@@ -273,7 +273,7 @@ def typed(example: str, case: Case, screen: Path) -> Iterator[None]:
     assert case.shows in shown(), f"{example}\n{shown()[-3000:]}"
     yield
     print(case.keys, end="", file=terminal.stdin, flush=True)
-    assert terminal.wait(3 * PATIENCE_S) == case.code, f"{example}\n{shown()[-3000:]}"
+    assert terminal.wait(3 * WAIT_TIMEOUT_S) == case.code, f"{example}\n{shown()[-3000:]}"
 
 
 if __name__ == "__main__":

@@ -13,7 +13,7 @@ import pytest
 
 from tests.harness.cluster import ClusterUnderTest
 from tests.harness.ports import free_ports
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import AsyncClient, Client
 
 
@@ -35,16 +35,16 @@ class Ipv6Cluster(ClusterUnderTest):
 
 def test_a_cluster_on_ipv6_serves_every_client(tmp_path: Path) -> None:
     async def read(addresses: str) -> object:
-        async with AsyncClient(addresses, timeout=PATIENCE_S) as client:
+        async with AsyncClient(addresses, timeout=WAIT_TIMEOUT_S) as client:
             return await client.get("k")
 
     with Ipv6Cluster(tmp_path) as cluster:
-        assert cluster.settled()["quorum"] is True
+        assert cluster.wait_until_stable()["quorum"] is True
         addresses = cluster.addresses
-        with Client(f"localhost:1,{addresses}", timeout=PATIENCE_S, near_cache=10) as client:
+        with Client(f"localhost:1,{addresses}", timeout=WAIT_TIMEOUT_S, near_cache=10) as client:
             assert client.set("k", 1)
             assert client.get("k") == 1
-        with Client.from_url(f"tier://{addresses}/?timeout={PATIENCE_S}") as client:
+        with Client.from_url(f"tier://{addresses}/?timeout={WAIT_TIMEOUT_S}") as client:
             assert client.get("k") == 1
         assert asyncio.run(read(addresses)) == 1
         assert cluster.cli("get", "k").out.strip() == "1"

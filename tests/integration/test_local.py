@@ -24,7 +24,7 @@ from typing import Any
 import pytest
 
 import tiercluster
-from tests.harness.process import PATIENCE_S, environment, python_output
+from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
 from tiercluster.client.local.node import MAX_LINGER_S, MAX_STARTS, LocalNode
@@ -44,7 +44,7 @@ needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be a s
 
 
 def local(place: Path, **options: Any) -> Client:
-    return tiercluster.local(place, **{"timeout": PATIENCE_S, "linger": 0} | options)
+    return tiercluster.local(place, **{"timeout": WAIT_TIMEOUT_S, "linger": 0} | options)
 
 
 def told(place: Path) -> Any:
@@ -65,7 +65,7 @@ def starts(place: Path) -> int:
 
 
 def wait_until(condition: Callable[[], object]) -> None:
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + WAIT_TIMEOUT_S
     while not condition():
         assert time.monotonic() < until
         time.sleep(0.02)
@@ -139,7 +139,7 @@ def test_all_kinds_of_clients_share_the_node(shared: tuple[Path, Client]) -> Non
     place, cache = shared
 
     async def write() -> None:
-        async with tiercluster.async_local(place, timeout=PATIENCE_S) as other:
+        async with tiercluster.async_local(place, timeout=WAIT_TIMEOUT_S) as other:
             assert isinstance(other, AsyncClient)
             await other.set("kinds", 1)
 
@@ -216,7 +216,7 @@ with tempfile.TemporaryDirectory() as keys:
     for given in (None, keys):
         with Client(address, keys=given, timeout=60) as client:
             refused(lambda: client.get("mine"), errors.Unavailable, errors.Unauthorized)
-asked = (Kind.HELLO, Hello()), (Kind.GET, Get((Space(b"").wire("mine"),)))
+asked = (Kind.HELLO, Hello()), (Kind.GET, Get((Space(b"").encode_key("mine"),)))
 ours = [Request(kind, 1, 0, 0, bytes(CLIENT_ID_BYTES), False, what) for kind, what in asked]
 texts = b"GET / HTTP/1.0\\r\\n\\r\\n", b"GET mine\\r\\n", *(joined(encode_request(r)) for r in ours)
 tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -451,13 +451,13 @@ def test_waiting_for_a_start_counts_towards_the_timeout_and_follows_on_error(pla
 
 @slow
 def test_a_directory_that_no_longer_names_its_cluster_begins_empty(place: Path) -> None:
-    with tiercluster.local(place, linger=0, timeout=PATIENCE_S) as cache:
+    with tiercluster.local(place, linger=0, timeout=WAIT_TIMEOUT_S) as cache:
         cache.set("k", 1)
     wait_until(lambda: bool(list(place.glob("*/data-*/cold/clean"))), "the node has stopped")
     for pattern in ("*/data-*/cluster", "*/data-*/raft/member"):
         (path,) = place.glob(pattern)
         path.write_bytes(b"damaged")
-    with tiercluster.local(place, linger=0, timeout=PATIENCE_S) as cache:
+    with tiercluster.local(place, linger=0, timeout=WAIT_TIMEOUT_S) as cache:
         assert cache.set("k", 2)
 
 
@@ -468,7 +468,7 @@ def test_twenty_processes_at_once_start_one_node_which_ends_when_all_are_killed(
 tiercluster.local
 for _ in range(20):
     if not os.fork():
-        cache = tiercluster.local(place, linger=0.5, timeout={PATIENCE_S})
+        cache = tiercluster.local(place, linger=0.5, timeout={WAIT_TIMEOUT_S})
         os.write(1, b"%d\\n" % cache.incr("callers", initial=0))
         break
 sys.stdin.read()
@@ -494,7 +494,7 @@ input()
     with program(code, place, start_new_session=True, stderr=subprocess.DEVNULL) as first:
         assert said(first) == "True"
         os.killpg(first.pid, signal.SIGINT)
-        first.wait(PATIENCE_S)
+        first.wait(WAIT_TIMEOUT_S)
         assert said(first) == "", "the node does not hold the script's pipe open"
     time.sleep(1)  # a node that was to stop would have begun
     with local(place) as cache:
@@ -505,7 +505,7 @@ input()
 def test_a_program_without_linger_ends_after_its_node_though_it_closes_nothing(place: Path) -> None:
     for code in ("tiercluster.local(place, linger=0)", "c = tiercluster.local(place, linger=0)"):
         with program(code, place) as script:
-            assert script.wait(PATIENCE_S) == 0
+            assert script.wait(WAIT_TIMEOUT_S) == 0
         assert not is_running(place)
 
 
@@ -515,7 +515,7 @@ def test_the_child_of_a_fork_keeps_the_node_and_workers_share_a_cached_function(
 ) -> None:
     code = f"""
 import cloudpickle, subprocess
-cache = tiercluster.local(place, linger=0, timeout={PATIENCE_S})
+cache = tiercluster.local(place, linger=0, timeout={WAIT_TIMEOUT_S})
 pid_of = cache.cached(key="pid")(lambda: os.getpid())
 worker = "import pickle, sys; print(pickle.load(sys.stdin.buffer)())"
 subprocess.run([sys.executable, "-c", worker], input=cloudpickle.dumps(pid_of))
@@ -528,7 +528,7 @@ else:
 """
     with program(code, place) as script:
         computed, _ = said(script), said(script)
-        script.wait(PATIENCE_S)
+        script.wait(WAIT_TIMEOUT_S)
         time.sleep(1)  # a node that was to stop would have begun
         print(file=script.stdin, flush=True)
         assert (said(script), starts(place)) == (computed, 1)
@@ -565,7 +565,7 @@ def is_locked(path: Path) -> bool:
 def test_living_clients_get_a_new_node_whatever_became_of_the_old_one(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    loop, other = asyncio.new_event_loop(), tiercluster.async_local(place, timeout=PATIENCE_S)
+    loop, other = asyncio.new_event_loop(), tiercluster.async_local(place, timeout=WAIT_TIMEOUT_S)
     with local(place, near_cache=10) as cache:
         cache.set("a", 1)
         assert loop.run_until_complete(other.get("a")) == 1
@@ -603,7 +603,7 @@ def test_only_the_calls_under_way_fail_when_the_node_dies(place: Path) -> None:
         callers = [threads.submit(failures_until_a_miss) for _ in range(8)]
         wait_until(lambda: all(caller.running() for caller in callers))
         os.kill(told(place)["pid"], signal.SIGKILL)
-        assert max(caller.result(PATIENCE_S) for caller in callers) <= 1
+        assert max(caller.result(WAIT_TIMEOUT_S) for caller in callers) <= 1
         assert starts(place) == 2
 
 

@@ -50,7 +50,7 @@ def lose_etcd(cluster: ClusterOnEtcd, traffic: Traffic, out_s: float) -> None:
 
 def test_nodes_go_on_while_etcd_is_away_and_decide_once_it_is_back(tmp_path: Path) -> None:
     with ClusterOnEtcd(tmp_path, flags=["--on-quorum-loss", "fence"]) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         with Traffic(cluster.addresses, KEYS) as traffic:
             lose_etcd(cluster, traffic, 0.5)
             assert cluster.order("tier", "drain", "n2/warm", "--wait").code == 0
@@ -61,7 +61,7 @@ def test_nodes_go_on_while_etcd_is_away_and_decide_once_it_is_back(tmp_path: Pat
 @pytest.mark.slow
 def test_tiers_and_nodes_fail_and_come_back_under_traffic(tmp_path: Path) -> None:
     with ClusterOnEtcd(tmp_path) as cluster:
-        cluster.settled()
+        cluster.wait_until_stable()
         with Traffic(cluster.addresses, KEYS) as traffic:
             assert cluster.order("fault", "inject", "n2/hot", "--kind", "eio").code == 0
             is_everywhere(cluster, "n2/hot", "DOWN")

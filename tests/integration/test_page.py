@@ -55,7 +55,7 @@ def test_the_page_shows_what_is_out_why_and_what_to_do(tmp_path: Path) -> None:
         ClusterUnderTest(tmp_path / "cluster") as cluster,
         Browser(tmp_path / "profile") as browser,
     ):
-        cluster.settled()
+        cluster.wait_until_stable()
         with cluster.client() as client:
             client.namespaced(HOSTILE).set("secret", bytes(9000))
             client.namespaced(HOSTILE).get("secret")

@@ -193,7 +193,7 @@ def test_a_crash_in_a_worker_prints_no_local_variables(
 
     before = structlog.get_config()
     monkeypatch.setattr("sys.stderr.isatty", lambda: is_terminal)
-    monkeypatch.setattr("tiercluster.node.workers.logs.PATIENCE_S", 60.0)
+    monkeypatch.setattr("tiercluster.node.workers.logs.TIMEOUT_S", 60.0)
     try:
         log_to_stderr()
         try:

@@ -17,7 +17,7 @@ import pytest
 
 from tests.harness.cluster import ClusterUnderTest, wait_until, with_keys
 from tests.harness.machines import Machines
-from tests.harness.process import PATIENCE_S, environment
+from tests.harness.process import WAIT_TIMEOUT_S, environment
 
 TGKILL = {"x86_64": 234, "aarch64": 131}.get(platform.machine())
 pytestmark = pytest.mark.skipif(TGKILL is None, reason="tgkill's number here is not known")
@@ -85,7 +85,7 @@ def test_reloads_do_not_kill_a_node_that_is_starting(tmp_path: Path, shards: int
         )
     try:
         wait_until(lambda: "loading" in out.read_text(), "the command is being imported")
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + WAIT_TIMEOUT_S
         while "ready" not in out.read_text() and node.poll() is None and time.monotonic() < until:
             os.killpg(node.pid, signal.SIGHUP)
             time.sleep(0.01)
@@ -93,4 +93,4 @@ def test_reloads_do_not_kill_a_node_that_is_starting(tmp_path: Path, shards: int
         assert "killed by signal" not in log.read_text()
     finally:
         node.terminate()
-        node.wait(PATIENCE_S)
+        node.wait(WAIT_TIMEOUT_S)

@@ -15,7 +15,7 @@ import pytest
 from tests import ROOT
 from tests.harness.cluster import wait_until
 from tests.harness.machines import is_running
-from tests.harness.process import PATIENCE_S, NodeProcess, environment, python_output
+from tests.harness.process import WAIT_TIMEOUT_S, NodeProcess, environment, python_output
 from tiercluster import Client
 from tiercluster.common.ports import is_free, reserved_ports
 from tiercluster.testing import Cluster, ClusterError
@@ -48,7 +48,7 @@ def passed(directory: Path, env: dict[str, str], *arguments: str) -> int:
         env=env,
         capture_output=True,
         text=True,
-        timeout=4 * PATIENCE_S,
+        timeout=4 * WAIT_TIMEOUT_S,
         check=False,
     )
     assert done.returncode == 0, done.stdout + done.stderr

@@ -9,14 +9,14 @@ from hypothesis import strategies as st
 from tiercluster.tiermap import (
     TIERS,
     Command,
-    CopiesApart,
-    CopiesTogether,
     MapState,
-    NodeFilled,
+    NodeBackfilled,
     NodeJoined,
     NodeState,
     NodeStopped,
     RemoveNode,
+    ReplicaInSync,
+    ReplicaOutOfSync,
     Restore,
     TierFailed,
     TierMap,
@@ -36,10 +36,10 @@ STEPS = st.one_of(
     st.tuples(st.just("remove"), nodes, st.just("")),
     st.tuples(st.just("tiers down"), nodes, st.just("")),
     st.tuples(st.just("tiers up"), nodes, st.just("")),
-    st.tuples(st.just("filled"), nodes, st.just("")),
-    st.tuples(st.just("filled"), nodes, st.just("")),
-    st.tuples(st.just("apart"), nodes, nodes),
-    st.tuples(st.just("together"), nodes, nodes),
+    st.tuples(st.just("backfilled"), nodes, st.just("")),
+    st.tuples(st.just("backfilled"), nodes, st.just("")),
+    st.tuples(st.just("out_of_sync"), nodes, nodes),
+    st.tuples(st.just("in_sync"), nodes, nodes),
 )
 Step = tuple[str, str, str]
 
@@ -99,9 +99,9 @@ class History:
                     for r in member.tiers
                     for c in (TierRecovering, TierRecovered)
                 ]
-            case "filled":
+            case "backfilled":
                 return [
-                    NodeFilled(
+                    NodeBackfilled(
                         id=name,
                         by=node,
                         node=node,
@@ -109,8 +109,8 @@ class History:
                         known=self.state.map.version,
                     )
                 ]
-            case "apart" | "together":
-                kind = CopiesApart if what == "apart" else CopiesTogether
+            case "out_of_sync" | "in_sync":
+                kind = ReplicaOutOfSync if what == "out_of_sync" else ReplicaInSync
                 return [
                     kind(
                         id=name,
@@ -152,7 +152,7 @@ def begun(replicas: int) -> History:
     for node in NODES:
         history.state = apply(history.state, joined(node, f"j{node}", replicas=replicas))
     for node in NODES:
-        history.take(("filled", node, ""))
+        history.take(("backfilled", node, ""))
     history.maps = [history.state.map]
     assert all(m.serves for m in history.maps[0].members)
     return history

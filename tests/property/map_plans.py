@@ -14,13 +14,11 @@ from tiercluster.tiermap import (
     Barrier,
     ChangeVoters,
     Command,
-    CopiesApart,
-    CopiesTogether,
     Drain,
     Drained,
     Health,
     MapState,
-    NodeFilled,
+    NodeBackfilled,
     NodeJoined,
     NodeSaved,
     NodeState,
@@ -28,6 +26,8 @@ from tiercluster.tiermap import (
     NodeStopping,
     Rebalanced,
     RemoveNode,
+    ReplicaInSync,
+    ReplicaOutOfSync,
     ReportReachable,
     ReportUnreachable,
     Restore,
@@ -116,7 +116,7 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
     ),
     st.builds(Restore, **envelope, node=nodes, tiers=tiers),
     st.builds(
-        NodeFilled,
+        NodeBackfilled,
         **envelope,
         node=nodes,
         incarnation=incarnations.filter(bool),
@@ -124,14 +124,14 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
     ),
     st.builds(Rebalanced, **envelope, known=st.integers(0, 40), evidence=evidences),
     st.builds(
-        CopiesApart,
+        ReplicaOutOfSync,
         **envelope,
         node=nodes,
         incarnation=incarnations.filter(bool),
         by_incarnation=incarnations.filter(bool),
     ),
     st.builds(
-        CopiesTogether,
+        ReplicaInSync,
         **envelope,
         node=nodes,
         incarnation=incarnations.filter(bool),
@@ -199,11 +199,11 @@ def aimed(tier_map: TierMap, command: Command) -> Command:
             refs = [r for r, record in tier_map.refs() if record.admin is AdminState.DRAINING]
             node = refs[0].node if refs else command.node
             return replace(command, node=node, tiers=TIERS, incarnation=incarnation(node))
-        case NodeFilled():
-            filling = [m.id for m in tier_map.members if m.filling]
-            node = filling[0] if filling else command.node
+        case NodeBackfilled():
+            backfilling = [m.id for m in tier_map.members if m.backfilling]
+            node = backfilling[0] if backfilling else command.node
             return replace(command, node=node, incarnation=incarnation(node))
-        case CopiesApart() | CopiesTogether():
+        case ReplicaOutOfSync() | ReplicaInSync():
             by_incarnation = incarnation(command.by)
             return replace(
                 command, incarnation=incarnation(command.node), by_incarnation=by_incarnation

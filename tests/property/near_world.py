@@ -44,7 +44,7 @@ class Node:
     name: str
     watches: InvalidationTable
     connection: int = 1
-    patient_until: float = 0.0  # an answer is awaited
+    awaited_until: float = 0.0  # an answer is awaited
     asked: deque[tuple[float, int]] = field(default_factory=deque)  # questions on their way
     link: deque[Told | Granted] = field(default_factory=deque)
 
@@ -193,9 +193,9 @@ class NearWorld:
 
     def ask_lease(self) -> bool:
         node = self.rng.choice(self.nodes)
-        if self.now < node.patient_until:
+        if self.now < node.awaited_until:
             return False
-        node.patient_until = self.now + OVERDUE_S
+        node.awaited_until = self.now + OVERDUE_S
         node.asked.append((self.now, self.cache.subscription(node.name)))
         return True
 
@@ -211,7 +211,7 @@ class NearWorld:
         return True
 
     def flush(self, node: Node) -> None:
-        for identity, message in node.watches.pop_recalls():
+        for identity, message in node.watches.pop_invalidations():
             if identity == b"%d" % node.connection:
                 keys = KEYS if message.everything else message.keys
                 node.link.append(Told(message, {key: self.version[key] for key in keys}))
@@ -223,7 +223,7 @@ class NearWorld:
         came = node.link.popleft()
         if isinstance(came, Granted):
             until = came.sent_at + NEAR_LEASE_S
-            node.patient_until = self.now
+            node.awaited_until = self.now
             return self.cache.granted(node.name, came.subscription, came.seq, until)
         told = came.message
         is_current = self.cache.subscription(node.name) == told.subscription
@@ -256,7 +256,7 @@ class NearWorld:
         node.connection += 1
         node.link.clear()
         node.asked.clear()
-        node.patient_until = self.now
+        node.awaited_until = self.now
         self.cache.lost(node.name)
         return True
 

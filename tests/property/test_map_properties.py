@@ -63,7 +63,7 @@ def check_step(before: MapState, command: Command, after: MapState) -> None:
     check_ring_version(before.map, after.map)
     check_events(before, after)
     check_generations(before.map, after.map)
-    check_apart(before.map, after.map)
+    check_out_of_sync(before.map, after.map)
     if before.map.members:
         assert after.map.max_unavailable == before.map.max_unavailable
         assert after.map.replicas == before.map.replicas
@@ -71,15 +71,15 @@ def check_step(before: MapState, command: Command, after: MapState) -> None:
         check_guard(before.map, command, after.map)
 
 
-def check_apart(before: TierMap, after: TierMap) -> None:
+def check_out_of_sync(before: TierMap, after: TierMap) -> None:
     earlier = {m.id: m for m in before.members}
     for member in after.members:
         was = earlier.get(member.id)
-        is_further = not set(member.apart) <= set(was.apart if was else ())
+        is_further = not set(member.out_of_sync) <= set(was.out_of_sync if was else ())
         # A node that missed this map can tell from a later one that a member was apart. A new
         # incarnation has never been apart.
-        known = was.apart_version if was and was.incarnation == member.incarnation else 0
-        assert member.apart_version == (after.version if is_further else known)
+        known = was.out_of_sync_version if was and was.incarnation == member.incarnation else 0
+        assert member.out_of_sync_version == (after.version if is_further else known)
 
 
 def check_copies(tier_map: TierMap) -> None:
@@ -89,12 +89,12 @@ def check_copies(tier_map: TierMap) -> None:
     up = {m.id for m in tier_map.members if m.state is NodeState.UP}
     some_serve = any(m.serves for m in tier_map.members)
     for member in tier_map.members:
-        assert set(member.apart) <= up - {member.id}
-        assert list(member.apart) == sorted(set(member.apart))
-        assert set(member.catching_up) <= known - {member.id, *member.apart}
+        assert set(member.out_of_sync) <= up - {member.id}
+        assert list(member.out_of_sync) == sorted(set(member.out_of_sync))
+        assert set(member.catching_up) <= known - {member.id, *member.out_of_sync}
         assert list(member.catching_up) == sorted(set(member.catching_up))
         # A filling member can hold entries, and there is a member to fill from.
-        assert not member.filling or (member.has_tier and some_serve)
+        assert not member.backfilling or (member.has_tier and some_serve)
 
 
 def check_outcome(changed: bool, command: Command, code: OutcomeCode) -> None:
@@ -122,14 +122,14 @@ def shown_states(tier_map: TierMap) -> dict[str, str]:
 
 
 def votes(tier_map: TierMap) -> dict[str, str]:
-    return {m.id: "VOTER" if m.raft else "FOLLOWER" for m in tier_map.members}
+    return {m.id: "VOTER" if m.raft else "NON_VOTER" for m in tier_map.members}
 
 
 def check_events(before: MapState, after: MapState) -> None:
     every = after.events[len(before.events) :]
     assert after.events[: len(before.events)] == before.events
     assert all(event.version == after.map.version for event in every)
-    about_votes = [event for event in every if event.to_state in {"VOTER", "FOLLOWER"}]
+    about_votes = [event for event in every if event.to_state in {"VOTER", "NON_VOTER"}]
     had, has = votes(before.map), votes(after.map)
     assert all(
         event.from_state == had[event.ref] != has[event.ref] == event.to_state
@@ -174,18 +174,18 @@ def check_state(state: MapState) -> None:
     check_copies(state.map)
     up = {m.id for m in state.map.members if m.state is NodeState.UP}
     present = [m for m in state.map.members if m.state is not NodeState.LEFT]
-    allowed_out, observers = Guard.of(state.map).allowed_out(len(present)), state.map.observers
+    allowed_out, grantors = Guard.of(state.map).allowed_out(len(present)), state.map.grantors
     assert [m.id for m in state.map.members] == sorted({m.id for m in state.map.members})
     for member in state.map.members:
         reporters = set(member.unreachable_by)
         assert len(reporters) == len(member.unreachable_by)
-        assert reporters <= up.intersection(observers) - {member.id}
+        assert reporters <= up.intersection(grantors) - {member.id}
         assert member.id in up or not reporters
         assert set(member.lost_by) <= reporters
         # A member that is still filling, or is drained, also counts as out.
         is_full = sum(not m.serves for m in present if m is not member) >= allowed_out
         counting = member.lost_by if is_full else member.unreachable_by
-        assert 2 * len(counting) < len(observers) or not counting
+        assert 2 * len(counting) < len(grantors) or not counting
         for record in member.tiers:
             if record.admin is AdminState.DRAINING:
                 assert member.id in up

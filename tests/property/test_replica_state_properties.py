@@ -29,8 +29,8 @@ BESIDE_THE_HEIR = [
     (("remove", "n4", ""), True),
     (("stop", "n3", ""), False),
     (("tiers up", "n3", ""), True),
-    (("filled", "n2", ""), False),
-    (("filled", "n1", ""), False),
+    (("backfilled", "n2", ""), False),
+    (("backfilled", "n1", ""), False),
 ]
 
 
@@ -56,22 +56,22 @@ def check(maps: list[TierMap], seen: list[int]) -> None:
     for index in seen:
         replica_state.use_map(maps[index])
         since[index] = copy(replica_state.since)
-        snapshots.append((index, replica_state.era, copy(replica_state.floors)))
+        snapshots.append((index, replica_state.epoch, copy(replica_state.min_epochs)))
         for slot in SLOTS:
             assert replica_state.table[slot] == (tables[index][slot] if ours(maps[index]) else ())
-            assert (replica_state.floors[slot] != NOBODYS) == (ME in replica_state.table[slot])
-    for at, (early, era, floors) in enumerate(snapshots):
-        for late, _, floors_then in snapshots[at + 1 :]:
+            assert (replica_state.min_epochs[slot] != NOBODYS) == (ME in replica_state.table[slot])
+    for at, (early, epoch, min_epochs) in enumerate(snapshots):
+        for late, _, min_epochs_then in snapshots[at + 1 :]:
             for slot in SLOTS:
                 # Entries stored then are visible now.
-                if floors[slot] != NOBODYS and floors_then[slot] <= era:
+                if min_epochs[slot] != NOBODYS and min_epochs_then[slot] <= epoch:
                     stretch = [i for i in seen if early <= i <= late]
                     check_kept(maps, tables, stretch, slot, since)
 
 
 def ours(tier_map: TierMap) -> bool:
     me = tier_map.member(ME)
-    return me is not None and (me.serves or me.fills)
+    return me is not None and (me.serves or me.is_backfilling)
 
 
 def check_kept(

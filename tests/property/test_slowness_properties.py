@@ -60,7 +60,7 @@ class Cluster:
         self.state = apply(self.state, command)
         outcome = outcome_of(self.state, command.id)
         assert outcome is not None
-        slow.settled(command, outcome)
+        slow.decided(command, outcome)
 
     def out(self) -> list[str]:
         return [m.id for m in self.state.map.members if not m.tier(Tier.COLD).is_usable]

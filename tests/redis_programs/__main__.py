@@ -84,7 +84,7 @@ def _on_nodes(commands: Commands, logs: Path, disturb: bool) -> tuple[dict[str, 
         tempfile.TemporaryDirectory() as data,
         RedisClusterUnderTest(Path(data), nodes=NODES, sizes=SIZES) as cluster,
     ):
-        cluster.settled()
+        cluster.wait_until_stable()
         with Disturbance(cluster) if disturb else nullcontext() as disturbance:
             steps = _run_all(commands, [*map(cluster.redis_port, cluster.ids)], logs / "nodes")
         if disturbance is not None:

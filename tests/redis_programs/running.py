@@ -14,7 +14,7 @@ from pathlib import Path
 from redis import Redis, RedisError
 
 from tests.harness.cluster import wait_until
-from tests.harness.process import PATIENCE_S, environment
+from tests.harness.process import WAIT_TIMEOUT_S, environment
 
 from .expected import Program
 
@@ -40,7 +40,7 @@ def run(command: Sequence[str], ports: Sequence[int], log: Path) -> Steps:
 
 def _is_emptied(port: int) -> bool:
     try:
-        with Redis("127.0.0.1", port, socket_timeout=PATIENCE_S) as server:
+        with Redis("127.0.0.1", port, socket_timeout=WAIT_TIMEOUT_S) as server:
             return server.flushall()
     except RedisError:  # as on a busy machine
         return False

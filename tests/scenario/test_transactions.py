@@ -271,7 +271,7 @@ def test_a_replica_gets_all_keys_of_the_largest_transaction_or_none() -> None:
     trio.owner.step(Requested(b"port", earlier))  # in the same turn, so its message is still open
     largest = trio.request(*transaction(*[f"SET {name} {'x' * 2000}" for name in names]))
     trio.owner.step(Requested(b"port", largest))
-    trio.cluster.settle()
+    trio.cluster.run_until_stable()
     trio.kill_owner()
     assert trio.count(names) == len(names)
 

@@ -195,7 +195,7 @@ def promote(world: World, tier: Tier) -> str:
 @pytest.fixture(autouse=True)
 def _demotes_all_in_one_turn(monkeypatch: pytest.MonkeyPatch) -> None:
     """The next turn would end a drain."""
-    monkeypatch.setattr(tiering, "MOST_DEMOTED", 10_000)
+    monkeypatch.setattr(tiering, "MAX_DEMOTED", 10_000)
 
 
 def demote(world: World, tier: Tier) -> str:

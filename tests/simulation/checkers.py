@@ -31,7 +31,7 @@ from tiercluster.node.messages import TierTripped
 from tiercluster.node.shard.requests import DATA
 from tiercluster.node.tiers.entry import REMOTE
 from tiercluster.tiermap import (
-    LEAST_FOR_COPIES,
+    MIN_MEMBERS_FOR_COPIES,
     STOPPED,
     TIERS,
     Command,
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Call", "Checkers", "Violation"]
 
-MOST_DRIFT = 1e-3  # of a node's clock
+MAX_DRIFT = 1e-3  # of a node's clock
 NO_LEASE = "voted out means without a lease"
 GAPS_ARE_KNOWN = "gaps are known"
 _NO_MAP = TierMap()
@@ -91,7 +91,7 @@ class Checkers:
         self._moments: dict[str, Callable[[str], None]] = {}
         self._digests: dict[int, str] = {0: ""}
         self._maps: dict[int, TierMap] = {}
-        self._floors: dict[str, list[int]] = {}  # by node, when it took its map
+        self._min_epochs: dict[str, list[int]] = {}  # by node, when it took its map
         self._masks: dict[bytes, int] = {}
         self._map_of: dict[str, tuple[int, TierMap]] = {}  # process and map of a node
         self._weak: set[tuple[str, int]] = set()  # (client, rid) answered in a minority
@@ -170,7 +170,7 @@ class Checkers:
             return
         if now.reason == STOPPED:  # a stop of all had waited for this vote
             return
-        knows = core.view.incarnation == was.incarnation and core.view.observers == old.observers
+        knows = core.view.incarnation == was.incarnation and core.view.grantors == old.grantors
         if knows and node.clock() < core._lease.held_until:
             raise Violation(NO_LEASE, f"{node.name} is {now.state}: {now.reason}")
 
@@ -233,7 +233,7 @@ class Checkers:
             self.excuses.struck(node.name)
             self._judge_skip(node, old, new)
         core: Any = node.core
-        self._floors[node.name] = list(core.engine.replica_state.floors)
+        self._min_epochs[node.name] = list(core.engine.replica_state.min_epochs)
         if new.version < old.version:
             raise Violation("versions grow", f"{node.name} goes from {old.version} {new.version}")
         if self._digests.get(new.version) != new.digest:
@@ -243,10 +243,14 @@ class Checkers:
         """A slot that the node did not hold in a skipped map has a new floor, whether it was
         written to or not. An owner need not notice as long as it had a tier: nobody else served."""
         core: Any = node.core
-        name, before, floors = node.name, self._floors[node.name], core.engine.replica_state.floors
+        name, before, min_epochs = (
+            node.name,
+            self._min_epochs[node.name],
+            core.engine.replica_state.min_epochs,
+        )
         if old.recovered_in != new.recovered_in:
             return
-        kept = [slot for slot in self._slots if before[slot] == floors[slot] != NOBODYS]
+        kept = [slot for slot in self._slots if before[slot] == min_epochs[slot] != NOBODYS]
         for version in range(old.version + 1, new.version) if kept else ():
             skipped = self._maps[version]
             me, tables = skipped.member(name), [holders(one) for one in (old, new, skipped)]
@@ -346,7 +350,7 @@ class Checkers:
     def _judge_minority(self, node: SimNode) -> None:
         """A node that was stopped must give the others time to answer."""
         ran_s = self._loop.now - node.running_since
-        if ran_s < (RELINK_S + node.settings.detector.quorum_grace_s) * (1 - MOST_DRIFT):
+        if ran_s < (RELINK_S + node.settings.detector.quorum_grace_s) * (1 - MAX_DRIFT):
             text = f"{node.name} answers as if alone {ran_s:.4f} s after it was stopped"
             raise Violation("alone is who hears nobody", text)
 
@@ -493,4 +497,4 @@ def _brief(command: Command) -> str:
 
 
 def _has_had_replicas(tier_map: TierMap) -> bool:
-    return tier_map.replicas > 1 and len(tier_map.members) >= LEAST_FOR_COPIES
+    return tier_map.replicas > 1 and len(tier_map.members) >= MIN_MEMBERS_FOR_COPIES

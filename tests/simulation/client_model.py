@@ -23,7 +23,7 @@ from .fake_zmq import FakeContext
 from .loop import Loop
 from .network import Network
 
-SHORTEST_SLEEP_S = 0.002
+MIN_SLEEP_S = 0.002
 
 
 @dataclass(slots=True)
@@ -137,7 +137,7 @@ class SimClient:
 
     def _sleep(self) -> None:
         wait_s = self.session.wake_at() - self.clock()
-        self._pump_soon(self._loop.now + max(wait_s, SHORTEST_SLEEP_S))
+        self._pump_soon(self._loop.now + max(wait_s, MIN_SLEEP_S))
 
     def pause(self) -> None:
         self.is_running = self.is_in_time = False

@@ -315,19 +315,19 @@ class Consensus:
         """What the Raft files tell a new process of this node."""
         return DataFound(peers=settings.peers)
 
-    def may_be_apart(self) -> list[str]:
+    def may_be_partitioned(self) -> list[str]:
         """Members of which no two need each other. A member that does not hear the leader follows
         another one, through a worker that is not simulated."""
         return [name for name in self.seats if name != self.leader]
 
-    def why_not_whole(self) -> str:
+    def why_not_fully_synced(self) -> str:
         """The reason why not all voters vote yet; empty if they do."""
         return ""
 
     def use_voters(self, name: str, state: MapState, token: str) -> None:
         """The process ``token`` of this node has learned the voters."""
 
-    def follow(self, name: str, is_following: bool) -> None:
+    def set_subscribed(self, name: str, is_subscribed: bool) -> None:
         """This node follows another member from now on, or its own Raft worker again."""
 
 

@@ -56,12 +56,12 @@ class ControlSeat:
     def barrier(self, token: str) -> None:
         self._consensus.barrier(self._name, token)
 
-    def follow_feed(self, state: MapState, first: str, anew: bool) -> None:
+    def subscribe_to_feed(self, state: MapState, first: str, anew: bool) -> None:
         if any(member.id != self._name for member in state.map.members):
-            self._consensus.follow(self._name, True)
+            self._consensus.set_subscribed(self._name, True)
 
     def leave_feed(self) -> None:
-        self._consensus.follow(self._name, False)
+        self._consensus.set_subscribed(self._name, False)
 
     def suspect(self, node: str) -> None:
         pass  # the model does not say which member a node follows

@@ -188,26 +188,28 @@ class ReplicationReceiver:
     def are_kept_beside(self, victims: tuple[str, ...]) -> bool:
         """Whether the other nodes have copies of all that the victims own, as the newest map wants
         it."""
-        if any(victim in m.apart for m in self.newest_map.members for victim in victims):
+        if any(victim in m.out_of_sync for m in self.newest_map.members for victim in victims):
             return False
         others = [node for node in self.nodes if node.boot and node.name not in victims]
         return all(
-            self.is_up_to_date(node) and _core(node).engine.replica_state.is_whole
+            self.is_up_to_date(node) and _core(node).engine.replica_state.is_fully_synced
             for node in others
         )
 
     # --- at the end -----------------------------------------------------------------------------
 
-    def why_not_whole(self) -> str:
+    def why_not_fully_synced(self) -> str:
         """The reason why the replicas are not complete yet; empty if they are."""
         for member in self.newest_map.members:
-            if member.filling or member.apart:
-                return f"{member.id} is filling {member.filling}, apart from {member.apart}"
+            if member.backfilling or member.out_of_sync:
+                return (
+                    f"{member.id} is filling {member.backfilling}, apart from {member.out_of_sync}"
+                )
             if member.catching_up and member.serves:
                 return f"{member.id} is catching up with {member.catching_up}"
         for node in filter(lambda node: node.boot, self.nodes):
             shard = _core(node).engine
-            if not shard.replica_state.is_whole or shard.sender.is_busy:
+            if not shard.replica_state.is_fully_synced or shard.sender.is_busy:
                 return f"{node.name} misses {shard.replica_state.missing} slots, or sends"
         return ""
 

@@ -116,9 +116,9 @@ class Directories:
         self._carry_out(self._strike_again_and_again())
 
     def _has_vote(self, name: str) -> bool:
-        if name not in self._consensus.voters and not self._consensus.why_not_whole():
+        if name not in self._consensus.voters and not self._consensus.why_not_fully_synced():
             self._operators._vote(self._consensus, [(name, True)])
-        return name in self._consensus.voters and not self._consensus.why_not_whole()
+        return name in self._consensus.voters and not self._consensus.why_not_fully_synced()
 
     def finish(self) -> None:
         """Call it when all other faults are healed."""
@@ -136,17 +136,17 @@ class Directories:
         """In a cluster that is well, a member starts again while the node that its flags name is
         dead. It may have no flags at all, and no Raft files."""
         first, *others = self._world.nodes
-        followers = [node for node in others if node.name not in self._consensus.voters]
-        if len(self._consensus.voters) < 3 or not followers:
+        non_voters = [node for node in others if node.name not in self._consensus.voters]
+        if len(self._consensus.voters) < 3 or not non_voters:
             return
-        node = self._random.choice(followers)
+        node = self._random.choice(non_voters)
         first.crash()
         node.crash()
         node.settings = self._with_flags(node, self._random.choice(("as_before", "none")))
         if not self._is_stray(node, node.plan_start()):
             node.start()
         until = self._loop.now + REJOIN_S
-        while not node.is_settled_process:
+        while not node.is_stable_process:
             if self._loop.now > until:
                 raise Violation(REJOINS, f"{node.name} stays out while {first.name} is away")
             self._loop.run(self._loop.now + LOOK_S)
@@ -165,7 +165,7 @@ class Directories:
             voters = self._consensus.voters
             nodes = [n for n in self._world.nodes if (n.name,) != voters]
             # Raft survives the loss of one voter's files at a time.
-            if not self._is_on or self._consensus.why_not_whole():
+            if not self._is_on or self._consensus.why_not_fully_synced():
                 continue
             node = self._random.choice([*nodes, nodes[0]])
             damage = self._random.choice(DAMAGE)
@@ -281,8 +281,8 @@ class Directories:
         network, tier_map = self._world.network, self._consensus.state.map
         for node in self._world.nodes:
             core: Any = node.core
-            is_able = node.is_running and node.is_settled_process and core._lease.has_quorum
-            is_told = is_able and node.name in tier_map.observers and core.view.map is tier_map
+            is_able = node.is_running and node.is_stable_process and core._lease.has_quorum
+            is_told = is_able and node.name in tier_map.grantors and core.view.map is tier_map
             if is_told and not network.is_disturbed:
                 return True
         return False

@@ -52,7 +52,7 @@ if TYPE_CHECKING:
     from .node_model import SimNode
 
 AFTER_S = 1.5  # for so long a fault may still show: an I/O that hangs, a link that reconnects
-PATIENT_S = 5.0  # a stop with so much grace has the time to hand everything over
+AMPLE_GRACE_S = 5.0  # a stop with so much grace has the time to hand everything over
 FULL_SHARE = 0.5  # of a disk's capacity; it evicts whole blocks, and admits from two thirds on
 NOBODY = ""  # in place of a second holder that the map does not name
 
@@ -121,14 +121,16 @@ class Excuses:
         """Whether the status says that the replicas are complete (`node/health/`)."""
         serving = {node.name for node in self.nodes if node.is_serving}
         members = [member for member in self.map.members if member.has_tier]
-        are_ready = (m.id in serving and self._is_filled(m.id) and not m.apart for m in members)
+        are_ready = (
+            m.id in serving and self._is_backfilled(m.id) and not m.out_of_sync for m in members
+        )
         return bool(members) and not self.map.old_ring and all(are_ready)
 
-    def _is_filled(self, name: str) -> bool:
+    def _is_backfilled(self, name: str) -> bool:
         member, said = self.map.member(name), self.said.get(name)
         if member is None or said is None:
             return False
-        return not member.filling and not said["slots_to_fill"]
+        return not member.backfilling and not said["slots_to_backfill"]
 
     # --- what happens ---------------------------------------------------------------------------
 
@@ -157,7 +159,7 @@ class Excuses:
     def _note_stop(self, command: Command, old: TierMap, new: TierMap) -> None:
         """Members that stop with the cluster do so by the book. One that is late, or whose disk is
         out, loses its keys through a fault. Not so one that merely joins without its disk."""
-        running = {node.name for node in self.nodes if node.is_settled_process}
+        running = {node.name for node in self.nodes if node.is_stable_process}
         self._stopped |= {m.id for m in new.members if m.stopping and m.id in running}
         for was in () if isinstance(command, NodeJoined) else old.members:
             member = new.member(was.id)
@@ -171,7 +173,7 @@ class Excuses:
             was, member = old.member(node.name), new.member(node.name)
             if not (was and member and was.has_tier and node.is_up and was.process == node.token):
                 continue
-            is_ousted = member.state is NodeState.DOWN or member.apart_version == new.version
+            is_ousted = member.state is NodeState.DOWN or member.out_of_sync_version == new.version
             if is_ousted and not internals.has_let_go(node):
                 self._stopped.discard(node.name)
 
@@ -199,7 +201,7 @@ class Excuses:
         """A stop with little grace is planned work only if `status --wait` would allow it."""
         self.look()
         is_alone = not any(other.is_stopping for other in self.nodes if other is not node)
-        if self._plan.stop_grace_s >= PATIENT_S or (is_alone and self.is_complete()):
+        if self._plan.stop_grace_s >= AMPLE_GRACE_S or (is_alone and self.is_complete()):
             self._stopped.add(node.name)
         else:
             self._stopped.discard(node.name)
@@ -230,15 +232,15 @@ class Excuses:
             self._cut_until = now + AFTER_S
         self.faulty = {node.name for node in nodes if self._is_faulty(node)}
         out = self.faulty | {node.name for node in nodes if self._is_worked_on(node)}
-        filled = self._ask(nodes) - out if clears else set()
+        backfilled = self._ask(nodes) - out if clears else set()
         is_disturbed = now <= self._disturbed_until or self._plan.is_starved
         is_single = self.map.copies == 1
         is_spread = {node.name: self._can_be_spread(node.name) for node in self.nodes}
         for number, slot in self._slots.items():
             names = self.holders[number]
-            if self.map.old_ring or (self._plan.places and filled.issuperset(names)):
+            if self.map.old_ring or (self._plan.places and backfilled.issuperset(names)):
                 slot.is_spread = is_spread[names[0]] if names else (False, False)
-            if slot.out and len(names) > 1 and filled.issuperset(names):
+            if slot.out and len(names) > 1 and backfilled.issuperset(names):
                 slot.out, slot.has_fault, slot.is_single = set(), False, False
                 slot.copies = max(2, min(self.map.copies, len(names)))
             if len(names) < 2:
@@ -257,7 +259,7 @@ class Excuses:
         """Whether the owner's copies can be in several domains, and on several machines."""
         if not self._plan.places or self.map.old_ring:
             return False, False
-        reached = [m for m in self.map.serving if owner not in m.apart]
+        reached = [m for m in self.map.serving if owner not in m.out_of_sync]
         return len({m.domain for m in reached}) > 1, len({m.machine for m in reached}) > 1
 
     def _is_one(self, slot: _Slot) -> bool:
@@ -285,7 +287,7 @@ class Excuses:
                 if node.is_running and node.core.view.map.version == self.map.version:
                     self.said[node.name] = said
         keeping = (name for name, said in self.said.items() if said["slots_kept"])
-        return set(filter(self._is_filled, keeping))
+        return set(filter(self._is_backfilled, keeping))
 
     def _note_spills(self, node: SimNode, spills: int) -> None:
         has_spilled, self._spills[node.name] = spills > self._spills.get(node.name, 0), spills
@@ -306,13 +308,13 @@ class Excuses:
             self._faulty_until[name] = now + AFTER_S
         if member is not None and _is_in_service(member) and not node.is_stopping:
             self._forced.discard(name)
-            if node.is_settled_process:
+            if node.is_stable_process:
                 self._stopped.discard(name)
         if now <= self._faulty_until[name] or name in self._forced:
             return True
         if member is None or name in self._stopped or member.state is NodeState.LEFT:
             return False
-        if node.is_stopping or not node.is_settled_process or member.apart:
+        if node.is_stopping or not node.is_stable_process or member.out_of_sync:
             return True
         if all(record.admin is AdminState.IN for record in member.tiers) and any(
             record.suspect or record.health is Health.DOWN for record in member.tiers

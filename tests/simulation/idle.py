@@ -142,7 +142,7 @@ class IdleCluster:
         if not self._until(sick, lambda: not node.is_up, JOIN_S):
             raise Violation("gets well", f"the node of {sick} does not stop")
         node.start()
-        if not self._until(sick, lambda: node.is_settled_process, JOIN_S):
+        if not self._until(sick, lambda: node.is_stable_process, JOIN_S):
             raise Violation("gets well", f"the node of {sick} does not join")
 
     def _drain(self, sick: _Sickness) -> None:

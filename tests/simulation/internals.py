@@ -13,7 +13,7 @@ from tiercluster.node.effects import Origin
 from tiercluster.node.entries.store import EntryStore, Found
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, Record, record_at
+from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, Record, record_at
 from tiercluster.node.tiers.entry import GONE, HOT, UNCHECKED, WARM
 from tiercluster.tiermap import TIERS
 
@@ -94,15 +94,17 @@ def visible(node: SimNode, key: bytes) -> Found | None:
 
 def is_torn(node: SimNode, key: bytes) -> bool:
     """Whether the node forgets this key as soon as its slot has another owner."""
-    tail = _engine(node).sender.tail
-    return tail.is_orphan(key) and slot_of(key) in tail.slots_left_torn(lambda slot: "")
+    uncommitted = _engine(node).sender.uncommitted
+    return uncommitted.is_divergent(key) and slot_of(key) in uncommitted.slots_left_torn(
+        lambda slot: ""
+    )
 
 
 def keys_in(block: bytes) -> list[bytes]:
     """The keys of all entries in a block of the disk, alive or not."""
     plain = _PACKER.unpack(block)
     assert not isinstance(plain, Failure)
-    records = takewhile(bool, (record_at(plain, at) for at in range(MOST_ENTRIES)))
+    records = takewhile(bool, (record_at(plain, at) for at in range(MAX_ENTRIES)))
     return [record.key for record in records if record]
 
 
@@ -113,7 +115,7 @@ def _record(
         found = (store.packed.warm.blocks if place == WARM else store.packed.leaving).read(address)
         return None if isinstance(found, Failure) else found
     block = node.disk.blocks.get(serial)
-    return _record_in(block, address % MOST_ENTRIES) if block else None
+    return _record_in(block, address % MAX_ENTRIES) if block else None
 
 
 @lru_cache(maxsize=2048)

@@ -19,7 +19,7 @@ from typing import Any
 from tests.harness.small_chunks import small_chunks
 from tiercluster.calls import api, files, scans
 from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.steps import Pause, Script
+from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.errors import TierclusterError
 from tiercluster.large import transfer
 from tiercluster.node.entries import collector
@@ -139,33 +139,33 @@ class LargeUsers:
 
     # --- what clients do ------------------------------------------------------------------------
 
-    def _work(self) -> Script[None]:
+    def _work(self) -> Procedure[None]:
         while self._is_on:
             yield Pause(self._random.uniform(0.0, 0.3))
             (name,) = self._random.choices([*CALLS], [*CALLS.values()])
             with suppress(TierclusterError):
                 yield from getattr(self, f"_{name}")(self._random.choice(KEYS))
 
-    def _read_all(self, read: dict[str, bytes | None]) -> Script[None]:
+    def _read_all(self, read: dict[str, bytes | None]) -> Procedure[None]:
         for key in KEYS:
             with suppress(TierclusterError):
                 read[key] = yield from self._get(key)
 
-    def _get(self, key: str) -> Script[bytes | None]:
+    def _get(self, key: str) -> Procedure[bytes | None]:
         return self._read(key, self._api.get(key, None))
 
-    def _read_file(self, key: str) -> Script[bytes | None]:
-        def script() -> Script[bytes | None]:
+    def _read_file(self, key: str) -> Procedure[bytes | None]:
+        def procedure() -> Procedure[bytes | None]:
             with suppress(KeyError):
                 file: Any = yield from files.open_file(self._api, key, "rb", None, (), 0)
                 return (yield from file.read(700)) + (yield from file.read(-1))
             return None
 
-        return self._read(key, script())
+        return self._read(key, procedure())
 
-    def _read(self, key: str, script: Script[bytes | None]) -> Script[bytes | None]:
+    def _read(self, key: str, procedure: Procedure[bytes | None]) -> Procedure[bytes | None]:
         began = self._loop.now
-        found: bytes | None = yield from self._paced(script, [])
+        found: bytes | None = yield from self._paced(procedure, [])
         self._loop.note("-", f"{key} reads {found and found[:8]!r}")
         if found is not None:
             self._judge_value(key, found, began)
@@ -179,44 +179,44 @@ class LargeUsers:
         write = Change([key], self._loop.now, value, random.random() < 0.3, random.random() < 0.1)
         return write, 0.5 if write.is_brief else None, (TAG,) * write.has_tag
 
-    def _set(self, key: str) -> Script[None]:
+    def _set(self, key: str) -> Procedure[None]:
         write, ttl, tags = self._new_write(key)
         if (yield from self._change(write, self._api.set(key, write.value, ttl, tags))) is False:
             write.value, write.has_tag, write.is_brief = None, False, False  # like a delete
             if self._plan.is_spacious and not self._may_be_lost(write.began):
                 raise Violation(KEPT, f"no fault explains that {write} was not stored")
 
-    def _write_file(self, key: str) -> Script[None]:
+    def _write_file(self, key: str) -> Procedure[None]:
         write, ttl, tags = self._new_write(key)
 
-        def script(value: bytes) -> Script[None]:
+        def procedure(value: bytes) -> Procedure[None]:
             file: Any = yield from files.open_file(self._api, key, "wb", ttl, tags, 0)
             for at in range(0, len(value), 3000):
                 yield from file.write(value[at : at + 3000])
             yield from file.commit()
 
-        yield from self._change(write, script(write.value or b""))
+        yield from self._change(write, procedure(write.value or b""))
 
-    def _delete(self, key: str) -> Script[None]:
+    def _delete(self, key: str) -> Procedure[None]:
         yield from self._change(Change([key], self._loop.now), self._api.delete(key, None))
 
-    def _touch(self, key: str) -> Script[None]:
+    def _touch(self, key: str) -> Procedure[None]:
         touch = Change([key], self._loop.now, is_brief=True)
         yield from self._change(touch, self._api.touch(key, 0.2))
 
-    def _invalidate(self, key: str) -> Script[None]:
+    def _invalidate(self, key: str) -> Procedure[None]:
         invalidation = Change(KEYS, self._loop.now, has_tag=True)
         yield from self._change(invalidation, self._api.tags.invalidate(TAG))
 
-    def _clear(self, key: str) -> Script[None]:
+    def _clear(self, key: str) -> Procedure[None]:
         yield from self._change(Change(KEYS, self._loop.now), scans.delete_prefix(self._api, "big"))
 
-    def _change(self, change: Change, script: Script[Any]) -> Script[Any]:
+    def _change(self, change: Change, procedure: Procedure[Any]) -> Procedure[Any]:
         self._changes.append(change)
         has_crash = change.value is not None and self._random.random() < CRASHES
         steps = self._random.randint(1, 9) if has_crash else inf
         try:
-            result = yield from self._paced(script, change.chunks, steps)
+            result = yield from self._paced(procedure, change.chunks, steps)
         except TierclusterError:
             change.latest = self._loop.now + CALL_S + UNKNOWN_S
             raise
@@ -224,12 +224,14 @@ class LargeUsers:
         self._loop.note("-", f"{change} -> {result}")
         return result
 
-    def _paced(self, script: Script[Any], chunks: list[bytes], steps: float = inf) -> Script[Any]:
+    def _paced(
+        self, procedure: Procedure[Any], chunks: list[bytes], steps: float = inf
+    ) -> Procedure[Any]:
         """Note the chunks that it sends. After so many steps its process crashes."""
         is_slow, error = self._random.random() < SLOW, None
         while (steps := steps - 1) >= 0:
             try:
-                step = script.send(None) if error is None else script.throw(error)
+                step = procedure.send(None) if error is None else procedure.throw(error)
             except StopIteration as end:
                 return end.value
             chunks += step.keys if isinstance(step, transfer.ChunkStoreOp) else ()
@@ -239,7 +241,7 @@ class LargeUsers:
                 error = raised
             if is_slow:
                 yield Pause(SLOW_S)
-        script.close()
+        procedure.close()
         raise TierclusterError("crashed")
 
     # --- the checker ----------------------------------------------------------------------------
@@ -288,27 +290,27 @@ class LargeUsers:
 
     # --- running scripts ------------------------------------------------------------------------
 
-    def _start(self, client: SimClient, script: Script[None]) -> None:
+    def _start(self, client: SimClient, procedure: Procedure[None]) -> None:
         self._working += 1
-        self._go_on(client, script)
+        self._go_on(client, procedure)
 
-    def _go_on(self, client: SimClient, script: Any, error: BaseException | None = None) -> None:
+    def _go_on(self, client: SimClient, procedure: Any, error: BaseException | None = None) -> None:
         if not client.is_running:
-            self._loop.after(0.05, self._go_on, client, script, error)
+            self._loop.after(0.05, self._go_on, client, procedure, error)
             return
         try:
-            step = script.send(None) if error is None else script.throw(error)
+            step = procedure.send(None) if error is None else procedure.throw(error)
         except StopIteration:
             self._working -= 1
             return
         if isinstance(step, Pause):
-            self._loop.after(step.seconds, self._go_on, client, script)
+            self._loop.after(step.seconds, self._go_on, client, procedure)
             return
         step.until = min(step.until, self._loop.now + CALL_S)
         name = b"-%d" % next(self._steps)  # the other checkers must not compare two of them
         call = Call(client.name, f"step of a large value {step.kind.name}", name)
 
         def ended(call: Call) -> None:
-            self._loop.after(0.0, self._go_on, client, script, call.error)
+            self._loop.after(0.0, self._go_on, client, procedure, call.error)
 
         client.begin(step, call, step.until - self._loop.now, ended)

@@ -22,7 +22,7 @@ from tiercluster.calls.locks import LockState
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import CLAIM, Mode
 from tiercluster.cluster.session.operations import LockOp, Operation
-from tiercluster.cluster.session.steps import Pause, Script
+from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.errors import TierclusterError
 from tiercluster.node import locks as lock_table
 from tiercluster.values.keys import Space
@@ -42,7 +42,9 @@ TTLS = (0.3, 1.0, 2.0, 6.0, 600.0)
 PAUSES_S = (0.05, 0.3, 1.0, 3.5)
 CANCELS = 0.08  # of the calls
 DRIFT_S = 0.01
-SETTLED_S = LEASE_S + 2 * CALL_S  # until no lock is left, once all is well and all have released
+STABLE_AFTER_S = (
+    LEASE_S + 2 * CALL_S
+)  # until no lock is left, once all is well and all have released
 
 
 @contextmanager
@@ -110,7 +112,7 @@ class Lockers:
         """All release their locks. After a lease every lock must be granted."""
         self._is_on = False
         self._wait()
-        self._loop.run(self._loop.now + SETTLED_S)
+        self._loop.run(self._loop.now + STABLE_AFTER_S)
         self._go_on(self._clients[0], self._take_all(self._clients[0]))
         self._wait()
 
@@ -120,14 +122,14 @@ class Lockers:
 
     # --- what clients do ------------------------------------------------------------------------
 
-    def _keep(self, client: SimClient) -> Script[None]:
+    def _keep(self, client: SimClient) -> Procedure[None]:
         is_silent = not self._has_faults and client is self._clients[-1]
         kept = self._apis[client.name].holds
         while True:
             yield Pause(RENEW_S)
             yield from kept.last_round() if is_silent else kept.tend()
 
-    def _work(self, client: SimClient) -> Script[None]:
+    def _work(self, client: SimClient) -> Procedure[None]:
         self._working += 1
         while self._is_on:
             yield Pause(self._random.uniform(0.0, 0.3))
@@ -141,12 +143,12 @@ class Lockers:
 
     def _acquire(
         self, client: SimClient, name: str, lock: LockState, stay: Stay
-    ) -> Script[Tenure | None]:
+    ) -> Procedure[Tenure | None]:
         began = self._loop.now
         is_granted = yield from self._call(lock.acquire(0))
         if is_granted:
             tenure = Tenure(client.name, lock.version, began, began + lock.ttl)
-            self._judge_grant(name, lock.wire, tenure)
+            self._judge_grant(name, lock.encoded_key, tenure)
             return tenure
         if is_granted is False and self._loop.now < began + lock.ttl:
             self._judge_refusal(name, began, stay)
@@ -154,7 +156,7 @@ class Lockers:
         stay.until = -inf if is_quick else self._left_behind()
         return None
 
-    def _hold(self, name: str, lock: LockState, tenure: Tenure) -> Script[None]:
+    def _hold(self, name: str, lock: LockState, tenure: Tenure) -> Procedure[None]:
         for _ in range(self._random.randint(1, 3)):
             yield Pause(self._random.choice(PAUSES_S))
             if not self._is_on:
@@ -175,7 +177,7 @@ class Lockers:
                     tenure.until = -inf
                     return
 
-    def _release(self, name: str, lock: LockState, tenure: Tenure, stay: Stay) -> Script[None]:
+    def _release(self, name: str, lock: LockState, tenure: Tenure, stay: Stay) -> Procedure[None]:
         began, until, was_overtaken = self._loop.now, tenure.until, tenure.is_overtaken
         tenure.until = -inf
         was_held = yield from self._call(lock.release())
@@ -189,26 +191,26 @@ class Lockers:
         """By when a lock is gone that a failed call has left. A restart may come in between."""
         return self._loop.now + 4 * CALL_S
 
-    def _take_all(self, client: SimClient) -> Script[None]:
+    def _take_all(self, client: SimClient) -> Procedure[None]:
         self._working += 1
         for name in NAMES:
             if not (yield from LockState(self._apis[client.name], name, 600.0).acquire(0)):
                 raise Violation(FREE, f"{name} is refused at the end")
         self._working -= 1
 
-    def _call(self, script: Script[bool]) -> Script[bool | None]:
+    def _call(self, procedure: Procedure[bool]) -> Procedure[bool | None]:
         """None if it fails, or is cancelled."""
         is_cancelled = self._random.random() < CANCELS
         with suppress(TierclusterError, CancelledError):
             if is_cancelled:
                 yield Cancel(self._random.uniform(0.0, 0.002))
-            return (yield from script)
+            return (yield from procedure)
         return None
 
     # --- the checker ----------------------------------------------------------------------------
 
-    def _judge_grant(self, name: str, wire: bytes, new: Tenure) -> None:
-        old, now = self._tenures.get(wire), self._loop.now
+    def _judge_grant(self, name: str, encoded_key: bytes, new: Tenure) -> None:
+        old, now = self._tenures.get(encoded_key), self._loop.now
         self._loop.note(new.client, f"holds {name}: {new}")
         if old is not None:
             is_excused = not self._is_planned and now > old.heard + LEASE_S - DRIFT_S
@@ -217,7 +219,7 @@ class Lockers:
             if new.fence <= old.fence:
                 raise Violation(ONE, f"the fence of {name} does not grow: {old}, then {new}")
             old.is_overtaken = True
-        self._tenures[wire] = new
+        self._tenures[encoded_key] = new
 
     def _judge_assurance(self, what: str, tenure: Tenure) -> None:
         if tenure.is_overtaken:
@@ -249,28 +251,30 @@ class Lockers:
 
     # --- running scripts ------------------------------------------------------------------------
 
-    def _go_on(self, client: SimClient, script: Any, error: BaseException | None = None) -> None:
+    def _go_on(self, client: SimClient, procedure: Any, error: BaseException | None = None) -> None:
         if not client.is_running:
-            self._loop.after(0.05, self._go_on, client, script, error)
+            self._loop.after(0.05, self._go_on, client, procedure, error)
             return
         cancel = None
         try:
-            step = script.send(None) if error is None else script.throw(error)
+            step = procedure.send(None) if error is None else procedure.throw(error)
             if isinstance(step, Cancel):
-                cancel, step = step, script.send(None)
+                cancel, step = step, procedure.send(None)
         except StopIteration:
             return
         if isinstance(step, Pause):
-            self._loop.after(step.seconds, self._go_on, client, script)
+            self._loop.after(step.seconds, self._go_on, client, procedure)
         else:
-            self._ask(client, script, step, cancel)
+            self._ask(client, procedure, step, cancel)
 
-    def _ask(self, client: SimClient, script: Any, step: Operation, cancel: Cancel | None) -> None:
+    def _ask(
+        self, client: SimClient, procedure: Any, step: Operation, cancel: Cancel | None
+    ) -> None:
         sent = self._loop.now
         step.until = min(step.until, sent + CALL_S)
         call, ends = (
             Call(client.name, "step of a lock", b"-" + step.keys[0].hex().encode()),
-            [script],
+            [procedure],
         )
 
         def ended(error: BaseException | None) -> None:

@@ -29,8 +29,8 @@ def lose_domain(world: World) -> tuple[float, int]:
     consensus.losses = consensus.lags = 0.0
     others = [node for node in world.nodes if node.name not in names]
     cores: list[Any] = [node.core for node in others]
-    patience = max(core._lease.patience for core in cores)
-    longest_s = SERVED_S * patience + ELECTION_S * (consensus.leader in names)
+    timeout_multiplier = max(core._lease.timeout_multiplier for core in cores)
+    longest_s = SERVED_S * timeout_multiplier + ELECTION_S * (consensus.leader in names)
     began, version = loop.now, consensus.state.map.version
     _strike(world, [node.name for node in others])
     while any(m.id in names for m in consensus.state.map.serving) or not all(
@@ -38,7 +38,7 @@ def lose_domain(world: World) -> tuple[float, int]:
     ):
         loop.run(loop.now + LOOK_S)
         for node, core in zip(others, cores, strict=True):
-            if core._lease.state(node.clock()) is LeaseState.MINORITY or not node.is_settled_member:
+            if core._lease.state(node.clock()) is LeaseState.MINORITY or not node.is_stable_member:
                 raise Violation(OUTLIVED, f"{node.name} has lost its lease")
         if loop.now > began + longest_s:
             raise Violation(OUTLIVED, f"the keys of {names} are not served after {longest_s} s")

@@ -15,8 +15,8 @@ from tiercluster.cluster.session.members import Members
 from tiercluster.cluster.session.operations import WatchOp
 from tiercluster.node.near_cache import NEAR_LEASE_S
 
-from .checkers import MOST_DRIFT, Checkers
-from .client_model import SHORTEST_SLEEP_S, SimClient
+from .checkers import MAX_DRIFT, Checkers
+from .client_model import MIN_SLEEP_S, SimClient
 from .fake_zmq import FakeContext
 from .loop import Loop
 from .network import Network
@@ -27,7 +27,7 @@ COPIES = 24
 
 
 class _AsItIs:
-    def decode(self, data: bytes, flags: int, wire: bytes) -> bytes:
+    def decode(self, data: bytes, flags: int, encoded_key: bytes) -> bytes:
         return data
 
 
@@ -70,7 +70,7 @@ class NearReader:
 
     def _judge(self, key: bytes, version: int, node: str, value: bytes) -> None:
         call = Call("near", "get", key, outcome="ok", version=version, read=value, node=node)
-        call.began, call.ended = self._loop.now - NEAR_LEASE_S * (1 + MOST_DRIFT), self._loop.now
+        call.began, call.ended = self._loop.now - NEAR_LEASE_S * (1 + MAX_DRIFT), self._loop.now
         self._checkers.reached.add("near hit")
         self._checkers.promises.judge(call)
 
@@ -86,4 +86,4 @@ class NearReader:
         self._turn_at, pause_s = INF, NEAR_LEASE_S / 4
         if self._client.is_running:
             pause_s = self._feed.turn(self._members, self._client.clock())
-        self._wake(max(pause_s, SHORTEST_SLEEP_S))
+        self._wake(max(pause_s, MIN_SLEEP_S))

@@ -326,7 +326,7 @@ class Nemesis:
             let_back()
             self._once(lambda: node.is_serving, let_through)
 
-        self._once(lambda: not node.is_settled_member, come_back)
+        self._once(lambda: not node.is_stable_member, come_back)
 
     def _alone(self) -> None:
         """All others stop, and come back and vote while the last one hears nothing of it."""
@@ -342,7 +342,7 @@ class Nemesis:
                 if not node.is_up:
                     node.start()
             longest_s = self._loop.random.choice(VOTED_S)
-            self._once(lambda: not last.is_settled_member, lambda: end(heal), longest_s)
+            self._once(lambda: not last.is_stable_member, lambda: end(heal), longest_s)
 
         def end(heal: Callable[[], None]) -> None:
             self.is_restarting = False
@@ -353,8 +353,8 @@ class Nemesis:
     def _doubt(self) -> None:
         """A node is heard again by a member that has reported it and learns the outcome late, while
         the others are about to report it."""
-        followers = [node for node in self._nodes if node.name != self._consensus.leader]
-        node, first = self._loop.random.sample(followers, 2)
+        non_voters = [node for node in self._nodes if node.name != self._consensus.leader]
+        node, first = self._loop.random.sample(non_voters, 2)
         others = [other for other in self._nodes if other is not first]
         heal_first = self._cut_now([(node.name, first.name)])
         self._consensus.hold_up(first.name, DOUBT_S)
@@ -365,7 +365,7 @@ class Nemesis:
 
         def cut_others() -> None:
             heal = self._cut_now(around(node, others))
-            self._once(lambda: not node.is_settled_member, lambda: self._heal_after(heal))
+            self._once(lambda: not node.is_stable_member, lambda: self._heal_after(heal))
 
         self._once(is_reported, heal_first)
         self._loop.after(0.2, lambda: cut_others() if self._is_on else None)

@@ -334,17 +334,17 @@ class SimNode:
     # --- what the checkers ask --------------------------------------------------------------------
 
     @property
-    def is_settled_member(self) -> bool:
+    def is_stable_member(self) -> bool:
         """Whether the newest map has this process as a member that is UP."""
         member = self._consensus.state.map.member(self.name)
         return member is not None and member.state is NodeState.UP
 
     @property
-    def is_settled_process(self) -> bool:
+    def is_stable_process(self) -> bool:
         """Whether this process runs, and is the one that the newest map has as UP."""
         member = self._consensus.state.map.member(self.name)
         is_known = member is not None and member.process == self.token
-        return self.is_up and is_known and self.is_settled_member
+        return self.is_up and is_known and self.is_stable_member
 
     @property
     def is_serving(self) -> bool:
@@ -353,4 +353,4 @@ class SimNode:
         if core is None or core.view.map is not self._consensus.state.map:
             return False
         is_served, _ = core.serving_state(self.clock())
-        return is_served and core._ownership.is_settled
+        return is_served and core._ownership.is_handoff_complete

@@ -15,7 +15,7 @@ from tiercluster.node.settings import (
     SlownessSettings,
     TierSettings,
 )
-from tiercluster.values.keys import DATABASES, wire_key
+from tiercluster.values.keys import DATABASES, namespaced_key
 
 SMALL_TIER_BYTES = 18_000  # a handful of entries: everything moves all the time
 
@@ -133,7 +133,7 @@ class Plan:
     replicas: int = 2
     write_ack: str = "all"
     counts: float = 0.25  # share of calls on counters, fillers apart
-    ends_apart: bool = False  # with two nodes that do not reach each other
+    ends_partitioned: bool = False  # with two nodes that do not reach each other
     is_roomy: bool = False  # memory has room for all, and only one node is ever out
     lags: float = 0.03  # probability that a member's Raft worker is late with a command
     touches: bool = False  # clients touch, and delete what they have seen
@@ -181,9 +181,9 @@ class Plan:
     def fillers(self) -> tuple[bytes, ...]:
         if self.has_users:
             names = [b"g%d/%d" % (i // len(NAMESPACES) % GROUPS, i) for i in range(self.stock)]
-            return tuple(map(wire_key, cycle(NAMESPACES), names))
+            return tuple(map(namespaced_key, cycle(NAMESPACES), names))
         count = FILLERS * self.nodes * (6 if self.is_full else 1)
-        return tuple(wire_key(b"f", b"f%d" % i) for i in range(count))
+        return tuple(namespaced_key(b"f", b"f%d" % i) for i in range(count))
 
     def place_of(self, name: str) -> tuple[str, str]:
         """The zone and the host with which a node first starts."""
@@ -207,7 +207,7 @@ class Plan:
 
 
 def numbered_keys(count: int) -> tuple[bytes, ...]:
-    return tuple(wire_key(b"", b"k%d" % i) for i in range(count))
+    return tuple(namespaced_key(b"", b"k%d" % i) for i in range(count))
 
 
 def plan_of(seed: int) -> Plan:
@@ -215,7 +215,8 @@ def plan_of(seed: int) -> Plan:
     random = Random(f"plan {seed}")
     nodes = random.choices((1, 3, 5), (6, 84, 10))[0]
     keys = tuple(
-        wire_key(random.choice(NAMESPACES), f"k{i}".encode()) for i in range(random.randint(8, 20))
+        namespaced_key(random.choice(NAMESPACES), f"k{i}".encode())
+        for i in range(random.randint(8, 20))
     )
     plan = Plan(
         seed=seed,
@@ -266,7 +267,7 @@ def _special(plan: Plan, seed: int) -> Plan:
     if seed % 16 == 12 and plan.nodes > 1:
         return replace(plan, nodes=plan.nodes + 1, late=1)
     if seed % 16 == 5 and plan.nodes > 1:
-        return replace(plan, ends_apart=True)
+        return replace(plan, ends_partitioned=True)
     if seed % 8 == 1:
         return replace(plan, touches=True, slow_close_s=0.6, faults=ALL_STOP)
     if seed % 16 == 11:
@@ -361,7 +362,7 @@ def users_plan(plan: Plan) -> Plan:
         snapshots=0.0,
         compares=False,
         is_starved=False,
-        ends_apart=False,
+        ends_partitioned=False,
     )
     if plan.disk_bytes_per_s > SLOW_DISK or plan.largest_bytes < 900:
         return plan
@@ -420,7 +421,7 @@ def locks_plan(plan: Plan) -> Plan:
         fault_every_s=random.choice((0.5, 1.5)),
         is_starved=False,
         late=0,
-        ends_apart=False,
+        ends_partitioned=False,
     )
     if plan.seed % 2 == 0:
         return replace(plan, faults=(*ALL_STOP, ("kill_all", 4)))
@@ -464,7 +465,7 @@ def transactions_plan(plan: Plan) -> Plan:
 def with_transactions(plan: Plan) -> Plan:
     """The same world, in which transactions are most of the calls."""
     return replace(
-        plan, has_transactions=True, call_every_s=0.2, is_starved=False, ends_apart=False
+        plan, has_transactions=True, call_every_s=0.2, is_starved=False, ends_partitioned=False
     )
 
 
@@ -529,7 +530,7 @@ def domains_plan(plan: Plan) -> Plan:
         clients=2,
         call_every_s=0.06,
         rough_s=4.0,
-        ends_apart=False,
+        ends_partitioned=False,
     )
 
 
@@ -545,7 +546,7 @@ def starved_plan(plan: Plan) -> Plan:
         fault_every_s=4.0,
         spikes=0.0,
         replicas=2,
-        ends_apart=False,
+        ends_partitioned=False,
         faults=OF_A_BUSY_HOST,
     )
 
@@ -566,7 +567,7 @@ def voters_plan(plan: Plan) -> Plan:
     nodes, voters = random.choice(((3, 1), (3, 2), (4, 2), (4, 3), (5, 3), (5, 3), (5, 4)))
     nodes = max(plan.nodes, nodes)
     trials = TRIALS[:2] if plan.is_roomy else TRIALS
-    trial = "" if plan.is_starved or plan.ends_apart else random.choice(("", *trials))
+    trial = "" if plan.is_starved or plan.ends_partitioned else random.choice(("", *trials))
     a_third = sum(weight for _, weight in plan.faults) // 2
     return replace(
         plan,
@@ -598,7 +599,7 @@ def directories_plan(plan: Plan) -> Plan:
         call_every_s=0.1,
         late=0,
         is_starved=False,
-        ends_apart=False,
+        ends_partitioned=False,
         **({} if plan.seed % 2 else {"faults": (), "spikes": 0.0}),
     )
 
@@ -622,7 +623,7 @@ def idle_plan(plan: Plan) -> Plan:
         spikes=0.0,
         late=0,
         is_starved=False,
-        ends_apart=False,
+        ends_partitioned=False,
     )
 
 

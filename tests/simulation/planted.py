@@ -32,15 +32,15 @@ from tiercluster.tiermap import machine
 
 from .checkers import NO_LEASE
 from .copies import OLDER
-from .planted_checks import CHECK_BUGS, NO_FLOORS, SAME_VERSIONS
+from .planted_checks import CHECK_BUGS, NO_MIN_EPOCHS, SAME_VERSIONS
 from .planted_clocks import CLOCK_BUGS
 from .planted_copies import COPY_BUGS
 from .planted_directories import DIRECTORY_BUGS
 from .planted_domains import DOMAIN_BUGS
+from .planted_grantors import GRANTOR_BUGS
 from .planted_large import LARGE_BUGS
 from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
-from .planted_observers import OBSERVER_BUGS
 from .planted_probes import PROBE_BUGS
 from .planted_returns import RETURN_BUGS
 from .planted_stops import STOP_BUGS
@@ -83,7 +83,7 @@ def _first_voters(original: Any) -> Any:
 
 def _those_up(original: Any) -> Any:
     """A majority of only those observers that are UP."""
-    return lambda self: (len(self._observers) + 1) // 2
+    return lambda self: (len(self._grantors) + 1) // 2
 
 
 def _grants_all(original: Any) -> Any:
@@ -161,7 +161,7 @@ BUGS: dict[str, Bug] = (
     | STOP_BUGS
     | CLOCK_BUGS
     | VOTER_BUGS
-    | OBSERVER_BUGS
+    | GRANTOR_BUGS
     | TRANSACTION_BUGS
     | {
         "no settling": Bug(
@@ -237,7 +237,7 @@ BUGS: dict[str, Bug] = (
             only("votes of this incarnation"),
             lags=0.3,
         ),
-        "no floors": Bug(NO_FLOORS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
+        "no floors": Bug(NO_MIN_EPOCHS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
         "a lease without voters": Bug(
             wrapped(Heartbeats, "_needed", _those_up),
             2,

@@ -21,23 +21,25 @@ from .planted_copies import NO_WAIT, OWNERS_GO
 from .planting import COPIES, GROW, LASTING, STALE, Bug, all_of, only, wrapped
 
 
-def _no_floors(original: Any) -> Any:
+def _no_min_epochs(original: Any) -> Any:
     """Old entries are visible. The store still knows which slots it keeps."""
 
-    def set_floors(self: EntryStore, floors: Any, era: int) -> None:
-        original(self, [0] * len(floors), era)
+    def set_min_epochs(self: EntryStore, min_epochs: Any, epoch: int) -> None:
+        original(self, [0] * len(min_epochs), epoch)
         if not self.is_sealed:
-            self.directory.kept = [slot for slot, floor in enumerate(floors) if floor != NOBODYS]
+            self.directory.kept = [
+                slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS
+            ]
 
-    return set_floors
+    return set_min_epochs
 
 
 def _same_versions(original: Any) -> Any:
     return lambda self, ring_version, *rest: original(self, 0, *rest)
 
 
-NO_FLOORS = wrapped(EntryStore, "set_floors", _no_floors)
-SAME_VERSIONS = all_of(NO_FLOORS, wrapped(EntryStore, "set_slots", _same_versions))
+NO_MIN_EPOCHS = wrapped(EntryStore, "set_min_epochs", _no_min_epochs)
+SAME_VERSIONS = all_of(NO_MIN_EPOCHS, wrapped(EntryStore, "set_slots", _same_versions))
 
 
 def _taken_for_decided(original: Any) -> Any:
@@ -173,7 +175,7 @@ CHECK_BUGS: dict[str, Bug] = {
         mute=COPIES,
     ),
     "no floors, by what is read": Bug(
-        NO_FLOORS,
+        NO_MIN_EPOCHS,
         4,
         only(STALE),
         ("pause",),

@@ -6,11 +6,11 @@ from typing import Any
 
 from tiercluster.node.control.replica_health import ReplicaHealth
 from tiercluster.node.entries.verbs import Verbs
+from tiercluster.node.replication.backfill import Backfill
 from tiercluster.node.replication.receiver import _OLD_MAP, ReplicationReceiver, _Source
-from tiercluster.node.replication.refill import Refill
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.tiermap import CopiesApart, machine
+from tiercluster.tiermap import ReplicaOutOfSync, machine
 
 from .checkers import GAPS_ARE_KNOWN
 from .copies import OLDER
@@ -36,8 +36,8 @@ def _in_any_order(original: Any) -> Any:
     return replicate
 
 
-def _only_says_filled(self: Refill, node: str, slots: tuple[int, ...], ticket: int) -> None:
-    self._sender.filled(node, slots, ticket)
+def _only_says_backfilled(self: Backfill, node: str, slots: tuple[int, ...], ticket: int) -> None:
+    self._sender.backfilled(node, slots, ticket)
 
 
 def _from_anybody(original: Any) -> Any:
@@ -48,10 +48,10 @@ def _from_anybody(original: Any) -> Any:
     return refusal
 
 
-def _same_era(original: Any) -> Any:
+def _same_epoch(original: Any) -> Any:
     def begin(self: ReplicaState, slot: int, is_complete: bool) -> None:
         original(self, slot, is_complete)
-        self.floors[slot] = 0
+        self.min_epochs[slot] = 0
 
     return begin
 
@@ -60,11 +60,11 @@ def _holds_on(original: Any) -> Any:
     """A node that no longer replicates a slot still shows its entries."""
 
     def compare(self: ReplicaState, before: Any, *more: Any) -> None:
-        floors = list(self.floors)
+        min_epochs = list(self.min_epochs)
         original(self, before, *more)
         for slot, kept_by in enumerate(self.table):
             if self._node in before[slot] and kept_by and self._node not in kept_by:
-                self.floors[slot] = floors[slot]
+                self.min_epochs[slot] = min_epochs[slot]
 
     return compare
 
@@ -89,9 +89,9 @@ def _drops_what_is_there(original: Any) -> Any:
     return remove
 
 
-def _never_called_apart(original: Any) -> Any:
+def _never_marked_out_of_sync(original: Any) -> Any:
     def proposals(self: ReplicaHealth, *args: Any) -> Any:
-        return [d for d in original(self, *args) if not isinstance(d.command, CopiesApart)]
+        return [d for d in original(self, *args) if not isinstance(d.command, ReplicaOutOfSync)]
 
     return proposals
 
@@ -113,7 +113,7 @@ COPY_BUGS: dict[str, Bug] = {
         spikes=0.2,
     ),
     "eras that do not rise": Bug(
-        wrapped(ReplicaState, "_begin", _same_era), 0, only(OLDER), ("cut",), every_s=1.5
+        wrapped(ReplicaState, "_begin", _same_epoch), 0, only(OLDER), ("cut",), every_s=1.5
     ),
     "a node that is apart keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
@@ -150,7 +150,7 @@ COPY_BUGS: dict[str, Bug] = {
         counts=0.6,
     ),
     "a new owner does not send its tail": Bug(
-        set_to(ReplicationSender, "send_tail", lambda self: None),
+        set_to(ReplicationSender, "send_uncommitted", lambda self: None),
         40,
         only(OLDER),
         ("kill",),
@@ -194,10 +194,14 @@ COPY_BUGS: dict[str, Bug] = {
         changes=LASTING,
     ),
     "a refill is reported done, and nothing sent": Bug(
-        set_to(Refill, "begin", _only_says_filled), 1, only(LOST), is_roomy=True, mute=(COMPLETE,)
+        set_to(Backfill, "begin", _only_says_backfilled),
+        1,
+        only(LOST),
+        is_roomy=True,
+        mute=(COMPLETE,),
     ),
     "a node always reports itself whole": Bug(
-        set_to(ReplicaState, "is_whole", property(lambda self: True)),
+        set_to(ReplicaState, "is_fully_synced", property(lambda self: True)),
         0,
         only(LOST),
         is_roomy=True,
@@ -212,11 +216,11 @@ COPY_BUGS: dict[str, Bug] = {
         mute=(COMPLETE,),
     ),
     "nobody is ever called apart": Bug(
-        wrapped(ReplicaHealth, "proposals", _never_called_apart),
+        wrapped(ReplicaHealth, "proposals", _never_marked_out_of_sync),
         5,
         only(WELL),
         ("depose",),
         every_s=2.0,
-        ends_apart=True,
+        ends_partitioned=True,
     ),
 }

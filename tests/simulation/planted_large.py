@@ -18,9 +18,9 @@ from .planting import Bug, only, set_to, wrapped
 
 
 def _named_after_its_key(original: Any) -> Any:
-    def begin(self: Any, wire: bytes, *rest: Any) -> None:
-        original(self, wire, *rest)
-        self._id = xxh3_128_digest(wire)
+    def begin(self: Any, encoded_key: bytes, *rest: Any) -> None:
+        original(self, encoded_key, *rest)
+        self._id = xxh3_128_digest(encoded_key)
         self._lease = lease_key(self._id)
 
     return begin

@@ -23,7 +23,7 @@ def _keeps_the_rest(original: Any) -> Any:
     def apply(self: ReplicationReceiver, message: Any, *rest: Any) -> None:
         index = self._store.packed.index
         original(self, message, *rest)
-        for slot in message.filled:
+        for slot in message.backfilled:
             rows = index.rows(slot, ALL_WORDS)
             index.confirm(slot, ALL_WORDS, {at: NEVER for _, at, ends in rows if ends == UNCHECKED})
 

@@ -14,7 +14,7 @@ from tiercluster.node.redis.owner import Transactions
 from tiercluster.node.redis.resp import CommandError
 from tiercluster.node.redis.view import View
 from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.node.replication.tail import Tail
+from tiercluster.node.replication.uncommitted_suffix import UncommittedSuffix
 from tiercluster.node.shard.requests import Gate
 from tiercluster.node.shard.retries import Retries
 from tiercluster.values.keys import DATABASES
@@ -144,7 +144,7 @@ TRANSACTION_BUGS = {
         wrapped(Gate, "_without_lease", _reads_without_lease), 0, STALE, "pause", every_s=1.5
     ),
     "a refill overwrites orphans one by one": _bug(
-        set_to(Tail, "tear", lambda self, source, ops: None),
+        set_to(UncommittedSuffix, "tear", lambda self, source, ops: None),
         2,
         WHOLE,
         "lopsided_twice",

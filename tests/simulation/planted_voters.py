@@ -21,7 +21,7 @@ def _all_survive(original: Any) -> Any:
 
 
 def _by_most_members(original: Any) -> Any:
-    return lambda member, observers, tier_map: original(member, len(tier_map.present), tier_map)
+    return lambda member, grantors, tier_map: original(member, len(tier_map.present), tier_map)
 
 
 def _gives_up_all(original: Any) -> Any:

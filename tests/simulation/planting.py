@@ -103,7 +103,7 @@ class Bug(NamedTuple):
     spikes: float | None = None
     is_roomy: bool = False
     late: int = 0
-    ends_apart: bool = False
+    ends_partitioned: bool = False
     counts: float = 0.25
     touches: bool = False
     slow_close_s: float = 0.0
@@ -160,7 +160,7 @@ class Bug(NamedTuple):
             lags=self.lags,
             replicas=self.replicas,
             on_quorum_loss=self.on_quorum_loss,
-            ends_apart=self.ends_apart,
+            ends_partitioned=self.ends_partitioned,
             counts=self.counts,
             touches=self.touches,
             slow_close_s=self.slow_close_s,

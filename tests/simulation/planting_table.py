@@ -10,7 +10,7 @@ import sys
 from .planted import BUGS, found_in
 from .planting import COPIES
 
-MOST = 200  # worlds, from seed 0
+MAX_WORLDS = 200  # worlds, from seed 0
 
 
 def invariant_cell(name: str) -> str:
@@ -23,9 +23,9 @@ def invariant_cell(name: str) -> str:
 
 def worlds(name: str) -> str:
     """The number of worlds, from seed 0, until the expected invariant finds the bug."""
-    seeds = (seed for seed in range(MOST) if found_in(name, seed) in BUGS[name].found)
+    seeds = (seed for seed in range(MAX_WORLDS) if found_in(name, seed) in BUGS[name].found)
     first = next(seeds, None)
-    return f"more than {MOST}" if first is None else str(first + 1)
+    return f"more than {MAX_WORLDS}" if first is None else str(first + 1)
 
 
 def main() -> None:

@@ -29,7 +29,7 @@ from .network import Network
 if TYPE_CHECKING:
     from .node_model import SimNode
 
-SHORTEST_SLEEP_S = 0.002
+MIN_SLEEP_S = 0.002
 HUNG_UP = ConnectionError("the node has gone")
 
 OnAnswer = Callable[[Any], None]  # takes the decoded answer; an error is an Exception
@@ -131,7 +131,7 @@ class RedisSeat:
             connection.queue.connection_lost()
 
     def _sleep(self, wait_s: float) -> None:
-        at = self._loop.now + max(wait_s, SHORTEST_SLEEP_S)
+        at = self._loop.now + max(wait_s, MIN_SLEEP_S)
         if not self._loop.now < self._wake_at <= at:
             self._wake_at = at
             self._loop.at(at, self._wake)

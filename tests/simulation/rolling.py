@@ -16,7 +16,7 @@ from typing import Any
 from unittest.mock import patch
 
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.node.membership.patience import Patience
+from tiercluster.node.membership.timeout_multiplier import TimeoutMultiplier
 from tiercluster.node.replication import replica_state
 from tiercluster.node.replication.replica_state import WATCH_S
 from tiercluster.tiermap import TIERS, AdminState, Command, Drain, HandedOver, Restore
@@ -50,7 +50,7 @@ def rolling_plan(seed: int) -> Plan:
         clients=2,
         counts=0.6,
         is_starved=False,
-        ends_apart=False,
+        ends_partitioned=False,
         stop_grace_s=8.0,
     )
 
@@ -65,10 +65,10 @@ class RollingWorld(World):
         self._failed: list[str] = []
 
     def run(self) -> None:
-        patience = self._random.choice((2.0, 4.0))  # so leases are long
+        timeout_multiplier = self._random.choice((2.0, 4.0))  # so leases are long
         with (
             small_ring(self.plan.seed),
-            patch.object(Patience, "factor", lambda self, now: patience),
+            patch.object(TimeoutMultiplier, "factor", lambda self, now: timeout_multiplier),
             patch.object(replica_state, "WATCH_S", WATCH_S),
             patch.object(workload, "TIMEOUTS_S", (TIMEOUT_S,)),
         ):

@@ -49,7 +49,7 @@ class Story:
         self.n2.stop()
         self.until(lambda: not self.n2.is_up)
         self.n2.start()
-        self.until(lambda: self.member("n2").fills)
+        self.until(lambda: self.member("n2").is_backfilling)
 
     @property
     def is_excused(self) -> bool:
@@ -92,12 +92,12 @@ def test_an_owner_that_is_voted_out_while_it_stops_is_out_through_a_fault(story:
     assert story.is_excused
 
 
-def test_a_replica_that_is_put_apart_while_it_stops_is_out(story: Story) -> None:
+def test_a_replica_that_is_marked_out_of_sync_while_it_stops_is_out(story: Story) -> None:
     story.world.network.cut("n1", "n2")
     story.world.network.cut("n2", "n1")
     story.until(lambda: story.world.loop.now > story.since + 0.3)
     story.n2.stop()
-    story.until(lambda: story.member("n2").apart)
+    story.until(lambda: story.member("n2").out_of_sync)
     story.n1.crash()
     story.until(lambda: story.slots_lost)
     assert story.is_excused
@@ -122,11 +122,11 @@ def test_a_disk_that_is_lost_in_a_stop_of_all_excuses_a_miss_only_if_the_replica
 
 
 @pytest.mark.parametrize("story", [("/h1", "/h2", "/h1")], indirect=True)
-@pytest.mark.parametrize("is_apart", [False, True])
-def test_a_lost_host_excuses_a_miss_only_if_the_other_host_was_apart(
-    story: Story, is_apart: bool
+@pytest.mark.parametrize("is_out_of_sync", [False, True])
+def test_a_lost_host_excuses_a_miss_only_if_the_other_host_was_out_of_sync(
+    story: Story, is_out_of_sync: bool
 ) -> None:
-    if is_apart:
+    if is_out_of_sync:
         story.world.network.cut("n1", "n2")
         story.world.network.cut("n2", "n1")
         story.until(lambda: story.excuses.holders_of(story.key) == ("n1", "n3"))
@@ -134,4 +134,4 @@ def test_a_lost_host_excuses_a_miss_only_if_the_other_host_was_apart(
     since = story.world.loop.now
     story.n1.crash()
     story.n3.crash()
-    assert story.excuses.may_be_lost(story.key, since) == is_apart
+    assert story.excuses.may_be_lost(story.key, since) == is_out_of_sync

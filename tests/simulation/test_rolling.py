@@ -6,13 +6,13 @@ import pytest
 
 from tests.harness.seeds import seeds
 from tiercluster.node.control import rebalance
-from tiercluster.node.replication.replica_state import Witness
+from tiercluster.node.replication.replica_state import DeduplicationWindow
 
 from .rolling import LAYOUTS, RollingWorld
 
 BUGS = {
     "an INCR under way at a return is in doubt": (
-        Witness,
+        DeduplicationWindow,
         "is_sure",
         False,
         "incr|add|cas|replace",

@@ -33,7 +33,7 @@ from .plan import (
 from .world import World
 
 QUICK = (0, 1, 2, 3, 4, 5, 6, 7, 8, 11, 12, 14)  # each kind of world that `plan.py` makes
-MOST = int(os.environ.get("TIERCLUSTER_SEEDS", "2000"))
+MAX_WORLDS = int(os.environ.get("TIERCLUSTER_SEEDS", "2000"))
 BATCH = 10
 KINDS = {
     "etcd": etcd_plan,
@@ -75,7 +75,7 @@ def test_a_cluster_keeps_its_promises_in_each_kind_of_world(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, MOST, BATCH))
+@pytest.mark.parametrize("first", range(0, MAX_WORLDS, BATCH))
 def test_a_cluster_keeps_its_promises_in_many_worlds(first: int) -> None:
     for seed in range(first, first + BATCH):
         run(seed)
@@ -100,7 +100,7 @@ def test_a_cluster_keeps_its_promises_while_wall_clocks_jump(seed: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, MOST // 4, BATCH))
+@pytest.mark.parametrize("first", range(0, MAX_WORLDS // 4, BATCH))
 @pytest.mark.parametrize("kind", KINDS)
 def test_a_cluster_keeps_its_promises_in_many_special_worlds(kind: str, first: int) -> None:
     for seed in range(first, first + BATCH):

@@ -23,7 +23,7 @@ from .plan import Plan, Tag
 from .redis_seat import HUNG_UP, RedisSeat
 
 EVERY_S = 0.025  # between two visits, on average
-MOST_VISITS = 40  # at a time: a node that is cut off gets new ones while the others wait
+MAX_VISITS = 40  # at a time: a node that is cut off gets new ones while the others wait
 BUSY_TAGS = 2  # get half of all visits; the keys of the others have time to sink to the disk
 # Bytes, with their weights. Only a disk takes the largest, and a replica remembers no answer with
 # more than one of the smaller ones.
@@ -96,7 +96,7 @@ class Transactors:
     def _start(self, name: str, tag: Tag) -> None:
         node = self._random.choice(self._nodes)
         seat = node.shard.redis if node.is_up else None
-        if seat is not None and seat.connections < MOST_VISITS:
+        if seat is not None and seat.connections < MAX_VISITS:
             visit = getattr(self, f"_{name}")(f"{node.name}r", tag)
             _Visitor(self._loop, seat, self._counted(visit, tag)).go_on(None)
 

@@ -34,11 +34,11 @@ class Trials:
         self._world, self._loop, self._consensus = world, world.loop, world.consensus
         self._nodes = {node.name: node for node in world.nodes}
         self._voters = list(self._consensus.voters)
-        self._followers = [name for name in self._nodes if name not in self._voters]
+        self._non_voters = [name for name in self._nodes if name not in self._voters]
 
     def stuck(self) -> None:
         """A node answers pings, and applies no map any more."""
-        if not (names := self._consensus.may_be_apart()):
+        if not (names := self._consensus.may_be_partitioned()):
             return
         name = self._loop.random.choice(names)
         self._consensus.hold_up(name, 1000.0)
@@ -50,24 +50,24 @@ class Trials:
     def walled_in(self) -> None:
         """Nobody reaches one node's Raft port, and an operator changes the voters."""
         random = self._loop.random
-        if not (names := self._followers + self._voters * (len(self._voters) > 2)):
+        if not (names := self._non_voters + self._voters * (len(self._voters) > 2)):
             return
         name = random.choice(names)
         self._consensus.walled_in.add(name)
         self._loop.run(self._loop.now + DECIDED_S)
-        node = name if name in self._followers else random.choice(list(self._nodes))
+        node = name if name in self._non_voters else random.choice(list(self._nodes))
         raft = "" if node in self._voters else f"raft:{node}"
         change = ChangeVoters(id="trial", by="operator", node=node, raft=raft)
         self._ask(self._nodes[self._consensus.leader or self._voters[0]], change)
         self._pass(DECIDED_S)
         voters = self._consensus.voters
-        if name in voters and (name in self._followers or len(voters) <= 2):
+        if name in voters and (name in self._non_voters or len(voters) <= 2):
             raise Violation(CAN_VOTE, f"the voters are {voters}, and nobody reaches {name}")
         self._prove()
 
     def most_die(self) -> None:
         """All nodes die but a bare majority of the voters."""
-        dead = self._followers + self._loop.random.sample(
+        dead = self._non_voters + self._loop.random.sample(
             self._voters, (len(self._voters) - 1) // 2
         )
         for name in dead:
@@ -104,7 +104,7 @@ class Trials:
 
     def recovery_after_a_cut(self) -> None:
         """One node is cut off, the others go on without it, and then die. It has to forget."""
-        if not (names := self._consensus.may_be_apart()):
+        if not (names := self._consensus.may_be_partitioned()):
             return
         node, network = self._nodes[self._loop.random.choice(names)], self._world.network
         for source, target in around(node, self._world.nodes):
@@ -145,8 +145,8 @@ class Trials:
     def _pass(self, seconds: float) -> None:
         """So long by the most patient node's measure, and the time to decide."""
         cores: list[Any] = [node.core for node in self._world.nodes if node.is_up]
-        patience = max(core._lease.patience for core in cores)
-        self._loop.run(self._loop.now + seconds * patience + DECIDED_S)
+        timeout_multiplier = max(core._lease.timeout_multiplier for core in cores)
+        self._loop.run(self._loop.now + seconds * timeout_multiplier + DECIDED_S)
 
     def _prove(self) -> None:
         self._world._call_all((1, 0, 1))

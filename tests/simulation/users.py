@@ -14,7 +14,7 @@ from tiercluster.cluster.session.operations import GetOp, OnceStoreOp, PeekOp, S
 from tiercluster.node.redis.port import CALL_S
 from tiercluster.values.keys import DATABASES, Space
 
-from . import scripts
+from . import procedures
 from .checkers import Checkers
 from .client_model import SimClient
 from .loop import Loop
@@ -22,7 +22,7 @@ from .near_reader import NearReader
 from .node_model import SimNode
 from .plan import GROUPS, NAMESPACES, Plan
 from .promises import Call
-from .workload import MOST_BUSY, batch_of
+from .workload import MAX_BUSY, batch_of
 
 EVERY_S = 0.04  # between two calls, on average
 CALL_TIMEOUT_S = 3.0
@@ -91,7 +91,7 @@ class Users:
         if not self._is_on:
             return
         client = self._random.choice(self._clients)
-        if client.busy < 2 * MOST_BUSY and client.is_running:
+        if client.busy < 2 * MAX_BUSY and client.is_running:
             getattr(self, f"_{self._pick(CALLS)}")(client)
         self._loop.after(self._random.expovariate(1 / EVERY_S), self._next)
 
@@ -155,16 +155,16 @@ class Users:
         client.begin(TouchOp(keys, ttl), call, CALL_TIMEOUT_S)
 
     def _scan(self, client: SimClient) -> None:
-        self._by_prefix(scripts.scan, client, self._random.choice(("g", "g1")))
+        self._by_prefix(procedures.scan, client, self._random.choice(("g", "g1")))
 
     def _delete_prefix(self, client: SimClient) -> None:
         """Half of the prefixes have no keys."""
-        self._by_prefix(scripts.clear, client, f"g{self._random.randrange(2 * GROUPS)}/")
+        self._by_prefix(procedures.clear, client, f"g{self._random.randrange(2 * GROUPS)}/")
 
-    def _by_prefix(self, script: Callable[..., None], client: SimClient, prefix: str) -> None:
+    def _by_prefix(self, procedure: Callable[..., None], client: SimClient, prefix: str) -> None:
         space = Space(self._random.choice(NAMESPACES))
         keys = [key for key in self._keys if key.startswith(space.starting_with(prefix))]
-        script(client, self._checkers, space, prefix, keys)
+        procedure(client, self._checkers, space, prefix, keys)
 
     def read_near(self, near: NearReader) -> None:
         """From now on the first client also reads through this near cache."""

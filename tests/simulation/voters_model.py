@@ -52,7 +52,7 @@ class Part:
     has_vote: bool
     group: int = 0
     known: int = 0
-    is_following: bool = False  # another member
+    is_subscribed: bool = False  # another member
     has_map: bool = False  # of that member
     answered: set[str] = field(default_factory=set)  # voters, when it asked for its vote
     learns: int = 0  # the version that asked for it to get a vote, while that waits
@@ -101,16 +101,16 @@ class ConsensusOfGroups(Consensus):
     def voters(self) -> tuple[str, ...]:
         return self._logs[self._group].voters
 
-    def why_not_whole(self) -> str:
+    def why_not_fully_synced(self) -> str:
         """The reason why not all voters vote yet; empty if they do."""
         if self.state.map.voter_change.since:
             return f"{self.state.map.voter_change} waits"
         missing = [name for name in self.voters if not self._may_vote(name)]
         return f"{missing} of {self.voters} have no vote yet" if missing else ""
 
-    def may_be_apart(self) -> list[str]:
+    def may_be_partitioned(self) -> list[str]:
         """A lease needs a majority of the voters, which is all of two."""
-        names = super().may_be_apart()
+        names = super().may_be_partitioned()
         return names if len(self.voters) > 2 else [n for n in names if n not in self.voters]
 
     # --- a majority -------------------------------------------------------------------------------
@@ -139,7 +139,7 @@ class ConsensusOfGroups(Consensus):
         part = self._parts[seat.voter.name]
         takes_part = part.group == self._group and (part.has_vote or self._has_asked_all(part))
         takes_part &= seat.voter.name not in self.walled_in
-        is_told = part.has_map if self._follows(seat) else takes_part
+        is_told = part.has_map if self._is_subscriber(seat) else takes_part
         return is_told and super()._hears_leader(seat)
 
     def _has_asked_all(self, part: Part) -> bool:
@@ -147,11 +147,11 @@ class ConsensusOfGroups(Consensus):
 
     def _term_of(self, seat: Seat) -> int:
         """A member that follows another hears of no term, unless its own Raft worker does."""
-        return 0 if self._follows(seat) and not self._may_vote(seat.voter.name) else self.term
+        return 0 if self._is_subscriber(seat) and not self._may_vote(seat.voter.name) else self.term
 
-    def _follows(self, seat: Seat) -> bool:
+    def _is_subscriber(self, seat: Seat) -> bool:
         """The leader's own Raft worker always has a word for its node."""
-        return self._parts[seat.voter.name].is_following and seat.voter.name != self.leader
+        return self._parts[seat.voter.name].is_subscribed and seat.voter.name != self.leader
 
     # --- the end of a log -------------------------------------------------------------------------
 
@@ -210,8 +210,8 @@ class ConsensusOfGroups(Consensus):
         for name, part in self._parts.items():
             if not self._is_running(name):
                 continue
-            if part.is_following:
-                self._follow_others(name, part)
+            if part.is_subscribed:
+                self._subscribe_to_others(name, part)
             if part.group != self._group and part.has_raft_worker:
                 self._elect_once_more(name, part.group)
             if self._takes_part(name, self._group) and not part.has_vote:
@@ -263,14 +263,14 @@ class ConsensusOfGroups(Consensus):
 
     # --- following another member -----------------------------------------------------------------
 
-    def follow(self, name: str, is_following: bool) -> None:
+    def set_subscribed(self, name: str, is_subscribed: bool) -> None:
         part = self._parts[name]
-        if is_following and not part.is_following:
+        if is_subscribed and not part.is_subscribed:
             self.hold_up(name, self._loop.uniform(*CONNECT_S))
             part.has_map = False
-        part.is_following = is_following or not part.has_raft_worker
+        part.is_subscribed = is_subscribed or not part.has_raft_worker
 
-    def _follow_others(self, name: str, part: Part) -> None:
+    def _subscribe_to_others(self, name: str, part: Part) -> None:
         """Any member's map will do, whether anybody leads or not. A node that has a map is told
         each change since."""
         seat = self.seats[name]
@@ -303,17 +303,17 @@ class ConsensusOfGroups(Consensus):
         new = groups.Participation(name, part.group).after(state.map, token, had_vote or is_ours)
         part.group = group
         if not new.is_voter:
-            if had_vote and not part.is_following and part.on_disk is not None:
+            if had_vote and not part.is_subscribed and part.on_disk is not None:
                 # The Raft worker is closed, which records all that it knows to be decided.
                 applied, end = self.seats[name].applied, self._logs[part.on_disk].end
                 part.known = max(part.known, min(applied, end or applied))
-            self.follow(name, True)
+            self.set_subscribed(name, True)
             return
         part.on_disk, part.answered = group, set()
         part.has_vote = new.may_begin
         self._loop.note(name, f"is among the voters of {group}, has a vote: {part.has_vote}")
         if part.has_vote:
-            self.follow(name, False)
+            self.set_subscribed(name, False)
         else:
             part.known = self.seats[name].applied
             self.seats[name].voter.on_consensus_event(NO_VOTE_YET)
@@ -366,7 +366,7 @@ class ConsensusOfGroups(Consensus):
         part = self._parts[seat.voter.name]
         part.group, part.answered = NO_GROUP if part.on_disk is None else part.on_disk, set()
         part.learns, part.reached = 0, None
-        part.is_following, part.has_map = part.on_disk is None, False
+        part.is_subscribed, part.has_map = part.on_disk is None, False
         if part.on_disk is None or not part.has_vote:
             return max(part.known, self._index_of(saved))
         log = self._logs[part.on_disk]

@@ -32,7 +32,7 @@ from tiercluster.tiermap import (
 )
 from tiercluster.values.keys import Space
 
-from . import scripts
+from . import procedures
 from .checkers import Checkers
 from .client_model import SimClient
 from .consensus_model import Consensus
@@ -41,9 +41,9 @@ from .plan import NAMESPACES, PAUSES_S, Plan
 from .promises import FIRST, Call
 
 ADMIN_S = 1.0  # for a request of an operator
-AGAIN_S = 0.5  # until an operator retries a failed request, for up to PATIENCE_S
-PATIENCE_S = 4.0
-MOST_BUSY = 4  # calls of one client under way
+AGAIN_S = 0.5  # until an operator retries a failed request, for up to TIMEOUT_S
+TIMEOUT_S = 4.0
+MAX_BUSY = 4  # calls of one client under way
 TIMEOUTS_S = (0.3, 1.0, 1.0, 3.0)
 PROPOSED_S = DECIDE_S + 0.5  # for so long a node may go on proposing what it was just asked for
 POPULAR_EACH = 9  # filler, where disks are full
@@ -88,7 +88,7 @@ class Workload:
     def _next(self, client: SimClient) -> None:
         if not self._is_on:
             return
-        if client.busy < MOST_BUSY and client.is_running:
+        if client.busy < MAX_BUSY and client.is_running:
             self.call(client)
         self._later(client)
 
@@ -120,7 +120,7 @@ class Workload:
         space = Space(self._loop.random.choice(NAMESPACES))
         keys = [key for key in self._plan.all_keys if key.startswith(space.prefix)]
         if keys:
-            scripts.clear(client, self._checkers, space, "", keys)
+            procedures.clear(client, self._checkers, space, "", keys)
 
     def _filler_call(self, client: SimClient) -> tuple[Operation, Call]:
         """Many keys at once, so that the memory of the nodes is full."""
@@ -275,7 +275,7 @@ class Operators:
         for tier in TIERS:
             self._ask(Kind.FAULT, node, Fault(tier, "", 0.0, 1.0))
         # A restarted voter may need ALONE_S to find the others, and the quorum may need that voter.
-        self._restore(node, self._loop.now + PATIENCE_S + ALONE_S * bool(self._plan.voters))
+        self._restore(node, self._loop.now + TIMEOUT_S + ALONE_S * bool(self._plan.voters))
 
     def _restore(self, node: str, until: float) -> None:
         def ended(call: Call) -> None:

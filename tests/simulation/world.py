@@ -55,7 +55,7 @@ CALM_S = 0.5
 OVERRUN_S = 2.0  # instead of 30, until a node asks again for what it had no room for
 AGREE_S = 3.0  # until all copies are there after the last change
 SWEPT_S = 2.5  # for two rounds of the sweep through the index
-APART_S = 2.5  # until nobody waits for a node that its owner does not reach
+PARTITIONED_S = 2.5  # until nobody waits for a node that its owner does not reach
 
 
 @contextmanager
@@ -204,8 +204,8 @@ class World:
             if self.plan.has_clock_steps:  # read what has expired, before it is overwritten
                 self._call_all((1,))
             self._prove()
-            if self.plan.ends_apart:
-                self._prove_apart()
+            if self.plan.ends_partitioned:
+                self._prove_partitioned()
             if self.plan.loses_domain:
                 lose_domain(self)
             if directories is not None:
@@ -349,11 +349,11 @@ class World:
             if core.view.map is not state.map:
                 return f"{node.name} uses map {core.view.map.version} of {state.map.version}"
             serving, why = core.serving_state(node.clock())
-            if not serving or not core._ownership.is_settled:
+            if not serving or not core._ownership.is_handoff_complete:
                 return f"{node.name} does not serve: {why}"
         if state.map.old_ring:
             return "keys are placed among earlier members"
-        return self.checkers.copies.why_not_whole() or self.consensus.why_not_whole()
+        return self.checkers.copies.why_not_fully_synced() or self.consensus.why_not_fully_synced()
 
     def _prove(self) -> None:
         """Every client writes and reads every key, without an error."""
@@ -384,20 +384,20 @@ class World:
                 self.loop.run(self.loop.now + 0.05)
         return [str(call) for call in self._proofs if call.outcome != "ok"]
 
-    def _prove_apart(self) -> None:
+    def _prove_partitioned(self) -> None:
         """Two nodes do not reach each other, and all others do: after a while nobody waits."""
-        names = self.consensus.may_be_apart()
+        names = self.consensus.may_be_partitioned()
         if len(names) < 2:
             return
         names = self.loop.random.sample(names, 2)
         for source, target in names, names[::-1]:
             self.network.cut(source, target)
         self.loop.note("-", f"{names} do not reach each other")
-        if set(names).isdisjoint(self.consensus.state.map.observers):
+        if set(names).isdisjoint(self.consensus.state.map.grantors):
             self._try_all((0,))  # these two notice it only when one writes to the other
         cores: list[Any] = [node.core for node in self._taking_part()]
-        patience = max(core._lease.patience for core in cores)
-        self.loop.run(self.loop.now + APART_S * patience)
+        timeout_multiplier = max(core._lease.timeout_multiplier for core in cores)
+        self.loop.run(self.loop.now + PARTITIONED_S * timeout_multiplier)
         self._call_all()
 
     def _prove_one(self, client: SimClient, key: bytes, round_: int) -> None:

@@ -23,9 +23,9 @@ ELSEWHERE = {
     "Two clusters share an address": ["chaos/test_directories.py::test_a_stranger_is_critical"],
     "Add a node": [
         "integration/test_new_node.py::test_a_new_key_is_asked_for_on_both_sides",
-        "integration/test_cluster_members.py::test_a_follower_joins_owns_keys_and_leaves",
+        "integration/test_cluster_members.py::test_a_non_voter_joins_owns_keys_and_leaves",
     ],
-    "Remove a node": ["integration/test_cluster_members.py::test_a_follower_joins_owns_keys"],
+    "Remove a node": ["integration/test_cluster_members.py::test_a_non_voter_joins_owns_keys"],
     "Change the number of shards": [
         "chaos/test_shards.py::test_a_machine_that_is_the_whole_cluster_changes_its_shards",
     ],

@@ -25,7 +25,7 @@ from tiercluster.cluster.session.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.cluster.session.steps import Just, Script, with_deadline, with_one_timeout
+from tiercluster.cluster.session.steps import Just, Procedure, with_deadline, with_one_timeout
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import (
@@ -46,14 +46,14 @@ from tiercluster.values.serialization import (
     ENVELOPE,
     IN_SECTIONS,
     MANIFEST,
-    NO_NOTES,
+    NO_METADATA,
     RAW_FLAGS,
     TOKEN_BYTES,
     TTL,
     Default,
     Envelope,
     Large,
-    Notes,
+    Metadata,
     seal,
     seconds,
     tag_ids,
@@ -122,10 +122,10 @@ class Api:
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def new_read(self, wires: Sequence[bytes]) -> GetOp:
-        return GetOp(wires) if self.near is None else self.near.new_read(wires)
+    def new_read(self, encoded_keys: Sequence[bytes]) -> GetOp:
+        return GetOp(encoded_keys) if self.near is None else self.near.new_read(encoded_keys)
 
-    def fetch(self, operation: GetOp) -> Script[dict[int, Notes]]:
+    def fetch(self, operation: GetOp) -> Procedure[dict[int, Metadata]]:
         """Perform a read, treating values with an invalidated tag as absent. Returns the notes of
         the values that have any, by index. Large values are read whole."""
         sealed: dict[int, bytes] = {}
@@ -140,34 +140,34 @@ class Api:
         """The deadline for a multi-operation call that starts now."""
         return monotonic() + self.options.timeout
 
-    def get(self, key: Key, default: Any) -> Script[Any]:
+    def get(self, key: Key, default: Any) -> Procedure[Any]:
         """Ask the owner: the clients have already looked in the near cache."""
-        operation = self.new_read((self.space.wire(key),))
+        operation = self.new_read((self.space.encode_key(key),))
         yield operation
         if operation.flags[0] == ENVELOPE:
             yield from self.unseal(operation)
         return operation.value(self.values, default)
 
-    def unseal(self, operation: GetOp) -> Script[object]:
+    def unseal(self, operation: GetOp) -> Procedure[object]:
         """Unwrap the values that were read; those with an invalidated tag become absent."""
         return self._restore(operation, _take_sealed(operation))
 
     def _restore(
         self, read: GetOp, sealed: Mapping[int, bytes], tries: int = READ_TRIES
-    ) -> Script[dict[int, Notes]]:
+    ) -> Procedure[dict[int, Metadata]]:
         """Put back those values from `_take_sealed` that are valid, and return their notes."""
         valid = yield from self.tags.valid(sealed, read.until)
-        notes = {index: one.notes for index, one in valid.items() if one.flags != MANIFEST}
-        for index in notes:
+        metadata = {index: one.metadata for index, one in valid.items() if one.flags != MANIFEST}
+        for index in metadata:
             read.put(index, valid[index].data, valid[index].flags)
-        for index in [index for index in valid if index not in notes]:
+        for index in [index for index in valid if index not in metadata]:
             if (yield from self._download(read, index, valid[index].data)):
-                notes[index] = valid[index].notes
+                metadata[index] = valid[index].metadata
             else:
-                notes |= yield from self._read_again(read, index, sealed[index], tries - 1)
-        return notes
+                metadata |= yield from self._read_again(read, index, sealed[index], tries - 1)
+        return metadata
 
-    def _download(self, read: GetOp, index: int, data: bytes) -> Script[bool]:
+    def _download(self, read: GetOp, index: int, data: bytes) -> Procedure[bool]:
         """Put the value of this manifest in its place; False if a chunk is gone."""
         try:
             manifest = read_manifest(data)
@@ -186,7 +186,7 @@ class Api:
 
     def _read_again(
         self, read: GetOp, index: int, sealed: bytes, tries: int
-    ) -> Script[dict[int, Notes]]:
+    ) -> Procedure[dict[int, Metadata]]:
         """A missing chunk is a miss only if its manifest is still there. Otherwise a key that is
         overwritten while it is read would seem absent, though it has always had a value."""
         again = GetOp((read.keys[index],), read.meta)
@@ -196,18 +196,18 @@ class Api:
             return {}
         if not tries:
             raise Unavailable(OUTRUN)
-        notes = yield from self._restore(again, _take_sealed(again), tries)
+        metadata = yield from self._restore(again, _take_sealed(again), tries)
         read.take_over(index, again)
-        return {index: notes[0]} if notes else {}
+        return {index: metadata[0]} if metadata else {}
 
-    def head(self, read: GetOp) -> Script[Envelope | None]:
+    def head(self, read: GetOp) -> Procedure[Envelope | None]:
         """Perform a read of one key with its ``meta``, and return the entry if it is valid: of a
         large value only the manifest."""
         for _ in range(READ_TRIES):
             yield read
             data, flags = read.datas[0], read.flags[0]
             if data is None or flags != ENVELOPE:
-                return None if data is None else Envelope(NO_NOTES, data, flags)
+                return None if data is None else Envelope(NO_METADATA, data, flags)
             entry = (yield from self.tags.valid({0: data}, read.until)).get(0)
             if entry is None or entry.flags != MANIFEST:
                 return entry
@@ -222,18 +222,18 @@ class Api:
                 return None
         raise Unavailable(OUTRUN)
 
-    def gets(self, key: Key) -> Script[Item[Any] | None]:
-        wire = self.space.wire(key)
-        operation = GetOp((wire,), meta=True)
+    def gets(self, key: Key) -> Procedure[Item[Any] | None]:
+        encoded_key = self.space.encode_key(key)
+        operation = GetOp((encoded_key,), meta=True)
         yield from self.fetch(operation)
         found = operation.found(0)
         if found is None:
             return None
-        return self._item(found, wire, operation.router)
+        return self._item(found, encoded_key, operation.router)
 
-    def describe(self, key: Key) -> Script[Description | None]:
+    def describe(self, key: Key) -> Procedure[Description | None]:
         """Neither decodes the value nor downloads a large one. None if it is absent."""
-        read = GetOp((self.space.wire(key),), meta=True)
+        read = GetOp((self.space.encode_key(key),), meta=True)
         entry = yield from self.head(read)
         if entry is None or (found := read.found(0)) is None:
             return None
@@ -241,34 +241,40 @@ class Api:
         size_bytes = read_manifest(entry.data).size_bytes if is_large else len(entry.data)
         return Description(found.node, _place_of(found), size_bytes, is_large)
 
-    def _item(self, found: Fetched, wire: bytes, router: Router | None) -> Item[Any]:
+    def _item(self, found: Fetched, encoded_key: bytes, router: Router | None) -> Item[Any]:
         place, degraded = _place_of(found), found.place == Place.REMOTE
         if router is not None:
-            degraded = degraded or router.ring.preference(slot_of(wire))[:1] != (found.node,)
-        value = self.values.decode(found.data, found.flags, wire)
+            degraded = degraded or router.ring.preference(slot_of(encoded_key))[:1] != (found.node,)
+        value = self.values.decode(found.data, found.flags, encoded_key)
         return Item(value, found.version, found.ttl, place, found.node, degraded)
 
-    def get_many(self, keys: Iterable[Key], partial: dict[Any, Any]) -> Script[dict[Any, Any]]:
+    def get_many(self, keys: Iterable[Key], partial: dict[Any, Any]) -> Procedure[dict[Any, Any]]:
         """``partial`` receives the values that were found, even if the call fails."""
         asked = tuple(keys)
-        wires = self.space.wires(asked)
+        encoded_keys = self.space.encode_keys(asked)
         if self.near is not None:
-            return (yield from self._get_many_with_near(asked, wires, self.near, partial))
-        operation = GetOp(wires)
+            return (yield from self._get_many_with_near(asked, encoded_keys, self.near, partial))
+        operation = GetOp(encoded_keys)
         try:
             yield from self.fetch(operation)
         finally:
-            partial.update(self.values.decode_many(asked, operation.datas, operation.flags, wires))
+            partial.update(
+                self.values.decode_many(asked, operation.datas, operation.flags, encoded_keys)
+            )
         return partial
 
     def _get_many_with_near(
-        self, keys: Sequence[Key], wires: Sequence[bytes], near: NearCache, partial: dict[Any, Any]
-    ) -> Script[dict[Any, Any]]:
+        self,
+        keys: Sequence[Key],
+        encoded_keys: Sequence[bytes],
+        near: NearCache,
+        partial: dict[Any, Any],
+    ) -> Procedure[dict[Any, Any]]:
         """Ask for the keys that are not in the near cache. At the end ``partial`` is in the order
         of the keys."""
-        found = list(map(near.find_wire, wires))
+        found = list(map(near.find_encoded, encoded_keys))
         missing = [index for index, value in enumerate(found) if value is ABSENT]
-        operation = near.new_read([wires[index] for index in missing])
+        operation = near.new_read([encoded_keys[index] for index in missing])
         try:
             if missing:
                 yield from self.fetch(operation)
@@ -282,17 +288,17 @@ class Api:
                 partial.update((key, value) for key, value in pairs if value is not ABSENT)
         return partial
 
-    def exists(self, key: Key) -> Script[bool]:
+    def exists(self, key: Key) -> Procedure[bool]:
         return (yield from self.ttl(key)) is not None
 
-    def ttl(self, key: Key) -> Script[float | None]:
+    def ttl(self, key: Key) -> Procedure[float | None]:
         """Fetches the entry only if it is in an envelope, to check that it is still valid."""
-        wires = (self.space.wire(key),)
-        peek = PeekOp(wires)
+        encoded_keys = (self.space.encode_key(key),)
+        peek = PeekOp(encoded_keys)
         yield peek
         is_there, left = peek.versions[0] != 0, peek.ttls[0]
         if peek.flags[0] == ENVELOPE:
-            read = GetOp(wires, meta=True)
+            read = GetOp(encoded_keys, meta=True)
             is_valid = (yield from with_deadline(peek.until, self.head(read))) is not None
             found = read.found(0) if is_valid else None
             is_there, left = found is not None, found.ttl if found else None
@@ -304,104 +310,116 @@ class Api:
 
     def set(
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
-    ) -> Script[bool]:
+    ) -> Procedure[bool]:
         if not tags:
-            return self.put(key, value, ttl, NO_NOTES)
+            return self.put(key, value, ttl, NO_METADATA)
         return with_one_timeout(self._set_tagged(key, value, ttl, tags))
 
     def _set_tagged(
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
-    ) -> Script[bool]:
-        wire = self.space.wire(key)
-        data, flags = self.values.encode(value, wire)
-        notes = yield from self._notes_to_overwrite((key,), tags)
-        return notes is not None and (
-            yield from self._put_encoded(wire, *seal(data, flags, notes), ttl, is_fill=False)
+    ) -> Procedure[bool]:
+        encoded_key = self.space.encode_key(key)
+        data, flags = self.values.encode(value, encoded_key)
+        metadata = yield from self._metadata_to_overwrite((key,), tags)
+        return metadata is not None and (
+            yield from self._put_encoded(
+                encoded_key, *seal(data, flags, metadata), ttl, is_fill=False
+            )
         )
 
-    def _notes_to_overwrite(self, keys: Sequence[Key], tags: Iterable[Key]) -> Script[Notes | None]:
-        """`Tags.notes`. As at a node, a value that cannot be stored ends the old one."""
-        wires = self.space.wires(keys)
+    def _metadata_to_overwrite(
+        self, keys: Sequence[Key], tags: Iterable[Key]
+    ) -> Procedure[Metadata | None]:
+        """`Tags.metadata`. As at a node, a value that cannot be stored ends the old one."""
+        encoded_keys = self.space.encode_keys(keys)
         try:
-            notes = yield from self.tags.notes(tags)
+            metadata = yield from self.tags.metadata(tags)
         except TierclusterError as error:
-            self.unconfirmed.owe(error, wires)
+            self.unconfirmed.add_pending(error, encoded_keys)
             raise
-        if notes is None:
+        if metadata is None:
             yield from self.delete_many(keys)
-        return notes
+        return metadata
 
     def put(
-        self, key: Key, value: Any, ttl: TTL | Default, notes: Notes, *, is_fill: bool = False
-    ) -> Script[bool]:
+        self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata, *, is_fill: bool = False
+    ) -> Procedure[bool]:
         """``is_fill``: it follows a miss, so no old value remains if it fails."""
-        wire = self.space.wire(key)
-        data, flags = self.values.encode(value, wire)
-        if notes is not NO_NOTES:
-            data, flags = seal(data, flags, notes)
-        return (yield from self._put_encoded(wire, data, flags, ttl, is_fill=is_fill))
+        encoded_key = self.space.encode_key(key)
+        data, flags = self.values.encode(value, encoded_key)
+        if metadata is not NO_METADATA:
+            data, flags = seal(data, flags, metadata)
+        return (yield from self._put_encoded(encoded_key, data, flags, ttl, is_fill=is_fill))
 
     def _put_encoded(
-        self, wire: bytes, data: bytes | Large, flags: int, ttl: TTL | Default, *, is_fill: bool
-    ) -> Script[bool]:
+        self,
+        encoded_key: bytes,
+        data: bytes | Large,
+        flags: int,
+        ttl: TTL | Default,
+        *,
+        is_fill: bool,
+    ) -> Procedure[bool]:
         if isinstance(data, Large):
-            return (yield from self.put_large(wire, data, self.ttl_of(ttl), is_fill=is_fill))
-        operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), self.ttl_of(ttl))
+            return (yield from self.put_large(encoded_key, data, self.ttl_of(ttl), is_fill=is_fill))
+        operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), self.ttl_of(ttl))
         try:  # `Unconfirmed.invalidating` without its generator
             yield operation
         except TierclusterError as error:
             if not is_fill:
-                self.unconfirmed.owe(error, operation.keys)
+                self.unconfirmed.add_pending(error, operation.keys)
             raise
         return operation.versions[0] != 0
 
     def put_large(
-        self, wire: bytes, value: Large, ttl_s: float | None, *, is_fill: bool = False
-    ) -> Script[bool]:
-        commit = functools.partial(self.put_entry, wire, ttl_s, ENVELOPE)
+        self, encoded_key: bytes, value: Large, ttl_s: float | None, *, is_fill: bool = False
+    ) -> Procedure[bool]:
+        commit = functools.partial(self.put_entry, encoded_key, ttl_s, ENVELOPE)
         timeout = self.options.timeout
         try:
             try:
-                return bool((yield from transfer.store(wire, value, timeout, commit)))
+                return bool((yield from transfer.store(encoded_key, value, timeout, commit)))
             except NotKept as error:  # as at a node: a value that cannot be stored ends the old one
                 self.swallowed.note(error, "the value was not stored")
-                yield DeleteOp((wire,))
+                yield DeleteOp((encoded_key,))
                 return False
         except TierclusterError as error:
             if not is_fill:
-                self.unconfirmed.owe(error, (wire,))
+                self.unconfirmed.add_pending(error, (encoded_key,))
             raise
 
-    def put_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
+    def put_entry(
+        self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
+    ) -> Procedure[int]:
         """Returns the version now stored, 0 if no tier took it."""
-        operation = StoreOp(Mode.SET, (wire,), (data,), bytes((flags,)), ttl_s)
+        operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), ttl_s)
         yield operation
         return operation.versions[0]
 
     def set_many(
         self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key] = ()
-    ) -> Script[list[Any]]:
+    ) -> Procedure[list[Any]]:
         if not tags or not items:
             return self._put_many(items, ttl, ())
         return with_one_timeout(self._put_many(items, ttl, tags))
 
     def _put_many(
         self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key]
-    ) -> Script[list[Any]]:
+    ) -> Procedure[list[Any]]:
         keys = tuple(items)
-        wires = self.space.wires(keys)
-        datas, flags = self.values.encode_many(items.values(), wires)
+        encoded_keys = self.space.encode_keys(keys)
+        datas, flags = self.values.encode_many(items.values(), encoded_keys)
         if tags:
-            if (notes := (yield from self._notes_to_overwrite(keys, tags))) is None:
+            if (metadata := (yield from self._metadata_to_overwrite(keys, tags))) is None:
                 return list(keys)
-            sealed = [seal(data, kind, notes) for data, kind in zip(datas, flags, strict=True)]
+            sealed = [seal(data, kind, metadata) for data, kind in zip(datas, flags, strict=True)]
             datas, flags = [data for data, _ in sealed], bytes([kind for _, kind in sealed])
         if ENVELOPE in flags:
             ttl_s = self.ttl_of(ttl)
-            stored = yield from self._set_mixed(wires, datas, flags, ttl_s)
+            stored = yield from self._set_mixed(encoded_keys, datas, flags, ttl_s)
             return [key for key, one in zip(keys, stored, strict=True) if not one]
         small = cast(Sequence[bytes], datas)
-        operation = StoreOp(Mode.SET, wires, small, flags, self.ttl_of(ttl))
+        operation = StoreOp(Mode.SET, encoded_keys, small, flags, self.ttl_of(ttl))
         yield from self.unconfirmed.invalidating(operation)
         if all(operation.versions):
             return []
@@ -409,26 +427,28 @@ class Api:
 
     def _set_mixed(
         self,
-        wires: Sequence[bytes],
+        encoded_keys: Sequence[bytes],
         datas: Sequence[bytes | Large],
         flags: bytes,
         ttl_s: float | None,
-    ) -> Script[list[bool]]:
+    ) -> Procedure[list[bool]]:
         """Store the small values together, then the large ones in turn; return which are stored."""
         large = {at: data for at, data in enumerate(datas) if isinstance(data, Large)}
         small = {at: data for at, data in enumerate(datas) if not isinstance(data, Large)}
-        keys, kinds = [wires[at] for at in small], bytes([flags[at] for at in small])
+        keys, kinds = [encoded_keys[at] for at in small], bytes([flags[at] for at in small])
         write = StoreOp(Mode.SET, keys, [*small.values()], kinds, ttl_s)
         stored: dict[int, bool] = {}
         try:
             yield from self.unconfirmed.invalidating(write)
             stored.update(zip(small, map(bool, write.versions), strict=True))
             for at, value in large.items():
-                stored[at] = yield from self.put_large(wires[at], value, ttl_s)
+                stored[at] = yield from self.put_large(encoded_keys[at], value, ttl_s)
         except TierclusterError as error:
-            self.unconfirmed.owe(error, [wires[at] for at in large if at not in stored])
+            self.unconfirmed.add_pending(
+                error, [encoded_keys[at] for at in large if at not in stored]
+            )
             raise
-        return [stored[at] for at in range(len(wires))]
+        return [stored[at] for at in range(len(encoded_keys))]
 
     def store_once(
         self,
@@ -437,89 +457,93 @@ class Api:
         value: Any,
         ttl: TTL | Default,
         expected: int = 0,
-        notes: Notes = NO_NOTES,
-    ) -> Script[int]:
+        metadata: Metadata = NO_METADATA,
+    ) -> Procedure[int]:
         """Add, replace or compare-and-set. Returns the version now stored, 0 if the condition did
         not hold. Unavailable if it held but the value could not be stored."""
-        wire = self.space.wire(key)
-        data, flags = seal(*self.values.encode(value, wire), notes)
-        return (yield from self.store_encoded_once(mode, wire, data, flags, ttl, expected))
+        encoded_key = self.space.encode_key(key)
+        data, flags = seal(*self.values.encode(value, encoded_key), metadata)
+        return (yield from self.store_encoded_once(mode, encoded_key, data, flags, ttl, expected))
 
     def store_encoded_once(
         self,
         mode: Mode,
-        wire: bytes,
+        encoded_key: bytes,
         data: bytes | Large,
         flags: int,
         ttl: TTL | Default,
         expected: int = 0,
-    ) -> Script[int]:
+    ) -> Procedure[int]:
         """`store_once` for a value that is encoded already."""
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         if isinstance(data, Large):
-            return (yield from self.store_large_once(mode, wire, data, ttl_s, expected))
+            return (yield from self.store_large_once(mode, encoded_key, data, ttl_s, expected))
         if mode is Mode.ADD:
-            return (yield from self.add_entry(wire, ttl_s, flags, data))
-        return (yield from _store_if(mode, wire, ttl_s, expected, flags, data))
+            return (yield from self.add_entry(encoded_key, ttl_s, flags, data))
+        return (yield from _store_if(mode, encoded_key, ttl_s, expected, flags, data))
 
     def add(
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
-    ) -> Script[bool]:
+    ) -> Procedure[bool]:
         if not tags:
             return self.stored_once(Mode.ADD, key, value, ttl)
         return with_one_timeout(self._add_tagged(key, value, ttl, tags))
 
     def _add_tagged(
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
-    ) -> Script[bool]:
-        wire = self.space.wire(key)
-        data, flags = yield from self.encode_with_tags(wire, value, tags)
-        return bool((yield from self.store_encoded_once(Mode.ADD, wire, data, flags, ttl)))
+    ) -> Procedure[bool]:
+        encoded_key = self.space.encode_key(key)
+        data, flags = yield from self.encode_with_tags(encoded_key, value, tags)
+        return bool((yield from self.store_encoded_once(Mode.ADD, encoded_key, data, flags, ttl)))
 
     def encode_with_tags(
-        self, wire: bytes, value: Any, tags: Iterable[Key]
-    ) -> Script[tuple[bytes | Large, int]]:
+        self, encoded_key: bytes, value: Any, tags: Iterable[Key]
+    ) -> Procedure[tuple[bytes | Large, int]]:
         """The bytes and flags of an entry. Unavailable if the tags' tokens cannot be stored."""
-        data, flags = self.values.encode(value, wire)
-        if (notes := (yield from self.tags.notes(tags))) is None:
+        data, flags = self.values.encode(value, encoded_key)
+        if (metadata := (yield from self.tags.metadata(tags))) is None:
             raise Unavailable(NO_ROOM)
-        return seal(data, flags, notes)
+        return seal(data, flags, metadata)
 
-    def add_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
+    def add_entry(
+        self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
+    ) -> Procedure[int]:
         """Store an entry unless a read would find one. Returns its version, or 0.
 
         The owner cannot tell that a tag was invalidated, or a chunk lost, so it refuses an ADD. If
         we left it at that, `get` would miss and `add` fail until the entry expires."""
-        return with_one_timeout(self._add_entry(wire, ttl_s, flags, data))
+        return with_one_timeout(self._add_entry(encoded_key, ttl_s, flags, data))
 
-    def _add_entry(self, wire: bytes, ttl_s: float | None, flags: int, data: bytes) -> Script[int]:
-        version = yield from _store_if(Mode.ADD, wire, ttl_s, 0, flags, data)
+    def _add_entry(
+        self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
+    ) -> Procedure[int]:
+        version = yield from _store_if(Mode.ADD, encoded_key, ttl_s, 0, flags, data)
         for _ in range(0 if version else ADD_TRIES):
-            dead = yield from self._dead_version(wire)
+            dead = yield from self._dead_version(encoded_key)
             if dead is None:
                 break
-            store = _store_if(Mode.CAS if dead else Mode.ADD, wire, ttl_s, dead, flags, data)
+            store = _store_if(Mode.CAS if dead else Mode.ADD, encoded_key, ttl_s, dead, flags, data)
             if version := (yield from store):
                 break
         return version
 
-    def _dead_version(self, wire: bytes) -> Script[int | None]:
+    def _dead_version(self, encoded_key: bytes) -> Procedure[int | None]:
         """The version of an entry that reads as absent; 0 if there is none, None if it is valid."""
-        peek = PeekOp((wire,))
+        peek = PeekOp((encoded_key,))
         yield peek
         if peek.flags[0] != ENVELOPE:
             return None if peek.versions[0] else 0
-        read = GetOp((wire,), meta=True)
+        read = GetOp((encoded_key,), meta=True)
         if (yield from self.head(read)) is not None:
             return None
         return found.version if (found := read.found(0)) else 0
 
     def store_large_once(
-        self, mode: Mode, wire: bytes, value: Large, ttl_s: float | None, expected: int = 0
-    ) -> Script[int]:
+        self, mode: Mode, encoded_key: bytes, value: Large, ttl_s: float | None, expected: int = 0
+    ) -> Procedure[int]:
         """`store_once` for a large value. It is not sent if an entry is in its way already.
         An ADD takes the place of an entry that reads as absent, as in `add_entry`."""
-        read = GetOp((wire,), meta=True)
+        read = GetOp((encoded_key,), meta=True)
         read.is_transfer = True
         is_there = (yield from self.head(read)) is not None
         found = read.found(0)
@@ -528,50 +552,50 @@ class Api:
         ):
             return 0
 
-        def commit(manifest: bytes) -> Script[int]:
+        def commit(manifest: bytes) -> Procedure[int]:
             version = 0
             if mode is Mode.ADD and found is not None:
                 version = yield from _store_if(
-                    Mode.CAS, wire, ttl_s, found.version, ENVELOPE, manifest
+                    Mode.CAS, encoded_key, ttl_s, found.version, ENVELOPE, manifest
                 )
             return version or (
-                yield from _store_if(mode, wire, ttl_s, expected, ENVELOPE, manifest)
+                yield from _store_if(mode, encoded_key, ttl_s, expected, ENVELOPE, manifest)
             )
 
-        return (yield from transfer.store(wire, value, self.options.timeout, commit))
+        return (yield from transfer.store(encoded_key, value, self.options.timeout, commit))
 
     def stored_once(
         self, mode: Mode, key: Key, value: Any, ttl: TTL | Default, expected: int = 0
-    ) -> Script[bool]:
+    ) -> Procedure[bool]:
         return bool((yield from self.store_once(mode, key, value, ttl, expected)))
 
-    def delete(self, key: Key, version: int | None) -> Script[bool]:
-        operation = DeleteOp((self.space.wire(key),), _version(version))
+    def delete(self, key: Key, version: int | None) -> Procedure[bool]:
+        operation = DeleteOp((self.space.encode_key(key),), _version(version))
         yield from self.unconfirmed.invalidating(operation)
         return operation.found[0]
 
-    def delete_many(self, keys: Iterable[Key]) -> Script[int]:
-        operation = DeleteOp(tuple(dict.fromkeys(self.space.wires(tuple(keys)))))
+    def delete_many(self, keys: Iterable[Key]) -> Procedure[int]:
+        operation = DeleteOp(tuple(dict.fromkeys(self.space.encode_keys(tuple(keys)))))
         yield from self.unconfirmed.invalidating(operation)
         return sum(operation.found)
 
-    def touch(self, key: Key, ttl: TTL | Default) -> Script[bool]:
-        operation = TouchOp((self.space.wire(key),), self.ttl_of(ttl))
+    def touch(self, key: Key, ttl: TTL | Default) -> Procedure[bool]:
+        operation = TouchOp((self.space.encode_key(key),), self.ttl_of(ttl))
         yield from self.unconfirmed.invalidating(operation)
         return operation.found[0]
 
-    def incr(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Script[int]:
+    def incr(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Procedure[int]:
         return (yield from self.send_incr(key, self.incr_fields(key, delta, initial, ttl)))
 
     def incr_fields(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Incr:
         return Incr(
-            self.space.wire(key),
+            self.space.encode_key(key),
             integer("delta", delta),
             None if initial is None else integer("initial", initial),
             self.ttl_of(ttl),
         )
 
-    def send_incr(self, key: Key, fields: Incr) -> Script[int]:
+    def send_incr(self, key: Key, fields: Incr) -> Procedure[int]:
         operation, initial = IncrOp(fields), fields.initial
         yield operation
         counter = operation.counter
@@ -586,53 +610,57 @@ class Api:
 
     # --- built from the others ------------------------------------------------------------------
 
-    def lookup(self, wire: bytes) -> Script[Just | None]:
+    def lookup(self, encoded_key: bytes) -> Procedure[Just | None]:
         """The value, wrapped because it may be None; None on a miss."""
-        near = ABSENT if self.near is None else self.near.find_wire(wire)
+        near = ABSENT if self.near is None else self.near.find_encoded(encoded_key)
         if near is not ABSENT:
             return Just(near)
-        operation = self.new_read((wire,))
+        operation = self.new_read((encoded_key,))
         yield from self.fetch(operation)
         data = operation.datas[0]
-        return None if data is None else Just(self.values.decode(data, operation.flags[0], wire))
+        return (
+            None
+            if data is None
+            else Just(self.values.decode(data, operation.flags[0], encoded_key))
+        )
 
-    def cached(self, wire: bytes) -> Script[Just | None]:
+    def cached(self, encoded_key: bytes) -> Procedure[Just | None]:
         """`lookup` for a value that can be recomputed."""
-        return self.or_recompute(self.lookup(wire))
+        return self.or_recompute(self.lookup(encoded_key))
 
-    def fill(self, key: Key, value: Any, ttl: TTL | Default, notes: Notes) -> Script[bool]:
+    def fill(self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata) -> Procedure[bool]:
         """Cache a value that was made; True if it is cached."""
-        put = self.put(key, value, ttl, notes, is_fill=True)
+        put = self.put(key, value, ttl, metadata, is_fill=True)
         return self.best_effort(put, False)
 
     # --- errors that the caller does not see ------------------------------------------------------
 
-    def or_miss(self, script: Script[T], fallback: T) -> Script[T]:
+    def or_miss(self, procedure: Procedure[T], fallback: T) -> Procedure[T]:
         """With ``on_error="miss"``, return ``fallback`` if the cluster fails. Mistakes of the
         caller (InvalidKey, ValueTooLarge, CannotWrite) are still raised."""
         try:
-            return (yield from script)
+            return (yield from procedure)
         except TierclusterError as error:
             if not self.swallows(error):
                 raise
             return fallback
 
-    def or_recompute(self, script: Script[T | None]) -> Script[T | None]:
+    def or_recompute(self, procedure: Procedure[T | None]) -> Procedure[T | None]:
         """`or_miss` for a read of a value that can be recomputed. It is also None if this client
         cannot decode it, for example because it has the fields of an older class."""
         try:
-            return (yield from self.or_miss(script, None))
+            return (yield from self.or_miss(procedure, None))
         except SerializationError as error:
             self.swallowed.note(error, "recomputed")
             return None
 
     def best_effort(
-        self, script: Script[T], fallback: T, consequence: str = NOT_CACHED
-    ) -> Script[T]:
+        self, procedure: Procedure[T], fallback: T, consequence: str = NOT_CACHED
+    ) -> Procedure[T]:
         """For work without which the caller gets a value anyway: whatever ``on_error`` is, return
         ``fallback`` if it fails."""
         try:
-            return (yield from script)
+            return (yield from procedure)
         except TierclusterError as error:
             self.swallowed.note(error, consequence)
             return fallback
@@ -646,9 +674,9 @@ class Api:
 
 
 def _store_if(
-    mode: Mode, wire: bytes, ttl_s: float | None, expected: int, flags: int, data: bytes
-) -> Script[int]:
-    operation = OnceStoreOp(mode, (wire,), (data,), bytes((flags,)), ttl_s, expected)
+    mode: Mode, encoded_key: bytes, ttl_s: float | None, expected: int, flags: int, data: bytes
+) -> Procedure[int]:
+    operation = OnceStoreOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
     yield operation
     if operation.versions[0] == UNSTORED:
         raise Unavailable(NO_ROOM)
@@ -677,55 +705,55 @@ class Tags:
         self._unconfirmed = unconfirmed
         self._prefix = space.tags().prefix
 
-    def notes(self, tags: Iterable[Key]) -> Script[Notes | None]:
+    def metadata(self, tags: Iterable[Key]) -> Procedure[Metadata | None]:
         """The notes to store with an entry that has these tags; call this before computing the
         value. None if no tier can store the tokens, or the tags keep being invalidated."""
-        return with_one_timeout(self._notes(tags))
+        return with_one_timeout(self._metadata(tags))
 
-    def _notes(self, tags: Iterable[Key]) -> Script[Notes | None]:
+    def _metadata(self, tags: Iterable[Key]) -> Procedure[Metadata | None]:
         ids = tag_ids(tags)
         known = yield from self._tokens(ids)
         for _ in range(TAG_TRIES):
             missing = [one for one in ids if one not in known]
             if not missing:
-                return Notes(tuple((one, known[one]) for one in ids))
+                return Metadata(tuple((one, known[one]) for one in ids))
             yield from self._make(missing)
             known.update((yield from self._tokens(missing)))
         return None
 
-    def _make(self, ids: Collection[bytes]) -> Script[None]:
+    def _make(self, ids: Collection[bytes]) -> Procedure[None]:
         tokens = [os.urandom(TOKEN_BYTES) for _ in ids]
-        yield OnceStoreOp(Mode.ADD, self.wires(ids), tokens, RAW_FLAGS * len(tokens), None)
+        yield OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, RAW_FLAGS * len(tokens), None)
 
-    def wires(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
+    def encode_keys(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
         return tuple(self._prefix + one for one in ids)
 
-    def _tokens(self, ids: Collection[bytes], until: float = inf) -> Script[dict[bytes, bytes]]:
+    def _tokens(self, ids: Collection[bytes], until: float = inf) -> Procedure[dict[bytes, bytes]]:
         """The existing tokens, always read from their owners: a near cache may lag."""
         if not ids:
             return {}
-        get = GetOp(self.wires(ids))
+        get = GetOp(self.encode_keys(ids))
         get.until = until
         yield get
         pairs = zip(ids, get.datas, strict=True)
         return {one: token for one, token in pairs if token is not None}
 
-    def invalidate(self, tag: Key) -> Script[int]:
-        yield from self._unconfirmed.invalidating(DeleteOp(self.wires(tag_ids((tag,)))))
+    def invalidate(self, tag: Key) -> Procedure[int]:
+        yield from self._unconfirmed.invalidating(DeleteOp(self.encode_keys(tag_ids((tag,)))))
         return 1
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def valid(self, sealed: Mapping[int, bytes], until: float) -> Script[dict[int, Envelope]]:
+    def valid(self, sealed: Mapping[int, bytes], until: float) -> Procedure[dict[int, Envelope]]:
         """Open the envelopes, and return those whose tags are valid. ``until``: a deadline in
         monotonic seconds."""
         opened = {index: _opened(data) for index, data in sealed.items()}
-        ids = {one for envelope in opened.values() for one, _ in envelope.notes.tokens}
+        ids = {one for envelope in opened.values() for one, _ in envelope.metadata.tokens}
         known = yield from self._tokens(ids, until)
         return {
             index: envelope
             for index, envelope in opened.items()
-            if all(known.get(one) == token for one, token in envelope.notes.tokens)
+            if all(known.get(one) == token for one, token in envelope.metadata.tokens)
         }
 
 
@@ -743,7 +771,7 @@ def _opened(sealed: bytes) -> Envelope:
     try:
         return unseal(sealed)
     except SerializationError:
-        return Envelope(Notes(), sealed, ENVELOPE)
+        return Envelope(Metadata(), sealed, ENVELOPE)
 
 
 class Swallowed:

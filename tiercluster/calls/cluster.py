@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.routing import Router, SlotRoute, holders, slot_of
 from tiercluster.cluster.session.operations import MapOp, NodeOp
-from tiercluster.cluster.session.steps import Script
+from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import ProtocolError, Unavailable
 from tiercluster.tiermap import Event, Member, decode_event
 from tiercluster.values.keys import Key
@@ -29,7 +29,7 @@ from .results import Placement, TierStatus
 _FIGURES = ("entries", "bytes", "capacity_bytes", "hits", "misses")
 
 
-def fetch_map(until: float = FOREVER) -> Script[Router]:
+def fetch_map(until: float = FOREVER) -> Procedure[Router]:
     """The newest map, from any member."""
     operation = MapOp()
     operation.until = until
@@ -38,7 +38,7 @@ def fetch_map(until: float = FOREVER) -> Script[Router]:
     return operation.router
 
 
-def fetch_events(since: int) -> Script[list[Event]]:
+def fetch_events(since: int) -> Procedure[list[Event]]:
     """The changes after version ``since`` that any one member still retains, oldest first."""
     newest = MapOp()
     yield newest
@@ -53,14 +53,14 @@ def fetch_events(since: int) -> Script[list[Event]]:
     return [event for event in events if event.version > since]
 
 
-def explain(api: Api, key: Key) -> Script[Placement]:
-    slot = slot_of(api.space.wire(key))
+def explain(api: Api, key: Key) -> Procedure[Placement]:
+    slot = slot_of(api.space.encode_key(key))
     router = yield from fetch_map()
     members = map(router.tier_map.member, holders(router.tier_map)[slot])
     return placement(router.route(slot), [member for member in members if member])
 
 
-def tiers(api: Api) -> Script[list[TierStatus]]:
+def tiers(api: Api) -> Procedure[list[TierStatus]]:
     until = api.end_of_call()
     router = yield from fetch_map(until)
     statuses: list[TierStatus] = []

@@ -10,7 +10,7 @@ from io import BytesIO
 from typing import Any
 
 from tiercluster.cluster.session.operations import GetOp
-from tiercluster.cluster.session.steps import Script
+from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.large.chunks import read_manifest
 from tiercluster.large.transfer import Download, Upload
@@ -20,11 +20,11 @@ from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
-    NO_NOTES,
+    NO_METADATA,
     RAW,
     TTL,
     Default,
-    Notes,
+    Metadata,
     seal,
 )
 
@@ -43,26 +43,26 @@ class NotBytes(SerializationError):
 
 def open_file(
     api: Api, key: Key, mode: str, ttl: TTL | Default, tags: Iterable[Key], size: int
-) -> Script[Reading | Writing]:
+) -> Procedure[Reading | Writing]:
     if mode not in ("rb", "wb"):
         raise ValueError(f"mode must be 'rb' or 'wb', not {mode!r}")
     if api.values.signs:
         raise SerializationError("a file cannot be signed: with hmac_key, use get and set")
     if mode == "rb":
         return (yield from _open_to_read(api, key))
-    wire, ttl_s, size = api.space.wire(key), api.ttl_of(ttl), integer("size", size, 0)
-    notes = (yield from api.tags.notes(tags)) if tags else NO_NOTES
-    if notes is None:
+    encoded_key, ttl_s, size = api.space.encode_key(key), api.ttl_of(ttl), integer("size", size, 0)
+    metadata = (yield from api.tags.metadata(tags)) if tags else NO_METADATA
+    if metadata is None:
         raise Unavailable(NO_ROOM)
-    upload = Upload(wire, api.options.timeout, MAX_PAUSE_S)
+    upload = Upload(encoded_key, api.options.timeout, MAX_PAUSE_S)
     if size > MAX_VALUE_BYTES:
         yield from upload.expect(size)
-    return Writing(api, wire, ttl_s, notes, upload)
+    return Writing(api, encoded_key, ttl_s, metadata, upload)
 
 
-def _open_to_read(api: Api, key: Key) -> Script[Reading]:
-    wire = api.space.wire(key)
-    entry = yield from api.or_miss(api.head(GetOp((wire,), meta=True)), None)
+def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
+    encoded_key = api.space.encode_key(key)
+    entry = yield from api.or_miss(api.head(GetOp((encoded_key,), meta=True)), None)
     if entry is None:
         raise KeyError(key)
     manifest = read_manifest(entry.data) if entry.flags == MANIFEST else None
@@ -70,7 +70,7 @@ def _open_to_read(api: Api, key: Key) -> Script[Reading]:
         error = NotBytes(f"the value of {key!r} is not bytes: read it with get")
         error.encoded = None if manifest else (entry.data, entry.flags)
         raise error
-    return Reading(Download(wire, manifest, api.options.timeout) if manifest else entry.data)
+    return Reading(Download(encoded_key, manifest, api.options.timeout) if manifest else entry.data)
 
 
 class Reading:
@@ -95,7 +95,7 @@ class Reading:
         self._is_adrift &= whence == os.SEEK_CUR
         return self.position
 
-    def read(self, size: int) -> Script[bytes]:
+    def read(self, size: int) -> Procedure[bytes]:
         """``size``: negative for all that is left."""
         left = max(self.size_bytes - self.position, 0)
         found, size = BytesIO(), left if size < 0 else min(size, left)
@@ -103,7 +103,7 @@ class Reading:
             found.write((yield from self.read_some(size - found.tell())))
         return found.getvalue()
 
-    def read_some(self, most: int) -> Script[memoryview]:
+    def read_some(self, most: int) -> Procedure[memoryview]:
         """The next bytes of one chunk; empty at the end."""
         if self.position >= self.size_bytes or not most:
             return memoryview(b"")
@@ -121,7 +121,7 @@ class Reading:
         self.position += len(some)
         return some
 
-    def _fetch(self, download: Download, number: int, size: int) -> Script[None]:
+    def _fetch(self, download: Download, number: int, size: int) -> Procedure[None]:
         """Fetch what is asked for. While the reader goes straight on, fetch ever more."""
         is_straight_on = number == self._first + len(self._chunks)
         needed = (self.position + size - 1) // self._chunk_bytes + 1 - number
@@ -138,14 +138,14 @@ class Writing:
     """A value that is being written. Its key is not touched before `commit`."""
 
     def __init__(
-        self, api: Api, wire: bytes, ttl_s: float | None, notes: Notes, upload: Upload
+        self, api: Api, encoded_key: bytes, ttl_s: float | None, metadata: Metadata, upload: Upload
     ) -> None:
-        self._store = partial(api.put_entry, wire, ttl_s)
-        self._notes = notes
+        self._store = partial(api.put_entry, encoded_key, ttl_s)
+        self._metadata = metadata
         self._upload: Upload | None = upload  # None once it has failed or ended
         self.position = 0
 
-    def write(self, data: Any) -> Script[int]:
+    def write(self, data: Any) -> Procedure[int]:
         view = memoryview(data)
         flat = view.cast("B") if view.nbytes and view.c_contiguous else view.tobytes()
         upload = self._take()
@@ -153,19 +153,19 @@ class Writing:
         self._upload, self.position = upload, upload.size_bytes
         return len(flat)
 
-    def commit(self) -> Script[None]:
+    def commit(self) -> Procedure[None]:
         upload = self._take()
         unsent = upload.unsent() if upload.size_bytes <= MAX_VALUE_BYTES else None
-        data, flags = (None, RAW) if unsent is None else seal(unsent, RAW, self._notes)
+        data, flags = (None, RAW) if unsent is None else seal(unsent, RAW, self._metadata)
         if isinstance(data, bytes):
             version = yield from self._store(flags, data)
             yield from upload.abandon()
         else:
-            version = yield from upload.finish(RAW, self._notes, partial(self._store, ENVELOPE))
+            version = yield from upload.finish(RAW, self._metadata, partial(self._store, ENVELOPE))
         if not version:
             raise Unavailable(NO_ROOM)
 
-    def discard(self) -> Script[None]:
+    def discard(self) -> Procedure[None]:
         if self._upload is not None:
             yield from self._take().abandon()
 

@@ -22,7 +22,7 @@ from weakref import WeakSet
 
 from tiercluster.cluster.protocol.messages import CLAIM, LOCK_GRACE_S, Mode
 from tiercluster.cluster.session.operations import GetOp, LockOp
-from tiercluster.cluster.session.steps import Script, with_deadline
+from tiercluster.cluster.session.steps import Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
 from tiercluster.errors import NotRemembered, TierclusterError
@@ -32,7 +32,7 @@ ROUND_S = 2.0  # for the answers of one round
 STALLS = 10  # how often a round may have to wait for the interpreter
 MAX_SLACK_S = 60.0  # by which that prolongs a round, and the rolling locks that it renews
 PARTING_S = 0.25  # that a cancelled call, or a closing client, spends on giving locks back
-LEAST_S = 0.001  # to renew for: a lock that has just ended here may be being extended
+MIN_S = 0.001  # to renew for: a lock that has just ended here may be being extended
 MAX_GIVEN_UP = 10_000  # waiting for their owner; further ones are left to expire
 EXTEND_TRIES = 3  # each further one follows a change of owner, or an extension of unknown outcome
 
@@ -43,8 +43,8 @@ class Hold:
     ``sure_until``: no other client can have the lock before then, whatever fails. ``is_lost``:
     another may have had it. The caller's thread and the one that runs `Holds.tend` share a hold."""
 
-    def __init__(self, holds: Holds, wire: bytes) -> None:
-        self._holds, self.wire = holds, wire
+    def __init__(self, holds: Holds, encoded_key: bytes) -> None:
+        self._holds, self.encoded_key = holds, encoded_key
         self._number = randbits(62) + 1
         self._term = 0, -inf  # fence and end: one value, so that a renewal reads both or neither
         self.sure_until = self.confirmed_at = -inf
@@ -76,7 +76,7 @@ class Hold:
 
     # --- calls ----------------------------------------------------------------------------------
 
-    def acquire(self, ttl: float) -> Script[int]:
+    def acquire(self, ttl: float) -> Procedure[int]:
         """Ask once. Returns the fence; 0: another client has the lock."""
         try:
             return (yield from self._grant(Mode.ADD, ttl))
@@ -87,7 +87,7 @@ class Hold:
             if not self.fence:
                 self.give_up()  # an owner that died before it answered may have granted it
 
-    def extend(self, ttl: float) -> Script[bool]:
+    def extend(self, ttl: float) -> Procedure[bool]:
         """Whether the lock was still ours, and lasts ``ttl`` from the request now."""
         for _ in range(EXTEND_TRIES):
             if not self.fence:
@@ -101,7 +101,7 @@ class Hold:
             self._term = fence, self.ends
         return False
 
-    def release(self) -> Script[bool]:
+    def release(self) -> Procedure[bool]:
         """Whether the lock was ours to the end. If this raises, it is released later."""
         self._want_no_more()
         try:
@@ -125,16 +125,18 @@ class Hold:
         if self.is_wanted:
             self._was_held, self.is_wanted = monotonic() < self.sure_until, False
 
-    def _release_if_cancelled(self, error: BaseException) -> Script[None]:
+    def _release_if_cancelled(self, error: BaseException) -> Procedure[None]:
         """A call that is cancelled releases at once, because its process may be about to end."""
         self._want_no_more()
         if not isinstance(error, TierclusterError | GeneratorExit) and self.needs_care(monotonic()):
             with suppress(TierclusterError):
                 yield from renew([self], monotonic() + PARTING_S)
 
-    def _grant(self, mode: Mode, ttl: float) -> Script[int]:
+    def _grant(self, mode: Mode, ttl: float) -> Procedure[int]:
         began, fence = monotonic(), self._term[0]
-        asked = LockOp(mode, [self.wire], [CLAIM.pack(self._number, fence, False)], [ttl], fence)
+        asked = LockOp(
+            mode, [self.encoded_key], [CLAIM.pack(self._number, fence, False)], [ttl], fence
+        )
         # An extension that shortens the lock may be applied without our knowledge.
         self._term = fence, min(self.ends, began + ttl)
         self.sure_until = min(self.sure_until, self.ends)
@@ -180,7 +182,7 @@ class Hold:
         # 3. The third owner knows neither grant, and takes our lock back.
         # We would never learn that another client has had it meanwhile.
         may_put_back = self.is_lost or until <= self.sure_until
-        return CLAIM.pack(self._number, fence, may_put_back), max(ends - now, LEAST_S)
+        return CLAIM.pack(self._number, fence, may_put_back), max(ends - now, MIN_S)
 
     def _renewed_end(self, until: float) -> float:
         return self.ends
@@ -205,13 +207,13 @@ class RollingHold(Hold):
     ``has_lapsed``: the lock was lost at some time, even if it is ours again."""
 
     def __init__(
-        self, holds: Holds, wire: bytes, longest_s: float, relies_on: Sequence[bytes]
+        self, holds: Holds, encoded_key: bytes, longest_s: float, relies_on: Sequence[bytes]
     ) -> None:
-        super().__init__(holds, wire)
+        super().__init__(holds, encoded_key)
         self.relies_on, self.has_lapsed = relies_on, False
         self._ttl, self._rolls_until = 0.0, monotonic() + longest_s
 
-    def acquire(self, ttl: float) -> Script[int]:
+    def acquire(self, ttl: float) -> Procedure[int]:
         self._ttl = ttl
         return super().acquire(ttl)
 
@@ -221,7 +223,7 @@ class RollingHold(Hold):
     def let_expire(self) -> None:
         self._rolls_until = -inf
 
-    def regain(self, until: float) -> Script[None]:
+    def regain(self, until: float) -> Procedure[None]:
         """Take a lost lock again if it is free: the work goes on, and nobody need begin it anew.
         ``until``: that of the round which has found it lost, so that a release outlasts this."""
         if self.is_wanted and self.is_lost:
@@ -237,12 +239,12 @@ class RollingHold(Hold):
         super()._confirmed(at, ends)
 
 
-def renew(holds: Sequence[Hold], until: float) -> Script[list[int]]:
+def renew(holds: Sequence[Hold], until: float) -> Procedure[list[int]]:
     """Renew those that are wanted and release the others, with one message for each owner. Returns
     the fence that each has there, or 0."""
     now = monotonic()
     claims, ttls = zip(*(hold.claim(now, until) for hold in holds), strict=True)
-    asked = LockOp(Mode.REPLACE, [hold.wire for hold in holds], claims, ttls)
+    asked = LockOp(Mode.REPLACE, [hold.encoded_key for hold in holds], claims, ttls)
     asked.until = until
     try:
         yield asked
@@ -252,14 +254,16 @@ def renew(holds: Sequence[Hold], until: float) -> Script[list[int]]:
     return [fence or 0 for fence in asked.answers]
 
 
-def _roll(holds: Sequence[RollingHold], until: float) -> Script[None]:
+def _roll(holds: Sequence[RollingHold], until: float) -> Procedure[None]:
     """Renew the locks, regain those that are lost, and read what the work relies on: a full cache
     evicts what nobody reads."""
     yield from renew(holds, until)
     for hold in holds:
         yield from hold.regain(until)
-    if wires := tuple({wire: None for hold in holds for wire in hold.relies_on}):
-        read = GetOp(wires)
+    if encoded_keys := tuple(
+        {encoded_key: None for hold in holds for encoded_key in hold.relies_on}
+    ):
+        read = GetOp(encoded_keys)
         read.until = until
         yield read
 
@@ -306,7 +310,7 @@ class Holds:
             error = NotRemembered(f"at most {MAX_GIVEN_UP} locks can wait to be released")
             self._report(error, "this one is left to expire")
 
-    def tend(self, stall_s: float = 0.0) -> Script[None]:
+    def tend(self, stall_s: float = 0.0) -> Procedure[None]:
         """One round. Raises nothing: what was not answered is sent again in the next.
 
         ``stall_s``: how long this thread has just waited for the interpreter. Beside a function
@@ -325,7 +329,7 @@ class Holds:
         for hold in due:
             self.note(hold)  # if it was released meanwhile, this round may have put it back
 
-    def last_round(self) -> Script[None]:
+    def last_round(self) -> Procedure[None]:
         """For a client that closes. Held locks stay for their TTL."""
         if holds := self._ours(self._given_up, monotonic()):
             with suppress(TierclusterError):

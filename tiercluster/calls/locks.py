@@ -13,7 +13,7 @@ from contextlib import suppress
 from hashlib import blake2b
 
 from tiercluster.cluster.session.operations import PeekOp
-from tiercluster.cluster.session.steps import Pause, Script
+from tiercluster.cluster.session.steps import Pause, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, LockLost, TierclusterError
 from tiercluster.values.keys import Key, encode_key
@@ -26,7 +26,7 @@ from .holds import Hold
 
 NAME_MARK = b"l"  # prefix of lock names
 FIRST_PAUSE_S = 0.01
-LONGEST_PAUSE_S = 0.25
+MAX_PAUSE_S = 0.25
 NAME_BYTES = 16
 MAX_LATE = 5  # consecutive grants that arrived already expired
 MIN_LOCK_S = 0.01
@@ -57,7 +57,7 @@ class LockState:
         """InvalidKey for an invalid name; ValueError for a TTL that `lock_s` rejects."""
         # A hash, so that every key is a name, and nodes need the same room for each lock.
         digest = blake2b(encode_key(name), digest_size=NAME_BYTES).digest()
-        self.wire = api.space.locks().prefix + NAME_MARK + digest
+        self.encoded_key = api.space.locks().prefix + NAME_MARK + digest
         self.ttl = lock_s(ttl)
         self.is_lost = False
         self._holds = api.holds
@@ -69,8 +69,8 @@ class LockState:
         """The fence; 0 unless the lock is held."""
         return 0 if self._hold is None else self._hold.fence
 
-    def try_acquire(self) -> Script[bool]:
-        hold = Hold(self._holds, self.wire)
+    def try_acquire(self) -> Procedure[bool]:
+        hold = Hold(self._holds, self.encoded_key)
         if not (yield from hold.acquire(self.ttl)):
             return False  # a lock that we may already have stays ours
         if self._hold is not None:
@@ -85,7 +85,7 @@ class LockState:
             raise DeadlineExceeded(f"a lock for {self.ttl:g} s expires before it is confirmed")
         return False
 
-    def acquire(self, wait_s: float | None) -> Script[bool]:
+    def acquire(self, wait_s: float | None) -> Procedure[bool]:
         """Try until the lock is ours or ``wait_s`` seconds of pauses have passed; None: no
         limit."""
         if wait_s is not None:
@@ -98,15 +98,15 @@ class LockState:
             if wait_s is not None:
                 length = min(length, wait_s - waited)
             yield Pause(length)
-            waited, pause = waited + length, min(pause * 1.5, LONGEST_PAUSE_S)
+            waited, pause = waited + length, min(pause * 1.5, MAX_PAUSE_S)
         return True
 
-    def enter(self, wait_s: float | None, name: Key) -> Script[None]:
+    def enter(self, wait_s: float | None, name: Key) -> Procedure[None]:
         if not (yield from self.acquire(wait_s)):
             held = f"still held after {wait_s:g} s" if wait_s else "held"
             raise DeadlineExceeded(f"lock {name!r} is {held} by another client")
 
-    def leave(self, error: BaseException | None, name: Key) -> Script[None]:
+    def leave(self, error: BaseException | None, name: Key) -> Procedure[None]:
         """End a ``with`` block. LockLost if the lock ended inside it. An ``error`` that the block
         raised takes precedence over all errors here."""
         if error is None:
@@ -120,7 +120,7 @@ class LockState:
         with suppress(TierclusterError):  # it is released later
             yield from self.release()
 
-    def release(self) -> Script[bool]:
+    def release(self) -> Procedure[bool]:
         """Release the lock; True if it was still ours. If this raises, it may be called again."""
         if self._hold is None:
             return False
@@ -128,7 +128,7 @@ class LockState:
         self._hold, self.is_lost = None, not was_ours
         return was_ours
 
-    def extend(self, ttl: TTL) -> Script[bool]:
+    def extend(self, ttl: TTL) -> Procedure[bool]:
         """Hold the lock for ``ttl`` seconds from now (None: the original TTL); False if lost."""
         left, hold = self.ttl if ttl is None else lock_s(ttl), self._hold
         if hold is None or not hold.is_wanted:
@@ -140,8 +140,8 @@ class LockState:
             yield from hold.release()
         return False
 
-    def locked(self) -> Script[bool]:
+    def locked(self) -> Procedure[bool]:
         """Whether anybody holds the lock now, or may hold it after a crash."""
-        peek = PeekOp((self.wire,))
+        peek = PeekOp((self.encoded_key,))
         yield peek
         return peek.versions[0] != 0

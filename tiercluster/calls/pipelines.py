@@ -23,7 +23,7 @@ from tiercluster.cluster.session.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.cluster.session.steps import Script
+from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import SerializationError, TierclusterError, Unavailable
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default, Large
@@ -45,16 +45,16 @@ class Verb(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """One call of a pipeline. ``default``: the result of a read that finds nothing; ``script``: set
-    for a call that needs a message of its own."""
+    """One call of a pipeline. ``default``: the result of a read that finds nothing; ``procedure``:
+    set for a call that needs a message of its own."""
 
     verb: Verb
-    wire: bytes
+    encoded_key: bytes
     ttl_s: float | None = None
     data: bytes = b""
     flags: int = 0
     default: Any = None
-    script: Callable[[], Script[Any]] | None = None
+    procedure: Callable[[], Procedure[Any]] | None = None
 
 
 @shown_as("Pipeline")
@@ -73,7 +73,7 @@ class PipelineCalls:
 
     def get(self, key: Key, default: Any = None) -> Self:
         """Queue a call of `Client.get`."""
-        return self._add(Call(Verb.GET, self._api.space.wire(key), default=default))
+        return self._add(Call(Verb.GET, self._api.space.encode_key(key), default=default))
 
     def set(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> Self:
         """Queue a call of `Client.set`."""
@@ -85,19 +85,19 @@ class PipelineCalls:
 
     def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> Self:
         """Queue a call of `Client.touch`."""
-        return self._add(Call(Verb.TOUCH, self._api.space.wire(key), self._api.ttl_of(ttl)))
+        return self._add(Call(Verb.TOUCH, self._api.space.encode_key(key), self._api.ttl_of(ttl)))
 
     def delete(self, key: Key) -> Self:
         """Queue a call of `Client.delete`."""
-        return self._add(Call(Verb.DELETE, self._api.space.wire(key)))
+        return self._add(Call(Verb.DELETE, self._api.space.encode_key(key)))
 
     def incr(
         self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
     ) -> Self:
         """Queue a call of `Client.incr`. It is sent as a separate request."""
         fields = self._api.incr_fields(key, delta, initial, ttl)
-        script = partial(self._api.send_incr, key, fields)
-        return self._add(Call(Verb.INCR, fields.key, script=script))
+        procedure = partial(self._api.send_incr, key, fields)
+        return self._add(Call(Verb.INCR, fields.key, procedure=procedure))
 
     def decr(
         self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
@@ -106,13 +106,13 @@ class PipelineCalls:
         return self.incr(key, -delta, initial=initial, ttl=ttl)
 
     def _store(self, verb: Verb, key: Key, value: Any, ttl: TTL | Default) -> Self:
-        wire, ttl_s = self._api.space.wire(key), self._api.ttl_of(ttl)
-        data, flags = self._api.values.encode(value, wire)
+        encoded_key, ttl_s = self._api.space.encode_key(key), self._api.ttl_of(ttl)
+        data, flags = self._api.values.encode(value, encoded_key)
         if not isinstance(data, Large):
-            return self._add(Call(verb, wire, ttl_s, data, flags))
+            return self._add(Call(verb, encoded_key, ttl_s, data, flags))
         copy = data._replace(buffers=tuple(map(bytes, data.buffers)))  # its arrays may change
-        script = partial(_store_large, self._api, verb, wire, copy, ttl_s)
-        return self._add(Call(verb, wire, script=script))
+        procedure = partial(_store_large, self._api, verb, encoded_key, copy, ttl_s)
+        return self._add(Call(verb, encoded_key, procedure=procedure))
 
     def _add(self, call: Call) -> Self:
         if len(self._calls) >= MAX_CALLS:
@@ -124,7 +124,7 @@ class PipelineCalls:
         """Discard the queued calls."""
         self._calls = []
 
-    def _execution(self, raise_on_error: bool) -> Script[list[Any]]:
+    def _execution(self, raise_on_error: bool) -> Procedure[list[Any]]:
         calls, self._calls = self._calls, []
         return execute(self._api, calls, raise_on_error)
 
@@ -136,7 +136,7 @@ class Failed:
     error: Exception
 
 
-def execute(api: Api, calls: Sequence[Call], raises: bool) -> Script[list[Any]]:
+def execute(api: Api, calls: Sequence[Call], raises: bool) -> Procedure[list[Any]]:
     """The results in the order of the calls; a call that failed gives its exception. ``raises``:
     raise the first of these instead, when all calls are done."""
     results: list[Any] = [None] * len(calls)
@@ -158,21 +158,21 @@ def messages(calls: Sequence[Call]) -> list[list[int]]:
     stages: list[dict[object, list[int]]] = [{} for _ in calls]
     for index, call in enumerate(calls):
         if call.verb is Verb.GET:
-            stage = readable.get(call.wire, 0)
-            writable[call.wire] = max(writable.get(call.wire, 0), stage + 1)
+            stage = readable.get(call.encoded_key, 0)
+            writable[call.encoded_key] = max(writable.get(call.encoded_key, 0), stage + 1)
         else:
-            stage = writable.get(call.wire, 0)
-            readable[call.wire] = writable[call.wire] = stage + 1
-        group = index if call.script else call.verb
+            stage = writable.get(call.encoded_key, 0)
+            readable[call.encoded_key] = writable[call.encoded_key] = stage + 1
+        group = index if call.procedure else call.verb
         stages[stage].setdefault(group, []).append(index)
     return [indices for stage in stages for indices in stage.values()]
 
 
-def _results(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
+def _results(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:
     """Send a batch of calls and return their results."""
-    script = calls[0].script
-    if script is not None:
-        return [(yield from _alone(script()))]
+    procedure = calls[0].procedure
+    if procedure is not None:
+        return [(yield from _alone(procedure()))]
     if calls[0].verb is Verb.GET:
         return (yield from _read(api, calls))
     if calls[0].verb is Verb.ADD:
@@ -180,23 +180,23 @@ def _results(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
     return (yield from _write(api, calls))
 
 
-def _alone(script: Script[Any]) -> Script[Any]:
+def _alone(procedure: Procedure[Any]) -> Procedure[Any]:
     try:
-        return (yield from script)
+        return (yield from procedure)
     except (TierclusterError, KeyError) as error:
         return Failed(error)
 
 
 def _store_large(
-    api: Api, verb: Verb, wire: bytes, value: Large, ttl_s: float | None
-) -> Script[bool]:
+    api: Api, verb: Verb, encoded_key: bytes, value: Large, ttl_s: float | None
+) -> Procedure[bool]:
     if verb is Verb.SET:
-        return (yield from api.or_miss(api.put_large(wire, value, ttl_s), False))
-    return bool((yield from api.store_large_once(Mode.ADD, wire, value, ttl_s)))
+        return (yield from api.or_miss(api.put_large(encoded_key, value, ttl_s), False))
+    return bool((yield from api.store_large_once(Mode.ADD, encoded_key, value, ttl_s)))
 
 
-def _read(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
-    read = GetOp([call.wire for call in calls])
+def _read(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:
+    read = GetOp([call.encoded_key for call in calls])
     failure = yield from _failure_of(api, api.fetch(read))
     return [
         _decoded(api, data, flags, call) if data is not None else failure or call.default
@@ -206,12 +206,12 @@ def _read(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
 
 def _decoded(api: Api, data: bytes, flags: int, call: Call) -> Any:
     try:
-        return api.values.decode(data, flags, call.wire)
+        return api.values.decode(data, flags, call.encoded_key)
     except SerializationError as error:
         return call.default if api.swallows(error) else Failed(error)
 
 
-def _write(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
+def _write(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:
     write = _write_of(calls)
     writing = api.unconfirmed.invalidating(write)
     failure = yield from _failure_of(api, writing, always=calls[0].verb is Verb.ADD)
@@ -222,13 +222,13 @@ def _write(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
     ]
 
 
-def _add(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
+def _add(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:
     """An add that was refused is repeated alone if its key may read as absent."""
     results = yield from _write(api, calls)
     refused = [index for index, result in enumerate(results) if result is False]
     if not refused:
         return results
-    peek = PeekOp([calls[index].wire for index in refused])
+    peek = PeekOp([calls[index].encoded_key for index in refused])
     try:
         yield peek
     except TierclusterError as error:
@@ -236,33 +236,37 @@ def _add(api: Api, calls: Sequence[Call]) -> Script[list[Any]]:
     for index, version, flags in zip(refused, peek.versions, peek.flags, strict=True):
         if flags == ENVELOPE or not version:
             call = calls[index]
-            added = yield from _alone(api.add_entry(call.wire, call.ttl_s, call.flags, call.data))
+            added = yield from _alone(
+                api.add_entry(call.encoded_key, call.ttl_s, call.flags, call.data)
+            )
             results[index] = added if isinstance(added, Failed) else bool(added)
     return results
 
 
 def _write_of(calls: Sequence[Call]) -> StoreOp | TouchOp | DeleteOp:
-    wires, ttls = [call.wire for call in calls], [call.ttl_s for call in calls]
+    encoded_keys, ttls = [call.encoded_key for call in calls], [call.ttl_s for call in calls]
     datas, flags = [call.data for call in calls], bytes([call.flags for call in calls])
     write: StoreOp | TouchOp
     match calls[0].verb:
         case Verb.SET:
-            write = StoreOp(Mode.SET, wires, datas, flags, ttls[0])
+            write = StoreOp(Mode.SET, encoded_keys, datas, flags, ttls[0])
         case Verb.ADD:
-            write = OnceStoreOp(Mode.ADD, wires, datas, flags, ttls[0])
+            write = OnceStoreOp(Mode.ADD, encoded_keys, datas, flags, ttls[0])
         case Verb.TOUCH:
-            write = TouchOp(wires, ttls[0])
+            write = TouchOp(encoded_keys, ttls[0])
         case _:
-            return DeleteOp(wires)
+            return DeleteOp(encoded_keys)
     write.ttls = ttls if len(set(ttls)) > 1 else ()
     return write
 
 
-def _failure_of(api: Api, script: Script[Any], always: bool = False) -> Script[Failed | None]:
+def _failure_of(
+    api: Api, procedure: Procedure[Any], always: bool = False
+) -> Procedure[Failed | None]:
     """Run a script. Returns the failure to report for its unanswered calls, or None if it succeeded
     or the failure counts as a miss. With ``always`` it never counts as a miss."""
     try:
-        yield from script
+        yield from procedure
     except TierclusterError as error:
         if always or not api.swallows(error):
             return Failed(error)

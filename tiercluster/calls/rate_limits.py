@@ -18,7 +18,7 @@ from xxhash import xxh3_128_hexdigest
 
 from tiercluster.cluster.protocol.messages import Incr
 from tiercluster.cluster.session.operations import Fetched, GetOp, IncrOp
-from tiercluster.cluster.session.steps import Script
+from tiercluster.cluster.session.steps import Procedure
 from tiercluster.values.keys import Key, encode_key
 from tiercluster.values.limits import MAX_TTL_S
 from tiercluster.values.numbers import integer, number
@@ -34,12 +34,12 @@ MAX_WINDOW_S = MAX_TTL_S / 2  # a counter lives for two
 class WindowCount(NamedTuple):
     """``left_s``: time until it expires."""
 
-    wire: bytes
+    encoded_key: bytes
     calls: int
     left_s: float
 
 
-def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Script[Allowance]:
+def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Procedure[Allowance]:
     """Count a call and return whether it is within the limit. With ``on_error="miss"`` a cluster
     failure allows the call, as an empty cache would."""
     limit, cost = integer("limit", limit, 1), integer("cost", cost, 1)
@@ -52,14 +52,14 @@ def rate_limit(api: Api, name: Key, limit: int, per: TTL, cost: int) -> Script[A
 
 
 def count_call(
-    api: Api, wires: tuple[bytes, bytes], limit: int, per_s: float, cost: int
-) -> Script[Allowance]:
+    api: Api, encoded_keys: tuple[bytes, bytes], limit: int, per_s: float, cost: int
+) -> Procedure[Allowance]:
     """As `rate_limit`, with the counters at these keys."""
     until = api.end_of_call()
-    earlier, this = yield from windows(wires, per_s, until)
+    earlier, this = yield from windows(encoded_keys, per_s, until)
     before = _still_counting(earlier, limit, per_s)
     if before + this.calls + cost <= limit:
-        incr = IncrOp(Incr(this.wire, cost, 0, 2 * per_s, most=limit - before))
+        incr = IncrOp(Incr(this.encoded_key, cost, 0, 2 * per_s, most=limit - before))
         incr.until = until
         yield incr
         assert incr.counter is not None
@@ -70,21 +70,25 @@ def count_call(
 
 
 def windows(
-    wires: tuple[bytes, bytes], per_s: float, until: float
-) -> Script[tuple[WindowCount, WindowCount]]:
+    encoded_keys: tuple[bytes, bytes], per_s: float, until: float
+) -> Procedure[tuple[WindowCount, WindowCount]]:
     """The counters of the earlier window and of this one."""
-    get = GetOp(wires, meta=True)
+    get = GetOp(encoded_keys, meta=True)
     get.until = until
     yield get
-    earlier, this = sorted(map(_counter, wires, map(get.found, range(2))), key=lambda c: c.left_s)
+    earlier, this = sorted(
+        map(_counter, encoded_keys, map(get.found, range(2))), key=lambda c: c.left_s
+    )
     if this.left_s <= per_s:  # its window has ended, and the other counter is gone
-        earlier, this = this, WindowCount(earlier.wire, 0, 2 * per_s)
+        earlier, this = this, WindowCount(earlier.encoded_key, 0, 2 * per_s)
     return earlier, this
 
 
-def _counter(wire: bytes, found: Fetched | None) -> WindowCount:
+def _counter(encoded_key: bytes, found: Fetched | None) -> WindowCount:
     return (
-        WindowCount(wire, int(found.data), found.ttl or 0.0) if found else WindowCount(wire, 0, 0.0)
+        WindowCount(encoded_key, int(found.data), found.ttl or 0.0)
+        if found
+        else WindowCount(encoded_key, 0, 0.0)
     )
 
 

@@ -11,7 +11,7 @@ from itertools import filterfalse
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
 from tiercluster.cluster.protocol.routing import SLOTS, Router, slot_of
 from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, NodeOp, ScanOp
-from tiercluster.cluster.session.steps import Script, with_deadline
+from tiercluster.cluster.session.steps import Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, InvalidKey, TierclusterError, Unavailable
 from tiercluster.values.keys import Key, decode_text, encode_key
@@ -38,10 +38,10 @@ class KeyScan:
         self._left = math.inf if limit is None else integer("limit", limit)
         self._api = api
         self._pattern = None if match is None else Pattern(match)
-        wire = api.space.starting_with(prefix)
+        encoded_key = api.space.starting_with(prefix)
         if self._pattern is not None:  # use the longer of the two prefixes
-            wire = max(wire, api.space.starting_with(self._pattern.prefix), key=len)
-        self._wire, self._needed = wire, api.space.starting_with(prefix)
+            encoded_key = max(encoded_key, api.space.starting_with(self._pattern.prefix), key=len)
+        self._encoded_key, self._needed = encoded_key, api.space.starting_with(prefix)
         self._cursors = {slot: slot << POSITION_BITS for slot in range(SLOTS)}  # unfinished ones
         self._router: Router | None = None
 
@@ -55,14 +55,14 @@ class KeyScan:
     def is_done(self) -> bool:
         return not self._cursors or self._left <= 0
 
-    def page(self) -> Script[list[str]]:
+    def page(self) -> Procedure[list[str]]:
         """The next keys; there may be none though the scan is not done."""
-        wires = yield from self.wires()
-        if self._api.unconfirmed.debts:
-            wires = list(filterfalse(self._api.unconfirmed.hides, wires))
-        return [self._api.space.text(wire) for wire in wires]
+        encoded_keys = yield from self.encoded_keys()
+        if self._api.unconfirmed.pending:
+            encoded_keys = list(filterfalse(self._api.unconfirmed.hides, encoded_keys))
+        return [self._api.space.text(encoded_key) for encoded_key in encoded_keys]
 
-    def wires(self, *, to_delete: bool = False) -> Script[list[bytes]]:
+    def encoded_keys(self, *, to_delete: bool = False) -> Procedure[list[bytes]]:
         """Like `page`, as wire keys. ``to_delete``: also those that only a replica still has."""
         router = self._router or (yield from fetch_map())
         first, cursor = next(iter(self._cursors.items()))
@@ -70,7 +70,7 @@ class KeyScan:
         if node is None:
             raise Unavailable(_NOBODY)
         most = MAX_SCAN_PAGE if self._pattern is not None else min(self._left, MAX_SCAN_PAGE)
-        operation = ScanOp(node, self._wire, cursor, int(most), to_delete)
+        operation = ScanOp(node, self._encoded_key, cursor, int(most), to_delete)
         self._router = yield from _ask_owner(router, operation)
         if not _has_same_owners(self._router, router):
             return []  # it is not known which slots this page covers
@@ -83,9 +83,9 @@ class KeyScan:
         self._left -= len(found)
         return found
 
-    def _wants(self, wire: bytes) -> bool:
-        return wire.startswith(self._needed) and (
-            self._pattern is None or self._pattern.matches(self._api.space.text(wire))
+    def _wants(self, encoded_key: bytes) -> bool:
+        return encoded_key.startswith(self._needed) and (
+            self._pattern is None or self._pattern.matches(self._api.space.text(encoded_key))
         )
 
     def _advance(self, slots: set[int], cursor: int) -> None:
@@ -98,7 +98,7 @@ class KeyScan:
                 self._cursors[slot] = max(self._cursors[slot], reached)
 
 
-def _ask_owner(router: Router, operation: NodeOp) -> Script[Router]:
+def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
     """Carry out a request about all slots of a member, and return the newest map. Only if that has
     the owners of ``router`` is there an answer, and about the slots that ``router`` gives it: a
     member refuses a request whose map has other owners than its own."""
@@ -119,27 +119,29 @@ def _has_same_owners(one: Router, other: Router) -> bool:
     return one.tier_map.ring_version == other.tier_map.ring_version
 
 
-def delete_prefix(api: Api, prefix: Key) -> Script[int]:
+def delete_prefix(api: Api, prefix: Key) -> Procedure[int]:
     """Delete the keys with this prefix on all members, then count them in the time that is left."""
     return with_deadline(api.end_of_call(), _delete_prefix(api, api.space.starting_with(prefix)))
 
 
-def _delete_prefix(api: Api, wire: bytes) -> Script[int]:
+def _delete_prefix(api: Api, encoded_key: bytes) -> Procedure[int]:
     try:
-        done = yield from _clear_at_owners(wire)
+        done = yield from _clear_at_owners(encoded_key)
     except TierclusterError as error:
-        sweep = Sweep(lambda key: key.startswith(wire), lambda: _clear_at_owners(wire))
-        api.unconfirmed.owe_sweep(error, (wire, None), sweep)
+        sweep = Sweep(
+            lambda key: key.startswith(encoded_key), lambda: _clear_at_owners(encoded_key)
+        )
+        api.unconfirmed.add_pending_sweep(error, (encoded_key, None), sweep)
         raise
-    return (yield from _count_deleted(done, wire))
+    return (yield from _count_deleted(done, encoded_key))
 
 
-def _clear_at_owners(wire: bytes) -> Script[list[DeletePrefixOp]]:
+def _clear_at_owners(encoded_key: bytes) -> Procedure[list[DeletePrefixOp]]:
     router = yield from fetch_map()
     done: list[DeletePrefixOp] = []
     left = _owners(router)
     while left:
-        operation = DeletePrefixOp(left.pop(0), wire, 0)
+        operation = DeletePrefixOp(left.pop(0), encoded_key, 0)
         newest = yield from _ask_owner(router, operation)
         done += [operation] if operation.result is not None else []
         if not _has_same_owners(newest, router):
@@ -157,21 +159,21 @@ def _owners(router: Router) -> list[str]:
     return [member.id for member in router.tier_map.serving]
 
 
-def _count_deleted(done: list[DeletePrefixOp], wire: bytes) -> Script[int]:
+def _count_deleted(done: list[DeletePrefixOp], encoded_key: bytes) -> Procedure[int]:
     """The keys are gone already, so an error only ends the counting."""
     count = sum(operation.count.count for operation in done)
     with suppress(TierclusterError):
         for first in done:
             operation = first
             while operation.count.cursor > 0:
-                operation = DeletePrefixOp(str(first.node), wire, operation.count.cursor)
+                operation = DeletePrefixOp(str(first.node), encoded_key, operation.count.cursor)
                 operation.ring_version = first.ring_version
                 yield operation
                 count += operation.count.count
     return count
 
 
-def delete_pattern(api: Api, glob: Key) -> Script[int]:
+def delete_pattern(api: Api, glob: Key) -> Procedure[int]:
     """Delete the matching keys that a scan finds."""
     pattern = Pattern(glob)
     if pattern.is_prefix:
@@ -181,20 +183,23 @@ def delete_pattern(api: Api, glob: Key) -> Script[int]:
     )
 
 
-def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[int]:
+def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Procedure[int]:
     """Delete the keys with this prefix that match as a whole. Each message has its own timeout."""
     began, start = monotonic(), api.space.starting_with(prefix)
     reached = KeyScan(api, prefix, None, None)  # all that it has listed is deleted
 
-    def covers(wire: bytes) -> bool:
-        return wire.startswith(start) and pattern.fullmatch(api.space.text(wire)) is not None
+    def covers(encoded_key: bytes) -> bool:
+        return (
+            encoded_key.startswith(start)
+            and pattern.fullmatch(api.space.text(encoded_key)) is not None
+        )
 
-    def delete() -> Script[int]:
+    def delete() -> Procedure[int]:
         """A retry goes on from ``reached``, perhaps beside another that has stood still."""
         nonlocal reached
         deleted, scan = 0, reached.branch()
         while not scan.is_done:
-            if found := tuple(filter(covers, (yield from scan.wires(to_delete=True)))):
+            if found := tuple(filter(covers, (yield from scan.encoded_keys(to_delete=True)))):
                 operation = DeleteOp(found)
                 yield operation
                 deleted += sum(operation.found)
@@ -204,7 +209,7 @@ def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Script[i
     try:
         return (yield from delete())
     except TierclusterError as error:
-        api.unconfirmed.owe_sweep(error, (start, pattern), Sweep(covers, delete, began))
+        api.unconfirmed.add_pending_sweep(error, (start, pattern), Sweep(covers, delete, began))
         raise
 
 

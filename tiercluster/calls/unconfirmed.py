@@ -29,7 +29,7 @@ from tiercluster.cluster.session.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.cluster.session.steps import Pause, Script, with_deadline
+from tiercluster.cluster.session.steps import Pause, Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import NEVER_A_MISS, DeadlineExceeded, NotRemembered, TierclusterError
@@ -42,16 +42,17 @@ PAUSE_S = 0.002  # between checks whether another caller's delete has ended
 
 
 class Sweep(NamedTuple):
-    """The delete of a prefix or a pattern. ``covers``: whether it concerns a wire key; ``script``
-    does it, or goes on with it; ``began``: keys that were stored since then may be passed over."""
+    """The delete of a prefix or a pattern. ``covers``: whether it concerns a wire key;
+    ``procedure`` does it, or goes on with it; ``began``: keys that were stored since then may be
+    passed over."""
 
     covers: Callable[[bytes], bool]
-    script: Callable[[], Script[object]]
+    procedure: Callable[[], Procedure[object]]
     began: float = inf
 
 
 @dataclass(slots=True)
-class _Debt:
+class _PendingInvalidation:
     """``version``: the only one to delete; ``noted``: how often it was; ``claimed_until``: the
     deadline of the delete that is under way, in monotonic seconds."""
 
@@ -61,11 +62,13 @@ class _Debt:
 
 
 class Unconfirmed:
-    """Shared by all threads of a client. ``debts`` is empty while the cluster is healthy, and then
-    no call comes here. Without ``remembers`` it stays empty: the callers get the errors."""
+    """Shared by all threads of a client. ``pending`` is empty while the cluster is healthy, and
+    then no call comes here. Without ``remembers`` it stays empty: the callers get the errors."""
 
     def __init__(self, near: NearCache | None = None, *, remembers: bool = False) -> None:
-        self.debts: dict[Hashable, _Debt] = {}  # by wire key, or by the name of a sweep
+        self.pending: dict[
+            Hashable, _PendingInvalidation
+        ] = {}  # by wire key, or by the name of a sweep
         self.is_closed = False
         self._sweeps: dict[Hashable, Sweep] = {}
         self._near, self._remembers = near, remembers
@@ -75,15 +78,17 @@ class Unconfirmed:
 
     # --- failures -------------------------------------------------------------------------------
 
-    def invalidating(self, write: StoreOp | DeleteOp | TouchOp) -> Script[None]:
+    def invalidating(self, write: StoreOp | DeleteOp | TouchOp) -> Procedure[None]:
         """Carry out a write. If it fails, owe a delete of each value that it should have ended."""
         try:
             yield write
         except TierclusterError as error:
-            self.owe(error, _not_ended(write), write.version if type(write) is DeleteOp else None)
+            self.add_pending(
+                error, _not_ended(write), write.version if type(write) is DeleteOp else None
+            )
             raise
 
-    def owe(
+    def add_pending(
         self, error: TierclusterError, keys: Sequence[bytes], version: int | None = None
     ) -> None:
         """A call that would have ended the values of these keys has failed. NotRemembered if there
@@ -91,14 +96,14 @@ class Unconfirmed:
         if not self._remembers or not keys or isinstance(error, NEVER_A_MISS):
             return
         with fork_lock():
-            count = len(self.debts) - len(self._sweeps) + len(set(keys).difference(self.debts))
+            count = len(self.pending) - len(self._sweeps) + len(set(keys).difference(self.pending))
             self._check_room(error, count, MAX_KEYS, "keys")
             for key in keys:
                 self._note(key, version)
         self._hide_near(keys)
 
-    def owe_sweep(self, error: TierclusterError, name: Hashable, sweep: Sweep) -> None:
-        """Like `owe`, for all keys that the sweep covers."""
+    def add_pending_sweep(self, error: TierclusterError, name: Hashable, sweep: Sweep) -> None:
+        """Like `add_pending`, for all keys that the sweep covers."""
         if not self._remembers or isinstance(error, NEVER_A_MISS):
             return
         with fork_lock():
@@ -120,9 +125,9 @@ class Unconfirmed:
             ) from error
 
     def _note(self, name: Hashable, version: int | None) -> None:
-        debt = self.debts.setdefault(name, _Debt(version))
-        debt.version = version if debt.version == version else None
-        debt.noted += 1
+        invalidation = self.pending.setdefault(name, _PendingInvalidation(version))
+        invalidation.version = version if invalidation.version == version else None
+        invalidation.noted += 1
 
     def _hide_near(self, keys: Sequence[bytes] | None) -> None:
         """After the debt is noted: a read that began before it may be about to keep a copy."""
@@ -134,9 +139,9 @@ class Unconfirmed:
 
     def hides(self, key: bytes) -> bool:
         """Whether the key reads as a miss."""
-        return key in self.debts or any(one.covers(key) for one in list(self._sweeps.values()))
+        return key in self.pending or any(one.covers(key) for one in list(self._sweeps.values()))
 
-    def guarded(self, operation: Operation, timeout: float) -> Script[None]:
+    def guarded(self, operation: Operation, timeout: float) -> Procedure[None]:
         """Carry out an operation, within ``timeout`` seconds, as if the deletes had been done."""
         self.retry_soon()  # the child of a fork has no thread yet
         operation.until = min(operation.until, monotonic() + timeout)
@@ -146,7 +151,9 @@ class Unconfirmed:
         # 3. The answer arrives here. Nothing is owed, so the old value would be returned.
         hidden = [index for index, key in enumerate(operation.keys) if self.hides(key)]
         if hidden and operation.is_write:
-            yield from self._settle([operation.keys[index] for index in hidden], operation.until)
+            yield from self._flush_pending(
+                [operation.keys[index] for index in hidden], operation.until
+            )
         try:
             yield operation
         finally:
@@ -154,7 +161,7 @@ class Unconfirmed:
                 for index in hidden:
                     operation.hide(index)
 
-    def _settle(self, keys: Sequence[bytes], until: float) -> Script[None]:
+    def _flush_pending(self, keys: Sequence[bytes], until: float) -> Procedure[None]:
         """Do the deletes that are owed for these keys, or wait for those who are doing them."""
         # Only one caller deletes a key at a time (`_claimed`). Otherwise:
         # 1. The thread sends the delete that is owed, and it is delayed.
@@ -174,13 +181,13 @@ class Unconfirmed:
 
     # --- retries --------------------------------------------------------------------------------
 
-    def retry_all(self, timeout: float) -> Script[None]:
+    def retry_all(self, timeout: float) -> Procedure[None]:
         """Try all deletes once, with ``timeout`` seconds for each message or sweep. An owner that
         fails does not keep the others from theirs."""
         newest = MapOp()
         yield newest
         assert newest.router is not None
-        keys = [name for name in list(self.debts) if isinstance(name, bytes)]
+        keys = [name for name in list(self.pending) if isinstance(name, bytes)]
         for owner, indices in newest.router.by_owner(keys, range(len(keys))).items():
             with suppress(TierclusterError):
                 # Claim nothing while we only wait for a connection: a write would wait with us.
@@ -192,21 +199,21 @@ class Unconfirmed:
             with suppress(TierclusterError):
                 yield from self._sweep(name, monotonic() + timeout)
 
-    def _delete(self, keys: Iterable[bytes], until: float) -> Script[None]:
+    def _delete(self, keys: Iterable[bytes], until: float) -> Procedure[None]:
         with self._claimed(keys, until) as claims:
             by_version = defaultdict[int | None, dict[bytes, int]](dict)
             for key, noted in claims.items():
-                by_version[self.debts.get(key, _Debt(None)).version][key] = noted
+                by_version[self.pending.get(key, _PendingInvalidation(None)).version][key] = noted
             for version, some in by_version.items():
                 delete = DeleteOp(tuple(some), version)
                 delete.until = until
                 yield delete
                 self._confirm(some)
 
-    def _sweep(self, name: Hashable, until: float) -> Script[None]:
+    def _sweep(self, name: Hashable, until: float) -> Procedure[None]:
         with self._claimed((name,), until) as claims:
             if claims and (sweep := self._sweeps.get(name)) is not None:
-                yield from with_deadline(until, sweep.script())
+                yield from with_deadline(until, sweep.procedure())
                 self._confirm(claims)
 
     @contextmanager
@@ -215,11 +222,15 @@ class Unconfirmed:
         by itself, because its holder may be left behind by a fork. That of a holder that is
         cancelled ends only so: its delete may be on its way, and could arrive after a write."""
         with fork_lock():
-            now, found = monotonic(), ((name, self.debts.get(name)) for name in names)
-            free = {name: debt for name, debt in found if debt and debt.claimed_until <= now}
-            for debt in free.values():
-                debt.claimed_until = until
-            claims = {name: debt.noted for name, debt in free.items()}
+            now, found = monotonic(), ((name, self.pending.get(name)) for name in names)
+            free = {
+                name: invalidation
+                for name, invalidation in found
+                if invalidation and invalidation.claimed_until <= now
+            }
+            for invalidation in free.values():
+                invalidation.claimed_until = until
+            claims = {name: invalidation.noted for name, invalidation in free.items()}
         try:
             yield claims
         except TierclusterError:
@@ -231,15 +242,17 @@ class Unconfirmed:
         """A debt that was noted again stays: that call may have begun after our delete was done."""
         with fork_lock():
             for name, noted in claims.items():
-                if name in self.debts and self.debts[name].noted == noted:
+                if name in self.pending and self.pending[name].noted == noted:
                     self._sweeps.pop(name, None)
-                    del self.debts[name]
+                    del self.pending[name]
 
 
-def _unclaim(debts: Iterable[_Debt], until: float) -> None:
+def _unclaim(pending: Iterable[_PendingInvalidation], until: float) -> None:
     with fork_lock():
-        for debt in debts:
-            debt.claimed_until = 0.0 if debt.claimed_until == until else debt.claimed_until
+        for invalidation in pending:
+            invalidation.claimed_until = (
+                0.0 if invalidation.claimed_until == until else invalidation.claimed_until
+            )
 
 
 def _not_ended(write: StoreOp | DeleteOp | TouchOp) -> list[bytes]:

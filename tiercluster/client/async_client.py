@@ -32,7 +32,7 @@ from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.event_loop import Loops
 from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Make, Pause, Script, Step, run_async
+from tiercluster.cluster.session.steps import Compute, Pause, Procedure, Step, run_async
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
 from tiercluster.memoize.function_keys import KeyMaker, Version
@@ -342,26 +342,26 @@ class AsyncClient(Handle[Loops]):
 
     # --- running scripts ------------------------------------------------------------------------
 
-    async def _run_or_miss(self, script: Script[T], fallback: T) -> T:
-        return await self._run(self._api.or_miss(script, fallback))
+    async def _run_or_miss(self, procedure: Procedure[T], fallback: T) -> T:
+        return await self._run(self._api.or_miss(procedure, fallback))
 
-    async def _run(self, script: Script[T]) -> T:
-        return await run_async(script, self._carry_out)
+    async def _run(self, procedure: Procedure[T]) -> T:
+        return await run_async(procedure, self._carry_out)
 
     async def _carry_out(self, step: Step) -> Any:
         match step:
             case Operation():
                 connection, timeout = self._connection.current(), self._options.timeout
-                if self._near is None and not self._debts:
+                if self._near is None and not self._pending_invalidations:
                     return await connection.call(step, timeout)
                 with nullcontext() if self._near is None else self._near.around(step):
-                    if not self._debts:
+                    if not self._pending_invalidations:
                         return await connection.call(step, timeout)
                     return await run_async(self._api.unconfirmed.guarded(step, timeout), self._send)
             case Pause(seconds):
                 await asyncio.sleep(seconds)
                 return None
-            case Make(function, context):
+            case Compute(function, context):
                 with context():
                     return await _awaited(function())
 
@@ -390,17 +390,17 @@ async def _deliver(callback: Callable[[Event], object], event: Event) -> None:
         _log.exception("an on_event callback failed")
 
 
-class AsyncRunScript(Protocol):
+class AsyncRunProcedure(Protocol):
     """Runs a script in the running event loop."""
 
-    def __call__(self, script: Script[T], /) -> Coroutine[Any, Any, T]: ...
+    def __call__(self, procedure: Procedure[T], /) -> Coroutine[Any, Any, T]: ...
 
 
 class AsyncLock:
     """A cluster-wide lock for ``async with``, returned by `AsyncClient.lock`. See `Lock`."""
 
     def __init__(
-        self, run: AsyncRunScript, state: LockState, name: Key, wait: float | None
+        self, run: AsyncRunProcedure, state: LockState, name: Key, wait: float | None
     ) -> None:
         self._run, self._state, self._name, self._wait = run, state, name, wait
 
@@ -446,7 +446,7 @@ class AsyncPipeline(PipelineCalls):
 
     Only `execute` is a coroutine. Do not share a pipeline between tasks."""
 
-    def __init__(self, run: AsyncRunScript, api: Api) -> None:
+    def __init__(self, run: AsyncRunProcedure, api: Api) -> None:
         super().__init__(api)
         self._run = run
 

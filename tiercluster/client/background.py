@@ -26,14 +26,14 @@ from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import Operation
 from tiercluster.cluster.session.session import Counts, Pool, Session
-from tiercluster.cluster.session.steps import Pause, Script, Step, run
+from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
 from tiercluster.tiermap import Event
 
 AGAIN_S = 0.2  # between two rounds of invalidations
-LEAST_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
+MIN_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeout is
 LAST_S = 2.0  # of retries after the client was closed or dropped, or the program has ended
 POLL_S = 0.01  # between checks whether they are over
 YIELD_S = 0.001  # long enough for another thread to take the interpreter
@@ -41,7 +41,7 @@ EVENTS_POLL_S = 0.25  # between checks whether to stop following events
 EVENTS_AGAIN_S = 1.0  # pause after a failure to fetch them
 
 _log = logging.getLogger("tiercluster")
-_owing: weakref.WeakSet[DeleteRetrier] = weakref.WeakSet()
+_with_pending: weakref.WeakSet[DeleteRetrier] = weakref.WeakSet()
 
 
 class Connection(Protocol):
@@ -170,19 +170,19 @@ class DeleteRetrier(Unconfirmed):
     def __init__(self, options: Options, background: Background, near: NearCache | None) -> None:
         super().__init__(near, remembers=options.swallows)
         self._background = background
-        self._timeout = max(options.timeout, LEAST_TIMEOUT_S)
+        self._timeout = max(options.timeout, MIN_TIMEOUT_S)
         self._thread = OnDemand("tiercluster-deletes")
         self._ends_at = math.inf
         self._has_warned = False
 
     def retry_soon(self) -> None:
-        _owing.add(self)
+        _with_pending.add(self)
         self._background.learn()
         with suppress(RuntimeError):  # no thread can be started; the next call tries again
             self._thread.start(self._is_due, self._retry)
 
     def _is_due(self) -> bool:
-        return bool(self.debts) and monotonic() < self._ends_at
+        return bool(self.pending) and monotonic() < self._ends_at
 
     def _retry(self) -> None:
         while self._is_due():
@@ -209,7 +209,7 @@ class DeleteRetrier(Unconfirmed):
         self.is_closed = True
         self._ends_at = min(self._ends_at, monotonic() + LAST_S)
 
-    def close(self) -> Script[None]:
+    def close(self) -> Procedure[None]:
         """`stop_soon`, and wait until nothing is owed or the time is up."""
         self.stop_soon()
         while self._is_due():
@@ -218,21 +218,21 @@ class DeleteRetrier(Unconfirmed):
         self._warn_if_lost()
 
     def _warn_if_lost(self) -> None:
-        if self.debts and not self._is_due() and not self._has_warned:
+        if self.pending and not self._is_due() and not self._has_warned:
             self._has_warned = True
             _log.warning(
                 "a client was closed with %d invalidations that the cluster has not confirmed: "
                 "stale values may remain until they expire",
-                len(self.debts),
+                len(self.pending),
             )
 
 
 @atexit.register
 def _close_all() -> None:
-    owing = list(_owing)
-    for one in owing:
+    with_pending = list(_with_pending)
+    for one in with_pending:
         one.stop_soon()
-    for one in owing:
+    for one in with_pending:
         run(one.close(), lambda _: time.sleep(POLL_S))
 
 

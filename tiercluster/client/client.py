@@ -22,7 +22,7 @@ from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import GetOp, Operation
 from tiercluster.cluster.session.session import Pool
-from tiercluster.cluster.session.steps import Pause, Script, Step, run
+from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
 from tiercluster.memoize.function_keys import KeyMaker, Version
@@ -113,8 +113,8 @@ class Client(Handle[Pool]):
         api, near = self._api, self._near
         if near is not None and (value := near.find(api.space.prefix, key)) is not ABSENT:
             return value
-        wires = (api.space.wire(key),)
-        read = GetOp(wires) if near is None else near.new_read(wires)
+        encoded_keys = (api.space.encode_key(key),)
+        read = GetOp(encoded_keys) if near is None else near.new_read(encoded_keys)
         try:  # `Api.get` without its generator, which would take 5 % of the call's time
             self._carry_out(read)
             if read.flags[0] == ENVELOPE:
@@ -643,16 +643,16 @@ class Client(Handle[Pool]):
 
     # --- running scripts ------------------------------------------------------------------------
 
-    def _run_or_miss(self, script: Script[T], fallback: T) -> T:
+    def _run_or_miss(self, procedure: Procedure[T], fallback: T) -> T:
         try:
-            return run(script, self._carry_out)
+            return run(procedure, self._carry_out)
         except TierclusterError as error:
             if not self._api.swallows(error):
                 raise
             return fallback
 
-    def _run(self, script: Script[T]) -> T:
-        return run(script, self._carry_out)
+    def _run(self, procedure: Procedure[T]) -> T:
+        return run(procedure, self._carry_out)
 
     def _carry_out(self, step: Step) -> Any:
         if not isinstance(step, Operation):
@@ -660,10 +660,10 @@ class Client(Handle[Pool]):
                 return time.sleep(step.seconds)
             with step.context():
                 return step.function()
-        if self._near is None and not self._debts:
+        if self._near is None and not self._pending_invalidations:
             return self._connection.call(step, self._options.timeout)
         with nullcontext() if self._near is None else self._near.around(step):
-            if not self._debts:
+            if not self._pending_invalidations:
                 return self._connection.call(step, self._options.timeout)
             return run(self._api.unconfirmed.guarded(step, self._options.timeout), self._send)
 
@@ -673,10 +673,10 @@ class Client(Handle[Pool]):
         return self._carry_out(step)
 
 
-class RunScript(Protocol):
+class RunProcedure(Protocol):
     """Runs a script, blocking."""
 
-    def __call__(self, script: Script[T], /) -> T: ...
+    def __call__(self, procedure: Procedure[T], /) -> T: ...
 
 
 class Lock:
@@ -688,7 +688,7 @@ class Lock:
     `fence` increases with every acquisition and extension, so a resource that checks it can reject
     writes from an earlier holder. Cluster failures are raised even with ``on_error="miss"``."""
 
-    def __init__(self, run: RunScript, state: LockState, name: Key, wait: float | None) -> None:
+    def __init__(self, run: RunProcedure, state: LockState, name: Key, wait: float | None) -> None:
         self._run, self._state, self._name, self._wait = run, state, name, wait
 
     def __repr__(self) -> str:
@@ -761,7 +761,7 @@ class Pipeline(PipelineCalls):
     A pipeline is not a transaction: only calls on the same key are guaranteed to take effect in
     order. Do not share a pipeline between threads."""
 
-    def __init__(self, run: RunScript, api: Api) -> None:
+    def __init__(self, run: RunProcedure, api: Api) -> None:
         super().__init__(api)
         self._run = run
 
@@ -790,13 +790,15 @@ class CacheMapping(MutableMapping[str, Any]):
     """A namespace as a mapping; ``len`` and iteration scan all its keys."""
 
     def __init__(
-        self, run: RunScript, api: Api, scan: Callable[[], Iterator[str]], ttl: TTL | Default
+        self, run: RunProcedure, api: Api, scan: Callable[[], Iterator[str]], ttl: TTL | Default
     ) -> None:
         api.ttl_of(ttl)  # report an invalid TTL now, not on the first write
         self._run, self._api, self._scan, self._ttl = run, api, scan, ttl
 
     def __getitem__(self, key: Key) -> Any:
-        found = self._run(self._api.or_miss(self._api.lookup(self._api.space.wire(key)), None))
+        found = self._run(
+            self._api.or_miss(self._api.lookup(self._api.space.encode_key(key)), None)
+        )
         if found is None:
             raise KeyError(key)
         return found.value

@@ -9,9 +9,9 @@ from types import TracebackType
 from typing import Any, Self
 
 from tiercluster.calls.files import Reading, Writing
-from tiercluster.cluster.session.steps import Script
+from tiercluster.cluster.session.steps import Procedure
 
-Run = Callable[[Script[Any]], Any]  # that of an `AsyncClient` returns a coroutine
+Run = Callable[[Procedure[Any]], Any]  # that of an `AsyncClient` returns a coroutine
 CLOSED = "I/O operation on closed file"
 
 

@@ -24,7 +24,7 @@ from tiercluster.cluster.options import (
     arguments_of_url,
     make_options,
 )
-from tiercluster.cluster.session.steps import Script
+from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.credentials import one_directory
 from tiercluster.memoize.fingerprints import StandsFor
 from tiercluster.values.keys import Space, encode_namespace
@@ -86,7 +86,9 @@ class Handle(StandsFor, Generic[C]):
     ) -> None:
         self._options = options
         self._swallowed = swallowed
-        self._debts = swallowed.unconfirmed.debts  # every call looks whether it is empty
+        self._pending_invalidations = (
+            swallowed.unconfirmed.pending
+        )  # every call looks whether it is empty
         self._near = near
         self._api = Api(options, Space(name), swallowed, near, self._keeper.holds)
         self._owns_connection = False
@@ -166,10 +168,10 @@ class Handle(StandsFor, Generic[C]):
         other._connection, other._retrier = self._connection, self._retrier
         return other
 
-    def _run(self, script: Script[Any]) -> Any:
+    def _run(self, procedure: Procedure[Any]) -> Any:
         raise NotImplementedError
 
-    def _close(self) -> Script[None]:
+    def _close(self) -> Procedure[None]:
         if self._owns_connection:
             self._keeper.close()
             if self._near is not None:
@@ -203,7 +205,7 @@ class Handle(StandsFor, Generic[C]):
             near_resets=near_cache.resets,
             near_audited=near_cache.audited,
             near_stale=near_cache.stale,
-            unconfirmed=len(self._debts),
+            unconfirmed=len(self._pending_invalidations),
         )
 
 
@@ -215,7 +217,7 @@ def api_of(client: Handle[Any]) -> Api:
     return client._api
 
 
-def runner_of(client: Handle[Any]) -> Callable[[Script[Any]], Any]:
+def runner_of(client: Handle[Any]) -> Callable[[Procedure[Any]], Any]:
     """What runs a script on this client. That of an `AsyncClient` returns a coroutine."""
     return client._run
 

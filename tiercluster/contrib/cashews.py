@@ -28,11 +28,11 @@ from tiercluster import AsyncClient
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.client.async_client import disconnect
 from tiercluster.cluster.session.operations import PeekOp
-from tiercluster.cluster.session.steps import Script
+from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import InvalidKey, SerializationError, TierclusterError, ValueTooLarge
 
 from .keys import KeyGlob, fit
-from .scripts import Draft, run_async
+from .procedures import Draft, run_async
 from .settings import client_arguments, without
 from .updates import Updates
 
@@ -333,15 +333,15 @@ def _members(stored: Any) -> Members:
     return stored if isinstance(stored, dict) else {}
 
 
-def _read_members(api: Api, key: str) -> Script[Members]:
+def _read_members(api: Api, key: str) -> Procedure[Members]:
     return _members((yield from api.get(fit(key), None)))
 
 
-def _removable(api: Api, key: str, values: Sequence[str]) -> Script[Members]:
+def _removable(api: Api, key: str, values: Sequence[str]) -> Procedure[Members]:
     members = yield from _read_members(api, key)
     names = [value for value in values if value in members]
     if names and key.startswith(_TAG):
-        peek = PeekOp(api.space.wires([fit(name) for name in names]))
+        peek = PeekOp(api.space.encode_keys([fit(name) for name in names]))
         yield peek
         names = [name for name, version in zip(names, peek.versions, strict=True) if not version]
     return {name: members[name] for name in names}

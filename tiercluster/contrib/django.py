@@ -20,7 +20,7 @@ from tiercluster.client.setup import twin_of
 from tiercluster.common.threads import fork_lock
 
 from .keys import KeyGlob, fit
-from .scripts import add, get_or_add, move, run, run_async
+from .procedures import add, get_or_add, move, run, run_async
 from .settings import client_arguments, without
 
 MAX_CLIENTS = 64  # different settings, of which most projects have one or two

@@ -24,7 +24,7 @@ from fsspec.spec import AbstractBufferedFile
 
 from tiercluster import Client
 from tiercluster.client.setup import api_of, runner_of
-from tiercluster.values.serialization import DEFAULT, NO_NOTES
+from tiercluster.values.serialization import DEFAULT, NO_METADATA
 
 from .settings import client_for_bytes
 
@@ -180,7 +180,7 @@ class TierclusterFileSystem(ChainedFileSystem):
         for gap in [list(group) for missing, group in groupby(numbers, is_missing) if missing]:
             for number, block in zip(gap, self._fetch(path, version, gap), strict=True):
                 found[keys[number]] = block
-                run(api.fill(keys[number], block, DEFAULT, NO_NOTES))
+                run(api.fill(keys[number], block, DEFAULT, NO_METADATA))
         return [found[key] for key in keys.values()]
 
     def _fetch(self, path: str, version: Version, gap: Sequence[int]) -> list[bytes]:

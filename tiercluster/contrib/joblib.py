@@ -21,7 +21,7 @@ from joblib._store_backends import CacheWarning, StoreBackendBase
 from tiercluster import Client
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.fingerprints import fingerprint
-from tiercluster.memoize.single_flight import maker_lock
+from tiercluster.memoize.single_flight import single_flight_lock
 
 from .settings import client_for_bytes
 
@@ -57,7 +57,7 @@ class TierclusterMemory(joblib.Memory):
         verbose: int = 1,
         **options: Any,
     ) -> None:
-        maker_lock(lock)
+        single_flight_lock(lock)
         store = ResultStore(client_for_bytes(nodes, options, "joblib"), lock, compress)
         super().__init__(store, "tiercluster", compress=compress, verbose=verbose)
         self.location = store.location
@@ -114,11 +114,11 @@ class MemorizedFunc(_KeyedByCode):
     def _call(self, call_id: CallId, args: Any, kwargs: Any, shelving: bool = False) -> Any:
         compute, made = super()._call, []
 
-        def make() -> Any:
+        def load() -> Any:
             made.append(compute(call_id, args, kwargs, shelving))
             return made[0][1]
 
-        self.store_backend.once(call_id, make)
+        self.store_backend.once(call_id, load)
         if made:
             return made[0]
         with suppress(Exception):  # as in joblib: what cannot be loaded is computed
@@ -137,10 +137,10 @@ class ResultStore:
         self._client, self._lock, self._compress = client, lock, compress
         self.location = f"tiercluster:{client.namespace}"
 
-    def once(self, call_id: CallId, make: Callable[[], object]) -> None:
-        """Call ``make``, which stores a result and returns its metadata, or wait for another."""
+    def once(self, call_id: CallId, load: Callable[[], object]) -> None:
+        """Call ``load``, which stores a result and returns its metadata, or wait for another."""
         key = _key(call_id, METADATA)
-        self._client.get_or_set(key, lambda: json.dumps(make()).encode(), lock=self._lock)
+        self._client.get_or_set(key, lambda: json.dumps(load()).encode(), lock=self._lock)
 
     def find(self, call_id: CallId) -> dict[str, Any]:
         """The metadata of a result that is there, else {}. Metadata that has outlived its output is

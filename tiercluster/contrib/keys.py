@@ -8,7 +8,7 @@ from hashlib import sha256
 
 from tiercluster.calls.api import Api
 from tiercluster.calls.scans import delete_matching, delete_prefix
-from tiercluster.cluster.session.steps import Script
+from tiercluster.cluster.session.steps import Procedure
 from tiercluster.values.keys import decode_text, encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 
@@ -44,7 +44,7 @@ class KeyGlob:
     def matches(self, key: str) -> bool:
         return self._matches(key) is not None
 
-    def delete(self, api: Api, start: str = "") -> Script[int]:
+    def delete(self, api: Api, start: str = "") -> Procedure[int]:
         """Delete the keys that match after ``start``, and their near copies; return how many."""
         if self.is_prefix:
             return api.or_miss(delete_prefix(api, start + self.prefix), 0)

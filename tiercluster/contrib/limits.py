@@ -16,11 +16,11 @@ from tiercluster import AsyncClient, Client
 from tiercluster.calls.api import Api
 from tiercluster.calls.cluster import fetch_map
 from tiercluster.calls.rate_limits import count_call, windows
-from tiercluster.cluster.session.steps import Script
+from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import TierclusterError
 
 from .keys import fit
-from .scripts import Draft, run, run_async, update
+from .procedures import Draft, run, run_async, update
 from .settings import client_arguments, without
 from .updates import Updates
 
@@ -159,21 +159,21 @@ def _arguments(uri: str, options: dict[str, Any]) -> dict[str, Any]:
 # --- counters -----------------------------------------------------------------------------------
 
 
-def _incr(api: Api, key: str, expiry: float, amount: int) -> Script[int]:
+def _incr(api: Api, key: str, expiry: float, amount: int) -> Procedure[int]:
     return (yield from api.incr(fit(key), amount, 0, expiry))
 
 
-def _get(api: Api, key: str) -> Script[int]:
+def _get(api: Api, key: str) -> Procedure[int]:
     return (yield from api.or_miss(api.get(fit(key), 0), 0))
 
 
-def _get_expiry(api: Api, key: str) -> Script[float]:
+def _get_expiry(api: Api, key: str) -> Procedure[float]:
     """The wall-clock time at which the counter expires; now, if it is absent."""
     left = yield from api.or_miss(api.ttl(fit(key)), None)
     return time.time() + (left or 0.0)
 
 
-def _check(api: Api) -> Script[bool]:
+def _check(api: Api) -> Procedure[bool]:
     try:
         yield from fetch_map()
     except TierclusterError:
@@ -196,7 +196,7 @@ def _hit(limit: int, expiry: int, amount: int) -> Callable[[Draft], bool]:
     return hit
 
 
-def _get_moving(api: Api, key: str, expiry: int) -> Script[tuple[float, int]]:
+def _get_moving(api: Api, key: str, expiry: int) -> Procedure[tuple[float, int]]:
     item = yield from api.or_miss(api.gets(fit(key)), None)
     now = time.time()
     hits = _within(item.value, item.ttl, expiry, now) if item else []
@@ -223,21 +223,21 @@ def _count(hits: Hits) -> int:
 # --- sliding window: the two counters of `Client.rate_limit`, which need no clock -----------------
 
 
-def _acquire_sliding(api: Api, key: str, limit: int, expiry: int, amount: int) -> Script[bool]:
-    allowance = yield from count_call(api, _sliding_wires(api, key), limit, expiry, amount)
+def _acquire_sliding(api: Api, key: str, limit: int, expiry: int, amount: int) -> Procedure[bool]:
+    allowance = yield from count_call(api, _encoded_sliding_keys(api, key), limit, expiry, amount)
     return allowance.is_allowed
 
 
-def _get_sliding(api: Api, key: str, expiry: int) -> Script[Windows]:
-    reading = windows(_sliding_wires(api, key), expiry, api.end_of_call())
+def _get_sliding(api: Api, key: str, expiry: int) -> Procedure[Windows]:
+    reading = windows(_encoded_sliding_keys(api, key), expiry, api.end_of_call())
     if (found := (yield from api.or_miss(reading, None))) is None:
         return 0, 0.0, 0, 0.0
     earlier, this = found
     return earlier.calls, earlier.left_s, this.calls, this.left_s if this.calls else 0.0
 
 
-def _sliding_wires(api: Api, key: str) -> tuple[bytes, bytes]:
-    first, second = api.space.wires(_sliding_keys(key))
+def _encoded_sliding_keys(api: Api, key: str) -> tuple[bytes, bytes]:
+    first, second = api.space.encode_keys(_sliding_keys(key))
     return first, second
 
 

@@ -60,28 +60,28 @@ class SignedCodec(ValueCodec):
             "create it in each process"
         )
 
-    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes | Large, int]:
-        return as_entry(*self.encode_buffers(value, wire))
+    def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
+        return as_entry(*self.encode_buffers(value, encoded_key))
 
-    def encode_buffers(self, value: Any, wire: bytes = b"") -> tuple[Sequence[Buffer], int]:
+    def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Buffer], int]:
         buffers, flags = self._plain.encode_buffers(value)
         if flags == INT:  # its owner must be able to increment it
             return buffers, flags
         body = (bytes((flags,)).ljust(_start_of_value(flags), b"\0"), *buffers)
-        return (_signature(self._secrets[0], wire, body), *body), int(Encoding.CUSTOM)
+        return (_signature(self._secrets[0], encoded_key, body), *body), int(Encoding.CUSTOM)
 
     def encode_many(
-        self, values: Collection[Any], wires: Sequence[bytes]
+        self, values: Collection[Any], encoded_keys: Sequence[bytes]
     ) -> tuple[Sequence[bytes | Large], bytes]:
-        encoded = list(map(self.encode, values, wires))
+        encoded = list(map(self.encode, values, encoded_keys))
         return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
 
-    def decode(self, data: Buffer, flags: int, wire: bytes = b"") -> Any:
+    def decode(self, data: Buffer, flags: int, encoded_key: bytes = b"") -> Any:
         if flags == INT:
             return self._plain.decode(data, flags)
         signature, body = data[:SIGNATURE_BYTES], memoryview(data)[SIGNATURE_BYTES:]
         for secret in self._secrets:
-            if hmac.compare_digest(signature, _signature(secret, wire, (body,))):
+            if hmac.compare_digest(signature, _signature(secret, encoded_key, (body,))):
                 return self._plain.decode(body[_start_of_value(body[0]) :], body[0])
         raise SerializationError("the value was not signed for this key with any hmac_key")
 
@@ -90,9 +90,9 @@ class SignedCodec(ValueCodec):
         keys: Iterable[K],
         datas: Sequence[bytes | None],
         flags: bytes | bytearray,
-        wires: Sequence[bytes],
+        encoded_keys: Sequence[bytes],
     ) -> Iterable[tuple[K, Any]]:
-        return self._decode_each(keys, datas, flags, wires)
+        return self._decode_each(keys, datas, flags, encoded_keys)
 
 
 def _is_secret(secret: object) -> bool:
@@ -103,9 +103,9 @@ def _start_of_value(flags: int) -> int:
     return ALIGNMENT - SIGNATURE_BYTES if flags in IN_SECTIONS else 1
 
 
-def _signature(secret: bytes, wire: bytes, body: Iterable[Buffer]) -> bytes:
-    assert wire, "a signature must cover the key"
-    signed = hmac.new(secret, b"%d:%b" % (len(wire), wire), ALGORITHM)
+def _signature(secret: bytes, encoded_key: bytes, body: Iterable[Buffer]) -> bytes:
+    assert encoded_key, "a signature must cover the key"
+    signed = hmac.new(secret, b"%d:%b" % (len(encoded_key), encoded_key), ALGORITHM)
     for buffer in body:
         signed.update(buffer)
     return signed.digest()

@@ -13,7 +13,7 @@ from weakref import WeakValueDictionary
 
 from tiercluster import AsyncClient
 
-from .scripts import Draft, run_async, update
+from .procedures import Draft, run_async, update
 
 T = TypeVar("T")
 

@@ -17,12 +17,12 @@ from struct import error as StructError
 from typing import NamedTuple
 
 from tiercluster.errors import SerializationError
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_VALUE_BYTES
 
 CHUNK_BYTES = 2**20  # with its head
 ID_BYTES = 16
-PREFIX = wire_key(b"\0chunks", b"")
+PREFIX = namespaced_key(b"\0chunks", b"")
 
 _MANIFEST = Struct(f">BQI{ID_BYTES}s")
 _LEASE_BYTES = len(PREFIX) + 2 * ID_BYTES
@@ -87,15 +87,17 @@ def is_chunk_key(key: bytes) -> bool:
     return len(key) > _LEASE_BYTES and key.startswith(PREFIX)
 
 
-def head_for(wire: bytes) -> bytes:
+def head_for(encoded_key: bytes) -> bytes:
     """What each chunk of a value with this key begins with."""
-    return len(wire).to_bytes(2, "big") + wire
+    return len(encoded_key).to_bytes(2, "big") + encoded_key
 
 
 def key_in(chunk: bytes) -> bytes:
     """The key of the chunk's manifest; empty if its head names no valid key."""
-    wire = chunk[2 : 2 + int.from_bytes(chunk[:2], "big")]
+    encoded_key = chunk[2 : 2 + int.from_bytes(chunk[:2], "big")]
     is_valid = (
-        wire and wire[0] <= MAX_NAMESPACE_BYTES and 0 < len(wire) - 1 - wire[0] <= MAX_KEY_BYTES
+        encoded_key
+        and encoded_key[0] <= MAX_NAMESPACE_BYTES
+        and 0 < len(encoded_key) - 1 - encoded_key[0] <= MAX_KEY_BYTES
     )
-    return wire if is_valid else b""
+    return encoded_key if is_valid else b""

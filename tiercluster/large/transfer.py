@@ -30,7 +30,7 @@ from tiercluster.cluster.session.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.cluster.session.steps import Pause, Script, with_deadline
+from tiercluster.cluster.session.steps import Pause, Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import (
     DeadlineExceeded,
@@ -41,24 +41,31 @@ from tiercluster.errors import (
 )
 from tiercluster.tiermap import NodeState
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import CHUNK, MANIFEST, RAW_FLAGS, Large, Notes, in_envelope
+from tiercluster.values.serialization import (
+    CHUNK,
+    MANIFEST,
+    RAW_FLAGS,
+    Large,
+    Metadata,
+    in_envelope,
+)
 
 from .chunks import CHUNK_BYTES, ID_BYTES, Manifest, chunk_key, head_for, lease_key
 
-LEAST_WINDOW, MOST_WINDOW = 2, 16  # chunks under way
+MIN_WINDOW, MAX_WINDOW = 2, 16  # chunks under way
 WINDOW_SHARE = 4  # a window should take less than this part of the timeout, or it is sent again
 PAUSE_S = 0.05  # after nodes have refused a whole window
 LEASE_S = 30.0  # after which the chunks of a writer that has crashed are removed
 RENEW_S = 10.0
 KEEP_S = 1.0  # between two reminders to keep the value of an open file; also the wait for one
 DISK_SHARE = 0.8  # of the disks, the most that one value may take: above it they evict
-LEAST_DISK_CHUNKS = 16  # a smaller disk takes no entry of a chunk's size
+MIN_DISK_CHUNKS = 16  # a smaller disk takes no entry of a chunk's size
 
 NO_DISK = "no disk could store a chunk of the value: they are failing, drained or too small"
 LOST = "a chunk of the value was lost or evicted before the rest was stored"
 GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
 
-Commit = Callable[[bytes], Script[int]]  # stores a manifest; returns its version, or 0
+Commit = Callable[[bytes], Procedure[int]]  # stores a manifest; returns its version, or 0
 
 
 class NotKept(Unavailable):
@@ -118,32 +125,32 @@ class _Pace:
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
         self._until = inf
-        self.window = LEAST_WINDOW
+        self.window = MIN_WINDOW
 
     def begin(self) -> None:
         """An earlier call's time without progress does not count."""
         self._until = inf
 
-    def move(self, chunks: _Window) -> Script[None]:
+    def move(self, chunks: _Window) -> Procedure[None]:
         """Try it once. Those that are not ``done`` afterwards are to be tried again."""
         began = monotonic()
         chunks.until = until = min(self._until, began + self._timeout)
         try:
             yield chunks
         except (DeadlineExceeded, Unavailable):
-            self._until, self.window = inf if chunks.done else until, LEAST_WINDOW
+            self._until, self.window = inf if chunks.done else until, MIN_WINDOW
             if monotonic() + 2 * PAUSE_S >= self._until:
                 raise
             yield Pause(PAUSE_S)
             return
         self._until, share = inf, (monotonic() - began) * WINDOW_SHARE / self._timeout
         if share > 1:
-            self.window = max(self.window // 2, LEAST_WINDOW)
+            self.window = max(self.window // 2, MIN_WINDOW)
         elif 2 * share < 1:
-            self.window = min(self.window * 2, MOST_WINDOW)
+            self.window = min(self.window * 2, MAX_WINDOW)
 
 
-def is_whole(manifest: Manifest, *, will_read: bool = True) -> Script[bool]:
+def is_whole(manifest: Manifest, *, will_read: bool = True) -> Procedure[bool]:
     """False if a chunk is known to be gone; no disk is read for this. ``will_read``: the nodes
     are to keep them for a moment, even if the value is overwritten."""
     lease, numbers = manifest.lease, manifest.numbers
@@ -159,24 +166,24 @@ def is_whole(manifest: Manifest, *, will_read: bool = True) -> Script[bool]:
 # --- writing --------------------------------------------------------------------------------------
 
 
-def store(wire: bytes, value: Large, timeout: float, commit: Commit) -> Script[int]:
+def store(encoded_key: bytes, value: Large, timeout: float, commit: Commit) -> Procedure[int]:
     """Send the value, and return what ``commit`` does. Raises as the methods of `Upload`."""
-    upload = Upload(wire, timeout)
+    upload = Upload(encoded_key, timeout)
     yield from upload.expect(value.size_bytes)
     for buffer in value.buffers:
         yield from upload.add(buffer)
-    return (yield from upload.finish(value.flags, value.notes, commit))
+    return (yield from upload.finish(value.flags, value.metadata, commit))
 
 
 class Upload:
-    """A value on its way to the cluster; at most MOST_WINDOW chunks of it wait here. ``pause_s``:
+    """A value on its way to the cluster; at most MAX_WINDOW chunks of it wait here. ``pause_s``:
     how long the caller may take between two calls.
 
     ValueTooLarge if the cluster's disks are too small, `NotKept` if they have not kept all of it.
     After any error it is of no further use."""
 
-    def __init__(self, wire: bytes, timeout: float, pause_s: float = 0.0) -> None:
-        self._id, self._head = os.urandom(ID_BYTES), head_for(wire)
+    def __init__(self, encoded_key: bytes, timeout: float, pause_s: float = 0.0) -> None:
+        self._id, self._head = os.urandom(ID_BYTES), head_for(encoded_key)
         self._lease = lease_key(self._id)
         self._lease_s, self._pause_s = LEASE_S + 3 * timeout, pause_s
         self._renewed_at = -inf
@@ -192,32 +199,32 @@ class Upload:
         is_whole = len(self._unsent) == self._count
         return b"".join([one[len(self._head) :] for one in chunks]) if is_whole else None
 
-    def expect(self, size_bytes: int) -> Script[None]:
+    def expect(self, size_bytes: int) -> Procedure[None]:
         """Make sure that the cluster could hold so much."""
         return self._or_abandon(self._expect(size_bytes))
 
-    def add(self, data: Buffer) -> Script[None]:
+    def add(self, data: Buffer) -> Procedure[None]:
         """Append to the value. The bytes are copied once, into their messages."""
         return self._or_abandon(self._add(memoryview(data)))
 
-    def finish(self, flags: int, notes: Notes, commit: Commit) -> Script[int]:
+    def finish(self, flags: int, metadata: Metadata, commit: Commit) -> Procedure[int]:
         manifest = Manifest(flags, self.size_bytes, CHUNK_BYTES - len(self._head), self._id)
         yield from self._or_abandon(self._complete(manifest))
         # If this fails the lease is left to expire, because the manifest may still arrive.
-        storing = commit(in_envelope(manifest.pack(), MANIFEST, notes))
+        storing = commit(in_envelope(manifest.pack(), MANIFEST, metadata))
         version = yield from with_deadline(self._renewed_at + self._lease_s - RENEW_S, storing)
         yield from self.abandon()
         return version
 
-    def abandon(self) -> Script[None]:
+    def abandon(self) -> Procedure[None]:
         """Give up the lease, so that the chunks stay only if they have a manifest."""
         if self._disks is not None:
             with suppress(TierclusterError):  # it expires
                 yield DeleteOp((self._lease,))
 
-    def _or_abandon(self, script: Script[None]) -> Script[None]:
+    def _or_abandon(self, procedure: Procedure[None]) -> Procedure[None]:
         try:
-            yield from script
+            yield from procedure
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
@@ -225,7 +232,7 @@ class Upload:
                 yield from self.abandon()  # else the cluster fails, and would take another timeout
             raise
 
-    def _expect(self, size_bytes: int) -> Script[None]:
+    def _expect(self, size_bytes: int) -> Procedure[None]:
         if self._disks is None:
             self._renewed_at, lease_s = monotonic(), self._lease_s + self._pause_s
             take = StoreOp(Mode.SET, (self._lease,), (b"",), RAW_FLAGS, lease_s)
@@ -236,12 +243,12 @@ class Upload:
             self._disks = _Disks(take)
         yield from self._disks.require(size_bytes)
 
-    def _add(self, rest: memoryview) -> Script[None]:
+    def _add(self, rest: memoryview) -> Procedure[None]:
         self.size_bytes += len(rest)
         while len(rest) >= (room := CHUNK_BYTES - len(self._open)):
             self._cut(rest[:room])
             rest = rest[room:]
-            yield from self._send(MOST_WINDOW)
+            yield from self._send(MAX_WINDOW)
         self._open += rest
         yield from self._renew_if_due()
 
@@ -249,7 +256,7 @@ class Upload:
         self._unsent[self._count] = b"".join((self._open, end))
         self._open, self._count = bytearray(self._head), self._count + 1
 
-    def _send(self, least: int) -> Script[None]:
+    def _send(self, least: int) -> Procedure[None]:
         """Send windows until fewer than so many chunks wait."""
         while len(self._unsent) >= least:
             yield from self._expect(self.size_bytes)
@@ -263,7 +270,7 @@ class Upload:
                     raise NotKept(NO_DISK)
                 del self._unsent[numbers[index]]
 
-    def _complete(self, manifest: Manifest) -> Script[None]:
+    def _complete(self, manifest: Manifest) -> Procedure[None]:
         if len(self._open) > len(self._head):
             self._cut(b"")
         yield from self._send(1)
@@ -275,11 +282,11 @@ class Upload:
         # 3. That node removes its chunks, and we acknowledge a value that nobody can read.
         yield from self._renew(self._lease_s)
 
-    def _renew_if_due(self) -> Script[None]:
+    def _renew_if_due(self) -> Procedure[None]:
         if self._disks is not None and monotonic() >= self._renewed_at + RENEW_S:
             yield from self._renew(self._lease_s + self._pause_s)
 
-    def _renew(self, lease_s: float) -> Script[None]:
+    def _renew(self, lease_s: float) -> Procedure[None]:
         self._renewed_at, touch = monotonic(), TouchOp((self._lease,), lease_s)
         yield touch
         if not touch.found[0]:
@@ -297,13 +304,13 @@ class _Disks:
         self._copies, self._count = first.router.tier_map.copies, len(members)
         self._sizes: list[int] = []
 
-    def require(self, size_bytes: int) -> Script[None]:
+    def require(self, size_bytes: int) -> Procedure[None]:
         while size_bytes > self._room(0) and self._unasked:
             ask = NodeOp(Kind.STATUS, self._unasked.pop(), StatusQuery())
             with suppress(Unavailable, DeadlineExceeded):
                 yield ask
                 size = decode_status(ask.result).tier("cold").capacity_bytes
-                self._sizes.append(size if size >= LEAST_DISK_CHUNKS * CHUNK_BYTES else 0)
+                self._sizes.append(size if size >= MIN_DISK_CHUNKS * CHUNK_BYTES else 0)
         room = self._room(self._count - len(self._sizes))
         if self._sizes and size_bytes > room:
             raise ValueTooLarge(
@@ -322,15 +329,15 @@ class _Disks:
 
 
 class Download:
-    """Reads the chunks of the value that has this manifest under the key ``wire``."""
+    """Reads the chunks of the value that has this manifest under the key ``encoded_key``."""
 
-    def __init__(self, wire: bytes, manifest: Manifest, timeout: float) -> None:
+    def __init__(self, encoded_key: bytes, manifest: Manifest, timeout: float) -> None:
         self.manifest = manifest
-        self._head = head_for(wire)
+        self._head = head_for(encoded_key)
         self._pace = _Pace(timeout)
         self._kept_at = monotonic()
 
-    def keep(self) -> Script[None]:
+    def keep(self) -> Procedure[None]:
         """Remind the nodes that the value is being read, if that is due. A slow reader fetches too
         seldom for that, and from too few of them."""
         if monotonic() < self._kept_at + KEEP_S:
@@ -342,7 +349,7 @@ class Download:
             yield inspect
         self._kept_at = monotonic()
 
-    def chunks(self, wanted: range) -> Script[list[memoryview]]:
+    def chunks(self, wanted: range) -> Procedure[list[memoryview]]:
         """The first of these chunks, as many as make a window. `ChunkGone` if one is missing."""
         numbers, found = wanted[: self._pace.window], dict[int, memoryview]()
         self._pace.begin()
@@ -361,7 +368,7 @@ class Download:
             raise ChunkGone("the value was overwritten, deleted or lost while it was being read")
         return memoryview(chunk)[len(self._head) :]
 
-    def whole(self, is_writable: bool) -> Script[Buffer]:
+    def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """The value, in one buffer: as bytes, or one on which arrays can be built."""
         buffer, left = _buffer(self.manifest.size_bytes, is_writable), self.manifest.numbers
         while left:

@@ -4,7 +4,7 @@ found, fresh --> return it
 found, due ----> ask for the lock --granted--> recompute, cache it
      |                  |
      |                  +--another caller has it--> return the cached result
-missing -------> `making`, under a claim (`ClaimedMaking`)
+missing -------> `loader`, under a claim (`ClaimedLoader`)
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, PeekOp
-from tiercluster.cluster.session.steps import Make, Script, with_one_timeout
+from tiercluster.cluster.session.steps import Compute, Procedure, with_one_timeout
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_TTL_S
@@ -31,32 +31,32 @@ from tiercluster.values.numbers import number
 from tiercluster.values.serialization import (
     DEFAULT,
     ENVELOPE,
-    NO_NOTES,
+    NO_METADATA,
     RAW,
     TOKEN_BYTES,
     TTL,
     Default,
-    Notes,
+    Metadata,
     in_envelope,
     unseal,
 )
 
 from .function_keys import FunctionKeys, KeyMaker, Version
 from .single_flight import (
-    MAX_MAKER_LOCK_S,
+    MAX_SINGLE_FLIGHT_LOCK_S,
     RENEWED,
-    Making,
+    Loader,
     failure_name,
     last_wait,
-    make_missing,
-    maker_lock,
+    load_missing,
+    single_flight_lock,
     try_lock,
 )
 
 T = TypeVar("T")
 
 MAX_EARLY = 100.0
-CLAIM_S = MAX_MAKER_LOCK_S  # a result that takes longer is not stored
+CLAIM_S = MAX_SINGLE_FLIGHT_LOCK_S  # a result that takes longer is not stored
 CLAIM_TRIES = 3  # to claim a key while others delete it
 _NO_TAG = bytes(16)  # it never has a token, so no read returns an entry that names it
 
@@ -149,7 +149,7 @@ class CachedCalls:
         """Raises for invalid options here, not in the first call."""
         self._api, self._function, self._caching = api, function, caching
         self._ttl_s = api.ttl_of(caching.ttl)
-        self._lock = maker_lock(caching.lock)
+        self._lock = single_flight_lock(caching.lock)
         self._keys = FunctionKeys(function, caching.key, caching.tags, caching.version)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
@@ -157,44 +157,44 @@ class CachedCalls:
     def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
         return self._keys.key(args, kwargs)
 
-    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Script[Any]:
+    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         api, fresh, key = self._api, self._caching.fresh, self.key_for(args, kwargs)
-        wire, late = api.space.wire(key), last_wait(api)
+        encoded_key, late = api.space.encode_key(key), last_wait(api)
         if not fresh.renews:
-            found = yield from api.cached(wire)
+            found = yield from api.cached(encoded_key)
             if found is not None:
                 return found.value
         else:
-            aged = yield from api.or_recompute(self._aged(wire))
+            aged = yield from api.or_recompute(self._aged(encoded_key))
             if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - random.random()):
-                return (yield from self._renewed(aged, self._making(key, args, kwargs)))
+                return (yield from self._renewed(aged, self._loader(key, args, kwargs)))
             if aged is not None:
                 return aged.value
-        return (yield from make_missing(self._making(key, args, kwargs), self._lock, late))
+        return (yield from load_missing(self._loader(key, args, kwargs), self._lock, late))
 
-    def _aged(self, wire: bytes) -> Script[Aged | None]:
+    def _aged(self, encoded_key: bytes) -> Procedure[Aged | None]:
         """Read from the owner, because a near cache does not know a value's age."""
-        read = GetOp((wire,), meta=True)
-        notes = yield from self._api.fetch(read)
+        read = GetOp((encoded_key,), meta=True)
+        metadata = yield from self._api.fetch(read)
         found = read.found(0)
         if found is None:
             return None
-        value = self._api.values.decode(found.data, found.flags, wire)
+        value = self._api.values.decode(found.data, found.flags, encoded_key)
         left_s = FOREVER if found.ttl is None else found.ttl
-        return Aged(value, left_s, notes.get(0, NO_NOTES).cost_s)
+        return Aged(value, left_s, metadata.get(0, NO_METADATA).cost_s)
 
-    def _renewed(self, aged: Aged, making: Making) -> Script[Any]:
+    def _renewed(self, aged: Aged, loader: Loader) -> Procedure[Any]:
         """Recompute the result, or return the cached one if another client is already doing so. If
         the function fails the lock is kept, so others retry only after it expires."""
         lock = self._lock or RENEWED
-        hold = lock.hold(making)
+        hold = lock.hold(loader)
         try:
             asked = hold.acquire(lock.ttl_s)
             if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
                 return aged.value
-            now = yield from self._api.or_recompute(self._aged(making.wire))
+            now = yield from self._api.or_recompute(self._aged(loader.encoded_key))
             is_renewed = now is not None and now.left_s > aged.left_s
-            value = now.value if now is not None and is_renewed else (yield from making.value())
+            value = now.value if now is not None and is_renewed else (yield from loader.value())
             with suppress(TierclusterError):  # it is released later
                 yield from hold.release()
             return value
@@ -202,26 +202,26 @@ class CachedCalls:
             hold.let_expire()
             if self._lock and hold.fence:  # else callers would wait for it once the result is gone
                 with suppress(TierclusterError):
-                    failure = failure_name(self._api, making.wire, hold.fence)
+                    failure = failure_name(self._api, loader.encoded_key, hold.fence)
                     yield from try_lock(failure, lock.ttl_s)
             raise
         except BaseException:  # cancelled: nothing is wrong with the function
             hold.give_up()
             raise
 
-    def _making(self, key: Key, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Making:
+    def _loader(self, key: Key, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Loader:
         caching, is_for_key = self._caching, False
 
-        def make() -> Any:
+        def compute() -> Any:
             nonlocal is_for_key
             # Other tasks and threads have run since the key was made, for seconds with a lock.
             is_for_key = self._keys.still_makes(key, args, kwargs)
             return self._function(*args, **kwargs)
 
-        return ClaimedMaking(
+        return ClaimedLoader(
             self._api,
             key,
-            make,
+            compute,
             caching.fresh.lifetime_s(self._ttl_s, random.random()),
             self._keys.tags(args, kwargs),
             lambda value: self._allows(key, value, is_for_key=is_for_key),
@@ -240,24 +240,24 @@ class CachedCalls:
             return False
         return is_for_key and self._caching.allows(value)
 
-    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Script[Any]:
+    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Call the function and cache its result. If that result is not cached, delete what is
         there: it may have been begun earlier."""
         key = self.key_for(args, kwargs)  # once: the function may change its arguments
-        making = self._making(key, args, kwargs)
-        value = yield from making.value()
-        if not making.is_kept:
+        loader = self._loader(key, args, kwargs)
+        value = yield from loader.value()
+        if not loader.is_kept:
             yield from self._delete(key)
         return value
 
-    def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Script[bool]:
+    def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the cached result for these arguments; True if there was one."""
         return (yield from self._delete(self.key_for(args, kwargs)))
 
-    def _delete(self, key: Key) -> Script[bool]:
+    def _delete(self, key: Key) -> Procedure[bool]:
         return self._api.or_miss(self._api.delete(key, None), False)
 
-    def clear(self) -> Script[int]:
+    def clear(self) -> Procedure[int]:
         """Delete all results and claims, in the cheapest way that finds them and nothing else."""
         api, keys = self._api, self._keys
         if keys.own_tag is not None:
@@ -267,7 +267,7 @@ class CachedCalls:
         return scans.delete_prefix(api, keys.prefix)
 
 
-class ClaimedMaking(Making):
+class ClaimedLoader(Loader):
     """Makes a value, and stores it only if its key has not changed since before it was computed.
 
         claim: the version of the key's entry; if there is none, add one that reads as absent
@@ -286,22 +286,22 @@ class ClaimedMaking(Making):
     _version = 0  # of the claimed entry
     _is_ours = False  # whether we added that entry
 
-    def value(self) -> Script[Any]:
+    def value(self) -> Procedure[Any]:
         return self._claiming(super().value(), self._unclaimed_value())
 
-    def can_prepare(self) -> Script[bool]:
-        self.is_alone = False  # so that it replaces no result that has been stored by now
+    def can_prepare(self) -> Procedure[bool]:
+        self.holds_lock = False  # so that it replaces no result that has been stored by now
         return self._claiming(super().can_prepare(), _no())
 
-    def _unclaimed_value(self) -> Script[Any]:
+    def _unclaimed_value(self) -> Procedure[Any]:
         self.is_unprepared = True
-        return (yield Make(self._make, self._inside))
+        return (yield Compute(self._compute, self._inside))
 
-    def _claiming(self, then: Script[T], otherwise: Script[T]) -> Script[T]:
+    def _claiming(self, then: Procedure[T], otherwise: Procedure[T]) -> Procedure[T]:
         """Run ``then`` under a claim, or ``otherwise`` if there is none to be had."""
         api = self.api
-        notes = Notes(((_NO_TAG, os.urandom(TOKEN_BYTES)),))
-        mark, flags = in_envelope(b"", RAW, notes), ENVELOPE
+        metadata = Metadata(((_NO_TAG, os.urandom(TOKEN_BYTES)),))
+        mark, flags = in_envelope(b"", RAW, metadata), ENVELOPE
         self._version, self._is_ours = 0, False
         try:
             claim = with_one_timeout(self._claim(mark, flags))
@@ -317,36 +317,38 @@ class ClaimedMaking(Making):
             yield from self._withdraw(mark)
         return value
 
-    def _claim(self, mark: bytes, flags: int) -> Script[bool]:
+    def _claim(self, mark: bytes, flags: int) -> Procedure[bool]:
         for _ in range(CLAIM_TRIES):
             version = yield from self._put_claim(Mode.ADD, mark, flags)
             if not version:
-                version = yield from (self._inherit(mark, flags) if self.is_alone else self._peek())
+                version = yield from (
+                    self._inherit(mark, flags) if self.holds_lock else self._peek()
+                )
             if version == UNSTORED:
                 return False
             if version:
                 self._version = version
-                if self._is_ours or self.is_alone:
-                    self.relies_on.append(self.wire)
+                if self._is_ours or self.holds_lock:
+                    self.relies_on.append(self.encoded_key)
                 return True
         return False
 
-    def _put_claim(self, mode: Mode, mark: bytes, flags: int, expected: int = 0) -> Script[int]:
-        store = OnceStoreOp(mode, (self.wire,), (mark,), bytes((flags,)), CLAIM_S, expected)
+    def _put_claim(self, mode: Mode, mark: bytes, flags: int, expected: int = 0) -> Procedure[int]:
+        store = OnceStoreOp(mode, (self.encoded_key,), (mark,), bytes((flags,)), CLAIM_S, expected)
         yield store
         self._is_ours = store.versions[0] not in (0, UNSTORED)
         return store.versions[0]
 
-    def _peek(self) -> Script[int]:
-        peek = PeekOp((self.wire,))
+    def _peek(self) -> Procedure[int]:
+        peek = PeekOp((self.encoded_key,))
         yield peek
         return peek.versions[0]
 
-    def _inherit(self, mark: bytes, flags: int) -> Script[int]:
+    def _inherit(self, mark: bytes, flags: int) -> Procedure[int]:
         """Claim an entry that reads as absent: a result with an invalidated tag, or an earlier
         claim. It could expire during a long call, so ours takes its place. But a recent claim is
         shared: its caller may have lost only the lock, and would finish first."""
-        read = GetOp((self.wire,), meta=True)
+        read = GetOp((self.encoded_key,), meta=True)
         yield read
         if (found := read.found(0)) is None:
             return 0
@@ -354,34 +356,34 @@ class ClaimedMaking(Making):
             return found.version
         return (yield from self._put_claim(Mode.CAS, mark, flags, found.version))
 
-    def _store(self, value: Any, notes: Notes, *, is_again: bool) -> Script[bool]:
-        store = self.api.store_once(Mode.CAS, self._key, value, self._ttl, self._version, notes)
+    def _store(self, value: Any, metadata: Metadata, *, is_again: bool) -> Procedure[bool]:
+        store = self.api.store_once(Mode.CAS, self._key, value, self._ttl, self._version, metadata)
         version = yield from store
         self.is_overtaken = version == 0
         return bool(version)
 
-    def _withdraw(self, mark: bytes) -> Script[None]:
+    def _withdraw(self, mark: bytes) -> Procedure[None]:
         with suppress(TierclusterError):  # the claim will expire
             yield from with_one_timeout(self._delete(mark))
 
-    def _delete(self, mark: bytes) -> Script[None]:
+    def _delete(self, mark: bytes) -> Procedure[None]:
         if not self._version:  # interrupted before the answer came
-            read = GetOp((self.wire,), meta=True)
+            read = GetOp((self.encoded_key,), meta=True)
             yield read
             found = read.found(0)
             if found is not None and found.data == mark:
                 self._version, self._is_ours = found.version, True
         if self._is_ours:
-            yield DeleteOp((self.wire,), self._version)
+            yield DeleteOp((self.encoded_key,), self._version)
 
 
 def _is_claim(data: bytes, flags: int) -> bool:
     try:
-        return flags == ENVELOPE and _NO_TAG in dict(unseal(data).notes.tokens)
+        return flags == ENVELOPE and _NO_TAG in dict(unseal(data).metadata.tokens)
     except SerializationError:
         return False
 
 
-def _no() -> Script[bool]:
+def _no() -> Procedure[bool]:
     yield from ()
     return False

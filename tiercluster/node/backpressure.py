@@ -32,7 +32,7 @@ MAX_STRANGERS = 256  # at the direct port, like all below; one more takes the pl
 MAX_STRANGER_READS = 16  # of one connection; a client needs two or three
 STRANGER_SHARE = 0.1  # of the shard's time, for all of them together
 ONLY_WAY_SHARE = 0.5  # the same at the Redis port, if it has a password
-LEAST_STEP_S = 0.0002  # counted for any step, so that a flood cannot replace all strangers at once
+MIN_STEP_S = 0.0002  # counted for any step, so that a flood cannot replace all strangers at once
 
 
 class TimeSlice:
@@ -297,7 +297,7 @@ class Strangers(Generic[C]):
     def spend(self, seconds: float, now: float) -> None:
         """Count the time of one step. What was not used is saved, up to that of one turn."""
         share = ONLY_WAY_SHARE if self._is_only_way else STRANGER_SHARE
-        self.due = max(self.due, now - PORT_TURN_S / share) + max(seconds, LEAST_STEP_S) / share
+        self.due = max(self.due, now - PORT_TURN_S / share) + max(seconds, MIN_STEP_S) / share
 
 
 # --- ZeroMQ: the client port ----------------------------------------------------------------------

@@ -9,7 +9,12 @@ from itertools import groupby
 from struct import Struct, iter_unpack
 from typing import NamedTuple, Protocol
 
-from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, NAME_BYTES, Kind, Replicate
+from tiercluster.cluster.protocol.messages import (
+    CLIENT_ID_BYTES,
+    IDEMPOTENCY_KEY_BYTES,
+    Kind,
+    Replicate,
+)
 
 from .effects import Origin, SetKeys
 from .tiers.blocks import Record
@@ -19,17 +24,17 @@ from .tiers.blocks import Record
 #
 # client id | flags (1 byte), request id (7) | milliseconds until its deadline (4)
 
-NO_NAME = bytes(NAME_BYTES)  # for writes whose retries need not be recognized
+NO_IDEMPOTENCY_KEY = bytes(IDEMPOTENCY_KEY_BYTES)  # for writes whose retries need not be recognized
 COUNTED = 0x80  # flag: the write was an INCR
 BY_KEY = 0x40  # flag: a SET whose name other keys may share
-MOST_MS = 2**32 - 1
+MAX_MS = 2**32 - 1
 
 _INCR = Kind.INCR
-_NAME = Struct(f">{CLIENT_ID_BYTES}sQI")
+_IDEMPOTENCY_KEY = Struct(f">{CLIENT_ID_BYTES}sQI")
 _COUNTED, _BY_KEY = COUNTED << 56, BY_KEY << 56
 
 
-def name_of(origin: Origin, now: float) -> bytes:
+def idempotency_key_of(origin: Origin, now: float) -> bytes:
     """All attempts of a SET are named after the first, however its keys are split among owners.
     Other writes have a name only if they are never split."""
     if origin.prior or (len(origin.keys) > 1 and origin.kind is Kind.STORE):
@@ -37,22 +42,26 @@ def name_of(origin: Origin, now: float) -> bytes:
     elif len(origin.keys) == 1 or origin.kind is Kind.TRANSACT:
         rid = origin.rid | (_COUNTED if origin.kind is _INCR else 0)
     else:
-        return NO_NAME
-    left_ms = min(max(int((origin.deadline - now) * 1000), 0), MOST_MS)
-    return _NAME.pack(origin.client, rid, left_ms) if origin.client else NO_NAME
+        return NO_IDEMPOTENCY_KEY
+    left_ms = min(max(int((origin.deadline - now) * 1000), 0), MAX_MS)
+    return (
+        _IDEMPOTENCY_KEY.pack(origin.client, rid, left_ms) if origin.client else NO_IDEMPOTENCY_KEY
+    )
 
 
-def read_name(name: bytes) -> tuple[bytes, int, float, bool]:
+def read_idempotency_key(idempotency_key: bytes) -> tuple[bytes, int, float, bool]:
     """The client, the request id, the seconds left, and whether the write was an INCR."""
-    client, rid, left_ms = _NAME.unpack(name)
+    client, rid, left_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
     return client, rid & ~_COUNTED, left_ms / 1000, bool(rid & _COUNTED)
 
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
     """The SETs in this message whose names have the BY_KEY flag."""
     end = 0
-    for (name,), run in groupby(iter_unpack(f"{NAME_BYTES}s", message.names)):
-        client, rid, left_ms = _NAME.unpack(name)
+    for (idempotency_key,), run in groupby(
+        iter_unpack(f"{IDEMPOTENCY_KEY_BYTES}s", message.idempotency_keys)
+    ):
+        client, rid, left_ms = _IDEMPOTENCY_KEY.unpack(idempotency_key)
         start, end = end, end + len(list(run))
         if rid & _BY_KEY:
             keys, versions = message.keys[start:end], message.versions[start:end]
@@ -90,21 +99,25 @@ class Batch(NamedTuple):
 
 
 class Replication(Protocol):
-    """Sends changes to the replicas. ``expires`` is in monotonic seconds; ``name`` identifies the
-    write, so that any node recognizes a retry."""
+    """Sends changes to the replicas. ``expires`` is in monotonic seconds; ``idempotency_key``
+    identifies the write, so that any node recognizes a retry."""
 
     @property
     def is_on(self) -> bool: ...  # some node has replicas of our slots
 
-    def put_all(self, batch: Batch, name: bytes) -> None: ...
+    def put_all(self, batch: Batch, idempotency_key: bytes) -> None: ...
 
     def drop(
-        self, slot: int, key: bytes, was_there: bool = False, name: bytes = NO_NAME
+        self,
+        slot: int,
+        key: bytes,
+        was_there: bool = False,
+        idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None: ...
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None: ...
 
-    def answered(self, slot: int, key: bytes, name: bytes, body: bytes) -> None: ...
+    def answered(self, slot: int, key: bytes, idempotency_key: bytes, body: bytes) -> None: ...
 
     def together(self, slot: int) -> AbstractContextManager[None]: ...  # all or none arrive
 

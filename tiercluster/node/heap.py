@@ -54,10 +54,10 @@ def return_free_pages() -> float:
     return monotonic() - began
 
 
-def return_holes(most_heap_bytes: int) -> Iterator[None]:
+def return_holes(max_heap_bytes: int) -> Iterator[None]:
     """`return_free_pages` in short steps, for holes of 16 KiB and more: each is allocated, and its
     pages are discarded. Does nothing unless this thread allocates from the heap of brk(2), nor if
-    that spans more than ``most_heap_bytes``."""
+    that spans more than ``max_heap_bytes``."""
     try:
         heap_start = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[44])
     except OSError:  # macOS, or no descriptor is left
@@ -66,7 +66,7 @@ def return_holes(most_heap_bytes: int) -> Iterator[None]:
     heap = range(heap_start, function(c_void_p, c_ssize_t)(("sbrk", libc))(0))
     # While the holes are taken, new entries go on top of the heap. If that went on for ever, there
     # might always be one that keeps the top from coming down.
-    if len(heap) > most_heap_bytes:
+    if len(heap) > max_heap_bytes:
         return
     allocate = function(c_void_p, c_size_t)(("malloc", libc))
     free = function(None, c_void_p)(("free", libc))

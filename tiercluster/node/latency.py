@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 PERCENTILE = 0.95
 _STEPS = 4  # per octave
-_LONGEST_US = 2**26 - 1  # a minute; longer durations count as this
+_MAX_US = 2**26 - 1  # a minute; longer durations count as this
 _SLOTS = 26 * _STEPS + _STEPS
 
 
@@ -43,7 +43,7 @@ class LatencyMeter:
         """Count an operation that ended at ``now``."""
         if now >= self._edge:
             self._turn(now)
-        self._here[_slot(min(int(took_s * 1e6), _LONGEST_US))] += 1
+        self._here[_slot(min(int(took_s * 1e6), _MAX_US))] += 1
 
     def pace(self, now: float) -> Pace:
         """The latency over the window; zero operations if there were none."""

@@ -62,7 +62,7 @@ _FULL = Status.SHED, Refusal("this node holds too many locks"), b""
 
 MAX_LOCKS = 100_000  # held at one time; more are refused
 ASK_S = 0.25  # between two questions to a member that does not answer
-PATIENCE_S = 2.0  # after asking for this long, go on as if it had crashed
+TIMEOUT_S = 2.0  # after asking for this long, go on as if it had crashed
 SWEEP_S = 0.25  # between two sweeps for expired locks
 SWEEP_SLOTS = 64  # in one sweep
 
@@ -316,7 +316,7 @@ class LockTable:
         for node in silent:
             self._queries.setdefault(node, (slot, now, -inf))
         self._query_due(now)
-        if any(now - self._queries[node][1] < PATIENCE_S for node in silent):
+        if any(now - self._queries[node][1] < TIMEOUT_S for node in silent):
             return None
         versions = [gained if version is None else version for version in forgotten.values()]
         return min(gained, max([records.forgot, *versions]))
@@ -434,7 +434,7 @@ class LockTable:
             record = record._replace(through=version, clear_s=served_s)
         self._records.of[slot] = record
 
-    def settled(self, now: float) -> None:
+    def handoff_completed(self, now: float) -> None:
         """Every slot of this node is served, so no other node changes its locks."""
         while self._unserved:
             slot = self._unserved.pop()

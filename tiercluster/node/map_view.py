@@ -20,8 +20,8 @@ class MapView:
         self.incarnation = ""  # of this process, while it is UP
         self.members: dict[str, Member] = {}
         self.others_up: list[str] = []
-        self.observers: tuple[str, ...] = ()
-        self.has_new_observers = False  # others than in the previous map
+        self.grantors: tuple[str, ...] = ()
+        self.has_new_grantors = False  # others than in the previous map
         self.predecessor = ""  # the token of this node's previous process
         self.last_replicated = -1  # the newest version that had replicas
         self._encoded = b""
@@ -34,8 +34,8 @@ class MapView:
         self.me = me = self.members.get(self.node)
         is_up = me is not None and me.state is NodeState.UP and me.process == self._token
         self.incarnation = me.incarnation if me is not None and is_up else ""
-        before, self.observers = self.observers, new.observers
-        self.has_new_observers = before != self.observers
+        before, self.grantors = self.grantors, new.grantors
+        self.has_new_grantors = before != self.grantors
         self.others_up = [m.id for m in new.members if m.state is NodeState.UP and m is not me]
         if me is not None and me.process != self._token:
             self.predecessor = me.process

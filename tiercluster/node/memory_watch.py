@@ -20,7 +20,7 @@ from .pools import RetiredPools
 FACTOR = 1.15  # times hot and warm, as in docs/deployment.md; the fixed part is measured
 SLACK_BYTES = 4 * 2**20  # for what a node allocates after its start, whatever it holds
 LOOK_S = 0.25
-SLICE_S, LONGEST_SLICE_S = 0.001, 0.004  # of work in one turn; more after a long turn
+SLICE_S, MAX_SLICE_S = 0.001, 0.004  # of work in one turn; more after a long turn
 REST_S = 0.002  # between two slices
 PAUSE_S = 10.0  # between two tries
 PAUSE_TIMES = 100  # after defragmenting: so many times as long as that took
@@ -49,11 +49,11 @@ class MemoryWatch:
         self._trim_at = self._defragment_at = self.due = clock()
         self._spent_s = 0.0
         self._entries = 0  # in hot, when the last try began
-        self._hot_bytes = self._pooled_bytes = self._most_pooled_bytes = 0
+        self._hot_bytes = self._pooled_bytes = self._max_pooled_bytes = 0
 
     def turn(self) -> None:
         now = self._clock()
-        until = now + min(SLICE_S + max(0.0, now - self.due) / 2, LONGEST_SLICE_S)
+        until = now + min(SLICE_S + max(0.0, now - self.due) / 2, MAX_SLICE_S)
         self._work = self._work or self._look(now)
         for _ in self._work:
             if (ended := self._clock()) >= until:
@@ -88,5 +88,5 @@ class MemoryWatch:
         hot = self._store.hot
         if hot.size_bytes != self._hot_bytes:
             self._hot_bytes, self._pooled_bytes = hot.size_bytes, pooled_bytes(hot)
-            self._most_pooled_bytes = max(self._most_pooled_bytes, self._pooled_bytes)
-        return self._most_pooled_bytes - self._pooled_bytes
+            self._max_pooled_bytes = max(self._max_pooled_bytes, self._pooled_bytes)
+        return self._max_pooled_bytes - self._pooled_bytes

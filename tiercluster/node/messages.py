@@ -70,13 +70,13 @@ class PingReceived:
     map_version: int
     digest: str
     leaving: bool
-    whole: bool = False
+    fully_synced: bool = False
     leased_until: float = 0.0
     lacking: int = 0
 
 
 @dataclass(frozen=True, slots=True)
-class RivalMet:
+class SplitBrainDetected:
     """Our history, recovered in map ``since``, must overrule one that has reached ``version``."""
 
     since: int
@@ -84,7 +84,7 @@ class RivalMet:
 
 
 @dataclass(frozen=True, slots=True)
-class Overruled:
+class SplitBrainLost:
     """The voters were recovered in map ``version``, which we lack. The member at ``address`` has
     it."""
 
@@ -115,20 +115,20 @@ class PeerLatency:
 class ShardTurn:
     """A turn of the shard's loop at ``at`` (monotonic seconds), reported with every heartbeat and
     after each Withhold. ``withheld``: members that get no grant from now on, and hold none but
-    those that were reported. ``whole``: this node
+    those that were reported. ``fully_synced``: this node
     has all entries that map ``version`` assigns to it. ``unreachable``: members that have stopped
     answering our pings or confirming our writes. ``is_news``: this report differs from the last.
-    ``is_full``: it is not whole, but has all entries that it has room for. ``patience``: the
-    shard's, which follows the observers' if this node is none."""
+    ``is_full``: it is not whole, but has all entries that it has room for. ``timeout_multiplier``:
+    the shard's, which follows the observers' if this node is none."""
 
     at: float
     withheld: frozenset[str]
     version: int = 0
-    whole: bool = False
+    fully_synced: bool = False
     unreachable: frozenset[str] = frozenset()
     is_news: bool = True
     is_full: bool = False
-    patience: float = 1.0
+    timeout_multiplier: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -219,8 +219,8 @@ ShardReport = (
     | Probed
     | ProbeDenied
     | PingReceived
-    | Overruled
-    | RivalMet
+    | SplitBrainLost
+    | SplitBrainDetected
     | ClusterHeard
     | PeerLatency
     | ShardTurn
@@ -267,12 +267,12 @@ class UseMap:
 @dataclass(frozen=True, slots=True)
 class Withhold:
     """Members whose pings get no grant: those that this node has reported (until its withdrawal is
-    applied), or all while it is not caught up (``ready`` False). ``patience``: how many times
-    longer than usual a grant holds (`membership.patience`)."""
+    applied), or all while it is not caught up (``ready`` False). ``timeout_multiplier``: how many
+    times longer than usual a grant holds (`membership.timeout_multiplier`)."""
 
     nodes: frozenset[str]
     ready: bool
-    patience: float = 1.0
+    timeout_multiplier: float = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -312,10 +312,10 @@ class ConsensusReport:
 
 @dataclass(frozen=True, slots=True)
 class LendDisk:
-    """The cold tier may grow beyond its size, up to ``most_bytes``, while keys move between the
+    """The cold tier may grow beyond its size, up to ``max_bytes``, while keys move between the
     shards of a machine. 0 ends that: it shrinks again, and dead entries go first."""
 
-    most_bytes: int
+    max_bytes: int
 
 
 @dataclass(frozen=True, slots=True)

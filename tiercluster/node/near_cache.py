@@ -39,13 +39,13 @@ _SUBSCRIPTION_BITS = 40
 MAX_WATCHERS = 1000
 MAX_A_WATCHER = 100_000  # keys; above it the client is told to drop everything
 MAX_WATCHES = 200_000  # of all clients; above it the one with the most must drop everything
-MAX_RECALLED_KEYS = 1000  # per message
+MAX_INVALIDATED_KEYS = 1000  # per message
 MAX_PREFIX_KEYS = 5000  # watched, of one prefix delete; above it all clients must drop everything
 TIDY_KEYS = 2000  # dropped watches that leave the buckets in one `expire`
 WATCHER_S = 15.0  # of silence, after which a client is forgotten
 
 
-class Recall(NamedTuple):
+class InvalidationBatch(NamedTuple):
     """Invalidations for the near cache of the client on the connection ``identity``."""
 
     identity: bytes
@@ -87,22 +87,22 @@ def _remove(watcher: Watcher, key: bytes, bucket: _Bucket) -> None:
 
 
 class InvalidationTable:
-    """The watches of all clients. ``count``: current watches; ``recalled``: keys sent in recalls;
-    ``has_recalls``: whether `pop_recalls` has something to return."""
+    """The watches of all clients. ``count``: current watches; ``keys_invalidated``: keys sent in
+    recalls; ``has_invalidations``: whether `pop_invalidations` has something to return."""
 
     def __init__(self, subscription: int = 0) -> None:
         """``subscription`` is the base for subscription numbers; it should differ per process."""
         self.count = 0
-        self.recalled = 0
+        self.keys_invalidated = 0
         self.refused = 0  # renewals of clients beyond MAX_WATCHERS
         self.emptied = 0  # times that a client had to drop everything for lack of room
-        self.has_recalls = False
+        self.has_invalidations = False
         self._subscription = subscription
         self._watchers: dict[bytes, Watcher] = {}
         # Most keys have one watcher, some have several. By slot, like the directory.
         self._buckets: tuple[_Bucket, ...] = tuple(_Bucket() for _ in range(SLOTS))
         self._open: dict[Watcher, None] = {}  # those with something to report
-        self._sealed: list[Recall] = []
+        self._sealed: list[InvalidationBatch] = []
         self._dropped: list[tuple[Watcher, dict[bytes, int]]] = []  # still in the buckets
 
     # --- clients --------------------------------------------------------------------------------
@@ -215,9 +215,9 @@ class InvalidationTable:
             self.count -= 1
             watcher.changed.append(key)
             self._open[watcher] = None
-            if len(watcher.changed) >= MAX_RECALLED_KEYS:
+            if len(watcher.changed) >= MAX_INVALIDATED_KEYS:
                 self._seal(watcher)
-            self.has_recalls = True
+            self.has_invalidations = True
 
     def invalidate_prefix(self, prefix: bytes, slots: Sequence[int]) -> None:
         """Report all watched keys with this prefix in these slots, whether or not they still have
@@ -240,17 +240,17 @@ class InvalidationTable:
 
     def _drop(self, watcher: Watcher) -> None:
         self._unwatch_all(watcher)
-        watcher.everything = self.has_recalls = True
+        watcher.everything = self.has_invalidations = True
         self._open[watcher] = None
 
     # --- messages -------------------------------------------------------------------------------
 
-    def pop_recalls(self) -> list[Recall]:
+    def pop_invalidations(self) -> list[InvalidationBatch]:
         """The messages since the last call, in order, each with the connection it goes to."""
         for watcher in tuple(self._open):
             self._seal(watcher)
         messages, self._sealed = self._sealed, []
-        self.has_recalls = False
+        self.has_invalidations = False
         return messages
 
     def _seal(self, watcher: Watcher) -> None:
@@ -260,11 +260,11 @@ class InvalidationTable:
         del self._open[watcher]
         watcher.seq += 1
         keys = () if watcher.everything else tuple(watcher.changed)
-        self.recalled += len(watcher.changed)
+        self.keys_invalidated += len(watcher.changed)
         message = Invalidated(watcher.subscription, watcher.seq, keys, watcher.everything)
-        self._sealed.append(Recall(watcher.identity, message))
+        self._sealed.append(InvalidationBatch(watcher.identity, message))
         watcher.changed, watcher.everything = [], False
-        self.has_recalls = True
+        self.has_invalidations = True
 
 
 def first_subscription(token: str) -> int:

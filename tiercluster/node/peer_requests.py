@@ -45,15 +45,15 @@ class PeerRequests:
         body: bytes,
         finish: Finish,
         now: float,
-        patience_s: float = 0.0,
+        min_timeout_s: float = 0.0,
     ) -> bool:
         """Send a request. False, without a call of ``finish``, if too much is in progress.
-        ``patience_s`` extends the usual deadline, for an answer that may need a disk."""
+        ``min_timeout_s`` extends the usual deadline, for an answer that may need a disk."""
         if len(self._asked) >= MAX_ASKED or self._bytes + len(body) > MAX_BYTES:
             self.refused += 1
             return False
         self._token += 1
-        due = now + max(self._deadline_s, patience_s)
+        due = now + max(self._deadline_s, min_timeout_s)
         self._asked[self._token] = _Pending(finish, due, len(body), node)
         self._bytes += len(body)
         if node == self._node:

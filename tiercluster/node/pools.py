@@ -25,7 +25,7 @@ from .heap import discard_pages
 POOL_BYTES, HEAD_BYTES, BLOCK_BYTES = 2**14, 48, 512
 OFFSETS = list(range(HEAD_BYTES, POOL_BYTES - BLOCK_BYTES + 1, BLOCK_BYTES))
 STEP_BLOCKS = 16 * len(OFFSETS)  # between two yields
-MOST_SHARED = 512  # pools of which others have a part; with another allocator that is all of them
+MAX_SHARED = 512  # pools of which others have a part; with another allocator that is all of them
 
 # A later CPython may have other pools: read its obmalloc.c before you raise this.
 IS_KNOWN = (
@@ -51,10 +51,10 @@ class RetiredPools:
     def size_bytes(self) -> int:
         return len(self._pools) * POOL_BYTES
 
-    def retire(self, most_bytes: int) -> Iterator[None]:
+    def retire(self, max_bytes: int) -> Iterator[None]:
         """Retire empty pools in short steps, until there are no more, or this much is retired."""
         taken: dict[int, list[int]] = {}  # the offsets of our blocks, by pool
-        while IS_KNOWN and self.size_bytes < most_bytes and len(taken) < MOST_SHARED:
+        while IS_KNOWN and self.size_bytes < max_bytes and len(taken) < MAX_SHARED:
             touched_bytes, size_bytes = _touched_bytes(), self.size_bytes
             if not all(self._take_block(taken) for _ in range(STEP_BLOCKS)):
                 break
@@ -66,9 +66,9 @@ class RetiredPools:
             self._free_blocks(pool, offsets)
             yield
 
-    def revive(self, most_bytes: int) -> Iterator[None]:
+    def revive(self, max_bytes: int) -> Iterator[None]:
         """Let CPython have pools again, until no more than this is retired."""
-        while self.size_bytes > most_bytes:
+        while self.size_bytes > max_bytes:
             pool = self._pools.pop()
             ctypes.memmove(pool, bytes(self._heads[-HEAD_BYTES:]), HEAD_BYTES)
             del self._heads[-HEAD_BYTES:]

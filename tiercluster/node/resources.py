@@ -11,7 +11,7 @@ from pathlib import Path
 from tiercluster.cluster.net.listener import Places
 
 SPARE_DESCRIPTORS = 256  # for files, other sockets, and connections not yet closed
-MOST_DESCRIPTORS = 16_384  # our own upper limit; each connection may cost 33 KiB
+MAX_DESCRIPTORS = 16_384  # our own upper limit; each connection may cost 33 KiB
 SURPLUS = 64  # connections accepted beyond the limit, only to be told so
 REMEDY = "allow this process more open files: ulimit -n, or LimitNOFILE= in its systemd unit"
 
@@ -19,7 +19,7 @@ REMEDY = "allow this process more open files: ulimit -n, or LimitNOFILE= in its 
 def raise_limit() -> None:
     """Raise the limit on open files above the usual 1,024, as far as the system allows."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = MOST_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(MOST_DESCRIPTORS, hard)
+    wanted = MAX_DESCRIPTORS if hard == resource.RLIM_INFINITY else min(MAX_DESCRIPTORS, hard)
     if soft != resource.RLIM_INFINITY and soft < wanted:
         with suppress(ValueError, OSError):  # the system may allow less than it reports
             resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
@@ -39,7 +39,7 @@ def tcp_places() -> int:
 
 def _limit() -> int:
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return MOST_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
+    return MAX_DESCRIPTORS if soft == resource.RLIM_INFINITY else soft
 
 
 def usable_cores(root: Path = Path("/")) -> int:

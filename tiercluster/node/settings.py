@@ -176,7 +176,7 @@ class NodeSettings:
         return self.advertise or self.listen
 
     @property
-    def follows(self) -> str:
+    def joins_through(self) -> str:
         """The member through which this node joins; empty for a voter. With ``peers``, ``join`` is
         only a fallback for an empty disk, as the voters may have changed."""
         return "" if self.peers else self.join
@@ -184,7 +184,7 @@ class NodeSettings:
     @property
     def has_vote(self) -> bool:
         """Whether this node is a Raft voter."""
-        return not self.follows and not self.map
+        return not self.joins_through and not self.map
 
     @property
     def raft_address(self) -> str:

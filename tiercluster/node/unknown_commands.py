@@ -44,12 +44,12 @@ _NAMES = {
         SYNC""",
 }
 FEATURES = {name: feature for feature, names in _NAMES.items() for name in names.split()}
-_LONGEST = max(map(len, FEATURES))
+_MAX_NAME_BYTES = max(map(len, FEATURES))
 
 
 def counter_for(name: bytes) -> str:
     """The counter of an unknown command with this name, which may be any bytes."""
-    text = name[: _LONGEST + 1].upper().decode("latin-1")
+    text = name[: _MAX_NAME_BYTES + 1].upper().decode("latin-1")
     return COUNTER + (text if text in FEATURES else OTHER)
 
 

@@ -19,7 +19,7 @@ import tiercluster
 from tiercluster.common.clock import monotonic
 
 from .nodes import Nodes
-from .processes import PATIENCE_S, POLL_S, doomed_group, failure
+from .processes import POLL_S, WAIT_TIMEOUT_S, doomed_group, failure
 
 if TYPE_CHECKING:
     from tiercluster import AsyncClient, Client
@@ -90,7 +90,7 @@ class Cluster(Nodes):
         self._group = self._cleanup.enter_context(doomed)
         self.directory.mkdir(0o700, parents=True, exist_ok=not self._is_temporary)
         self.launch(*self.ids)
-        self._settle(self.ids)
+        self._wait_until_stable(self.ids)
 
     def close(self) -> None:
         """Kill the nodes and remove the temporary directory, as leaving the block does."""
@@ -149,7 +149,7 @@ class Cluster(Nodes):
         """
         self._set_fault(ref, "eio")
         self._failed.add(ref)
-        self._settle()
+        self._wait_until_stable()
 
     def heal_tier(self, ref: str) -> None:
         """Undo `fail_tier`, and wait until the tier is back in service.
@@ -163,7 +163,7 @@ class Cluster(Nodes):
         """
         self._set_fault(ref, "")
         self._failed.discard(ref)
-        self._settle()
+        self._wait_until_stable()
 
     def kill_node(self, node: str) -> None:
         """Kill a node with SIGKILL, and wait until the others have taken over its keys.
@@ -180,7 +180,7 @@ class Cluster(Nodes):
         self._check_open()
         self.processes[self._known(node)].kill()
         self._failed -= {f"{node}/{tier}" for tier in TIERS}  # a fault ends with its process
-        self._settle()
+        self._wait_until_stable()
 
     def restart_node(self, *nodes: str) -> None:
         """Start killed nodes again at their old addresses, and wait until they serve keys.
@@ -203,7 +203,7 @@ class Cluster(Nodes):
             raise ValueError(f"a node cannot start without a quorum: call restart_node({dead})")
         self._check_open()
         self.launch(*starting)
-        self._settle(starting)
+        self._wait_until_stable(starting)
 
     def _check_open(self) -> None:
         if self._is_closed or not self.processes:
@@ -232,16 +232,16 @@ class Cluster(Nodes):
         with self._admin([node]) as admin:
             admin.fault(node, tier, kind, 0.0, 1.0 if kind else 0.0)
 
-    def _settle(self, starting: Sequence[str] = ()) -> None:
+    def _wait_until_stable(self, starting: Sequence[str] = ()) -> None:
         """Wait until the cluster has reacted to all present faults, and has no other problem."""
-        from .settling import Faults, pending_at  # noqa: PLC0415 - see the top
+        from .stability import Faults, pending_at  # noqa: PLC0415 - see the top
 
         self.wait_ready(*starting)
         running = {node: self.address(node) for node in self._running()}
         if not running:
             return
         faults = Faults.of(set(self.ids) - set(running), self._failed)
-        deadline = monotonic() + PATIENCE_S
+        deadline = monotonic() + WAIT_TIMEOUT_S
         with self._admin(list(running)) as admin:
             while problems := pending_at(admin, running, faults):
                 crashed = [f"{node} has exited" for node in running if not self.is_alive(node)]

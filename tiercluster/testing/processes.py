@@ -16,7 +16,7 @@ from typing import IO, Any, Protocol
 from tiercluster.common.clock import monotonic
 
 POLL_S = 0.02
-PATIENCE_S = 120.0  # for steps that take a second or two on a quiet machine
+WAIT_TIMEOUT_S = 120.0  # for steps that take a second or two on a quiet machine
 TAIL_LINES = 30
 READY = re.compile("^ready.*\n", re.MULTILINE)
 
@@ -85,7 +85,7 @@ class Process:
         if self.is_alive:
             self._child.send_signal(number)
 
-    def wait(self, timeout_s: float = PATIENCE_S) -> int:
+    def wait(self, timeout_s: float = WAIT_TIMEOUT_S) -> int:
         return self._child.wait(timeout_s)
 
     def kill(self) -> None:
@@ -94,7 +94,7 @@ class Process:
         self.wait()
 
 
-def wait_ready(processes: Sequence[Process], timeout_s: float = PATIENCE_S) -> None:
+def wait_ready(processes: Sequence[Process], timeout_s: float = WAIT_TIMEOUT_S) -> None:
     """Wait until each has printed a line that starts with `ready`; ClusterError if one exits first.
     All are watched at once: a node may be waiting for the very one that has exited."""
     deadline = monotonic() + timeout_s

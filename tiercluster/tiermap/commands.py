@@ -210,7 +210,7 @@ class RecoverVoters(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Overrule(CommandHeader):
+class ResolveSplitBrain(CommandHeader):
     """The history that was recovered in version ``since`` (0: never) has met a rival, whose map has
     version ``known``. It leaps past both. Each has missed the other's writes, so all members go
     DOWN, and join again empty. The rival is another recovery, or what the cluster had decided
@@ -291,7 +291,7 @@ class Restore(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class NodeFilled(CommandHeader):
+class NodeBackfilled(CommandHeader):
     """The node has received all entries that it is to hold, or has waited long enough for them: it
     is no longer filling or catching up. Conditional on its incarnation. Stale if an owner has
     declared it apart, or the ring has changed, since version ``known``."""
@@ -328,7 +328,7 @@ class HandedOver(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CopiesApart(CommandHeader):
+class ReplicaOutOfSync(CommandHeader):
     """``node`` does not confirm the writes of ``by``, so it no longer replicates the keys of
     ``by``. Conditional on both incarnations."""
 
@@ -339,7 +339,7 @@ class CopiesApart(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class CopiesTogether(CommandHeader):
+class ReplicaInSync(CommandHeader):
     """``by`` reaches ``node`` again, which begins to catch up."""
 
     node: NodeId
@@ -366,17 +366,17 @@ Command = (
     | ChangeVoters
     | VoterReady
     | RecoverVoters
-    | Overrule
+    | ResolveSplitBrain
     | TierFailed
     | TierRecovering
     | TierRecovered
     | Drain
     | Drained
     | Restore
-    | NodeFilled
+    | NodeBackfilled
     | Rebalanced
     | HandedOver
-    | CopiesApart
-    | CopiesTogether
+    | ReplicaOutOfSync
+    | ReplicaInSync
     | Barrier
 )

@@ -41,8 +41,8 @@ OTHER_HISTORY = (
     "backup. Stop all nodes, then start them again"
 )
 
-PATIENCE_S = 1.5  # without a success; an election of etcd takes about a second
-PAUSE_S, LONGEST_PAUSE_S = 0.05, 0.8  # between tries that fail; doubles
+TIMEOUT_S = 1.5  # without a success; an election of etcd takes about a second
+PAUSE_S, MAX_PAUSE_S = 0.05, 0.8  # between tries that fail; doubles
 BARRIER_S = 2.0
 REPORT_EACH_S = 10.0  # minimum time between reports of different etcd errors
 # The term tells the coordinator that a status does not come from a feed.
@@ -178,7 +178,7 @@ class MapLog:
 class EtcdDriver:
     """Between a node and the log: its barriers, and what the node is told.
 
-        well --no exchange has succeeded for PATIENCE_S--> sick --one succeeds--> well
+        well --no exchange has succeeded for TIMEOUT_S--> sick --one succeeds--> well
 
     A sick node keeps the last map, and follows another member if one still reaches etcd."""
 
@@ -210,9 +210,9 @@ class EtcdDriver:
         return [*self._new_status(WITH_ETCD), *([Healed()] if was_sick else [])]
 
     def on_failure(self, reason: str, now: float) -> list[ConsensusEvent[MapState]]:
-        self.pause_s = min(2 * self.pause_s, LONGEST_PAUSE_S) or PAUSE_S
+        self.pause_s = min(2 * self.pause_s, MAX_PAUSE_S) or PAUSE_S
         events: list[ConsensusEvent[MapState]] = [*self._end_barriers(now, ok=False)]
-        if now - self._well_at > PATIENCE_S:
+        if now - self._well_at > TIMEOUT_S:
             events += self._new_status(WITHOUT_ETCD)
             if not self._sick or (reason != self._sick and now >= self._report_at):
                 self._sick, self._report_at = reason, now + REPORT_EACH_S

@@ -33,22 +33,22 @@ from .commands import (
     Barrier,
     ChangeVoters,
     Command,
-    CopiesApart,
-    CopiesTogether,
     Drain,
     Drained,
     HandedOver,
-    NodeFilled,
+    NodeBackfilled,
     NodeJoined,
     NodeSaved,
     NodeStopped,
     NodeStopping,
-    Overrule,
     Rebalanced,
     RecoverVoters,
     RemoveNode,
+    ReplicaInSync,
+    ReplicaOutOfSync,
     ReportReachable,
     ReportUnreachable,
+    ResolveSplitBrain,
     Restore,
     ResumeCluster,
     StopCluster,
@@ -61,12 +61,12 @@ from .types import (
     CLUSTER,
     DEFAULT_MAX_UNAVAILABLE,
     FORCED,
-    LEAP,
+    FORCED_RECONFIGURATION_GAP,
     MAX_EVENTS,
+    MAX_GRANTORS,
     MAX_MEMBERS,
-    MAX_OBSERVERS,
     MAX_OUTCOMES,
-    MAX_RIVAL_VERSION,
+    MAX_SPLIT_BRAIN_VERSION,
     MAX_VOTERS,
     NO_CHANGE,
     NO_STOP,
@@ -98,10 +98,10 @@ from .types import (
 
 DIGEST_CHARS = 32
 SLOW_LEAVES = 2  # tiers of the class that stay in service when a slow one is taken out
-LEAST_DOMAINS = 3  # for a majority of the observers to outlive any one of them
+MIN_DOMAINS = 3  # for a majority of the observers to outlive any one of them
 _ROUNDING = 1e-9  # a third of three is one, however the setting was rounded
 _MOVED_ON = "keys changed owner in version {}"
-_MOVE_KEYS = Drain, Drained, NodeFilled, Rebalanced, HandedOver, CopiesApart, CopiesTogether
+_MOVE_KEYS = Drain, Drained, NodeBackfilled, Rebalanced, HandedOver, ReplicaOutOfSync, ReplicaInSync
 
 _ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
 
@@ -160,8 +160,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return voter_ready(tier_map, command)
         case RecoverVoters():
             return recover_voters(tier_map, command)
-        case Overrule():
-            return overrule(tier_map, command)
+        case ResolveSplitBrain():
+            return resolve_split_brain(tier_map, command)
         case TierFailed():
             return tier_failed(tier_map, command)
         case TierRecovering():
@@ -174,16 +174,16 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return drained(tier_map, command)
         case Restore():
             return for_all(tier_map, command, restore)
-        case NodeFilled():
-            return node_filled(tier_map, command)
+        case NodeBackfilled():
+            return node_backfilled(tier_map, command)
         case Rebalanced():
             return rebalanced(tier_map, command)
         case HandedOver():
             return handed_over(tier_map, command)
-        case CopiesApart():
-            return copies_apart(tier_map, command)
-        case CopiesTogether():
-            return copies_together(tier_map, command)
+        case ReplicaOutOfSync():
+            return replica_out_of_sync(tier_map, command)
+        case ReplicaInSync():
+            return replica_in_sync(tier_map, command)
         case Barrier():
             return Verdict(OutcomeCode.DONE, "applied")
         case _:
@@ -195,19 +195,19 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     if verdict.after is None or verdict.after == before:
         return before
     version = max(before.version + 1, verdict.after.recovered_in)
-    voted = settle_reports(settle_observers(before, verdict.after))
-    settled = settle_stop(before, voted, version)
+    voted = normalize_reports(normalize_grantors(before, verdict.after))
+    normalized = normalize_stop(before, voted, version)
     earlier = {member.id: member for member in before.members}
-    members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in settled.members)
-    is_new_ring = (before.ring, _serving(before.members)) != (settled.ring, _serving(members))
-    is_new_ring |= before.is_stopped != settled.is_stopped
+    members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in normalized.members)
+    is_new_ring = (before.ring, _serving(before.members)) != (normalized.ring, _serving(members))
+    is_new_ring |= before.is_stopped != normalized.is_stopped
     return replace(
-        settled,
+        normalized,
         version=version,
         ring_version=version if is_new_ring else before.ring_version,
         members=members,
         digest=_digest(before.digest, command, version),
-        displaced_in=version if _may_displace(before, settled) else before.displaced_in,
+        displaced_in=version if _may_displace(before, normalized) else before.displaced_in,
     )
 
 
@@ -225,7 +225,7 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
         or bool(before.old_ring)
         or (before.ring, before.copies) != (after.new_ring, after.copies)
         or any(host for *_, host in before.ring)
-        or any(m.apart or m.catching_up for m in (*before.members, *after.members))
+        or any(m.out_of_sync or m.catching_up for m in (*before.members, *after.members))
     )
 
 
@@ -290,7 +290,7 @@ def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
 
 
 def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:
-    was, is_now = ("VOTER" if member.raft else "FOLLOWER" for member in (old, new))
+    was, is_now = ("VOTER" if member.raft else "NON_VOTER" for member in (old, new))
     return _event(after, command, new.id, was, is_now, _voters_text(after), ())
 
 
@@ -552,7 +552,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         incarnation=command.incarnation,
         unreachable_by=(),
         lost_by=(),
-        apart_version=0,
+        out_of_sync_version=0,
         stopping=False,
         disk_of=command.disk_of if keeps_cold else "",
         reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
@@ -627,7 +627,12 @@ def _take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
     reason = brief(f"readmitted by {command.by}" if command.by else "readmitted")
     tiers = tuple(_emptied(replace(record, admin=AdminState.IN)) for record in member.tiers)
     back = replace(
-        member, state=NodeState.DOWN, incarnation="", apart_version=0, reason=reason, tiers=tiers
+        member,
+        state=NodeState.DOWN,
+        incarnation="",
+        out_of_sync_version=0,
+        reason=reason,
+        tiers=tiers,
     )
     return done(with_member(tier_map, back))
 
@@ -641,7 +646,7 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
     #   3. The reports are committed. Unchecked, they would vote out a healthy member.
     named = (current_member(tier_map, *one) for one in command.about)
     verdict = _each(tier_map, [_reported(member, refusal, command) for member in named])
-    if verdict.after and _must_stop_first(settle_reports(verdict.after)):
+    if verdict.after and _must_stop_first(normalize_reports(verdict.after)):
         return report_unreachable(_stopped(tier_map), command)
     return verdict
 
@@ -653,7 +658,7 @@ def _refusal_of_reporter(
         return stale(f"{command.by or 'nobody'} is not another member that is UP")
     if command.by_incarnation not in ("", reporter.incarnation):
         return stale(f"{reporter.id} has joined as {reporter.incarnation} meanwhile")
-    return None if reporter.id in tier_map.observers else stale(f"{reporter.id} is no observer")
+    return None if reporter.id in tier_map.grantors else stale(f"{reporter.id} is no observer")
 
 
 def _reported(
@@ -693,53 +698,55 @@ def _each(tier_map: TierMap, results: list[Member | Verdict]) -> Verdict:
     return done(replace(tier_map, members=tuple(changed.get(m.id, m) for m in tier_map.members)))
 
 
-def settle_observers(before: TierMap, after: TierMap) -> TierMap:
+def normalize_grantors(before: TierMap, after: TierMap) -> TierMap:
     """On etcd, choose the observers anew when members come or go for good, or move."""
     were, are = ([(m.id, m.host, m.zone) for m in one.present] for one in (before, after))
     if were == are or not after.is_on_etcd:
         return after
-    chosen = _chosen_observers(after.present)
-    return replace(after, members=tuple(replace(m, observes=m.id in chosen) for m in after.members))
+    chosen = _chosen_grantors(after.present)
+    return replace(
+        after, members=tuple(replace(m, grants_leases=m.id in chosen) for m in after.members)
+    )
 
 
-def _chosen_observers(members: Sequence[Member]) -> set[str]:
-    """Up to MAX_OBSERVERS, spread over zones or else hosts. Those that observe already come first.
+def _chosen_grantors(members: Sequence[Member]) -> set[str]:
+    """Up to MAX_GRANTORS, spread over zones or else hosts. Those that observe already come first.
     If there are enough domains, none gets half of the seats."""
-    has_zones = len({m.domain for m in members}) >= LEAST_DOMAINS
+    has_zones = len({m.domain for m in members}) >= MIN_DOMAINS
     domain: Callable[[Member], str] = attrgetter("domain" if has_zones else "machine")
-    rest = sorted(members, key=lambda m: (not m.observes, m.state is not NodeState.UP))
+    rest = sorted(members, key=lambda m: (not m.grants_leases, m.state is not NodeState.UP))
     chosen: list[Member] = []
-    while rest and len(chosen) < MAX_OBSERVERS:
+    while rest and len(chosen) < MAX_GRANTORS:
         seats, on_host = Counter(map(domain, chosen)), Counter(m.machine for m in chosen)
         chosen.append(min(rest, key=lambda m: (seats[domain(m)], on_host[m.machine])))
         rest.remove(chosen[-1])
-    while len(seats := Counter(map(domain, chosen))) >= LEAST_DOMAINS:
+    while len(seats := Counter(map(domain, chosen))) >= MIN_DOMAINS:
         if 2 * max(seats.values()) < len(chosen):
             break
         chosen.pop()
     return {m.id for m in chosen}
 
 
-def settle_reports(tier_map: TierMap) -> TierMap:
+def normalize_reports(tier_map: TierMap) -> TierMap:
     """Forget the reports of all but the observers that are UP. Then vote out each member that half
     of all observers report, one at a time in the order of ids. If as many members are out as the
     guard allows, only ``lost`` reports count: a busy host must not empty the cluster."""
-    observers = tier_map.observers
+    grantors = tier_map.grantors
     while True:
         others = {
-            m.id for m in tier_map.members if m.state is not NodeState.UP or m.id not in observers
+            m.id for m in tier_map.members if m.state is not NodeState.UP or m.id not in grantors
         }
         tier_map = _without_reports_of(others, tier_map)
         accused = next(
-            (m for m in tier_map.members if _is_voted_out(m, len(observers), tier_map)), None
+            (m for m in tier_map.members if _is_voted_out(m, len(grantors), tier_map)), None
         )
         if accused is None:
             return tier_map
-        tier_map = with_member(tier_map, _voted_out(accused, observers))
+        tier_map = with_member(tier_map, _voted_out(accused, grantors))
 
 
-def _is_voted_out(member: Member, observers: int, tier_map: TierMap) -> bool:
-    needed = half_of(observers)
+def _is_voted_out(member: Member, grantors: int, tier_map: TierMap) -> bool:
+    needed = half_of(grantors)
     if member.state is not NodeState.UP or len(member.unreachable_by) < needed:
         return False
     # Saving keeps all hosts busy at once, and a member that is DOWN cannot say what it has saved.
@@ -755,8 +762,8 @@ def _is_room_for(member: Member, tier_map: TierMap) -> bool:
     return len(out) <= Guard.of(tier_map).allowed_out(len(present)) or is_one_fault(tier_map, out)
 
 
-def _voted_out(member: Member, observers: tuple[str, ...]) -> Member:
-    by, others = member.unreachable_by, len(observers) - (member.id in observers)
+def _voted_out(member: Member, grantors: tuple[str, ...]) -> Member:
+    by, others = member.unreachable_by, len(grantors) - (member.id in grantors)
     reason = f"unreachable from {len(by)} of its {others} observers ({', '.join(by)})"
     return _gone(member, NodeState.DOWN, brief(reason))
 
@@ -995,13 +1002,13 @@ def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
 
 # --- Replication, and planned moves of keys, which copy first whatever `replicas` says -----------
 #
-#     (out) --its first readable tier--> filling --NodeFilled--> serves
+#     (out) --its first readable tier--> filling --NodeBackfilled--> serves
 #
 # A new member first receives copies of its keys, and owns them once it has them all. If no member
 # serves, there is nothing to copy, and all filling members serve at once.
 #
-#     reached --CopiesApart by an owner--> apart from it --CopiesTogether--> catching up
-#        ^-------------------------- NodeFilled, or a restart of either -------------'
+#     reached --ReplicaOutOfSync by an owner--> apart from it --ReplicaInSync--> catching up
+#        ^-------------------------- NodeBackfilled, or a restart of either -------------'
 #
 # The next node on the list stands in for a replica until that has caught up.
 #
@@ -1019,24 +1026,26 @@ def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
 #     serves --HandedOver--> keeps nothing --a new incarnation, or a tier is put back--> filling
 
 
-def node_filled(tier_map: TierMap, command: NodeFilled) -> Verdict:
+def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
-    if not member.filling and not member.catching_up:
+    if not member.backfilling and not member.catching_up:
         return noop(f"{member.id} serves already")
     # The member was complete when it proposed this, but may not be now:
-    #   1. C has received all its entries, and proposes NodeFilled.
-    #   2. Before that is committed, an owner loses touch with C, and CopiesApart is committed.
+    #   1. C has received all its entries, and proposes NodeBackfilled.
+    #   2. Before that is committed, an owner loses touch with C, and ReplicaOutOfSync is committed.
     #   3. That owner acknowledges writes that C does not get.
-    #   4. NodeFilled is committed. Unchecked, C would own those keys with their older values.
+    #   4. NodeBackfilled is committed. Unchecked, C would own those keys with their older values.
     # If keys have changed owner instead, their replicas may have started over (`ReplicaState`).
-    if member.apart_version > command.known:
-        return stale(f"{member.id} was cut off from an owner in version {member.apart_version}")
+    if member.out_of_sync_version > command.known:
+        return stale(
+            f"{member.id} was cut off from an owner in version {member.out_of_sync_version}"
+        )
     if tier_map.ring_version > command.known:
         return stale(_MOVED_ON.format(tier_map.ring_version))
-    after = with_member(tier_map, replace(member, filling=False, catching_up=()))
-    return done(after, f"{member.id} {'serves' if member.filling else 'has caught up'}")
+    after = with_member(tier_map, replace(member, backfilling=False, catching_up=()))
+    return done(after, f"{member.id} {'serves' if member.backfilling else 'has caught up'}")
 
 
 def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
@@ -1048,7 +1057,9 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
     if tier_map.ring_version > command.known:
         return stale(_MOVED_ON.format(tier_map.ring_version))
     placed = {node for node, *_ in tier_map.old_ring}
-    members = tuple(m if m.id in placed else replace(m, filling=False) for m in tier_map.members)
+    members = tuple(
+        m if m.id in placed else replace(m, backfilling=False) for m in tier_map.members
+    )
     after = replace(tier_map, old_ring=(), members=members)
     return done(after, "keys are placed among the present members")
 
@@ -1068,9 +1079,9 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
     others = after.serving
     if not others:
         return stale("no other member is serving")
-    if any(serving.intersection(m.apart) for m in others):
+    if any(serving.intersection(m.out_of_sync) for m in others):
         return stale(f"writes of {who} do not reach all others")
-    newest = max(tier_map.ring_version, *(m.apart_version for m in others))
+    newest = max(tier_map.ring_version, *(m.out_of_sync_version for m in others))
     if newest > command.known:
         return stale(_MOVED_ON.format(newest))
     # Without replicas, the next owners have copies only for as long as the member is leaving:
@@ -1098,38 +1109,39 @@ def _member_to_hand_over(
     return member
 
 
-def copies_apart(tier_map: TierMap, command: CopiesApart) -> Verdict:
+def replica_out_of_sync(tier_map: TierMap, command: ReplicaOutOfSync) -> Verdict:
     member = _replica_of_proposer(tier_map, command)
     if isinstance(member, Verdict):
         return member
-    if command.by in member.apart:
+    if command.by in member.out_of_sync:
         return noop(f"{member.id} is apart from {command.by} already")
-    apart = replace(member, apart=tuple(sorted((*member.apart, command.by))))
+    out_of_sync = replace(member, out_of_sync=tuple(sorted((*member.out_of_sync, command.by))))
     return done(
-        with_member(tier_map, apart), f"{member.id} is not replicating the keys of {command.by}"
+        with_member(tier_map, out_of_sync),
+        f"{member.id} is not replicating the keys of {command.by}",
     )
 
 
-def copies_together(tier_map: TierMap, command: CopiesTogether) -> Verdict:
+def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
     member = _replica_of_proposer(tier_map, command)
     if isinstance(member, Verdict):
         return member
-    if command.by not in member.apart:
+    if command.by not in member.out_of_sync:
         return noop(f"{member.id} is not apart from {command.by}")
     # Its stand-in must stay until it has caught up:
     #   1. The owner acknowledges writes that only it and the stand-in have.
     #   2. The replica is taken back, without entries. The stand-in would give up its own.
     #   3. The owner dies before the refill, and its keys are lost although they had two copies.
-    apart = tuple(a for a in member.apart if a != command.by)
+    out_of_sync = tuple(a for a in member.out_of_sync if a != command.by)
     catching_up = tuple(sorted((*member.catching_up, command.by)))
-    together = replace(member, apart=apart, catching_up=catching_up)
+    in_sync = replace(member, out_of_sync=out_of_sync, catching_up=catching_up)
     return done(
-        with_member(tier_map, together), f"{member.id} is replicating the keys of {command.by}"
+        with_member(tier_map, in_sync), f"{member.id} is replicating the keys of {command.by}"
     )
 
 
 def _replica_of_proposer(
-    tier_map: TierMap, command: CopiesApart | CopiesTogether
+    tier_map: TierMap, command: ReplicaOutOfSync | ReplicaInSync
 ) -> Member | Verdict:
     """The member that the command is about, or the verdict if the two nodes do not fit this map."""
     replica = _up_member(tier_map, command.node, command.incarnation)
@@ -1148,9 +1160,10 @@ def _up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdi
     return current_member(tier_map, node, incarnation)
 
 
-def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Update ``filling``, ``apart`` and ``catching_up`` of all members, and the ring by which keys
-    are placed. If nobody serves, the filling members serve. ``version`` is that of ``after``."""
+def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
+    """Update ``backfilling``, ``out_of_sync`` and ``catching_up`` of all members, and the ring by
+    which keys are placed. If nobody serves, the filling members serve. ``version`` is that of
+    ``after``."""
     earlier = {m.id: m for m in before.members}
     joined = {m.id for m in after.members if _has_joined(earlier.get(m.id), m)}
     back = tuple(_end_hand_over(earlier.get(m.id), m, joined) for m in after.members)
@@ -1161,7 +1174,7 @@ def settle_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
     if not any(m.serves for m in members):
         # One that serves from its join on may go on with its disk (`_valid_disk`).
         members = tuple(
-            replace(m, filling=False, emptied_in=(was if m.id in joined else m).emptied_in)
+            replace(m, backfilling=False, emptied_in=(was if m.id in joined else m).emptied_in)
             for was, m in zip(back, members, strict=True)
         )
     return replace(after, members=members, old_ring=_old_ring(before, after, members))
@@ -1195,15 +1208,15 @@ def _with_replication_state(
     """``is_on``: by member, whether its incarnation goes on. Whoever was apart from one that is
     over still lacks its entries, and catches up."""
     begins = member.has_tier and (has_joined or was is None or not was.has_tier)
-    owners = () if has_joined else sorted(is_on.keys() & {*member.apart, *member.catching_up})
-    apart = tuple(a for a in owners if a in member.apart and is_on[a])
-    is_further = bool(set(apart) - set(was.apart if was is not None else ()))
+    owners = () if has_joined else sorted(is_on.keys() & {*member.out_of_sync, *member.catching_up})
+    out_of_sync = tuple(a for a in owners if a in member.out_of_sync and is_on[a])
+    is_further = bool(set(out_of_sync) - set(was.out_of_sync if was is not None else ()))
     return replace(
         member,
-        filling=member.has_tier and (begins or member.filling),
-        apart=apart,
-        catching_up=tuple(a for a in owners if a not in apart),
-        apart_version=version if is_further else member.apart_version,
+        backfilling=member.has_tier and (begins or member.backfilling),
+        out_of_sync=out_of_sync,
+        catching_up=tuple(a for a in owners if a not in out_of_sync),
+        out_of_sync_version=version if is_further else member.out_of_sync_version,
         emptied_in=version if begins else member.emptied_in,
     )
 
@@ -1285,7 +1298,7 @@ def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
     earlier = (m if m.disk_of or m.state is not NodeState.UP else _unknown(m) for m in members)
     after = replace(tier_map, members=members, stop=NO_STOP)
     before = replace(after, members=tuple(earlier))
-    return done(settle_replicas(before, after, tier_map.version + 1))
+    return done(normalize_replicas(before, after, tier_map.version + 1))
 
 
 def _at_resumption(member: Member) -> Member:
@@ -1299,10 +1312,10 @@ def _unknown(member: Member) -> Member:
     return replace(member, incarnation="")
 
 
-def settle_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """`settle_replicas` while the cluster runs. It stops when all that are UP are stopping."""
+def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
+    """`normalize_replicas` while the cluster runs. It stops when all that are UP are stopping."""
     if not after.is_stopped:
-        after = settle_replicas(before, after, version)
+        after = normalize_replicas(before, after, version)
         if not after.up or not all(m.stopping for m in after.up):
             return after
         after = _stopped(replace(after, version=version - 1))
@@ -1335,8 +1348,8 @@ def _while_stopped(was: Member | None, member: Member) -> Member:
 #       ^-----------------------+ ChangeVoters back, or RemoveNode of a member that it needs
 #
 # The last VoterReady ends the current Raft log, and the new voters start a new one
-# (raft/groups.py). So does RecoverVoters, which one node commits alone, and Overrule, when two such
-# recoveries have met (decision 0027).
+# (raft/groups.py). So does RecoverVoters, which one node commits alone, and ResolveSplitBrain, when
+# two such recoveries have met (decision 0027).
 
 
 def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
@@ -1421,23 +1434,25 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
     members = (replace(m, raft=command.raft if m is member else "") for m in tier_map.members)
     alone = replace(tier_map, members=tuple(members))
     why = brief(f"abandoned when {command.by} recovered the voters")
-    return _leap(alone, tier_map.version, command.id, command.survivors, why)
+    return _force_reconfiguration(alone, tier_map.version, command.id, command.survivors, why)
 
 
-def overrule(tier_map: TierMap, command: Overrule) -> Verdict:
+def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdict:
     if not tier_map.raft_voters or command.since != tier_map.recovered_in:
         return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
-    if command.known > MAX_RIVAL_VERSION:
-        return refused(f"no leap goes past version {MAX_RIVAL_VERSION}")
+    if command.known > MAX_SPLIT_BRAIN_VERSION:
+        return refused(f"no leap goes past version {MAX_SPLIT_BRAIN_VERSION}")
     why = "emptied, because the cluster's history has forked (split brain, or a restored backup)"
-    return _leap(tier_map, max(tier_map.version, command.known), command.id, (), why)
+    return _force_reconfiguration(
+        tier_map, max(tier_map.version, command.known), command.id, (), why
+    )
 
 
-def _leap(
+def _force_reconfiguration(
     tier_map: TierMap, past: int, recovery: str, survivors: tuple[str, ...], why: str
 ) -> Verdict:
     """Begin a new log, far above version ``past``, and give up all members but the survivors."""
-    version = past + LEAP
+    version = past + FORCED_RECONFIGURATION_GAP
     members = tuple(m if m.id in survivors else _given_up(m, why) for m in tier_map.members)
     after = replace(tier_map, members=members, recovered_in=version, recovery=recovery)
     return done(_with_new_voters(after, version), _voters_text(after))
@@ -1521,11 +1536,11 @@ class Guard:
 def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
     """Whether these members share a host or a zone that the cluster can do without, because it has
     fewer than half of the observers. However many they are, they then count as one."""
-    ids = tier_map.observers
-    observers = [m for m in tier_map.members if m.id in ids]
+    ids = tier_map.grantors
+    grantors = [m for m in tier_map.members if m.id in ids]
     for level in attrgetter("machine"), attrgetter("domain"):
         shared = set(map(level, members))
-        if len(shared) == 1 and 2 * sum(level(m) in shared for m in observers) < len(ids):
+        if len(shared) == 1 and 2 * sum(level(m) in shared for m in grantors) < len(ids):
             return True
     return False
 
@@ -1538,8 +1553,8 @@ def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
     the same host, which may share the disk, do not count if the cluster can do without that."""
     slow = tier_map.member(ref.node)
     beside = [m for m in tier_map.present if slow is not None and m.machine == slow.machine]
-    together = {m.id for m in beside} if is_one_fault(tier_map, beside) else {ref.node}
-    others = [member for member in tier_map.present if member.id not in together]
+    in_sync = {m.id for m in beside} if is_one_fault(tier_map, beside) else {ref.node}
+    others = [member for member in tier_map.present if member.id not in in_sync]
     for member in others:
         if lack := _lack_of(member, ref.tier):
             return (
@@ -1557,7 +1572,7 @@ def _lack_of(member: Member, tier: Tier) -> str:
         return "already out"
     if member.tier(tier).suspect:
         return "failing"
-    return "still being filled" if member.filling else ""
+    return "still being filled" if member.backfilling else ""
 
 
 def is_available(member: Member, tier: Tier) -> bool:

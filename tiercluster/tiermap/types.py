@@ -26,7 +26,7 @@ from tiercluster.common.codec import Range, Size
 
 MAX_MEMBERS = 1024  # including LEFT ones; the one that left first makes room for a new one
 MAX_VOTERS = 7  # each change of the map waits for a majority of them
-MAX_OBSERVERS = 5  # on etcd; every member pings each of them
+MAX_GRANTORS = 5  # on etcd; every member pings each of them
 MAX_EVENTS = 1000
 MAX_OUTCOMES = 1024
 MAX_NODE_ID_CHARS = 64
@@ -36,17 +36,19 @@ MAX_REASON_BYTES = 512
 MAX_EVIDENCE_ITEMS = 16
 MAX_EVIDENCE_BYTES = 1024  # all keys and values of one Evidence together
 MAX_COUNT = 2**62  # versions and generations; far below CBOR's bignums
-MAX_RIVAL_VERSION = 2**22  # half of what the version of an entry has room for
+MAX_SPLIT_BRAIN_VERSION = 2**22  # half of what the version of an entry has room for
 MIN_WEIGHT = 1e-3
 MAX_WEIGHT = 1e6
 MAX_REPLICAS = 3
 
 DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
-LEAST_FOR_COPIES = 3  # members
+MIN_MEMBERS_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
 FORCED = "drain forced"  # reason of a DRAINING tier that waits for no other copies
-LEAP = 10_000  # versions, at a recovery: more than the lost voters can have decided unseen
+FORCED_RECONFIGURATION_GAP = (
+    10_000  # versions, at a recovery: more than the lost voters can have decided unseen
+)
 CLUSTER = "cluster"  # in place of a node, in the events of a stop and a start of all
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
 REMOVED_BY_FORCE = "removed while UP"  # so begins the reason of one that may have had a lease
@@ -284,9 +286,9 @@ class Member:
     reason: Reason = ""
     since_version: Count = 0
     tiers: TierRecords = tuple(TierRecord(t) for t in TIERS)
-    filling: bool = False  # it receives copies of its future keys, and owns nothing yet
-    apart: NodeIds = ()  # owners whose writes do not reach it, sorted
-    apart_version: Count = 0  # the last version that added one
+    backfilling: bool = False  # it receives copies of its future keys, and owns nothing yet
+    out_of_sync: NodeIds = ()  # owners whose writes do not reach it, sorted
+    out_of_sync_version: Count = 0  # the last version that added one
     handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
     catching_up: NodeIds = ()  # owners that it was apart from, and whose entries it still lacks
     host: DomainName = ""  # its machine; empty: one of its own
@@ -294,7 +296,7 @@ class Member:
     redis_port: Port = 0  # for Redis Cluster clients, at the host of ``address``; 0: none
     stopping: bool = False  # it is UP, and was asked to stop
     disk_of: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
-    observes: bool = False  # on etcd: it is one of `TierMap.observers`
+    grants_leases: bool = False  # on etcd: it is one of `TierMap.grantors`
     emptied_in: Count = 0  # the last version in which it had to begin without what it held before
 
     def tier(self, tier: Tier) -> TierRecord:
@@ -329,7 +331,9 @@ class Member:
     def changed_in(self) -> int:
         """The last version that changed its incarnation, state or tiers, or cut it off from an
         owner."""
-        return max(self.since_version, self.apart_version, *(t.since_version for t in self.tiers))
+        return max(
+            self.since_version, self.out_of_sync_version, *(t.since_version for t in self.tiers)
+        )
 
     @property
     def has_tier(self) -> bool:
@@ -354,12 +358,12 @@ class Member:
     @property
     def serves(self) -> bool:
         """Whether it may own keys: it can hold entries, and its backfill is complete."""
-        return not self.filling and self.has_tier
+        return not self.backfilling and self.has_tier
 
     @property
-    def fills(self) -> bool:
+    def is_backfilling(self) -> bool:
         """Whether it is receiving copies of the keys that it will own."""
-        return self.filling and self.has_tier
+        return self.backfilling and self.has_tier
 
 
 def _check_order(members: tuple[Member, ...]) -> None:
@@ -403,9 +407,9 @@ def are_strangers(founded: str, other: str) -> bool:
     return bool(founded and other) and founded != other
 
 
-def half_of(observers: int) -> int:
+def half_of(grantors: int) -> int:
     """The fewest observers that include one of every majority."""
-    return (observers + 1) // 2
+    return (grantors + 1) // 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -467,9 +471,12 @@ class History:
     def gives_way_to(self, other: History) -> bool:
         """Whether the other has leapt past all of this one, so that every node and client takes its
         maps for newer. That holds for all earlier maps of its own."""
-        return other.recovered_in > self.version and other.recovered_in >= self.recovered_in + LEAP
+        return (
+            other.recovered_in > self.version
+            and other.recovered_in >= self.recovered_in + FORCED_RECONFIGURATION_GAP
+        )
 
-    def must_overrule(self, other: History) -> bool:
+    def must_resolve_split_brain(self, other: History) -> bool:
         """Whether the two are rivals, and this is the one that has to leap past the other."""
         is_later = (self.recovered_in, self.recovery) > (other.recovered_in, other.recovery)
         return is_later and not other.gives_way_to(self)
@@ -505,8 +512,8 @@ class TierMap:
 
     ``voters_since``: the version that set the current voters (the members with a Raft address); 0
     while the configured voters are in force. ``first_voters``: those, until they are changed.
-    ``recovered_in``: the last version that RecoverVoters or Overrule made, at least LEAP above the
-    one before it. ``recovery``: the id of that command.
+    ``recovered_in``: the last version that RecoverVoters or ResolveSplitBrain made, at least
+    FORCED_RECONFIGURATION_GAP above the one before it. ``recovery``: the id of that command.
 
     ``old_ring``: after members have joined or left for good, or changed their weights or domains,
     keys are still placed by this ring until all members have their entries; empty otherwise.
@@ -560,7 +567,7 @@ class TierMap:
     def copies(self) -> int:
         """How many nodes hold each entry, including its owner. It is one in a cluster of fewer than
         three: one node of two cannot know whether it is the only one left."""
-        is_enough = len(self.present) >= LEAST_FOR_COPIES
+        is_enough = len(self.present) >= MIN_MEMBERS_FOR_COPIES
         return self.replicas if self.replicas and is_enough else 1
 
     @property
@@ -572,7 +579,9 @@ class TierMap:
     def is_replicating(self) -> bool:
         """Whether slots may have replicas now. Without others, a slot has those to which it is
         about to move."""
-        is_moving = bool(self.old_ring) or any(m.fills or m.is_leaving for m in self.members)
+        is_moving = bool(self.old_ring) or any(
+            m.is_backfilling or m.is_leaving for m in self.members
+        )
         return self.copies > 1 or is_moving
 
     @_Kept
@@ -605,11 +614,11 @@ class TierMap:
         )
 
     @_Kept
-    def observers(self) -> tuple[str, ...]:
+    def grantors(self) -> tuple[str, ...]:
         """The nodes that grant leases and report silent members, UP or not: the voters, or on etcd
         a few members in their place. All members, in a map that names neither."""
         voters = [node for node, _ in self.raft_voters]
-        named = voters or [m.id for m in self.members if m.votes or m.observes]
+        named = voters or [m.id for m in self.members if m.votes or m.grants_leases]
         return tuple(named or [m.id for m in self.present])
 
     @_Kept
@@ -645,7 +654,9 @@ class TierMap:
     def follows(self, earlier: TierMap) -> bool:
         """Whether there is no map between the two."""
         step = self.version - earlier.version
-        return step <= 1 or (step == LEAP and self.version == self.recovered_in)
+        return step <= 1 or (
+            step == FORCED_RECONFIGURATION_GAP and self.version == self.recovered_in
+        )
 
     def started_as(self) -> dict[str, str]:
         """For each member, the id that was given to `start`: the same for all shards of a node. An

@@ -11,7 +11,7 @@ from .limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES
 Key = str | bytes
 
 
-def wire_key(namespace: bytes, key: bytes) -> bytes:
+def namespaced_key(namespace: bytes, key: bytes) -> bytes:
     """A key with its namespace, unambiguous for any bytes in either."""
     return bytes((len(namespace),)) + namespace + key
 
@@ -25,8 +25,8 @@ MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 
 # The wire prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.
 DATABASE_MARK = b"redis-db"
-DATABASES = tuple(wire_key(DATABASE_MARK + b"%d" % n if n else b"", b"") for n in range(16))
-SCRIPTS = wire_key(b"redis-scripts", b"")  # of the sources from SCRIPT LOAD, by their digests
+DATABASES = tuple(namespaced_key(DATABASE_MARK + b"%d" % n if n else b"", b"") for n in range(16))
+SCRIPTS = namespaced_key(b"redis-scripts", b"")  # of the sources from SCRIPT LOAD, by their digests
 
 
 def encode_key(key: Key) -> bytes:
@@ -72,14 +72,14 @@ def encode_namespace(namespace: str) -> bytes:
     return encoded
 
 
-def is_internal(wire: bytes) -> bool:
+def is_internal(encoded_key: bytes) -> bool:
     """Whether a wire key is one of the cache's own: a lock, a tag, a rate limit or a chunk."""
-    return wire[0] > 0 and wire[1] == 0
+    return encoded_key[0] > 0 and encoded_key[1] == 0
 
 
-def namespace_of(wire: bytes) -> bytes:
+def namespace_of(encoded_key: bytes) -> bytes:
     """The namespace of a wire key; for a lock, a tag or a rate limit, the one that it is for."""
-    name = wire[1 : 1 + wire[0]]
+    name = encoded_key[1 : 1 + encoded_key[0]]
     is_companion = name.startswith((LOCKS_MARK, TAGS_MARK, RATES_MARK))
     return name.partition(b":")[2] if is_companion else name
 
@@ -95,23 +95,23 @@ class Space:
 
     def __init__(self, name: bytes) -> None:
         self.name = name
-        self.prefix = wire_key(name, b"")
+        self.prefix = namespaced_key(name, b"")
         self._prefix_text = _text_or_none(self.prefix)
 
-    def wire(self, key: Key) -> bytes:
+    def encode_key(self, key: Key) -> bytes:
         if type(key) is str and key.isascii() and 0 < len(key) <= MAX_KEY_BYTES:
             return self.prefix + key.encode()
         return self.prefix + encode_key(key)
 
-    def wires(self, keys: Sequence[Key]) -> list[bytes]:
-        """`wire` for each key; strings are encoded and checked together."""
-        found = self._wires_of_texts(keys)
+    def encode_keys(self, keys: Sequence[Key]) -> list[bytes]:
+        """`encoded_key` for each key; strings are encoded and checked together."""
+        found = self._encode_texts(keys)
         sizes = {size - len(self.prefix) for size in set(map(len, found))}
         if len(found) == len(keys) > 0 and 0 < min(sizes) <= max(sizes) <= MAX_KEY_BYTES:
             return found
-        return [self.wire(key) for key in keys]
+        return [self.encode_key(key) for key in keys]
 
-    def _wires_of_texts(self, keys: Sequence[Key]) -> list[bytes]:
+    def _encode_texts(self, keys: Sequence[Key]) -> list[bytes]:
         """Encode all keys at once. If some are not strings or contain `_BETWEEN`, the result does
         not have the length of ``keys``."""
         prefix = self._prefix_text
@@ -126,9 +126,9 @@ class Space:
     def starting_with(self, prefix: Key) -> bytes:
         return self.prefix + encode_prefix(prefix)
 
-    def text(self, wire: bytes) -> str:
+    def text(self, encoded_key: bytes) -> str:
         """The user's key for a wire key of this namespace."""
-        return decode_text(wire[len(self.prefix) :])
+        return decode_text(encoded_key[len(self.prefix) :])
 
     def locks(self) -> Space:
         """The companion namespace for locks."""

@@ -295,7 +295,7 @@ _READABLE: dict[Encoding, tuple[Encoding, ...]] = {
 
 
 class ValueCodec:
-    """How one client encodes and decodes values. ``wire``: the key of the entry, with its
+    """How one client encodes and decodes values. ``encoded_key``: the key of the entry, with its
     namespace, for a subclass that signs them."""
 
     __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "name")
@@ -323,7 +323,7 @@ class ValueCodec:
         self._readers = {int(flags): readers[flags] for flags in _READABLE[self._encoding]}
         self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
 
-    def encode(self, value: Any, wire: bytes = b"") -> tuple[bytes | Large, int]:
+    def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
         """Return (bytes, flags), as `as_entry` does. SerializationError if that fails."""
         kind = type(value)
         if kind is int and MIN_INT <= value <= MAX_INT:
@@ -336,14 +336,14 @@ class ValueCodec:
                 return as_entry(*data)
         return (data, flags) if len(data) <= MAX_VALUE_BYTES else as_entry((data,), flags)
 
-    def encode_buffers(self, value: Any, wire: bytes = b"") -> tuple[Sequence[Buffer], int]:
+    def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Buffer], int]:
         """Like `encode`, but always as buffers that are to be stored one after the other.
         Those of a large value's arrays are the arrays' own memory, and change if they do."""
-        data, flags = self.encode(value, wire)
+        data, flags = self.encode(value, encoded_key)
         return (data.buffers, data.flags) if isinstance(data, Large) else ((data,), flags)
 
     def encode_many(
-        self, values: Collection[Any], wires: Sequence[bytes]
+        self, values: Collection[Any], encoded_keys: Sequence[bytes]
     ) -> tuple[Sequence[bytes | Large], bytes]:
         """`encode` for each value: the bytes of each, and all flags, one byte each."""
         if self._takes_bytes and _ALL_BYTES.issuperset(map(type, values)):
@@ -364,7 +364,7 @@ class ValueCodec:
             raise CannotWrite(f"{self.name} returned {type(data).__name__} instead of bytes")
         return data
 
-    def decode(self, data: Buffer, flags: int, wire: bytes = b"") -> Any:
+    def decode(self, data: Buffer, flags: int, encoded_key: bytes = b"") -> Any:
         """The value; SerializationError if the bytes do not match the flags, or need a serializer
         that this client does not have.
 
@@ -396,27 +396,27 @@ class ValueCodec:
         keys: Iterable[K],
         datas: Sequence[bytes | None],
         flags: bytes | bytearray,
-        wires: Sequence[bytes],
+        encoded_keys: Sequence[bytes],
     ) -> Iterable[tuple[K, Any]]:
         """`decode` for each item that is not None, with its key. If one cannot be read,
         SerializationError comes at the end."""
         if flags.count(RAW) == len(flags) and RAW in self._readers and all(datas):
             return zip(keys, datas, strict=True)
-        return self._decode_each(keys, datas, flags, wires)
+        return self._decode_each(keys, datas, flags, encoded_keys)
 
     def _decode_each(
         self,
         keys: Iterable[K],
         datas: Sequence[bytes | None],
         flags: bytes | bytearray,
-        wires: Sequence[bytes],
+        encoded_keys: Sequence[bytes],
     ) -> Iterator[tuple[K, Any]]:
         decode, failed = self.decode, None
-        for key, data, flag, wire in zip(keys, datas, flags, wires, strict=True):
+        for key, data, flag, encoded_key in zip(keys, datas, flags, encoded_keys, strict=True):
             if data is None:
                 continue
             try:
-                value = decode(data, flag, wire)
+                value = decode(data, flag, encoded_key)
             except SerializationError as error:
                 failed = failed or error
             else:
@@ -435,18 +435,18 @@ _TAG = struct.Struct(f">16s{TOKEN_BYTES}s")
 Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it had
 
 
-class Notes(NamedTuple):
+class Metadata(NamedTuple):
     """``cost_s``: how long it took to make the value, 0 if unknown."""
 
     tokens: Tokens = ()
     cost_s: float = 0.0
 
 
-NO_NOTES = Notes()
+NO_METADATA = Metadata()
 
 
 class Envelope(NamedTuple):
-    notes: Notes
+    metadata: Metadata
     data: bytes
     flags: int
 
@@ -456,7 +456,7 @@ class Large(NamedTuple):
 
     buffers: Sequence[Buffer]
     flags: int
-    notes: Notes = NO_NOTES
+    metadata: Metadata = NO_METADATA
 
     @property
     def size_bytes(self) -> int:
@@ -488,19 +488,19 @@ def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
     return tuple(dict.fromkeys(xxh3_128_digest(encode_key(tag)) for tag in checked_tags(tags)))
 
 
-def seal(data: bytes | Large, flags: int, notes: Notes) -> tuple[bytes | Large, int]:
+def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | Large, int]:
     """An entry with these notes. They may make its value `Large`."""
     if isinstance(data, Large):
-        return data._replace(notes=notes), flags
-    if notes == NO_NOTES:
+        return data._replace(metadata=metadata), flags
+    if metadata == NO_METADATA:
         return data, flags
-    sealed = in_envelope(data, flags, notes)
-    return sealed if len(sealed) <= MAX_VALUE_BYTES else Large((data,), flags, notes), ENVELOPE
+    sealed = in_envelope(data, flags, metadata)
+    return sealed if len(sealed) <= MAX_VALUE_BYTES else Large((data,), flags, metadata), ENVELOPE
 
 
-def in_envelope(data: bytes, flags: int, notes: Notes) -> bytes:
-    tokens = b"".join([_TAG.pack(*one) for one in notes.tokens])
-    return _HEAD.pack(flags, len(notes.tokens), notes.cost_s) + tokens + data
+def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
+    tokens = b"".join([_TAG.pack(*one) for one in metadata.tokens])
+    return _HEAD.pack(flags, len(metadata.tokens), metadata.cost_s) + tokens + data
 
 
 def is_manifest(data: bytes, flags: int) -> bool:
@@ -519,4 +519,4 @@ def unseal(sealed: bytes) -> Envelope:
         raise SerializationError("stored bytes are not a valid envelope") from None
     if len(tokens) != count or count > MAX_TAGS or flags == ENVELOPE or not cost_s >= 0:
         raise SerializationError("stored bytes are not a valid envelope")
-    return Envelope(Notes(tokens, cost_s), sealed[end:], flags)
+    return Envelope(Metadata(tokens, cost_s), sealed[end:], flags)

@@ -32,7 +32,7 @@ def trouble(cluster: StagedCluster, what: str) -> None:
         case "silence":
             cluster.silent.add("n2")
         case "copies":
-            cluster.said = {"n3": {"counters": {"slots_to_fill": 7}}}
+            cluster.said = {"n3": {"counters": {"slots_to_backfill": 7}}}
         case "differ":
             cluster.said = {"n3": {"digest_mismatches": 1}}
         case "all disks":
@@ -100,8 +100,8 @@ def test_check_ends_within_its_timeout_if_a_call_hangs() -> None:
 
 
 def test_the_figures_count_the_slots_that_lack_copies(run: Run, cluster: StagedCluster) -> None:
-    cluster.said = {node: {"counters": {"slots_to_fill": 7}} for node in ("n1", "n3")}
-    assert " slots_to_fill=14 " in run("check").out
+    cluster.said = {node: {"counters": {"slots_to_backfill": 7}} for node in ("n1", "n3")}
+    assert " slots_to_backfill=14 " in run("check").out
 
 
 @pytest.mark.parametrize(("count", "rest"), [(MAX_LISTED, ""), (MAX_LISTED + 2, "; and 2 more")])

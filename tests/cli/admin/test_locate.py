@@ -10,7 +10,7 @@ import pytest
 from tests.cli.conftest import Run
 from tests.harness.joins import joined
 from tests.harness.memory_cluster import failed
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 
@@ -68,7 +68,7 @@ def test_locate_names_the_hosts_and_zones_of_the_holders(run: Run, served: Serve
 def test_locate_shows_the_size_of_a_value_that_it_cannot_decode(
     run: Run, served: ServedCluster
 ) -> None:
-    with Client(served.address, serializer="pickle", timeout=PATIENCE_S) as pickling:
+    with Client(served.address, serializer="pickle", timeout=WAIT_TIMEOUT_S) as pickling:
         pickling.set(KEY, ["x" * 2048], tags=["users"])
         assert run("locate", KEY).out.splitlines()[1] == "size: 2.0 KiB"
         pickling.invalidate_tag("users")

@@ -78,7 +78,7 @@ def test_the_first_shard_is_not_taken_for_its_machine(cluster: StagedCluster) ->
 
 
 def test_the_figures_of_one_shard_are_not_given_as_those_of_all(cluster: StagedCluster) -> None:
-    cluster.said = {f"n1.{k}": {"counters": {"slots_to_fill": k}} for k in (2, 3)}
+    cluster.said = {f"n1.{k}": {"counters": {"slots_to_backfill": k}} for k in (2, 3)}
     assert texts(cluster)[0].startswith(
         "n1 (2 of 32 shards: n1.2, n1.3), for example: n1.2 is missing"
     )
@@ -164,7 +164,7 @@ def test_a_command_that_waits_names_only_the_first_reasons(
     run: Run, cluster: StagedCluster
 ) -> None:
     cluster.state = of_machines(20, 1).state
-    cluster.said = {m.id: {"counters": {"slots_to_fill": 7}} for m in cluster.map.members}
+    cluster.said = {m.id: {"counters": {"slots_to_backfill": 7}} for m in cluster.map.members}
     ran = run("status", "--wait", "--timeout", "0")
     assert (ran.code, ran.err.count("is missing replicas")) == (5, MAX_REASONS)
     assert f"; and {20 - MAX_REASONS} more" in ran.err

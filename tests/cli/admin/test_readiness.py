@@ -16,7 +16,7 @@ from tiercluster.errors import DeadlineExceeded, TierclusterError
 from tiercluster.tiermap import ClusterStop, Drain, Member, NodeState, Tier
 
 NOW = ("--wait", "--timeout", "0")
-NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
+NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
 COPYING = "is missing replicas of 3 slots, and is copying them (99% done)"
 
 
@@ -44,7 +44,7 @@ def test_nothing_is_awaited_if_all_serve_and_have_their_copies(run: Run) -> None
             "is not serving keys: waiting for heartbeats from its peers",
         ),
         (
-            {"counters": {"slots_to_fill": 1}},
+            {"counters": {"slots_to_backfill": 1}},
             "is missing replicas of 1 slot, and is copying them (99% done)",
         ),
         (
@@ -52,7 +52,7 @@ def test_nothing_is_awaited_if_all_serve_and_have_their_copies(run: Run) -> None
             "is missing replicas of 3 slots, and has no room until its disk is back",
         ),
         (
-            {"counters": {"slots_to_fill": 3, "refill_waits_for_restart": 1}},
+            {"counters": {"slots_to_backfill": 3, "backfill_waits_for_restart": 1}},
             "is missing replicas of 3 slots, and is waiting up to 90 s for a stopped node to "
             "return",
         ),
@@ -72,7 +72,10 @@ def test_unfinished_work_in_a_nodes_status_is_awaited(
 
 @pytest.mark.parametrize(
     ("changes", "text"),
-    [({"filling": True}, "is syncing"), ({"apart": ("n1",)}, "is not replicating the keys of n1")],
+    [
+        ({"backfilling": True}, "is syncing"),
+        ({"out_of_sync": ("n1",)}, "is not replicating the keys of n1"),
+    ],
 )
 def test_missing_copies_in_the_map_are_awaited(
     run: Run, cluster: StagedCluster, changes: dict[str, Any], text: str
@@ -94,7 +97,7 @@ def test_a_stopped_cluster_is_one_reason_and_not_one_for_each_node(
 
 
 def test_a_node_that_still_syncs_is_not_said_to_be_done(run: Run, cluster: StagedCluster) -> None:
-    change(cluster, filling=True)
+    change(cluster, backfilling=True)
     assert "n2 is syncing (99% done)" in run("status", *NOW).err
 
 
@@ -160,7 +163,7 @@ def test_a_drain_waits_for_the_replicas_of_those_that_stay(
 ) -> None:
     cluster.later = [drained(f"n2/{tier}") for tier in ("hot", "warm", "cold")]
     assert run("node", "drain", "n2", "--wait").code == 0
-    cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
+    cluster.said = {"n3": {"counters": {"slots_to_backfill": 3}}}
     ran = run("node", "drain", "n2", *NOW)
     assert (ran.code, ran.err) == (5, f"error: not done after 0 s: n3 {COPYING}\n")
 
@@ -169,7 +172,7 @@ def test_a_drain_waits_for_the_replicas_of_those_that_stay(
 def test_a_drain_that_does_not_end_says_what_it_waits_for(
     run: Run, cluster: StagedCluster, drain: str
 ) -> None:
-    cluster.said = {node: {"counters": {"slots_to_fill": 3}} for node in ("n2", "n3")}
+    cluster.said = {node: {"counters": {"slots_to_backfill": 3}} for node in ("n2", "n3")}
     ran = run(*drain.split(), *NOW)
     assert ran.code == 5
     assert ran.err.endswith(f"n2/cold is DRAINING; n3 {COPYING}\n")
@@ -186,7 +189,7 @@ def test_a_differing_map_version_is_named_only_as_the_last_reason(
     run: Run, cluster: StagedCluster
 ) -> None:
     ahead = {"version": cluster.map.version + 1}
-    cluster.said = {"n2": ahead, "n3": {"counters": {"slots_to_fill": 3}}}
+    cluster.said = {"n2": ahead, "n3": {"counters": {"slots_to_backfill": 3}}}
     assert run("status", *NOW).err == f"error: not ready after 0 s: n3 {COPYING}\n"
     cluster.said = {"n2": ahead}
     assert "n2 already has version" in run("status", *NOW).err
@@ -214,7 +217,7 @@ def test_a_removal_that_ends_replication_waits_for_complete_owners(
 ) -> None:
     run("voter", "remove", "n2")
     cluster.commit(stopped("n2"))
-    cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
+    cluster.said = {"n3": {"counters": {"slots_to_backfill": 3}}}
     ran = run("node", "remove", "n2")
     assert (ran.code, f"n3 {COPYING}" in ran.err, "--force" in ran.err) == (6, True, True)
     assert run("node", "remove", "n2", "--force").code == 0
@@ -225,7 +228,7 @@ def test_a_removal_that_leaves_three_nodes_does_not_wait(run: Run, cluster: Stag
     cluster.commit(joined("n4"))
     run("voter", "remove", "n2")
     cluster.commit(stopped("n2"))
-    cluster.said = {"n3": {"counters": {"slots_to_fill": 3}}}
+    cluster.said = {"n3": {"counters": {"slots_to_backfill": 3}}}
     assert run("node", "remove", "n2").code == 0
 
 

@@ -75,12 +75,12 @@ def test_status_names_the_nodes_that_answer_before_their_replicas_confirm(
 
 def test_status_shows_how_much_a_node_has_yet_to_copy(run: Run, cluster: StagedCluster) -> None:
     cluster.said = {
-        "n1": {"counters": {"slots_kept": 1000, "slots_to_fill": 100}},
-        "n2": {"counters": {"slots_kept": 600, "slots_to_fill": 402}, "serving": False},
+        "n1": {"counters": {"slots_kept": 1000, "slots_to_backfill": 100}},
+        "n2": {"counters": {"slots_kept": 600, "slots_to_backfill": 402}, "serving": False},
         "n3": {"counters": {"copies_stale": 2}},
     }
     members = [
-        replace(m, filling=m.id == "n2", apart=("n1",) * (m.id == "n3"))
+        replace(m, backfilling=m.id == "n2", out_of_sync=("n1",) * (m.id == "n3"))
         for m in cluster.map.members
     ]
     cluster.state = replace(cluster.state, map=replace(cluster.map, members=tuple(members)))
@@ -172,7 +172,7 @@ def test_the_headline_says_whether_there_is_a_quorum(run: Run, cluster: StagedCl
     assert "quorum NO" in run("status").out
 
 
-def test_a_healthy_cluster_with_a_follower_gets_a_plain_table_and_no_advice(
+def test_a_healthy_cluster_with_a_non_voter_gets_a_plain_table_and_no_advice(
     run: Run, cluster: StagedCluster
 ) -> None:
     cluster.commit(replace(joined("n4"), raft=""))

@@ -9,7 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from tests.cli.conftest import Ran
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cli import connections
@@ -38,9 +38,9 @@ def used() -> Iterator[ServedCluster]:
     with (
         pytest.MonkeyPatch.context() as patch,
         ServedCluster(3, replicas=2) as cluster,
-        Client(cluster.address, timeout=PATIENCE_S) as plain,
+        Client(cluster.address, timeout=WAIT_TIMEOUT_S) as plain,
     ):
-        patch.setattr(connections, "CALL_S", PATIENCE_S)  # a busy machine takes its time
+        patch.setattr(connections, "CALL_S", WAIT_TIMEOUT_S)  # a busy machine takes its time
         web, models = plain.namespaced("web"), plain.namespaced("models")
         plain.set_many(dict.fromkeys(map(str, range(30)), b"x"))
         plain.namespaced(HOSTILE).set(b"\xff\x1b", bytes(5000))
@@ -97,7 +97,7 @@ def test_the_most_read_key_comes_first(used: ServedCluster) -> None:
 
 
 def test_the_page_is_told_no_key(used: ServedCluster, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(http, "CONNECT_S", PATIENCE_S)
+    monkeypatch.setattr(http, "CONNECT_S", WAIT_TIMEOUT_S)
     ran(used, "keys", "--big")
     members = http.MemberReports("n0", None)
     reports = members.usages(used.map).values()
@@ -121,7 +121,7 @@ def test_a_node_that_counts_for_too_long_makes_the_figures_partial(used: ServedC
 
 def test_a_node_that_goes_down_meanwhile_leaves_its_entries_to_its_replicas() -> None:
     with ServedCluster(3, replicas=2) as cluster:
-        with Client(cluster.address, timeout=PATIENCE_S) as client:
+        with Client(cluster.address, timeout=WAIT_TIMEOUT_S) as client:
             client.set_many(dict.fromkeys(map(str, range(90)), b"x"))
         busy = Status.SHED, Refusal("busy"), b""
         cluster["n3"].script(Kind.USAGE, lambda _: cluster.down("n3") or busy)

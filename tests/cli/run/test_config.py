@@ -133,7 +133,7 @@ def test_all_voters_may_have_one_list_of_peers() -> None:
     assert load(None, environ).settings.peers == (("n1", "a:1"), ("n3", "c:1"))
 
 
-def test_a_follower_needs_no_raft_address() -> None:
+def test_a_non_voter_needs_no_raft_address() -> None:
     environ = {"TIERCLUSTER_RAFT": "", "TIERCLUSTER_JOIN": "127.0.0.1:7701"}
     assert load(None, environ).settings.raft == ""
 

@@ -160,7 +160,7 @@ def test_dev_says_that_data_is_kept_only_if_it_is(
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
     assert next_event(nodes) == Ended("n1", code)
-    nodes.stop_all(is_patient=True)
+    nodes.stop_all(has_no_deadline=True)
     assert said in dev.what_is_kept([plan], nodes)[0]
 
 
@@ -182,7 +182,7 @@ def test_dev_counts_what_each_shard_has_saved(
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
     assert next_event(nodes) == Ended("n1", 0)
-    nodes.stop_all(is_patient=True)
+    nodes.stop_all(has_no_deadline=True)
     lines = [*(("n1.1", *one) for one in events), ("n1", "saved", 0)]
     facts = ({"shard": s, "event": event, "entries": 7, "lost": lost} for s, event, lost in lines)
     plan.log.write_text("\n".join(map(json.dumps, facts)))
@@ -193,7 +193,7 @@ def test_a_node_that_is_stopped_before_it_opens_its_disk_has_lost_nothing(tmp_pa
     nodes = Nodes(command=("sh", "-c", f"cat; kill -{END_OF_INPUT:d} $$"))
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
-    nodes.stop_all(is_patient=True)
+    nodes.stop_all(has_no_deadline=True)
     assert dev.what_is_kept([plan], nodes) == [f"data is kept in {tmp_path}"]
 
 
@@ -202,7 +202,7 @@ def said_after(tmp_path: Path, script: str) -> str:
     [plan] = plans(1, 7701, tmp_path)
     nodes.start(plan)
     assert next_event(nodes) == Ended("n1", 0)
-    nodes.stop_all(is_patient=True)
+    nodes.stop_all(has_no_deadline=True)
     return dev.what_is_kept([plan], nodes)[0]
 
 

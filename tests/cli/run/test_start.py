@@ -49,14 +49,14 @@ def test_the_host_is_the_name_of_the_machine_unless_it_is_given(
     assert [(s.host, s.zone) for s in started] == [("Zo--s-laptop.local", ""), ("h1", "eu-1a")]
 
 
-def test_a_follower_has_no_raft_address(run: Run, started: list[NodeSettings]) -> None:
+def test_a_non_voter_has_no_raft_address(run: Run, started: list[NodeSettings]) -> None:
     out = run("start", "--id", "n9", "--join", "127.0.0.1:7701").out
     assert (
         out == "ready id=n9 listen=127.0.0.1:7701 advertise=127.0.0.1:7701 raft=- http=- redis=-\n"
     )
 
 
-def test_a_promoted_follower_shows_its_raft_address(
+def test_a_promoted_non_voter_shows_its_raft_address(
     run: Run, started: list[NodeSettings], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(start, "run_node", lambda _, announce: announce(True) or 0)

@@ -68,7 +68,7 @@ def moved_in_turn(stage: Stage) -> Iterator[frozenset[str]]:
         names.tell()
         free = had
         cluster.restart(node)
-        cluster.wait_whole(ROLL_S)
+        cluster.wait_until_fully_synced(ROLL_S)
     yield NOBODY
 
 

@@ -71,16 +71,16 @@ class LabCluster(ClusterUnderTest):
         except TierclusterError:
             return None
 
-    def is_whole(self) -> bool:
+    def is_fully_synced(self) -> bool:
         """Whether all members hold one map, and in it all are UP with all their tiers."""
         maps = [self.map_of(node) for node in self.ids]
         held = {(m.version, m.digest) for m in maps if m is not None}
         return len(held) == 1 and all(m is not None and is_up(m) for m in maps)
 
-    def wait_whole(self, timeout_s: float) -> float:
+    def wait_until_fully_synced(self, timeout_s: float) -> float:
         """Wait for recovery; return the seconds it took. AssertionError names the problem."""
         try:
-            return wait_until(self.is_whole, "all members UP, with one map", timeout_s)
+            return wait_until(self.is_fully_synced, "all members UP, with one map", timeout_s)
         except AssertionError as error:
             raise AssertionError(f"{error}; {self._missing()}") from None
 

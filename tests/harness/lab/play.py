@@ -57,7 +57,7 @@ def play(scenario: Scenario, seed: int, directory: Path) -> Outcome:
 
 def _play_on(stage: Stage, scenario: Scenario, seed: int) -> Outcome:
     broken: list[str] = []
-    stage.cluster.wait_whole(START_S)
+    stage.cluster.wait_until_fully_synced(START_S)
     clients = stage.start_clients(scenario.load, seed)
     time.sleep(WARM_S)
     since = time.monotonic()
@@ -65,7 +65,7 @@ def _play_on(stage: Stage, scenario: Scenario, seed: int) -> Outcome:
         time.sleep(scenario.hold_s)
     back_s = 0.0
     try:
-        back_s = stage.cluster.wait_whole(scenario.back_s)
+        back_s = stage.cluster.wait_until_fully_synced(scenario.back_s)
     except AssertionError as error:
         broken.append(str(error))
     until = time.monotonic()

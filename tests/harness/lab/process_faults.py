@@ -57,7 +57,7 @@ def rolling(stage: Stage) -> Iterator[frozenset[str]]:
         code = stage.cluster.stop(node)
         assert code == 0, f"{node} ended with {code}"
         stage.cluster.restart(node)
-        stage.cluster.wait_whole(ROLL_S)
+        stage.cluster.wait_until_fully_synced(ROLL_S)
         assert stage.cluster.order("status", "--wait").code == 0
     yield NOBODY
 

@@ -43,7 +43,7 @@ NEAR_CAPACITY = Load(
 )
 FENCE = ("--on-quorum-loss=fence",)
 # else the hold-down doubles with each fault, and latches the tier after ten, as it should
-PATIENT = {
+LONG_TIMEOUTS = {
     "TIERCLUSTER_RECOVERY_HOLD_DOWN_MAX_S": "2",
     "TIERCLUSTER_RECOVERY_LATCH_RELAPSES": "1000",
 }
@@ -118,12 +118,12 @@ def soak(minutes: float, seed: int, directory: Path) -> SoakOutcome:
     nodes = ["n1", "n2", "n3"]
     network = Bridge([*nodes, "c1", "c2", "c3"], seed)
     sizes = dict(NEAR_CAPACITY.sizes)
-    cluster = LabCluster(directory, network, sizes=sizes, flags=FENCE, env=PATIENT)
+    cluster = LabCluster(directory, network, sizes=sizes, flags=FENCE, env=LONG_TIMEOUTS)
     stage = Stage(cluster, network, random.Random(f"soak/{seed}"), directory)
     for node in nodes:
         disk.make_sick(stage, node)
     with cluster:
-        cluster.wait_whole(BACK_S)
+        cluster.wait_until_fully_synced(BACK_S)
         clients = stage.start_clients(NEAR_CAPACITY, seed)
         watch = Watch(cluster, nodes[:-1])
         watch.start()
@@ -147,7 +147,7 @@ def _round(stage: Stage) -> tuple[str, CutOff]:
     stage.victim = last if fault in OF_THE_LAST else rng.choice(stage.cluster.ids)
     with fault(stage) as away:
         time.sleep(rng.uniform(*HOLD_S))
-    back_s = stage.cluster.wait_whole(BACK_S)
+    back_s = stage.cluster.wait_until_fully_synced(BACK_S)
     text = f"{fault.__name__} of {stage.victim}: back after {back_s:.1f} s"
     cut = CutOff(away, began, time.monotonic())
     print(f"{time.monotonic() - began:.1f} s {text}", flush=True)

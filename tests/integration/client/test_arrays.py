@@ -4,13 +4,13 @@ import numpy
 import pandas
 
 from tests.harness.cluster import wait_until
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import Client
 
 
 def test_a_function_of_a_frame_runs_once_for_equal_frames(cluster, namespace):
     runs = []
-    with Client(cluster.addresses, namespace=namespace, timeout=PATIENCE_S) as client:
+    with Client(cluster.addresses, namespace=namespace, timeout=WAIT_TIMEOUT_S) as client:
 
         @client.cached(tags=["sums"])
         def sums(frame):
@@ -25,7 +25,9 @@ def test_a_function_of_a_frame_runs_once_for_equal_frames(cluster, namespace):
 
 
 def test_readers_of_a_near_cache_have_arrays_of_their_own(cluster, namespace):
-    with Client(cluster.addresses, namespace=namespace, near_cache=9, timeout=PATIENCE_S) as near:
+    with Client(
+        cluster.addresses, namespace=namespace, near_cache=9, timeout=WAIT_TIMEOUT_S
+    ) as near:
         written = numpy.zeros(3)
         near.set("array", written)
         written += 1

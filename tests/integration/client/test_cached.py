@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.harness.process import PATIENCE_S, environment
+from tests.harness.process import WAIT_TIMEOUT_S, environment
 from tiercluster import AsyncClient, Client, errors
 from tiercluster.client.setup import api_of
 
@@ -24,7 +24,7 @@ NOWHERE = Client("127.0.0.1:1", timeout=0.01, on_error="miss")
 
 @pytest.fixture
 def cache(cluster_address: str, namespace: str) -> Any:
-    with Client(cluster_address, namespace=namespace, timeout=PATIENCE_S) as client:
+    with Client(cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S) as client:
         yield client
 
 
@@ -61,7 +61,9 @@ def test_clear_deletes_results_from_before_a_closure_changed(
 
 def test_a_cancelled_call_leaves_nothing(cluster_address: str, namespace: str) -> None:
     async def test() -> None:
-        async with AsyncClient(cluster_address, namespace=namespace, timeout=PATIENCE_S) as client:
+        async with AsyncClient(
+            cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S
+        ) as client:
             began = asyncio.Event()
 
             @client.cached(key="slow")
@@ -110,7 +112,7 @@ def test_a_cached_method_is_pickled_by_name_with_its_object() -> None:
 def test_a_failed_clear_raises_even_with_on_error_miss() -> None:
     with pytest.raises((errors.Unavailable, errors.DeadlineExceeded)):
         Shop.price.clear()
-    api_of(NOWHERE).unconfirmed.debts.clear()  # else it is retried for as long as the tests run
+    api_of(NOWHERE).unconfirmed.pending.clear()  # else it is retried for as long as the tests run
 
 
 SCRIPT = """
@@ -177,4 +179,6 @@ def test_other_processes_find_the_results_of_a_script(
     """Those of `multiprocessing`, which import the script, and of joblib, which do not."""
     (tmp_path / "script.py").write_text(SCRIPT)
     command = [sys.executable, str(tmp_path / "script.py"), cluster_address, namespace]
-    subprocess.run(command, env=environment(PYTHONHASHSEED="1"), check=True, timeout=4 * PATIENCE_S)
+    subprocess.run(
+        command, env=environment(PYTHONHASHSEED="1"), check=True, timeout=4 * WAIT_TIMEOUT_S
+    )

@@ -70,7 +70,7 @@ def test_calls_fail_fast_for_a_dead_node_that_the_map_shows_as_up(
     triple: ServedCluster, waits: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As when the quorum is lost: the map keeps showing the node as up."""
-    monkeypatch.setattr(members, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(members, "NODE_TIMEOUT_S", 0.0)
     good, bad = triple.key_of("n1"), triple.key_of("n2")
     with Client(triple.address, timeout=0.3) as client:
         client.set_many({good: 1, bad: 2})

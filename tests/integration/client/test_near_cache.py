@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest, wait_until
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tiercluster import AsyncClient, Client
 from tiercluster.client.setup import api_of
 
@@ -23,13 +23,13 @@ def addresses(cluster: ClusterUnderTest) -> str:
 
 @pytest.fixture
 def writer(addresses: str, namespace: str) -> Iterator[Client]:
-    with Client(addresses, namespace=namespace, timeout=PATIENCE_S) as client:
+    with Client(addresses, namespace=namespace, timeout=WAIT_TIMEOUT_S) as client:
         yield client
 
 
 @pytest.fixture
 def near(addresses: str, namespace: str) -> Iterator[Client]:
-    with Client(addresses, namespace=namespace, near_cache=1000, timeout=PATIENCE_S) as client:
+    with Client(addresses, namespace=namespace, near_cache=1000, timeout=WAIT_TIMEOUT_S) as client:
         yield client
 
 
@@ -235,7 +235,7 @@ def test_the_copies_can_be_compared_with_their_owners(near: Client, writer: Clie
     assert item is not None
     api = api_of(near)
     assert api.near is not None
-    assert api.near.sample(10) == [(api.space.wire("k"), item.version, item.node)]
+    assert api.near.sample(10) == [(api.space.encode_key("k"), item.version, item.node)]
 
 
 def test_a_closed_client_ends_its_thread(addresses: str) -> None:
@@ -252,7 +252,7 @@ def test_the_asyncio_client_keeps_copies_and_gets_invalidations(
 ) -> None:
     async def scenario() -> None:
         async with AsyncClient(
-            addresses, namespace=namespace, near_cache=100, timeout=PATIENCE_S
+            addresses, namespace=namespace, near_cache=100, timeout=WAIT_TIMEOUT_S
         ) as near:
             await near.set("k", 1)
             for _ in range(500):
@@ -265,7 +265,7 @@ def test_the_asyncio_client_keeps_copies_and_gets_invalidations(
             assert await near.get("k") == 2
             assert await near.get_many(["k", "absent"]) == {"k": 2}
             await asyncio.to_thread(writer.set, "k", 3)
-            async with asyncio.timeout(PATIENCE_S):
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
                 while await near.get("k") != 3:
                     await asyncio.sleep(0)
             await near.clear()

@@ -12,7 +12,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.harness.cluster import wait_until
-from tests.harness.process import PATIENCE_S
+from tests.harness.process import WAIT_TIMEOUT_S
 from tests.harness.served_cluster import ServedCluster
 from tests.integration.both_clients import Blocking
 from tiercluster import Client
@@ -20,7 +20,7 @@ from tiercluster.client.setup import api_of, connection_of
 from tiercluster.cluster.near_cache.feed import RENEW_S
 from tiercluster.cluster.protocol.messages import Delete, Kind, NearLease, Refusal, Status
 from tiercluster.node.near_cache import NEAR_LEASE_S
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 from .client_world import hide_changes, lose
 
@@ -33,7 +33,9 @@ def near(single: ServedCluster) -> Iterator[Client]:
 
 def delete_unnoticed(single: ServedCluster, key: str = "k", namespace: bytes = b"") -> None:
     hide_changes(single["n1"])
-    assert single["n1"].ask(Delete((wire_key(namespace, key.encode()),))).fields.found == (True,)
+    assert single["n1"].ask(Delete((namespaced_key(namespace, key.encode()),))).fields.found == (
+        True,
+    )
 
 
 def is_near(client: Client) -> bool:
@@ -147,7 +149,7 @@ def test_the_audit_finds_a_copy_that_outlived_a_write(single: ServedCluster, nea
     wait_until(lambda: is_near(near), "it is kept")
     wait_until(lambda: is_near(near) and near.stats().near_audited > 0, "it was looked at")
     assert near.stats().near_stale == 0
-    with Client(single.address, timeout=PATIENCE_S) as other:
+    with Client(single.address, timeout=WAIT_TIMEOUT_S) as other:
 
         def is_found() -> bool:
             other.set("k", 2)  # again: the copy may just have ended with its lease
@@ -161,7 +163,7 @@ def test_the_audit_finds_a_copy_that_outlived_a_write(single: ServedCluster, nea
 def test_a_pattern_ends_the_copy_of_a_key_that_no_scan_finds(
     single: ServedCluster, how: str
 ) -> None:
-    options = {"near_cache": 10, "timeout": PATIENCE_S, "namespace": "shop"}
+    options = {"near_cache": 10, "timeout": WAIT_TIMEOUT_S, "namespace": "shop"}
     if how == "Django":
         django = pytest.importorskip("tiercluster.contrib.django")
         cache = django.TierclusterCache(single.address, {"OPTIONS": options})

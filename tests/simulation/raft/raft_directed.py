@@ -320,7 +320,7 @@ class Bench:
         """The acknowledged commands that are missing from this member's state."""
         return [command for command in self.acknowledged if command not in self.applied(name)]
 
-    def settle(self, names: str | None = None) -> str:
+    def run_until_stable(self, names: str | None = None) -> str:
         """Let these members agree on one more command; their leader."""
         self.run(12, names)
         leader = self.leader()

@@ -150,7 +150,7 @@ class World:
             cluster="sim",
             fsync=False,  # the power cuts here are ours, and kinder to the real disk
             batch_bytes=self.weather.batch_bytes,
-            bootstrap_patience_s=1e9,
+            bootstrap_timeout_s=1e9,
         )
         self.open(settings, APPLICATION)
 

@@ -10,7 +10,7 @@ from tests.harness.joins import joined
 from tests.harness.seeds import seeds
 from tests.unit.tiermap.etcd.fake_etcd import FakeEtcd, lost
 from tiercluster.tiermap import encode_command
-from tiercluster.tiermap.etcd import BARRIER_S, PATIENCE_S, EtcdDriver, EtcdError, MapLog
+from tiercluster.tiermap.etcd import BARRIER_S, TIMEOUT_S, EtcdDriver, EtcdError, MapLog
 from tiercluster.tiermap.raft import Applied, BarrierDone, Healed, LeaderStatus, Sick
 
 STEP_S = 0.25
@@ -45,7 +45,7 @@ class Node:
                 case LeaderStatus(quorum=quorum):
                     self.has_quorum = quorum
         assert all(now < float(token) + BARRIER_S for token in self.barriers), "a barrier hangs"
-        assert self.is_sick == (now - self.well_at > PATIENCE_S)
+        assert self.is_sick == (now - self.well_at > TIMEOUT_S)
         assert self.has_quorum == (self.well_at > 0 and not self.is_sick)
 
 

@@ -84,7 +84,7 @@ def test_h1_an_acknowledgement_of_an_earlier_leadership_is_not_counted(
     bench.crash("A")
     bench.crash("D")
     bench.connect_all("BCE")
-    leader = bench.settle("BCE")
+    leader = bench.run_until_stable("BCE")
 
     assert bool(bench.lost(leader)) == (kind == "plain")
 
@@ -150,7 +150,7 @@ def test_h3_a_batch_sent_again_cuts_nothing_that_was_acknowledged(
     bench.deliver("A", "B")  # one of the batches that were sent again, and A dies
     bench.crash("A")
     bench.net.connect("B", "C")
-    leader = bench.settle("BC")
+    leader = bench.run_until_stable("BC")
 
     assert bench.acknowledged
     assert bool(bench.lost(leader)) == (kind == "plain")
@@ -262,7 +262,7 @@ def test_h8_a_crash_between_dump_and_trim_loses_no_entry(
     for name in "BC":
         bench.boot(name)
     bench.connect_all()
-    leader = bench.settle("BC")
+    leader = bench.run_until_stable("BC")
 
     assert bool(bench.lost(leader)) == (kind == "plain")
 

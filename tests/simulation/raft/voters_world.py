@@ -106,7 +106,7 @@ class VotersWorld(World):
             group=group,
             fsync=False,
             batch_bytes=self.weather.batch_bytes,
-            bootstrap_patience_s=1e9,
+            bootstrap_timeout_s=1e9,
         )
 
     def _open(self, name: str, group: int, peers: Peers) -> None:

@@ -23,9 +23,10 @@ class VotersThatReturn(ConsensusOfGroups):
         return self.term if is_back else super()._term_of(seat)
 
 
-class EtcdWithFollowers(Etcd):
-    """While it is away the nodes follow each other, as `node/control/following.py` does. They
-    lose it all at once, so there is no newer map to pass on: only what each says of a quorum."""
+class EtcdWithNonVoters(Etcd):
+    """While it is away the nodes follow each other, as `node/control/map_subscription.py` does.
+    They lose it all at once, so there is no newer map to pass on: only what each says of a
+    quorum."""
 
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
@@ -39,14 +40,14 @@ class EtcdWithFollowers(Etcd):
         voter, now = seat.voter, self._loop.now
         if not self._is_running(voter.name):
             return
-        patience_s = self.fallback_s - EARLIER_S * list(self.seats).index(voter.name)
+        timeout_s = self.fallback_s - EARLIER_S * list(self.seats).index(voter.name)
         if self._hears_leader(seat):
             super()._stand(seat)
             if self._asks_at.pop(voter.name, None) is not None:
                 voter.on_consensus_event(Healed())
         elif voter.name in self._asks_at:
             self._ask_another(seat)
-        elif now - seat.heard_at > patience_s:
+        elif now - seat.heard_at > timeout_s:
             self._asks_at[voter.name] = now
             seat.told = LeaderStatus(None, False, False, self.term)
             voter.on_consensus_event(seat.told)

@@ -16,12 +16,12 @@ from tests.simulation.promises import Violation
 from .planted import BUGS, planted
 from .world import COMMANDS, DONE, FAULTS, NAMED, PAIRS, SAID, WELL, WordsWorld, scene_of
 
-MOST = int(os.environ.get("TIERCLUSTER_SEEDS", PAIRS))
+MAX_WORLDS = int(os.environ.get("TIERCLUSTER_SEEDS", PAIRS))
 MORE = 10  # worlds with the same command and fault, if the one that found a bug no longer does
 QUICK = ("a restore does not probe", "breakers are not read", "a claim of a quorum is repeated")
 
 
-@pytest.mark.parametrize("seed", seeds(2, MOST))
+@pytest.mark.parametrize("seed", seeds(2, MAX_WORLDS))
 def test_what_the_commands_say_is_so(seed: int) -> None:
     try:
         WordsWorld(seed).run()

@@ -141,7 +141,11 @@ class Truth:
                 continue
             if spares_diskless and not _uses(node, Tier.COLD):
                 continue
-            if member.filling or member.apart or not node.core.engine.replica_state.is_whole:
+            if (
+                member.backfilling
+                or member.out_of_sync
+                or not node.core.engine.replica_state.is_fully_synced
+            ):
                 yield f"{member.id} lacks copies"
 
     def _votes(self, wanted: dict[str, bool]) -> Untrue:

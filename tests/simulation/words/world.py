@@ -25,7 +25,7 @@ from tiercluster.node.health.findings import findings
 from tiercluster.node.tiers.injected_faults import FaultPlan
 from tiercluster.tiermap import TIERS, Tier
 
-from .consensus_models import EtcdWithFollowers, VotersThatReturn
+from .consensus_models import EtcdWithNonVoters, VotersThatReturn
 from .terminal import HOST, Ran, Terminal
 from .truth import Truth, is_broken
 
@@ -116,14 +116,14 @@ def words_plan(seed: int, scene: Scene) -> Plan:
     """Three voters, and a follower where the command needs one, or as a second shard of n2. No
     faults but that of the scene."""
     is_on_etcd = "etcd" in scene.fault
-    has_follower = "n4" in scene.command or "voter" in scene.command
+    has_non_voter = "n4" in scene.command or "voter" in scene.command
     is_for_all = scene.command.startswith(("node drain", "node restore"))
     has_shards = is_for_all and Random(f"words' shards {seed}").random() < 0.5
-    has_follower |= has_shards
+    has_non_voter |= has_shards
     random = Random(f"words' plan {seed}")
     return Plan(
         seed=seed,
-        nodes=3 + has_follower,
+        nodes=3 + has_non_voter,
         clients=1,
         keys=plan_of(seed).keys,
         on_quorum_loss=random.choice(("fence", "serve")),
@@ -137,7 +137,7 @@ def words_plan(seed: int, scene: Scene) -> Plan:
         is_on_etcd=is_on_etcd,
         places=("/h1", "/h2", "/h3", "/h2") if has_shards else (),
         has_shards=has_shards,
-        voters=3 if has_follower and not is_on_etcd else 0,
+        voters=3 if has_non_voter and not is_on_etcd else 0,
     )
 
 
@@ -156,7 +156,7 @@ class WordsWorld(World):
         parts = self.loop, self.network, self.checkers.committed
         if self.plan.voters:
             return VotersThatReturn(*parts, self.plan.names[: self.plan.voters])
-        return EtcdWithFollowers(*parts) if self.plan.is_on_etcd else Consensus(*parts)
+        return EtcdWithNonVoters(*parts) if self.plan.is_on_etcd else Consensus(*parts)
 
     def _named(self, name: str) -> SimNode:
         return next(node for node in self.nodes if node.name == name)

@@ -43,17 +43,17 @@ def test_a_failed_second_acquire_keeps_the_lock(memory: Memory) -> None:
     assert not memory.locks
 
 
-def fail(memory: Memory, script: Any, error: BaseException, *, is_applied: bool = True) -> Any:
+def fail(memory: Memory, procedure: Any, error: BaseException, *, is_applied: bool = True) -> Any:
     """The first request of the script is sent, and returned; its answer is not seen."""
-    step = next(script)
+    step = next(procedure)
     step.sends, step.until = 1, memory.now + 1.0
     if is_applied:
         memory.carry_out(step)
         step.answers = [None]
 
     def go_on() -> None:
-        memory.carry_out(script.throw(error))
-        memory.run(script)
+        memory.carry_out(procedure.throw(error))
+        memory.run(procedure)
 
     with pytest.raises(type(error)):
         go_on()
@@ -67,12 +67,12 @@ def test_a_cancelled_acquire_releases_what_it_may_have_got(memory: Memory) -> No
 
 def test_a_request_that_is_sent_just_after_its_cancellation_leaves_no_lock(memory: Memory) -> None:
     api = calls()
-    script = LockState(api, "x", 600).acquire(0)
-    step: Any = next(script)
+    procedure = LockState(api, "x", 600).acquire(0)
+    step: Any = next(procedure)
     step.until = memory.now + 1.0
     with suppress(CancelledError):
-        memory.carry_out(script.throw(CancelledError()))
-        memory.run(script)
+        memory.carry_out(procedure.throw(CancelledError()))
+        memory.run(procedure)
     memory.carry_out(step)
     memory.run(api.holds.tend())
     assert not memory.locks

@@ -13,7 +13,7 @@ from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
 from tiercluster.cluster.protocol.routing import Router, slot_of
 from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, MapOp, ScanOp
-from tiercluster.cluster.session.steps import Script, run
+from tiercluster.cluster.session.steps import Procedure, run
 from tiercluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
 from tiercluster.tiermap import Member, TierMap
 from tiercluster.values.keys import Space
@@ -39,11 +39,11 @@ class Members:
         self.gone = gone
         self.asked: list[str] = []
 
-    def run(self, script: Script[int]) -> int:
+    def run(self, procedure: Procedure[int]) -> int:
         error: TierclusterError | None = None
         while True:
             try:
-                step = script.throw(error) if error else script.send(None)
+                step = procedure.throw(error) if error else procedure.send(None)
             except StopIteration as end:
                 return int(end.value)
             error = self.carry_out(step)
@@ -120,8 +120,8 @@ class Owners:
     def __init__(self, before: TierMap, after: TierMap, changes_at: int) -> None:
         self.router, self._after, self._left = Router(before), Router(after), changes_at
         self.to_delete: set[bool] = set()
-        wires = sorted(api().space.wires(KEYS))
-        self.keys = {slot_of(key) << POSITION_BITS | at: key for at, key in enumerate(wires)}
+        encoded_keys = sorted(api().space.encode_keys(KEYS))
+        self.keys = {slot_of(key) << POSITION_BITS | at: key for at, key in enumerate(encoded_keys)}
 
     def carry_out(self, step: object) -> None:
         assert isinstance(step, MapOp | ScanOp | DeleteOp)
@@ -175,41 +175,41 @@ def test_a_pattern_is_deleted_whenever_the_owners_change(change: str) -> None:
         assert run(delete_pattern(api(), "*0"), owners.carry_out) == len(KEYS) // 10, page
 
 
-def owing_api() -> Api:
+def api_with_pending() -> Api:
     return Api(api().options, api().space, Swallowed(Unconfirmed(remembers=True)))
 
 
-def go_on(script: Script[object], owners: Owners, steps: int) -> None:
+def go_on(procedure: Procedure[object], owners: Owners, steps: int) -> None:
     for _ in range(steps):
-        owners.carry_out(next(script))
+        owners.carry_out(next(procedure))
 
 
-def fail(script: Script[object]) -> None:
+def fail(procedure: Procedure[object]) -> None:
     with pytest.raises(NoQuorum):
-        script.throw(NoQuorum("away"))
+        procedure.throw(NoQuorum("away"))
 
 
 def test_of_two_failed_deletes_of_a_pattern_the_one_that_began_later_is_continued() -> None:
-    owing, owners = owing_api(), Owners(THREE, THREE, 0)
-    earlier, stored_again = delete_pattern(owing, "*[0-9]"), dict(owners.keys)
+    with_pending, owners = api_with_pending(), Owners(THREE, THREE, 0)
+    earlier, stored_again = delete_pattern(with_pending, "*[0-9]"), dict(owners.keys)
     go_on(earlier, owners, 6)
     owners.keys = stored_again
-    later = delete_pattern(owing, "*[0-9]")
+    later = delete_pattern(with_pending, "*[0-9]")
     go_on(later, owners, 1)
     fail(later)
     fail(earlier)
-    run(owing.unconfirmed.retry_all(60.0), owners.carry_out)
+    run(with_pending.unconfirmed.retry_all(60.0), owners.carry_out)
     assert not owners.keys
 
 
 def test_a_retry_of_a_pattern_may_stand_still_while_another_takes_over() -> None:
-    owing, owners = owing_api(), Owners(THREE, THREE, 0)
-    failed = delete_pattern(owing, "*[0-9]")
+    with_pending, owners = api_with_pending(), Owners(THREE, THREE, 0)
+    failed = delete_pattern(with_pending, "*[0-9]")
     go_on(failed, owners, 1)
     fail(failed)
-    late = owing.unconfirmed.retry_all(0.0)
+    late = with_pending.unconfirmed.retry_all(0.0)
     go_on(late, owners, 3)
-    run(owing.unconfirmed.retry_all(60.0), owners.carry_out)
+    run(with_pending.unconfirmed.retry_all(60.0), owners.carry_out)
     run(late, owners.carry_out)
     assert not owners.keys
 

@@ -16,7 +16,7 @@ from tiercluster.cluster.session.operations import GetOp, OnceStoreOp, PeekOp
 from tiercluster.errors import InvalidKey, SerializationError, Unavailable
 from tiercluster.memoize.single_flight import get_or_set
 from tiercluster.values.limits import MAX_VALUE_BYTES
-from tiercluster.values.serialization import ENVELOPE, MAX_TAGS, Large, Notes, seal, unseal
+from tiercluster.values.serialization import ENVELOPE, MAX_TAGS, Large, Metadata, seal, unseal
 
 BYTE = st.integers(0, 255)
 
@@ -75,26 +75,29 @@ def test_a_value_that_cannot_get_tokens_is_not_stored(memory: Memory) -> None:
 
 
 def test_an_envelope_is_checked() -> None:
-    notes = Notes(((b"t" * 16, b"o" * 8),), 1.5)
-    sealed, flags = seal(b"data", 2, notes)
+    metadata = Metadata(((b"t" * 16, b"o" * 8),), 1.5)
+    sealed, flags = seal(b"data", 2, metadata)
     assert flags == ENVELOPE
-    assert unseal(sealed) == (notes, b"data", 2)
+    assert unseal(sealed) == (metadata, b"data", 2)
     for bad in (b"", sealed[:3], sealed[:20], bytes((ENVELOPE,)) + sealed[1:]):
         with pytest.raises(SerializationError):
             unseal(bad)
-    assert seal(full := bytes(MAX_VALUE_BYTES), 1, notes) == (Large((full,), 1, notes), ENVELOPE)
+    assert seal(full := bytes(MAX_VALUE_BYTES), 1, metadata) == (
+        Large((full,), 1, metadata),
+        ENVELOPE,
+    )
 
 
 @given(st.binary(max_size=100) | st.builds(lambda n, rest: bytes((2, n)) + rest, BYTE, st.binary()))
 def test_any_bytes_are_an_envelope_or_an_error(data: bytes) -> None:
     """Anyone who may write a key controls the data that others unpack."""
     try:
-        notes, _, flags = unseal(data)
+        metadata, _, flags = unseal(data)
     except SerializationError:
         return
     assert flags != ENVELOPE
-    assert len(notes.tokens) <= MAX_TAGS
-    assert notes.cost_s >= 0
+    assert len(metadata.tokens) <= MAX_TAGS
+    assert metadata.cost_s >= 0
 
 
 def test_wrong_tags_are_named_at_once(memory: Memory) -> None:
@@ -185,15 +188,15 @@ def test_add_takes_the_place_of_an_invalidated_value_and_of_no_other(memory: Mem
 def test_exactly_one_of_many_adds_replaces_an_invalidated_value(seed: int) -> None:
     """Also if the invalidated entry is evicted meanwhile."""
     chance, memory = random.Random(seed), Memory()
-    api, wire = memory.api, memory.api.space.wire("k")
+    api, encoded_key = memory.api, memory.api.space.encode_key("k")
     memory.run(api.set("k", "old", None, ["t"]))
     memory.run(api.tags.invalidate("t"))
-    old = memory.entries[wire]
+    old = memory.entries[encoded_key]
     adds = [Going(memory, api.add("k", number, None)) for number in range(3)]
     while going := [one for one in adds if not one.is_done]:
         chance.choice(going).step()
-        if chance.random() < 0.1 and memory.entries.get(wire) == old:
-            memory.evict(wire)
+        if chance.random() < 0.1 and memory.entries.get(encoded_key) == old:
+            memory.evict(encoded_key)
     winners = [number for number, one in enumerate(adds) if one.result]
     assert winners == [memory.run(api.get("k", None))]
 
@@ -211,5 +214,5 @@ def test_set_many_without_tokens_stores_nothing_and_ends_the_old_values(memory: 
     written = Going(memory, api.set_many({"a": 1, "b": 2}, None, ["x"]))
     while not written.is_done:
         written.step()
-        memory.evict(*memory.entries.keys() - api.space.wires("ab"))
+        memory.evict(*memory.entries.keys() - api.space.encode_keys("ab"))
     assert (written.result, memory.entries) == (["a", "b"], {})

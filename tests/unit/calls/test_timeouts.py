@@ -13,8 +13,8 @@ from tiercluster.calls import pipelines
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Script, Step, run
-from tiercluster.contrib import scripts
+from tiercluster.cluster.session.steps import Procedure, Step, run
+from tiercluster.contrib import procedures
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.memoize.single_flight import get_or_set
 from tiercluster.values.keys import Space
@@ -42,12 +42,12 @@ class Slow:
         yield self.value("t")
 
 
-def read_then_write(api: Api) -> Script[list[Any]]:
+def read_then_write(api: Api) -> Procedure[list[Any]]:
     pipeline = pipelines.PipelineCalls(api).get("old").set("old", "new").get("old")
     return pipeline._execution(raise_on_error=True)  # noqa: SLF001 - both clients' `execute`
 
 
-CALLS: dict[str, tuple[Callable[[Api, Slow], Script[Any]], Any]] = {
+CALLS: dict[str, tuple[Callable[[Api, Slow], Procedure[Any]], Any]] = {
     "set": (lambda api, slow: api.set("k", "new", None, slow.tags()), True),
     "set_many": (lambda api, slow: api.set_many({"k": "a", "l": "b"}, None, slow.tags()), []),
     "add": (lambda api, slow: api.add("k", "new", None, slow.tags()), True),
@@ -55,19 +55,22 @@ CALLS: dict[str, tuple[Callable[[Api, Slow], Script[Any]], Any]] = {
     "get_many": (lambda api, _: api.get_many(["old", "dead"], {}), {"old": "old"}),
     "pipeline": (lambda api, _: read_then_write(api), ["old", True, "new"]),
     "get_or_set": (lambda api, slow: get_or_set(api, "k", slow.value, None, True, ["t"]), "new"),
-    "add of adapters": (lambda api, _: scripts.add(api, "k", "new", None), True),
-    "add over a broken value": (lambda api, _: scripts.add(api, "broken", "new", None), True),
-    "get_or_add": (lambda api, slow: scripts.get_or_add(api, "k", slow.value, None, ["t"]), "new"),
+    "add of adapters": (lambda api, _: procedures.add(api, "k", "new", None), True),
+    "add over a broken value": (lambda api, _: procedures.add(api, "broken", "new", None), True),
+    "get_or_add": (
+        lambda api, slow: procedures.get_or_add(api, "k", slow.value, None, ["t"]),
+        "new",
+    ),
 }
 
 
-def run_in_time(memory: Memory, script: Script[Any]) -> Any:
+def run_in_time(memory: Memory, procedure: Procedure[Any]) -> Any:
     def carry_out(step: Step) -> Any:
         if isinstance(step, Operation) and memory.now >= step.until:
             raise DeadlineExceeded("too late")
         return memory.carry_out(step)
 
-    return run(script, carry_out)
+    return run(procedure, carry_out)
 
 
 @pytest.mark.parametrize("name", CALLS)
@@ -78,7 +81,7 @@ def test_the_code_of_the_application_does_not_use_up_the_timeout(memory: Memory,
     memory.run(api.set("old", "old", None, ["t"]))
     memory.run(api.set("dead", "old", None, ["gone"]))
     memory.run(api.tags.invalidate("gone"))
-    memory.run(api.put_entry(api.space.wire("broken"), None, api.values.encode("")[1], b"?"))
+    memory.run(api.put_entry(api.space.encode_key("broken"), None, api.values.encode("")[1], b"?"))
     call, result = CALLS[name]
     assert run_in_time(memory, call(api, slow)) == result
     assert not api.swallowed.counts()

@@ -19,67 +19,69 @@ from tiercluster.memoize.single_flight import get_or_set
 AWAY, K, LONG_S = Unavailable("away"), b"\0k", 3600.0
 
 
-class Owing(Memory):
+class WithPending(Memory):
     """It has the key K."""
 
     def __init__(self) -> None:
         super().__init__("miss")
-        self.owed = Unconfirmed(remembers=True)
-        self.api = Api(self.api.options, self.api.space, Swallowed(self.owed))
+        self.unconfirmed = Unconfirmed(remembers=True)
+        self.api = Api(self.api.options, self.api.space, Swallowed(self.unconfirmed))
         self.run(self.api.set("k", 1, None))
 
-    def failing(self, script: Any) -> Any:
+    def failing(self, procedure: Any) -> Any:
         self.fails = dict.fromkeys((DeleteOp, GetOp, StoreOp, TouchOp), AWAY)
         try:
-            return self.run(self.api.or_miss(script, None))
+            return self.run(self.api.or_miss(procedure, None))
         finally:
             self.fails = {}
 
     def writing(self, timeout: float = LONG_S) -> Going:
-        return Going(self, self.owed.guarded(StoreOp(Mode.SET, [K], [b"2"], b"\0", None), timeout))
+        return Going(
+            self, self.unconfirmed.guarded(StoreOp(Mode.SET, [K], [b"2"], b"\0", None), timeout)
+        )
 
 
 def test_too_many_unconfirmed_keys_raise_and_none_is_forgotten() -> None:
-    memory = Owing()
+    memory = WithPending()
     api = memory.api
     memory.failing(api.delete_many(map(str, range(MAX_KEYS))))
     memory.failing(api.delete("7", None))  # takes no more room
-    pipeline = Pipeline(lambda script: script, api).delete("k").execute()
-    for script in (api.delete("k", None), api.set("k", 2, None), pipeline):
+    pipeline = Pipeline(lambda procedure: procedure, api).delete("k").execute()
+    for procedure in (api.delete("k", None), api.set("k", 2, None), pipeline):
         with pytest.raises(Unavailable, match=f"at most {MAX_KEYS} keys"):
-            memory.failing(script)
-    assert len(memory.owed.debts) == MAX_KEYS
+            memory.failing(procedure)
+    assert len(memory.unconfirmed.pending) == MAX_KEYS
     assert memory.failing(get_or_set(api, "other", lambda: "made", None, None)) == "made"
 
 
 def test_prefixes_and_patterns_have_a_limit_of_their_own() -> None:
-    memory = Owing()
+    memory = WithPending()
     sweep = Sweep(lambda _: False, lambda: memory.api.delete("k", None))
     for name in range(MAX_SWEEPS):
-        memory.owed.owe_sweep(AWAY, name, sweep)
+        memory.unconfirmed.add_pending_sweep(AWAY, name, sweep)
     with pytest.raises(Unavailable, match=f"at most {MAX_SWEEPS} prefixes"):
-        memory.owed.owe_sweep(AWAY, "one more", sweep)
+        memory.unconfirmed.add_pending_sweep(AWAY, "one more", sweep)
 
 
 def test_a_failed_call_that_invalidates_nothing_is_not_remembered() -> None:
-    memory = Owing()
+    memory = WithPending()
     memory.failing(get_or_set(memory.api, "k", lambda: "made", None, None))
     memory.failing(memory.api.touch("k", 60))
-    assert not memory.owed.debts
+    assert not memory.unconfirmed.pending
 
 
 def test_a_read_that_began_before_the_delete_was_confirmed_is_a_miss() -> None:
-    memory, read = Owing(), GetOp([K])
+    memory, read = WithPending(), GetOp([K])
     memory.failing(memory.api.delete("k", None))
-    reading, writing = Going(memory, memory.owed.guarded(read, LONG_S)), memory.writing()
+    reading, writing = Going(memory, memory.unconfirmed.guarded(read, LONG_S)), memory.writing()
     for one in (reading, writing, writing, reading):
         one.step()
-    assert not memory.owed.debts
+    assert not memory.unconfirmed.pending
     assert (reading.is_done, read.datas) == (True, [None])
 
 
 def test_a_write_waits_for_a_delete_of_its_key_that_is_under_way() -> None:
-    memory = Owing()
+    memory = WithPending()
     memory.failing(memory.api.delete("k", None))
     first, second = memory.writing(), memory.writing()
     memory.steps.clear()
@@ -92,9 +94,9 @@ def test_a_write_waits_for_a_delete_of_its_key_that_is_under_way() -> None:
 
 
 def test_a_write_waits_for_a_delete_that_was_cancelled_and_may_still_arrive() -> None:
-    memory = Owing()
+    memory = WithPending()
     memory.failing(memory.api.delete("k", None))
-    cancelled = memory.owed.guarded(TouchOp([K], 60), LONG_S)
+    cancelled = memory.unconfirmed.guarded(TouchOp([K], 60), LONG_S)
     assert isinstance(next(cancelled), DeleteOp)
     with pytest.raises(KeyboardInterrupt):
         cancelled.throw(KeyboardInterrupt())
@@ -103,26 +105,26 @@ def test_a_write_waits_for_a_delete_that_was_cancelled_and_may_still_arrive() ->
 
 
 def test_a_write_does_not_wait_for_a_delete_that_has_failed() -> None:
-    memory = Owing()
+    memory = WithPending()
     memory.failing(memory.api.delete("k", None))
-    memory.failing(memory.owed.guarded(TouchOp([K], 60), LONG_S))
+    memory.failing(memory.unconfirmed.guarded(TouchOp([K], 60), LONG_S))
     memory.writing().step()
     assert K not in memory.entries
 
 
 def test_a_delete_confirms_nothing_that_failed_after_it_was_sent() -> None:
-    memory = Owing()
+    memory = WithPending()
     memory.failing(memory.api.delete("k", None))
     writing = memory.writing()
     writing.step()
     memory.failing(memory.api.delete("k", None))
     writing.step()
-    assert memory.owed.hides(K)
+    assert memory.unconfirmed.hides(K)
 
 
 def test_the_delete_of_a_version_spares_any_other() -> None:
-    memory = Owing()
+    memory = WithPending()
     memory.failing(memory.api.delete("k", memory.entries[K].version + 1))
-    memory.run(memory.owed.guarded(TouchOp([K], 60), LONG_S))
+    memory.run(memory.unconfirmed.guarded(TouchOp([K], 60), LONG_S))
     assert K in memory.entries
-    assert not memory.owed.debts
+    assert not memory.unconfirmed.pending

@@ -165,7 +165,7 @@ def test_text_keys_are_utf8_or_invalid(key: str) -> None:
 
 def test_locks_are_outside_every_namespace_a_user_can_name() -> None:
     space = keys.Space(b"ns")
-    assert space.text(space.wire("key")) == "key"
+    assert space.text(space.encode_key("key")) == "key"
     assert space.locks().prefix[1:].startswith(b"\0")
     with pytest.raises(ValueError):
         keys.encode_namespace(space.locks().name.decode())

@@ -21,16 +21,16 @@ from tiercluster.cluster.protocol.messages import Delete, Kind, Mode, Request, S
 from tiercluster.cluster.protocol.node_status import NodeStatus, decode_status
 from tiercluster.cluster.protocol.routing import SLOTS, Router
 from tiercluster.cluster.session.operations import GetOp, MapOp, Operation, StoreOp
-from tiercluster.cluster.session.steps import Pause, Script, Step, run, with_deadline
+from tiercluster.cluster.session.steps import Pause, Procedure, Step, run, with_deadline
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.large import transfer
 from tiercluster.large.chunks import Manifest
 from tiercluster.large.transfer import ChunkGetOp, ChunkStoreOp
 from tiercluster.node.entries import chunks, collector, store, tiering
 from tiercluster.node.entries.packed import PackedEntries
-from tiercluster.node.replication import refill, stream
+from tiercluster.node.replication import backfill, stream
 from tiercluster.node.settings import NodeSettings, TierSettings
-from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_NOTES, RAW, in_envelope
+from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_METADATA, RAW, in_envelope
 
 CHUNK = 10_000
 SOON_S = 1.6  # a round of the collectors, and the tick after it
@@ -58,8 +58,8 @@ class Three:
             self.now += 0.1
             self.cluster.turn()
 
-    def run(self, script: Script[Any]) -> Any:
-        return run(script, self._carry_out)
+    def run(self, procedure: Procedure[Any]) -> Any:
+        return run(procedure, self._carry_out)
 
     def _carry_out(self, step: Step) -> None:
         self.steps.append(step)
@@ -109,8 +109,10 @@ class Three:
     def chunk_keys(self) -> list[bytes]:
         return [key for step in self.steps if type(step) is ChunkStoreOp for key in step.keys]
 
-    def remove(self, wire: bytes) -> None:
-        self.cluster[Router(self.cluster.map).owner_of(wire) or ""].ask(Delete((wire,)))
+    def remove(self, encoded_key: bytes) -> None:
+        self.cluster[Router(self.cluster.map).owner_of(encoded_key) or ""].ask(
+            Delete((encoded_key,))
+        )
 
 
 Make = Callable[..., Three]
@@ -242,7 +244,7 @@ def test_chunks_stay_while_the_tier_with_their_manifest_is_out(make: Make) -> No
 def test_more_values_and_chunks_than_one_round_takes_leave_in_several(
     three: Three, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module, name in ((collector, "ROUND_VALUES"), (collector, "MOST_ASKED")):
+    for module, name in ((collector, "ROUND_VALUES"), (collector, "MAX_ASKED")):
         monkeypatch.setattr(module, name, 1)
     monkeypatch.setattr(chunks, "STEP_CHUNKS", 5)
     three.set("stays", value(1))
@@ -271,12 +273,12 @@ def test_a_node_without_a_disk_is_not_sent_all_chunks_again_and_again(
     three.set("k", value(1))
     three.cluster.commit(failed("n1/cold"))
     three.wait(1.2)
-    before = three.count("filled_entries")
+    before = three.count("backfilled_entries")
     three.wait(1.2)
-    assert three.count("filled_entries") == before
+    assert three.count("backfilled_entries") == before
 
 
-def test_a_node_without_a_disk_is_refilled_again_once_the_large_values_have_gone(
+def test_a_node_without_a_disk_is_backfilled_again_once_the_large_values_have_gone(
     three: Three, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "NO_ROOM_S", 0.1)
@@ -285,14 +287,14 @@ def test_a_node_without_a_disk_is_refilled_again_once_the_large_values_have_gone
     three.set("k", value(1))
     three.set("k", 1)
     three.wait(4)
-    assert three.count("slots_to_fill") == three.count("refill_waits_for_room") == 0
+    assert three.count("slots_to_backfill") == three.count("backfill_waits_for_room") == 0
 
 
-def test_a_node_without_a_disk_is_refilled_with_the_small_values_once(
+def test_a_node_without_a_disk_is_backfilled_with_the_small_values_once(
     three: Three, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(store, "NO_ROOM_S", 0.1)
-    monkeypatch.setattr(refill, "PORTION", 8)
+    monkeypatch.setattr(backfill, "PORTION", 8)
     small = {f"small{number}": number for number in range(150)}
     three.run(three.api.set_many(small, None))
     three.set("k", value(1, 60 * CHUNK))
@@ -300,12 +302,12 @@ def test_a_node_without_a_disk_is_refilled_with_the_small_values_once(
     three.cluster.restart("n1")
     three.cluster.commit(replace(failed("n1/cold", 2), id="again"))
     three.wait(3)
-    before = three.count("filled_entries")
+    before = three.count("backfilled_entries")
     assert three.statuses()[0].tier("cold").entries == 0
     assert three.held("hot") >= 2 * (len(small) + 1)
-    assert three.count("refill_waits_for_room") == 1
+    assert three.count("backfill_waits_for_room") == 1
     three.wait(1.2)
-    assert (three.count("filled_entries"), three.get("k")) == (before, value(1, 60 * CHUNK))
+    assert (three.count("backfilled_entries"), three.get("k")) == (before, value(1, 60 * CHUNK))
 
 
 def test_the_chunks_of_a_lost_disk_are_struck_off_in_several_turns() -> None:
@@ -458,7 +460,7 @@ def test_a_full_disk_evicts_whole_values_even_if_their_chunks_lie_mixed(make: Ma
     one = make(nodes=1, replicas=1, cold_bytes=4 * MIB)
     opened = [one.run(files.open_file(one.api, f"k{n}", "wb", None, (), 0)) for n in range(10)]
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(transfer, "MOST_WINDOW", 1)
+        patch.setattr(transfer, "MAX_WINDOW", 1)
         for at in range(36):
             for file in opened:
                 one.run(file.write(value(at, CHUNK)))
@@ -482,7 +484,7 @@ def test_a_value_is_not_evicted_under_its_writer_for_those_that_were_read(make: 
 def test_a_file_that_is_left_open_does_not_push_out_every_other_value(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transfer, "MOST_WINDOW", 1)
+    monkeypatch.setattr(transfer, "MAX_WINDOW", 1)
     one = make(nodes=1, replicas=1, cold_bytes=4 * MIB)
     filler = [(number, value(number, CHUNK)) for number in range(330)]
 
@@ -514,7 +516,7 @@ def test_a_value_that_is_read_outlasts_those_that_are_not(make: Make) -> None:
 
 def store_at_n1(three: Three, start: int, *, is_chunk: bool) -> Status | None:
     """None: the answer has to wait."""
-    keys = (three.api.space.wire(three.cluster.key_of("n1", start)),)
+    keys = (three.api.space.encode_key(three.cluster.key_of("n1", start)),)
     small = StoreOp(Mode.SET, keys, (b"small",), bytes((RAW,)), None)
     write = ChunkStoreOp(keys, (value(start, CHUNK),)) if is_chunk else small
     node, rid = three.cluster["n1"], next(three.cluster.rids)
@@ -532,7 +534,7 @@ def test_small_writes_do_not_wait_for_disks_that_are_behind_with_chunks(
     three: Three, monkeypatch: pytest.MonkeyPatch, slow: list[str]
 ) -> None:
     monkeypatch.setattr(tiering, "FULL_LEAVING_BYTES", CHUNK)
-    monkeypatch.setattr(tiering, "MOST_LENT_BYTES", 16 * CHUNK)
+    monkeypatch.setattr(tiering, "MAX_LENT_BYTES", 16 * CHUNK)
     for node in slow:
         monkeypatch.setattr(three.cluster[node], "tell_cold", lambda command: True)
     answers = [store_at_n1(three, 20 * number, is_chunk=True) for number in range(25)]
@@ -555,12 +557,12 @@ def test_chunks_leave_room_for_small_writes_on_the_way_to_a_replica(
 
 
 def put_raw(three: Three, key: str, data: bytes) -> None:
-    three.run(three.api.put_entry(three.api.space.wire(key), None, ENVELOPE, data))
+    three.run(three.api.put_entry(three.api.space.encode_key(key), None, ENVELOPE, data))
 
 
 def test_a_manifest_under_another_key_reads_nothing(three: Three) -> None:
     three.set("s", value(1))
-    read = GetOp((three.api.space.wire("s"),))
+    read = GetOp((three.api.space.encode_key("s"),))
     three.send(read, range(1))
     put_raw(three, "k", read.datas[0] or b"")
     assert three.get("k") is None
@@ -569,9 +571,9 @@ def test_a_manifest_under_another_key_reads_nothing(three: Three) -> None:
 def test_a_manifest_that_lies_costs_little_and_spoils_no_other_value(three: Three) -> None:
     three.set("good", value(1))
     put_raw(
-        three, "huge", in_envelope(Manifest(RAW, 2**61, 1, bytes(16)).pack(), MANIFEST, NO_NOTES)
+        three, "huge", in_envelope(Manifest(RAW, 2**61, 1, bytes(16)).pack(), MANIFEST, NO_METADATA)
     )
-    put_raw(three, "cut", in_envelope(b"x", MANIFEST, NO_NOTES))
+    put_raw(three, "cut", in_envelope(b"x", MANIFEST, NO_METADATA))
     found: dict[str, Any] = {}
     with pytest.raises(SerializationError):
         three.run(three.api.get_many(["cut", "huge", "good"], found))
@@ -589,7 +591,7 @@ def test_a_chunk_that_names_no_valid_key_is_removed(three: Three) -> None:
 def test_tiny_chunks_cannot_take_many_times_their_size_in_memory(
     make: Make, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(chunks, "LEAST_TABLE_BYTES", 0)
+    monkeypatch.setattr(chunks, "MIN_TABLE_BYTES", 0)
     one = make(nodes=1, replicas=1, cold_bytes=MIB)
     leases = [transfer.lease_key(number.to_bytes(16)) for number in range(100)]
     one.send(ChunkStoreOp([lease + b":0" for lease in leases], [b""] * 100), range(100))

@@ -14,11 +14,11 @@ import pytest
 from tests.harness.memory_node import Going, Memory
 from tests.harness.seeds import seeds
 from tiercluster.cluster.session.operations import GetOp, LockOp, OnceStoreOp
-from tiercluster.cluster.session.steps import Make
+from tiercluster.cluster.session.steps import Compute
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.memoize.cached_calls import CLAIM_S, CachedCalls, Caching, Freshness
 from tiercluster.memoize.function_keys import FunctionKeys
-from tiercluster.memoize.single_flight import MAKER_LOCK_S
+from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S
 from tiercluster.values.keys import encode_key
 
 TTL_S = 60.0
@@ -92,7 +92,7 @@ def test_after_a_failure_the_others_keep_the_old_result_for_a_while(memory: Memo
     assert [report(), report()] == [1, 1]
     report.failure = None
     for _ in range(2):
-        memory.now += MAKER_LOCK_S / 2
+        memory.now += SINGLE_FLIGHT_LOCK_S / 2
         memory.run(memory.api.holds.tend())
     assert report() == 2
 
@@ -130,7 +130,7 @@ def test_one_caller_renews_a_result_however_long_that_takes(memory: Memory, lock
     memory.now += TTL_S
     first = computing(report)
     for _ in range(4):
-        memory.now += MAKER_LOCK_S / 2
+        memory.now += SINGLE_FLIGHT_LOCK_S / 2
         memory.run(memory.api.holds.tend())
         assert report() == 1
     assert [finished(first), report()] == [2, 2]
@@ -349,13 +349,13 @@ def test_the_claim_of_a_caller_that_died_ends(memory: Memory) -> None:
 
 @pytest.mark.parametrize("steps", [2, 3], ids=["claiming", "computing"])
 def test_an_interrupted_call_leaves_no_claim(memory: Memory, steps: int) -> None:
-    script = Report(memory, Freshness()).calls.call((), {})
+    procedure = Report(memory, Freshness()).calls.call((), {})
     for _ in range(steps):
-        memory.carry_out(script.send(None))
+        memory.carry_out(procedure.send(None))
     assert memory.entries
-    memory.carry_out(script.throw(KeyboardInterrupt()))
+    memory.carry_out(procedure.throw(KeyboardInterrupt()))
     with pytest.raises(KeyboardInterrupt):
-        memory.run(script)
+        memory.run(procedure)
     assert not memory.entries
 
 
@@ -387,7 +387,7 @@ def test_a_holder_that_began_during_a_failover_is_followed_by_one_caller_not_by_
     if is_back:
         memory.fails.clear()
     assert finished(holder) == 1
-    assert memory.api.space.wire("r") not in memory.entries, "it leaves no claim"
+    assert memory.api.space.encode_key("r") not in memory.entries, "it leaves no claim"
     assert len(memory.locks) == (0 if is_back else 1), "the lock that tells all others to compute"
 
 
@@ -408,10 +408,10 @@ def test_with_on_error_miss_callers_wait_for_the_holder_of_the_lock(memory: Memo
     object.__setattr__(memory.api.options, "swallows", True)
     report = Report(memory, Freshness(), lock=True)
     holder, waiting = computing(report), Going(memory, report.calls.call((), {}))
-    while memory.now < 100.0 + MAKER_LOCK_S / 2:
+    while memory.now < 100.0 + SINGLE_FLIGHT_LOCK_S / 2:
         waiting.step()
     assert [finished(holder), finished(waiting)] == [1, 1]
-    assert sum(isinstance(step, Make) for step in memory.steps) == 1
+    assert sum(isinstance(step, Compute) for step in memory.steps) == 1
 
 
 def test_what_a_long_call_relies_on_is_read_so_that_it_is_not_evicted(memory: Memory) -> None:
@@ -442,7 +442,7 @@ def test_a_long_call_is_cached_although_what_it_found_expires_meanwhile(
 def test_a_holder_that_has_lost_only_its_lock_still_stores_its_result(memory: Memory) -> None:
     report = Report(memory, Freshness(), lock=True)
     first = computing(report)
-    memory.now += MAKER_LOCK_S
+    memory.now += SINGLE_FLIGHT_LOCK_S
     _second = computing(report)
     assert finished(first) == memory.run(memory.api.get("r", None)) == 1
 

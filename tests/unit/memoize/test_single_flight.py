@@ -11,9 +11,14 @@ from tiercluster.calls.api import Api
 from tiercluster.calls.holds import MAX_SLACK_S, RENEW_S
 from tiercluster.cluster.protocol.messages import LOCK_GRACE_S
 from tiercluster.cluster.session.operations import GetOp, LockOp, StoreOp
-from tiercluster.cluster.session.steps import Make, Pause, Script
+from tiercluster.cluster.session.steps import Compute, Pause, Procedure
 from tiercluster.errors import DeadlineExceeded
-from tiercluster.memoize.single_flight import MAKER_LOCK_S, MAX_MAKER_LOCK_S, PATIENCE_S, get_or_set
+from tiercluster.memoize.single_flight import (
+    MAX_SINGLE_FLIGHT_LOCK_S,
+    RETRY_TIMEOUT_S,
+    SINGLE_FLIGHT_LOCK_S,
+    get_or_set,
+)
 
 
 def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(
@@ -26,11 +31,11 @@ def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(
     memory.carry_out(add)
     assert add.answers == [held.version for held in memory.locks.values()]
     memory.now += 0.55
-    making = steps_until(Make, memory, second)
+    making = steps_until(Compute, memory, second)
     held = memory.locks
     step = first.send(None)  # the answer to the ADD of the first comes only now
     while not isinstance(step, Pause):
-        assert not isinstance(step, Make), "two makers at once"
+        assert not isinstance(step, Compute), "two makers at once"
         memory.carry_out(step)
         step = first.send(None)
     assert memory.locks == held != {}, "what the other holds is not touched"
@@ -39,11 +44,11 @@ def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(
     assert memory.made == ["made"]
 
 
-def steps_until(kind: type, memory: Memory, script: Any) -> Any:
-    step = next(script)
+def steps_until(kind: type, memory: Memory, procedure: Any) -> Any:
+    step = next(procedure)
     while not isinstance(step, kind):
         memory.carry_out(step)
-        step = script.send(None)
+        step = procedure.send(None)
     return step
 
 
@@ -56,7 +61,7 @@ def test_a_value_is_computed_once_if_answers_come_in_time(memory: Memory) -> Non
 
 def callers(
     count: int, takes: Takes, api: Api | None = None, lock: bool | float = True
-) -> list[Script[Any]]:
+) -> list[Procedure[Any]]:
     return [get_or_set(api or calls(), "k", lambda: takes, None, lock) for _ in range(count)]
 
 
@@ -84,8 +89,8 @@ def test_waiting_callers_do_not_queue_behind_a_holder_that_left_no_value(
 
 
 def test_one_caller_takes_over_from_an_interrupted_holder(memory: Memory) -> None:
-    scripts = callers(1, Takes(1.0, KeyboardInterrupt())) + callers(9, Takes(1.0, "made"))
-    outcomes = memory.run_all(scripts)
+    procedures = callers(1, Takes(1.0, KeyboardInterrupt())) + callers(9, Takes(1.0, "made"))
+    outcomes = memory.run_all(procedures)
     assert isinstance(outcomes[0].result, KeyboardInterrupt)
     assert {outcome.result for outcome in outcomes[1:]} == {"made"}
     assert len(memory.made) == 2
@@ -103,11 +108,11 @@ def test_with_on_error_miss_nobody_waits_longer_than_a_fixed_lock_and_the_timeou
 
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
 def test_one_caller_takes_over_from_a_dead_holder(memory: Memory, on_error: str) -> None:
-    steps_until(Make, memory, get_or_set(calls(), "k", lambda: "never", None, True))
+    steps_until(Compute, memory, get_or_set(calls(), "k", lambda: "never", None, True))
     began = memory.now
     outcomes = memory.run_all(callers(4, Takes(0.2, "made"), calls(on_error)))
     assert len(memory.made) == 1
-    assert longest(memory, outcomes, began) == pytest.approx(MAKER_LOCK_S + 0.2, abs=0.5)
+    assert longest(memory, outcomes, began) == pytest.approx(SINGLE_FLIGHT_LOCK_S + 0.2, abs=0.5)
 
 
 @pytest.mark.parametrize("lock", [None, True])
@@ -122,34 +127,34 @@ def test_a_cluster_that_is_silent_costs_one_call_before_and_one_after(
 
 
 def test_an_abandoned_script_closes_without_an_error(memory: Memory) -> None:
-    script = get_or_set(calls(), "k", lambda: "never", None, True)
-    steps_until(Make, memory, script)
-    script.close()
+    procedure = get_or_set(calls(), "k", lambda: "never", None, True)
+    steps_until(Compute, memory, procedure)
+    procedure.close()
     assert memory.locks, "its lock ends by itself"
 
 
 # --- functions that run for long ------------------------------------------------------------------
 
 
-def keeper(api: Api, seconds: float) -> Script[None]:
+def keeper(api: Api, seconds: float) -> Procedure[None]:
     """What the client's thread does."""
     for _ in range(int(seconds / RENEW_S)):
         yield Pause(RENEW_S)
         yield from api.holds.tend()
 
 
-def outage(memory: Memory, begins_s: float, lasts_s: float) -> Script[None]:
+def outage(memory: Memory, begins_s: float, lasts_s: float) -> Procedure[None]:
     yield Pause(begins_s)
     memory.is_silent = True
     yield Pause(lasts_s)
     memory.is_silent = False
 
 
-def holding(memory: Memory, lock: bool | float = True) -> Script[Any]:
+def holding(memory: Memory, lock: bool | float = True) -> Procedure[Any]:
     """A call of the memory's client whose function has begun."""
-    script = get_or_set(memory.api, "k", lambda: "never", None, lock)
-    steps_until(Make, memory, script)
-    return script
+    procedure = get_or_set(memory.api, "k", lambda: "never", None, lock)
+    steps_until(Compute, memory, procedure)
+    return procedure
 
 
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
@@ -175,7 +180,7 @@ def test_waiting_callers_sit_out_a_failover(memory: Memory, on_error: str) -> No
 
 @pytest.mark.parametrize("on_error", ["raise", "miss"])
 def test_a_function_that_ends_during_a_failover_runs_once(memory: Memory, on_error: str) -> None:
-    def failover() -> Script[None]:
+    def failover() -> Procedure[None]:
         """Of the value's owner: that of the lock answers."""
         yield Pause(11.0)
         memory.silent_kinds = (GetOp, StoreOp)
@@ -188,7 +193,7 @@ def test_a_function_that_ends_during_a_failover_runs_once(memory: Memory, on_err
     assert len(memory.made) == 1
 
 
-@pytest.mark.parametrize(("takes_s", "tries_s"), [(0.1, 0.0), (4.0, 4.0), (60.0, PATIENCE_S)])
+@pytest.mark.parametrize(("takes_s", "tries_s"), [(0.1, 0.0), (4.0, 4.0), (60.0, RETRY_TIMEOUT_S)])
 def test_a_holder_does_not_try_for_ever_to_store_its_value(
     memory: Memory, takes_s: float, tries_s: float
 ) -> None:
@@ -199,7 +204,7 @@ def test_a_holder_does_not_try_for_ever_to_store_its_value(
 
 
 def test_a_holder_that_stores_again_does_not_undo_a_newer_write(memory: Memory) -> None:
-    def writer() -> Script[None]:
+    def writer() -> Procedure[None]:
         yield Pause(5.5)
         memory.silent_kinds = ()
         yield from memory.api.set("k", "newer", None)
@@ -214,18 +219,18 @@ def test_nobody_waits_for_a_cluster_that_is_gone(
     memory: Memory, on_error: str, result: type
 ) -> None:
     _holder, began = holding(memory), memory.now
-    scripts = [*callers(1, Takes(0.0, "made"), calls(on_error)), outage(memory, 1.0, 60.0)]
-    outcome, _ = memory.run_all(scripts)
+    procedures = [*callers(1, Takes(0.0, "made"), calls(on_error)), outage(memory, 1.0, 60.0)]
+    outcome, _ = memory.run_all(procedures)
     assert isinstance(outcome.result, result)
-    assert PATIENCE_S < outcome.at - began < PATIENCE_S + 8.0
+    assert RETRY_TIMEOUT_S < outcome.at - began < RETRY_TIMEOUT_S + 8.0
 
 
 def test_a_holder_that_could_not_begin_does_not_tell_all_others_to(memory: Memory) -> None:
-    script = get_or_set(calls(), "k", lambda: "never", None, True)
-    memory.carry_out(steps_until(LockOp, memory, script))
+    procedure = get_or_set(calls(), "k", lambda: "never", None, True)
+    memory.carry_out(steps_until(LockOp, memory, procedure))
     memory.fails[GetOp] = DeadlineExceeded("silent")
     with pytest.raises(DeadlineExceeded):
-        memory.run(script)
+        memory.run(procedure)
     assert not memory.locks
 
 
@@ -244,10 +249,10 @@ def test_a_fixed_lock_is_not_prolonged(memory: Memory) -> None:
 
 def test_a_function_that_hangs_loses_its_lock_after_a_day(memory: Memory) -> None:
     _holder = holding(memory)
-    memory.now += MAX_MAKER_LOCK_S - 2 * MAKER_LOCK_S
-    memory.run(keeper(memory.api, 1.5 * MAKER_LOCK_S))
+    memory.now += MAX_SINGLE_FLIGHT_LOCK_S - 2 * SINGLE_FLIGHT_LOCK_S
+    memory.run(keeper(memory.api, 1.5 * SINGLE_FLIGHT_LOCK_S))
     assert memory.locks
-    memory.run(keeper(memory.api, 2 * MAKER_LOCK_S))
+    memory.run(keeper(memory.api, 2 * SINGLE_FLIGHT_LOCK_S))
     assert not memory.locks
     assert not memory.api.holds
 
@@ -260,9 +265,9 @@ def test_the_lock_of_an_abandoned_call_is_not_renewed(memory: Memory) -> None:
 
 def test_a_lock_that_has_lapsed_is_taken_again_and_reported(memory: Memory) -> None:
     holder = holding(memory)
-    memory.now += MAKER_LOCK_S + 1.0  # the function keeps the thread from running
+    memory.now += SINGLE_FLIGHT_LOCK_S + 1.0  # the function keeps the thread from running
     assert not memory.locks
-    memory.run(keeper(memory.api, 2 * MAKER_LOCK_S))
+    memory.run(keeper(memory.api, 2 * SINGLE_FLIGHT_LOCK_S))
     assert memory.locks
     assert memory.run(holder, "made") == "made"
     assert not memory.locks
@@ -271,8 +276,8 @@ def test_a_lock_that_has_lapsed_is_taken_again_and_reported(memory: Memory) -> N
 
 def test_a_lapsed_holder_leaves_the_lock_of_its_successor_alone(memory: Memory) -> None:
     first = holding(memory)
-    memory.now += MAKER_LOCK_S + 1.0
-    steps_until(Make, memory, _second := get_or_set(calls(), "k", lambda: "never", None, True))
+    memory.now += SINGLE_FLIGHT_LOCK_S + 1.0
+    steps_until(Compute, memory, _second := get_or_set(calls(), "k", lambda: "never", None, True))
     held = memory.locks
     memory.run(keeper(memory.api, 3 * RENEW_S))
     memory.run(first, object())  # it cannot be cached, which only a holder may report
@@ -286,7 +291,9 @@ def test_a_thread_that_seldom_runs_asks_for_a_longer_lock(
     _holder = holding(memory)
     memory.now += RENEW_S
     memory.run(memory.api.holds.tend(stall_s))
-    assert [lock.ends for lock in memory.locks.values()] == [memory.now + MAKER_LOCK_S + slack_s]
+    assert [lock.ends for lock in memory.locks.values()] == [
+        memory.now + SINGLE_FLIGHT_LOCK_S + slack_s
+    ]
 
 
 def test_the_lock_outlives_the_crash_of_its_owner(memory: Memory) -> None:

@@ -28,7 +28,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.entries.packed_index import ALL_WORDS
-from tiercluster.node.entries.tiering import LENT_WHILE_OUT_BYTES, MOST_LENT_BYTES
+from tiercluster.node.entries.tiering import LENT_WHILE_OUT_BYTES, MAX_LENT_BYTES
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.tiers.entry import COLD, WARM
 from tiercluster.tiermap import TIERS, AdminState, Health, MapState, Tier
@@ -62,7 +62,7 @@ class ShardAgainstHistories(KeyHistories):
         for name, one in zip(chosen, was, strict=True):
             self.history[name].append(one)
         self.writes[self.send(fields, b"".join(values))] = list(zip(chosen, was, strict=True))
-        self.settle_answers()
+        self.await_answers()
 
     @rule()
     def fill(self) -> None:
@@ -121,7 +121,7 @@ class ShardAgainstHistories(KeyHistories):
     def get(self, chosen: list[int]) -> None:
         asked = [(n, len(self.history[n]) - 1, self.world.now) for n in chosen]
         self.reads[self.send(Get(tuple(map(key, chosen))))] = asked
-        self.settle_answers()
+        self.await_answers()
 
     @rule(chosen=several)
     def delete(self, chosen: list[int]) -> None:
@@ -177,12 +177,12 @@ class ShardAgainstHistories(KeyHistories):
     @rule(seconds=st.sampled_from([0.01, 0.1, 0.3]), times=st.integers(1, 5))
     def time_passes(self, seconds: float, times: int) -> None:
         self.world.tick(seconds, times)
-        self.settle_answers()
+        self.await_answers()
 
     @rule(count=st.sampled_from([1, 3, 50]))
     def cold_works(self, count: int) -> None:
         self.world.release_cold(count)
-        self.settle_answers()
+        self.await_answers()
 
     @rule(count=st.sampled_from([1, 3]))
     def cold_sheds(self, count: int) -> None:
@@ -190,12 +190,12 @@ class ShardAgainstHistories(KeyHistories):
         for _ in range(min(count, len(self.world.cold_waiting))):
             self.world.shard.cold_queue.not_sent(self.world.cold_waiting.popleft(), self.world.now)
         self.world.run()
-        self.settle_answers()
+        self.await_answers()
 
     @rule(count=st.sampled_from([1, 50]))
     def peers_work(self, count: int) -> None:
         self.world.release_peers(count)
-        self.settle_answers()
+        self.await_answers()
 
     @rule(
         failing=st.sampled_from([None, None, None, *SICK]),
@@ -214,19 +214,19 @@ class ShardAgainstHistories(KeyHistories):
     @rule(tier=tiers)
     def tier_fails(self, tier: Tier) -> None:
         self.world.fail(tier)
-        self.settle_answers()
+        self.await_answers()
 
     @rule(tier=tiers, keep=st.booleans())
     def tier_recovers(self, tier: Tier, keep: bool) -> None:
         if self.world.map.member(ME).tier(tier).health is Health.UP:
             return
         self.world.recover(tier, keep=keep)
-        self.settle_answers()
+        self.await_answers()
 
     @rule(tier=tiers)
     def drain(self, tier: Tier) -> None:
         self.world.set_tier(tier, admin=AdminState.DRAINING)
-        self.settle_answers()
+        self.await_answers()
 
     @rule(tier=tiers)
     def drained_and_restored(self, tier: Tier) -> None:
@@ -235,7 +235,7 @@ class ShardAgainstHistories(KeyHistories):
             self.world.set_tier(tier, admin=AdminState.OUT)
             self.world.shard.probes.probe(tier, self.world.now)
             self.world.recover(tier)
-            self.settle_answers()
+            self.await_answers()
 
     @rule()
     def slots_were_away(self) -> None:
@@ -254,7 +254,7 @@ class ShardAgainstHistories(KeyHistories):
         entries = [entry for slot in range(SLOTS) for entry in store.directory.entries(slot)]
         assert sum(entry.cost for entry in entries) == hot.size_bytes <= hot.capacity
         assert len(entries) == store.directory.count
-        lent = MOST_LENT_BYTES if self.world.shard.tiering.was_full else 0
+        lent = MAX_LENT_BYTES if self.world.shard.tiering.was_full else 0
         if COLD not in store.tier_health.writable and store.count(COLD):
             lent = max(lent, LENT_WHILE_OUT_BYTES)
         assert packed.warm.size_bytes <= packed.warm.capacity + lent
@@ -278,7 +278,7 @@ class ShardAgainstHistories(KeyHistories):
         world.hold_cold = world.hold_peers = False
         world.run()
         world.tick(0.3, 3)
-        self.settle_answers()
+        self.await_answers()
         world.shard.begin_stop(world.now, 5.0)
         until = world.now + 10.0
         while not world.shard.shutdown.is_over and world.now < until:
@@ -293,7 +293,7 @@ class ShardAgainstHistories(KeyHistories):
         world.shard.startup.adopt(opened, range(SLOTS), world.now)
         self.get(list(range(KEYS)))
         world.tick(0.3, 3)
-        self.settle_answers()
+        self.await_answers()
         assert not self.reads
 
 

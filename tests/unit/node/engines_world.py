@@ -61,7 +61,7 @@ class Cluster:
         members = tuple(Member(name, "a:1", incarnation=f"{name}#1") for name in self.nodes)
         self.map = TierMap("c", 0, 0, members, replicas=replicas)
         self.use(members, is_new_ring=True)
-        self.settle()
+        self.run_until_stable()
 
     def __getitem__(self, name: str) -> Node:
         return self.nodes[name]
@@ -167,20 +167,20 @@ class Cluster:
             self.now += seconds
             for node in self.nodes.values():
                 node.shard.cold_queue.held_up(seconds)
-                whole_in = self.map.version * node.shard.is_whole
+                fully_synced_in = self.map.version * node.shard.is_fully_synced
                 for other in self.nodes.values():
                     other.shard.sender.contact.pong_received(node.name, self.now)
-                    other.shard.sender.contact.ping_received(node.name, whole_in, False)
+                    other.shard.sender.contact.ping_received(node.name, fully_synced_in, False)
             for node in self.nodes.values():
                 node.shard.tick(self.now)
             self.run()
 
-    def settle(self) -> None:
+    def run_until_stable(self) -> None:
         self.tick(0.25, 12)
 
     @property
     def incomplete(self) -> dict[str, int]:
-        counts = {name: node.counter("slots_to_fill") for name, node in self.nodes.items()}
+        counts = {name: node.counter("slots_to_backfill") for name, node in self.nodes.items()}
         return {name: count for name, count in counts.items() if count}
 
     # --- requests -------------------------------------------------------------------------------

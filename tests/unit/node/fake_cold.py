@@ -28,7 +28,7 @@ from tiercluster.node.cold_messages import (
 from tiercluster.node.entries.store import Found, NeedsFetch
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.shard.engine import ShardEngine
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, record_at
+from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, record_at
 
 
 @dataclass
@@ -130,7 +130,7 @@ def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> byt
     store, slot = shard.store, slot_of(name)
     sight = store.find(name, slot, now, {})
     if isinstance(sight, NeedsFetch):
-        serial, ordinal = store.packed.locate(sight.address)[1], sight.address % MOST_ENTRIES
+        serial, ordinal = store.packed.locate(sight.address)[1], sight.address % MAX_ENTRIES
         plain = store.packed.packer.unpack(cold.blocks.get(serial, b""))
         record = record_at(plain, ordinal) if isinstance(plain, bytes) else None
         sight = store.find(name, slot, now, {sight.address: record})

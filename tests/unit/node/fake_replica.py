@@ -15,7 +15,7 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.changes import NO_NAME, Batch
+from tiercluster.node.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.effects import ToPeer
 from tiercluster.node.entries.packed_index import WORD_BITS
 from tiercluster.node.entries.walk import position_of
@@ -90,13 +90,15 @@ class Replicas(ReplicationSender):
         flags: int,
         expires: float,
         value: bytes,
-        name: bytes = NO_NAME,
+        name: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None:
         assert self.peer is not None
         self._change(key)
         self.peer.rows[key] = version, flags, expires, value
 
-    def drop(self, slot: int, key: bytes, was_there: bool = False, name: bytes = NO_NAME) -> None:
+    def drop(
+        self, slot: int, key: bytes, was_there: bool = False, name: bytes = NO_IDEMPOTENCY_KEY
+    ) -> None:
         assert self.peer is not None
         self._change(key)
         self.peer.rows.pop(key, None)

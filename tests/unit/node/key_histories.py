@@ -63,10 +63,10 @@ class KeyHistories(RuleBasedStateMachine):
             world.run()
             world.tick(0.1)
         world.hold_cold = world.hold_peers = True
-        self.settle_answers()
+        self.await_answers()
         return world.answers[rid][:2]
 
-    def settle_answers(self) -> None:
+    def await_answers(self) -> None:
         """Check every answer that has come."""
         for rid in [r for r in self.reads if r in self.world.answers]:
             self.check_read(rid)

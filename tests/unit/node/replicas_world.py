@@ -176,19 +176,19 @@ def named(rid: int, counts: bool = False) -> bytes:
 
 def taken_over(world: World) -> None:
     """n3 dies. n1 had all its entries."""
-    world.core.engine.replica_state.filled("n3", tuple(range(SLOTS)))
+    world.core.engine.replica_state.backfilled("n3", tuple(range(SLOTS)))
     world.use(map_of(2, N1, N2, down(N3, 2)))
     world.now += 0.1
     world.granted()
 
 
 LARGE = bytes(200_000)  # for memory
-FILLING = replace(N2, filling=True)
-EARLIER = map_of(1, N1, FILLING, N3)  # n1 owns what is n2's
+BACKFILLING = replace(N2, backfilling=True)
+EARLIER = map_of(1, N1, BACKFILLING, N3)  # n1 owns what is n2's
 LATER = map_of(2, N1, N2, N3)
 
 
-def settle(world: World) -> None:
+def run_until_stable(world: World) -> None:
     for _ in range(6):
         world.now += 0.15
         world.granted()

@@ -41,7 +41,7 @@ from tiercluster.node.effects import (
 from tiercluster.node.entries.store import LACKING, OUT, Found, NeedsFetch
 from tiercluster.node.locks import is_about_locks
 from tiercluster.node.messages import ShardReport
-from tiercluster.node.near_cache import Recall
+from tiercluster.node.near_cache import InvalidationBatch
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.settings import MiB, NodeSettings, TierSettings
 from tiercluster.node.shard.engine import ShardEngine
@@ -56,7 +56,7 @@ from tiercluster.tiermap import (
     TierMap,
     TierRecord,
 )
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 from .fake_cold import FakeCold
 from .fake_replica import ME, OTHER, FakePeer, Replicas
@@ -81,7 +81,7 @@ KINDS = {
 
 
 def key(name: str | int) -> bytes:
-    return wire_key(b"", str(name).encode())
+    return namespaced_key(b"", str(name).encode())
 
 
 def settings(hot: int = MiB, warm: int = MiB, cold: int = 4 * MiB, **more: object) -> NodeSettings:
@@ -105,10 +105,10 @@ def handle(shard: ShardEngine, request: Request, origin: Origin, now: float) -> 
     return verbs.handle(request, slots_of(keys_of(request)), origin, now)
 
 
-def drain(shard: ShardEngine, now: float) -> list[Effect | InnerEffect | Recall]:
+def drain(shard: ShardEngine, now: float) -> list[Effect | InnerEffect | InvalidationBatch]:
     """Empty the outbox of an engine that has no core."""
     shard.cold_queue.flush(now)
-    effects = [*shard.invalidations.pop_recalls(), *shard.outbox]
+    effects = [*shard.invalidations.pop_invalidations(), *shard.outbox]
     shard.outbox.clear()
     return effects
 
@@ -130,7 +130,7 @@ class World:
         self.peers_waiting: deque[ToPeer] = deque()
         self.answers: dict[int, tuple[Status, Result, bytes]] = {}
         self.reports: list[ShardReport] = []
-        self.recalls: list[Recall] = []
+        self.invalidations: list[InvalidationBatch] = []
         self.rid = 0
         self.incarnation = 1
         self.map = TierMap("c", 1, 1, (Member(ME, "a:1"), Member(OTHER, "a:2")), "")
@@ -205,8 +205,8 @@ class World:
                         self.cold_waiting.append(command)
                     case ToPeer():
                         self.peers_waiting.append(effect)
-                    case Recall():
-                        self.recalls.append(effect)
+                    case InvalidationBatch():
+                        self.invalidations.append(effect)
                     case ToControl(report):
                         self.reports.append(report)
             while self.cold_waiting and not self.hold_cold:

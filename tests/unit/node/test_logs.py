@@ -32,7 +32,7 @@ class Disk(io.StringIO):
 
 
 def test_flush_returns_once_the_line_is_written(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(logs, "PATIENCE_S", FOREVER_S)
+    monkeypatch.setattr(logs, "TIMEOUT_S", FOREVER_S)
     disk = Disk()
     disk.works.set()
     print("one", file=logs.NonBlockingStream(disk), flush=True)

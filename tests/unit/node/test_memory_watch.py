@@ -8,7 +8,7 @@ import pytest
 
 from tiercluster.node import memory_watch
 from tiercluster.node.changes import Batch
-from tiercluster.node.memory_watch import LONGEST_SLICE_S, PAUSE_S, MemoryWatch
+from tiercluster.node.memory_watch import MAX_SLICE_S, PAUSE_S, MemoryWatch
 from tiercluster.node.pools import RetiredPools
 from tiercluster.node.tiers.blocks import Record
 
@@ -33,7 +33,7 @@ class Process(RetiredPools):
     def resident(self) -> int:
         return self.used + self.holes + self.pinned
 
-    def _trim(self, most_heap_bytes: int) -> Iterator[None]:
+    def _trim(self, max_heap_bytes: int) -> Iterator[None]:
         self.trims, self.holes = self.trims + 1, 0
         yield
 
@@ -43,12 +43,12 @@ class Process(RetiredPools):
             yield
         self.rounds, self.pinned = self.rounds + 1, max(0, self.pinned - self.gain)
 
-    def retire(self, most_bytes: int) -> Iterator[None]:
-        self.retired = most_bytes
+    def retire(self, max_bytes: int) -> Iterator[None]:
+        self.retired = max_bytes
         yield
 
-    def revive(self, most_bytes: int) -> Iterator[None]:
-        self.retired = min(self.retired, most_bytes)
+    def revive(self, max_bytes: int) -> Iterator[None]:
+        self.retired = min(self.retired, max_bytes)
         yield
 
     def run(self, seconds: float, turn_s: float = 0.0) -> None:
@@ -80,7 +80,7 @@ def test_nothing_is_moved_if_a_trim_is_enough(process: Process) -> None:
     assert (process.trims, process.rounds) == (1, 0)
 
 
-@pytest.mark.parametrize(("turn_s", "longest_s"), [(0.0, 0.001), (0.05, LONGEST_SLICE_S)])
+@pytest.mark.parametrize(("turn_s", "longest_s"), [(0.0, 0.001), (0.05, MAX_SLICE_S)])
 def test_rounds_go_on_in_short_slices_until_the_node_is_within_its_limit(
     process: Process, turn_s: float, longest_s: float
 ) -> None:

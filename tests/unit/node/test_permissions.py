@@ -34,7 +34,7 @@ NODES = {
     Kind.REPLICA_KEYS,
     Kind.REPLICA_VERSIONS,
     Kind.REPLICATE,
-    Kind.FILL,
+    Kind.BACKFILL,
     Kind.LOCKS_QUERY,
     Kind.LOCKS_REPORT,
     Kind.PEER_CLUSTER,

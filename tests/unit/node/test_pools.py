@@ -34,8 +34,8 @@ list(pools.retire(2**20))  # the interpreter must be able to end with these
 """
 
 
-def shift(most_bytes: int, **environment: str) -> list[float]:
-    return [int(size) / 1e6 for size in printed(SHIFT, str(most_bytes), **environment).split()]
+def shift(max_bytes: int, **environment: str) -> list[float]:
+    return [int(size) / 1e6 for size in printed(SHIFT, str(max_bytes), **environment).split()]
 
 
 def test_empty_pools_take_no_memory_until_they_are_needed_again() -> None:

@@ -178,7 +178,7 @@ def performance(view: View, limits: Limits) -> str:
     tiers = [tier for status in view.statuses.values() for tier in status.tiers]
     return (
         f"tiers_out={_out(view)};{limits.warning};{limits.critical};0;{_tiers(view)} "
-        f"slots_to_fill={sum(view.refill(node).slots for node in view.statuses)} "
+        f"slots_to_backfill={sum(view.backfill(node).slots for node in view.statuses)} "
         f"entries={sum(tier.entries for tier in tiers)} size={sum(tier.bytes for tier in tiers)}B "
         f"hits={sum(tier.hits for tier in tiers)}c "
         f"misses={sum(status.count('misses') for status in view.statuses.values())}c"

@@ -65,14 +65,14 @@ TABLE: Mapping[TierCondition, tuple[Step, Step, Step, Step, Step]] = {
 }
 # With --wait, these must be over as well. A node whose disk is out is not waited for (NO_ROOM):
 # that disk may be the very one that was drained.
-UNSETTLED = frozenset(
+UNSTABLE = frozenset(
     {
         FindingKind.SILENT,
         FindingKind.OTHER_VERSION,
         FindingKind.NOT_SERVING,
         FindingKind.SYNCING,
         FindingKind.LACKS_COPIES,
-        FindingKind.APART,
+        FindingKind.OUT_OF_SYNC,
         FindingKind.MOVING,
     }
 )
@@ -128,14 +128,14 @@ def judge(goal: Goal, view: View) -> Progress:
         unmet = _describe_all({ref: conditions[ref] for ref in refs if steps[ref] is step}, found)
         causes = _holding_up(goal, view, members[0]) if step is WAIT else []
         return Progress(step, tuple(dict.fromkeys([*unmet, *causes])))
-    if goal.waits and (unsettled := [one.text for one in found if _is_unsettled(goal, one)]):
-        return Progress(WAIT, tuple(unsettled))
+    if goal.waits and (unstable := [one.text for one in found if _is_unstable(goal, one)]):
+        return Progress(WAIT, tuple(unstable))
     return Progress(step, probes=tuple(ref for ref in refs if steps[ref] is PROBE))
 
 
 def lacks_of_others(view: View, nodes: Collection[str]) -> list[str]:
     """The reasons why the other members cannot do without the entries of these."""
-    kinds = UNSETTLED | {FindingKind.NO_ROOM}
+    kinds = UNSTABLE | {FindingKind.NO_ROOM}
     return [one.text for one in findings(view) if one.kind in kinds and one.nodes.difference(nodes)]
 
 
@@ -182,10 +182,10 @@ def _describe(ref: TierRef, condition: TierCondition, found: list[Finding]) -> s
             return f"{ref} is {condition.name}"
 
 
-def _is_unsettled(goal: Goal, finding: Finding) -> bool:
+def _is_unstable(goal: Goal, finding: Finding) -> bool:
     is_ours = not finding.nodes.isdisjoint(goal.nodes)
     is_left_out = goal.restores and finding.kind is FindingKind.NO_TIER and is_ours
-    return is_left_out or finding.kind in UNSETTLED
+    return is_left_out or finding.kind in UNSTABLE
 
 
 def _holding_up(goal: Goal, view: View, member: Member) -> list[str]:

@@ -11,7 +11,7 @@ from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.node.health.findings import new_voter_for
 from tiercluster.node.health.view import View
-from tiercluster.tiermap import LEAST_FOR_COPIES, NodeState, OutcomeCode, RemoveNode, listed
+from tiercluster.tiermap import MIN_MEMBERS_FOR_COPIES, NodeState, OutcomeCode, RemoveNode, listed
 
 from . import proposals, voter
 from .documents import node_list_document
@@ -57,7 +57,7 @@ def list_(ctx: click.Context, as_json: bool) -> None:
 def _row(node: dict[str, object]) -> tuple[object, ...]:
     tiers = node["tiers"]
     assert isinstance(tiers, dict)
-    named = (node["id"], node["state"], node["address"], node["raft"] or "follower")
+    named = (node["id"], node["state"], node["address"], node["raft"] or "non-voter")
     return (*named, f"{node['weight']:g}", *tiers.values())
 
 
@@ -157,7 +157,9 @@ def _check_loses_nothing(view: View, nodes: tuple[str, ...]) -> None:
     """A node that is down serves nothing, and while there are replicas, keys move only once they
     are copied. But a removal that ends replication drops the replicas, and with them whatever their
     owners lack."""
-    ends_replication = view.map.copies > 1 and len(view.map.present) - len(nodes) < LEAST_FOR_COPIES
+    ends_replication = (
+        view.map.copies > 1 and len(view.map.present) - len(nodes) < MIN_MEMBERS_FOR_COPIES
+    )
     if ends_replication and (lacks := lacks_of_others(view, nodes)):
         text = (
             f"values may be lost, because a two-node cluster keeps no replicas: {'; '.join(lacks)}"

@@ -15,7 +15,7 @@ from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import Seconds, json_flag, reach_cluster
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.cluster.protocol.messages import TopKeysQuery, UsageQuery
-from tiercluster.cluster.protocol.usage import MOST_KEYS, NodeUsage, Usage
+from tiercluster.cluster.protocol.usage import MAX_REPORTED_KEYS, NodeUsage, Usage
 from tiercluster.common.clock import monotonic
 from tiercluster.common.units import short_size
 from tiercluster.node.usage.summary import (
@@ -91,7 +91,7 @@ def _row(usage: Usage) -> tuple[object, ...]:
 @click.option("--big", is_flag=True, help="List the keys with the largest values.")
 @click.option(
     "--limit",
-    type=click.IntRange(1, MOST_KEYS),
+    type=click.IntRange(1, MAX_REPORTED_KEYS),
     default=20,
     show_default=True,
     metavar="N",

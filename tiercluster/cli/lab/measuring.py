@@ -21,7 +21,7 @@ from tiercluster.tiermap import NodeState, TierMap, TierRef
 WATCH_S = 0.25  # longest wait for a newer map in one request
 RETRY_S = 0.05
 MAX_SEEN_MAPS = 10_000  # above this the oldest are dropped, except the first
-LEAST_S = 1e-6  # the upper bound of the first bucket of latencies
+MIN_S = 1e-6  # the upper bound of the first bucket of latencies
 GROWTH = 1.05  # from one bucket to the next
 BUCKETS = 400  # up to about 300 s
 _LOG_GROWTH = math.log(GROWTH)
@@ -145,14 +145,14 @@ class Latencies:
         for bucket, count in sorted(self._counts.items()):
             seen += count
             if seen >= wanted:
-                return min(LEAST_S * GROWTH**bucket, self.longest_s)
+                return min(MIN_S * GROWTH**bucket, self.longest_s)
         return 0.0
 
 
 def _bucket(took_s: float) -> int:
-    if took_s <= LEAST_S:
+    if took_s <= MIN_S:
         return 0
-    return min(BUCKETS - 1, math.ceil(math.log(took_s / LEAST_S) / _LOG_GROWTH))
+    return min(BUCKETS - 1, math.ceil(math.log(took_s / MIN_S) / _LOG_GROWTH))
 
 
 @dataclass(slots=True)

@@ -149,9 +149,9 @@ class Nodes(Children):
         for process in self.running.values():
             process.terminate()
 
-    def stop_all(self, is_patient: bool = False) -> list[str]:
-        """Stop all nodes; kill those that are late, and return their ids. ``is_patient``: none is
-        late. A node gives up by itself when its stop makes no progress."""
+    def stop_all(self, has_no_deadline: bool = False) -> list[str]:
+        """Stop all nodes; kill those that are late, and return their ids. ``has_no_deadline``: none
+        is late. A node gives up by itself when its stop makes no progress."""
         # Not by a signal: whoever has sent ours may have sent the nodes one, too, as a machine
         # does that shuts down. A second one would end them before they have saved anything.
         for process in self.running.values():
@@ -161,7 +161,7 @@ class Nodes(Children):
         lifelines, self.lifelines = self.lifelines, {}
         for lifeline in lifelines.values():
             lifeline.cut()
-        deadline = None if is_patient else awake_time() + STOP_S
+        deadline = None if has_no_deadline else awake_time() + STOP_S
         late = [n for n, p in self.running.items() if not _ended_by(p, deadline)]
         for lifeline in lifelines.values():
             lifeline.remove(lambda: self.is_hurried or awake_time() > (deadline or math.inf))
@@ -434,7 +434,7 @@ def run(cluster: Sequence[NodePlan], *, is_kept: bool) -> int:
         for number in previous:
             signal.signal(number, lambda *_: nodes.terminate())
         print_note("stopping; a second ctrl-c discards unsaved entries" if is_kept else "stopping")
-        for node in nodes.stop_all(is_patient=is_kept):
+        for node in nodes.stop_all(has_no_deadline=is_kept):
             print_note(f"{node} did not stop in time and was killed")
         for number, handler in previous.items():
             signal.signal(number, handler)

@@ -31,7 +31,7 @@ from tiercluster.tiermap import MAX_VOTERS, MIN_WEIGHT, AdminState, Member, Node
 from .children import Ended, Ready, Said, StopRequested, how_it_ended
 from .layout import Layout, Record, local_address
 
-FIRST_PAUSE_S, LONGEST_PAUSE_S = 0.5, 30.0  # before a restart; it doubles with each
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.5, 30.0  # before a restart; it doubles with each
 STEADY_S = 60.0  # a process that has lived so long is restarted as if for the first time
 REMIND_S = 30.0  # between two log lines about a change that waits, or about a lack of answers
 HUNG_CHECKS = 6  # unanswered health checks in a row, after which a shard is killed
@@ -166,7 +166,7 @@ class Supervision:
         }
         for shard in self._shards.values():
             shard.is_kept = shard.number < layout.record.kept
-        self._is_ready = self._is_settled = self.is_stopping = False
+        self._is_ready = self._is_stable = self.is_stopping = False
         self._remind_at, self._warn_at = now + REMIND_S, now
         before = layout.before
         self._is_as_before = before == layout.record and before.kept == len(layout.shards)
@@ -181,7 +181,7 @@ class Supervision:
         """Whether it needs to see the map often."""
         shards = self._shards.values()
         is_waiting = any(s.has_loan or (s.is_left_over and not s.has_left) for s in shards)
-        return not self.is_stopping and (is_waiting or not self._is_settled)
+        return not self.is_stopping and (is_waiting or not self._is_stable)
 
     @property
     def due(self) -> float:
@@ -271,9 +271,9 @@ class Supervision:
             return self._dismissed(shard, why)
         is_steady = now - shard.started_at >= STEADY_S
         pause_s = FIRST_PAUSE_S if is_steady else max(FIRST_PAUSE_S, 2 * shard.pause_s)
-        shard.pause_s = min(pause_s, LONGEST_PAUSE_S)
+        shard.pause_s = min(pause_s, MAX_PAUSE_S)
         if was is _State.STOPPING and code == Exit.TERMINATED:
-            shard.pause_s = LONGEST_PAUSE_S  # it is needed again only if it has not handed over
+            shard.pause_s = MAX_PAUSE_S  # it is needed again only if it has not handed over
         shard.state, shard.due = _State.WAITING, now + shard.pause_s
         if was is _State.STOPPING:
             return []
@@ -332,15 +332,15 @@ class Supervision:
         actions = self._admit(wanted, now)
         is_moving = bool(tier_map.old_ring) or tier_map.is_stopped
         is_placed = not is_moving and all(_is_placed(*pair) for pair in wanted)
-        if not is_moving and (self._is_as_before or self._is_settled):
+        if not is_moving and (self._is_as_before or self._is_stable):
             actions += _end_loans(shard for shard, member in wanted if _is_placed(shard, member))
         left_over = [s for s in self._shards.values() if s.is_left_over and not s.has_left]
         may_go = is_placed and any(member.weight > MIN_WEIGHT for member in tier_map.serving)
         for shard in left_over:
             actions += self._retire(shard, tier_map.member(shard.node), may_go)
         if is_placed and not left_over:
-            actions += self._settle()
-        elif not self._is_settled and now >= self._remind_at:
+            actions += self._stabilize()
+        elif not self._is_stable and now >= self._remind_at:
             self._remind_at = now + REMIND_S
             actions += self._reminders(tier_map, left_over)
         seeds = tuple(member.address for member in tier_map.voters)[:MAX_VOTERS]
@@ -379,10 +379,10 @@ class Supervision:
             return [Signal(shard.node, SIGTERM)]
         return []
 
-    def _settle(self) -> list[Action]:
-        self._is_settled, actions = True, _end_loans(self._wanted())
+    def _stabilize(self) -> list[Action]:
+        self._is_stable, actions = True, _end_loans(self._wanted())
         if self._record.kept < self._layout.count or len(self._shards) > self._layout.count:
-            actions += [log("info", "shards_settled", shards=self._layout.count)] * bool(actions)
+            actions += [log("info", "shards_stable", shards=self._layout.count)] * bool(actions)
         return actions + self._save(replace(self._record, kept=self._layout.count))
 
     def _reminders(self, tier_map: TierMap, left_over: list[_Shard]) -> list[Action]:
@@ -407,5 +407,5 @@ def _is_placed(shard: _Shard, member: Member | None) -> bool:
     """Whether the map shows this process, with its weight and all its entries."""
     if member is None or shard.state is not _State.SERVING:
         return False
-    is_up = member.state is NodeState.UP and not member.fills
+    is_up = member.state is NodeState.UP and not member.is_backfilling
     return is_up and member.weight == shard.settings.weight

@@ -12,7 +12,7 @@ from tiercluster.client.setup import Handle
 from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Script, Step, run
+from tiercluster.cluster.session.steps import Procedure, Step, run
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import Unavailable
 from tiercluster.values.serialization import TTL, Serializer
@@ -82,7 +82,7 @@ def checked(options: ClientOptions) -> dict[str, Any]:
     return {"timeout": TIMEOUT_S, **options}
 
 
-def join_first(client: LocalHandle) -> Script[None]:
+def join_first(client: LocalHandle) -> Procedure[None]:
     """Join before the first call, for as long as a start may take."""
     node = client._node
     try:
@@ -122,14 +122,14 @@ class LocalHandle(Handle[Any]):
         """Not the address, which is another one next time."""
         return str(self._node.directory.parent), self.namespace
 
-    def _join_for(self, operation: Operation) -> Script[None]:
+    def _join_for(self, operation: Operation) -> Procedure[None]:
         """Waiting for a node is part of the operation's time."""
         operation.until = min(operation.until, monotonic() + self._options.timeout)
         yield from self._node.join(operation.until - monotonic())
         for session in self._connection.sessions():
             session.forget_outages()
 
-    def _close(self) -> Script[None]:
+    def _close(self) -> Procedure[None]:
         try:
             yield from super()._close()
         except BaseException:

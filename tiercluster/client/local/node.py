@@ -30,7 +30,7 @@ from tiercluster.cluster.local_directory import (
     this_network,
 )
 from tiercluster.cluster.session.members import ChangingSeeds
-from tiercluster.cluster.session.steps import Pause, Script, Step, run
+from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.common.clock import awake_time
 from tiercluster.common.codec import PROTOCOL
 from tiercluster.common.interpreter import python_command, python_environment
@@ -113,7 +113,7 @@ class LocalNode(ChangingSeeds):
 
     # --- joining --------------------------------------------------------------------------------
 
-    def join(self, timeout_s: float = START_S) -> Script[None]:
+    def join(self, timeout_s: float = START_S) -> Procedure[None]:
         """Wait until a node serves; DeadlineExceeded after ``timeout_s`` of `awake_time`.
         Unavailable if none can start or it cannot be reached, ProtocolError if it is of a version
         that this one cannot talk to."""
@@ -135,7 +135,7 @@ class LocalNode(ChangingSeeds):
         if self._is_closed:  # meanwhile, by another thread
             self.leave()
 
-    def _find(self, directory: LocalDirectory, until: float) -> Script[tuple[LockFile, Serving]]:
+    def _find(self, directory: LocalDirectory, until: float) -> Procedure[tuple[LockFile, Serving]]:
         # A node stops for want of clients only while it has the lock of `users` to itself, and it
         # unlocks `serving` before it gives that up. So one that serves after `_enter` stays.
         while not self._enter(directory):
@@ -199,7 +199,7 @@ class LocalNode(ChangingSeeds):
             check=False,
         )
 
-    def _pause(self, until: float) -> Script[None]:
+    def _pause(self, until: float) -> Procedure[None]:
         if awake_time() >= until:
             raise DeadlineExceeded(
                 f"the local node of {self.directory.parent} has not started yet; see "
@@ -240,7 +240,7 @@ class LocalNode(ChangingSeeds):
         if users is not None:
             users.close()
 
-    def close(self) -> Script[None]:
+    def close(self) -> Procedure[None]:
         """Leave for good. Without a linger, the last client waits until the node has ended."""
         self._is_closed, was_client = True, self._users is not None
         self.leave()
@@ -269,7 +269,7 @@ def _recent_failure(starting: LockFile) -> str:
     return starting.read().strip().rpartition("\n")[2] if is_recent else ""
 
 
-def _end_if_unused(named: LocalDirectory, until: float) -> Script[None]:
+def _end_if_unused(named: LocalDirectory, until: float) -> Procedure[None]:
     """Cut the node's linger short, and wait until it has ended or has a client."""
     # If the directory was removed or replaced, that ends the node, too.
     with suppress(OSError, Unavailable), named.opened() as directory:

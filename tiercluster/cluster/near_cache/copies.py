@@ -43,7 +43,7 @@ ABSENT: Final = Absent.ABSENT
 
 
 class Decoder(Protocol):
-    def decode(self, data: bytes, flags: int, wire: bytes) -> Any: ...
+    def decode(self, data: bytes, flags: int, encoded_key: bytes) -> Any: ...
 
 
 class Read(NamedTuple):
@@ -277,10 +277,10 @@ class Copies:
             return True
         lease.seq = seq
         for key in keys:
-            self._recall(lease, key)
+            self._invalidate(lease, key)
         return True
 
-    def _recall(self, lease: NodeLease, key: bytes) -> None:
+    def _invalidate(self, lease: NodeLease, key: bytes) -> None:
         lease.note(key)
         copy = self._copies.get(key)
         # A copy under another lease is from an earlier owner, whose own message is still to come.

@@ -179,8 +179,8 @@ class NearFeed:
         for link in members:
             members.maintain(link, now)
             self._receive(members, link, now)
-        members.follow(now, lambda: False)
-        self._follow_map(members)
+        members.keep_subscription(now, lambda: False)
+        self._subscribe_to_map(members)
         return self._renew_all(members, now)
 
     def _drop_node(self, node: str) -> None:
@@ -190,7 +190,7 @@ class NearFeed:
 
     # --- the map --------------------------------------------------------------------------------
 
-    def _follow_map(self, members: Members) -> None:
+    def _subscribe_to_map(self, members: Members) -> None:
         """A different ring means different owners: drop all copies."""
         before, router = self._router, members.feed.router
         if router is before or router is None:

@@ -134,17 +134,17 @@ class NearCache:
         """The value of a user's key; ABSENT if there is no copy or the key is invalid."""
         if isinstance(key, str):
             try:
-                wire = prefix + key.encode()
+                encoded_key = prefix + key.encode()
             except UnicodeEncodeError:  # lone surrogates from `decode_text`
                 return ABSENT
         elif isinstance(key, bytes):
-            wire = prefix + key
+            encoded_key = prefix + key
         else:
             return ABSENT
-        return self.copies.find(wire, monotonic())
+        return self.copies.find(encoded_key, monotonic())
 
-    def find_wire(self, wire: bytes) -> Any:
-        return self.copies.find(wire, monotonic())
+    def find_encoded(self, encoded_key: bytes) -> Any:
+        return self.copies.find(encoded_key, monotonic())
 
     def new_read(self, keys: Sequence[bytes]) -> GetOp:
         """The operation that reads the missing keys from their nodes and, if possible, keeps the

@@ -35,7 +35,9 @@ MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it wri
 MAX_KEPT_ANSWER_BYTES = 1024  # of a transaction; the retry of one with a longer answer is "unknown"
 CLIENT_ID_BYTES = 8
 PRIOR_S = 8.0  # a call that began longer ago names no `prior` request
-NAME_BYTES = 20  # names a write in a Replicate: client, request id, ms for which its answer is kept
+IDEMPOTENCY_KEY_BYTES = (
+    20  # names a write in a Replicate: client, request id, ms for which its answer is kept
+)
 MISS = -1  # in place of a value's size
 LEFT_OUT = -2
 UNSTORED = -1  # in place of the version of a conditional write
@@ -121,10 +123,10 @@ class Place(IntEnum):
 # --- The types of fields --------------------------------------------------------------------------
 
 
-def _unpack_key(plain: Any, least_bytes: int = 1) -> bytes:
+def _unpack_key(plain: Any, min_bytes: int = 1) -> bytes:
     if type(plain) is not bytes or not plain or plain[0] > MAX_NAMESPACE_BYTES:
         raise WireError("a key or prefix has no valid namespace")
-    if not least_bytes <= len(plain) - 1 - plain[0] <= MAX_KEY_BYTES:
+    if not min_bytes <= len(plain) - 1 - plain[0] <= MAX_KEY_BYTES:
         raise WireError("a key is empty, shorter than its namespace, or too long")
     return plain
 
@@ -175,10 +177,10 @@ def _unpack_ttl(plain: Any) -> Any:
     return plain if -MAX_TTL_S <= plain <= MAX_TTL_S else copysign(MAX_TTL_S, plain)
 
 
-WireKey = Annotated[bytes, Form(_unpack_key)]  # see `wire_key`
-Prefix = Annotated[bytes, Form(partial(_unpack_key, least_bytes=0))]  # at least a whole namespace
-Keys = Annotated[tuple[WireKey, ...], _joined_keys(MAX_REQUEST_KEYS)]
-ManyKeys = Annotated[tuple[WireKey, ...], _joined_keys(MAX_KEYS)]
+EncodedKey = Annotated[bytes, Form(_unpack_key)]  # see `namespaced_key`
+Prefix = Annotated[bytes, Form(partial(_unpack_key, min_bytes=0))]  # at least a whole namespace
+Keys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_REQUEST_KEYS)]
+ManyKeys = Annotated[tuple[EncodedKey, ...], _joined_keys(MAX_KEYS)]
 Ttl = Annotated[float, Form(_unpack_ttl)]  # seconds
 Ttls = Annotated[tuple[Ttl | None, ...], Size(MAX_KEYS)]
 Int32 = Annotated[int, Range(-(2**31), 2**31 - 1)]
@@ -486,7 +488,7 @@ class Incr(Fields):
     """An absent counter starts at ``initial`` and lives for ``ttl``; an existing one keeps its
     remaining time. A sum above ``most`` is not stored, and answered with version 0."""
 
-    key: WireKey
+    key: EncodedKey
     delta: int
     initial: int | None
     ttl: Ttl | None
@@ -668,9 +670,9 @@ class Probe(Fields):
 @message
 class Ping(Fields):
     """``sent_ms``: on the sender's clock, returned in the Pong; ``map_version``: of the map that
-    the sender's shard has applied; ``whole``: the sender has all entries that this map assigns to
-    it; ``awaits``: it is no observer, or cannot confirm yet that slots may settle under this
-    map; ``hands_over``: it was asked to stop, and waits until the others are whole;
+    the sender's shard has applied; ``fully_synced``: the sender has all entries that this map
+    assigns to it; ``awaits``: it is no observer, or cannot confirm yet that slots may settle under
+    this map; ``hands_over``: it was asked to stop, and waits until the others are whole;
     ``lacking``: how many of its slots are incomplete; ``asks``: it wants a ping in return."""
 
     node: str
@@ -679,7 +681,7 @@ class Ping(Fields):
     map_version: int
     digest: str
     leaving: bool
-    whole: bool = False
+    fully_synced: bool = False
     awaits: bool = False
     hands_over: bool = False
     lacking: Unsigned = 0
@@ -755,13 +757,13 @@ class Replicate(Fields):
     ``keys``, ``versions``, ``sizes`` (of the values in the body), ``flags`` and ``ttls`` have one
     element per op; ``names`` has 20 bytes per op (client, request id, ms left) or is empty. After
     these ops, entries with ``prefix`` up to ``cleared_version`` are gone from the ``cleared``
-    slots, and the ``filled`` slots have been sent completely, as asked for with ``ticket``.
+    slots, and the ``backfilled`` slots have been sent completely, as asked for with ``ticket``.
     ``kept``: versions of an `Offer` that are current after these ops, with their ``kept_ttls``.
     ``kept_spans`` has four numbers for each run of them: slot, first and last word, and count.
     ``resync``: the receiver must discard its entries from this owner.
     ``sent_ms``: the time of sending on the receiver's clock, from which ``ttls`` count; 0 if
     unknown. ``position``: how many bytes the owner has queued for more than one replica so far;
-    all replicas have those up to ``settled``."""
+    all replicas have those up to ``replicated``."""
 
     node: str
     incarnation: str
@@ -775,15 +777,15 @@ class Replicate(Fields):
     sizes: Int32s
     flags: bytes
     ttls: Ttls
-    names: bytes
+    idempotency_keys: bytes
     sent_ms: Unsigned
     prefix: bytes = b""
     cleared: Int32s = ()
-    filled: Int32s = ()
+    backfilled: Int32s = ()
     cleared_version: Unsigned = 0
     ticket: Unsigned = 0
     position: Unsigned = 0
-    settled: Unsigned = 0
+    replicated: Unsigned = 0
     kept: Int64s = ()
     kept_ttls: Ttls = ()
     kept_spans: Int64s = ()
@@ -796,7 +798,7 @@ class Replicate(Fields):
             raise WireError("a replicate whose sizes do not match its body")
         if count and (max(self.kinds) > _LAST_OP_KIND or min(self.versions) < 0):
             raise WireError("a replicate with an unknown kind or invalid version")
-        if len(self.names) not in (0, count * NAME_BYTES):
+        if len(self.idempotency_keys) not in (0, count * IDEMPOTENCY_KEY_BYTES):
             raise WireError("a replicate whose names do not match")
         if self.kept or self.kept_spans or self.kept_ttls:
             counts, is_whole = self.kept_spans[3::4], len(self.kept_spans) % 4 == 0
@@ -807,7 +809,7 @@ class Replicate(Fields):
 
 
 @message
-class Fill(Fields):
+class StartBackfill(Fields):
     """Send all entries of these slots to ``node``, in the stream of your writes to it. ``ticket``
     comes back with each slot that is complete."""
 
@@ -821,11 +823,11 @@ class Fill(Fields):
 @message
 class ReplicaGet(Fields):
     """From an owner that lacks entries: the replica's entries of these keys, with all metadata.
-    ``heads``: without their values. ``is_refill``: one in a tier that is out is not absent."""
+    ``heads``: without their values. ``is_backfill``: one in a tier that is out is not absent."""
 
     keys: Keys
     heads: bool = False
-    is_refill: bool = False
+    is_backfill: bool = False
 
 
 @message
@@ -917,7 +919,7 @@ class Kind(IntEnum):
     REPLICA_GET = 42, ReplicaGet, Values, Role.NODE, Route.ENGINE
     REPLICA_KEYS = 43, ReplicaKeys, ReplicaPage, Role.NODE, Route.ENGINE
     REPLICATE = 44, Replicate, Confirmed, Role.NODE, Route.ENGINE
-    FILL = 45, Fill, Ack, Role.NODE, Route.ENGINE
+    BACKFILL = 45, StartBackfill, Ack, Role.NODE, Route.ENGINE
     PEER_PACE = 46, Paced, Ack, Role.NODE, Route.HEARTBEATS
     LOCKS_QUERY = 47, LocksQuery, Locks, Role.NODE, Route.ENGINE
     LOCKS_REPORT = 48, Locks, Ack, Role.NODE, Route.ENGINE

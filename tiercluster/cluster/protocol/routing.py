@@ -54,7 +54,7 @@ _BRACE = ord("{")  # searching bytes for an int is five times as fast as for a b
 _FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
 
 Choices = tuple[tuple[str, ...], ...]  # for every slot some nodes, best first
-Apart = tuple[tuple[str, tuple[str, ...]], ...]  # members, and the owners they are apart from
+OutOfSync = tuple[tuple[str, tuple[str, ...]], ...]  # members, and the owners they are apart from
 
 
 # --- From a key to its slot -----------------------------------------------------------------------
@@ -221,9 +221,9 @@ def serving_nodes(tier_map: TierMap) -> frozenset[str]:
     return frozenset(m.id for m in tier_map.serving)
 
 
-def filling_nodes(tier_map: TierMap) -> frozenset[str]:
+def backfilling_nodes(tier_map: TierMap) -> frozenset[str]:
     """The members that are copying the entries they will own."""
-    return frozenset(m.id for m in tier_map.members if m.fills)
+    return frozenset(m.id for m in tier_map.members if m.is_backfilling)
 
 
 def holders(tier_map: TierMap) -> Choices:
@@ -235,20 +235,20 @@ def holders(tier_map: TierMap) -> Choices:
 
     The third kind are filling members and, while nodes join or leave for good, also serving ones.
     A member that fills during such a change first serves by the old order and later by the new one,
-    so it takes copies for both. A member that an owner cannot reach (``Member.apart``) holds no
-    replicas for that owner; the next node on the list does. That stand-in stays while members
+    so it takes copies for both. A member that an owner cannot reach (``Member.out_of_sync``) holds
+    no replicas for that owner; the next node on the list does. That stand-in stays while members
     before it are ``catching_up``, with this owner or with one from which the slot came.
 
     All that may own a slot next replicate it: each filling member ahead of its owner and, where
     each entry has one copy, those behind an owner that is leaving, up to one that stays."""
     ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
     leaving = frozenset(m.id for m in tier_map.members if copies == 1 and m.is_leaving)
-    filling, upcoming = filling_nodes(tier_map), Ring(tier_map.new_ring)
-    apart = tuple((m.id, m.apart) for m in tier_map.members if m.apart)
+    backfilling, upcoming = backfilling_nodes(tier_map), Ring(tier_map.new_ring)
+    out_of_sync = tuple((m.id, m.out_of_sync) for m in tier_map.members if m.out_of_sync)
     catching_up = tuple((m.id, m.catching_up) for m in tier_map.members if m.catching_up)
-    if not apart and not catching_up and not filling and not leaving and upcoming == ring:
+    if not out_of_sync and not catching_up and not backfilling and not leaving and upcoming == ring:
         return ring.best(serving, copies)
-    return _holders(ring, upcoming, serving, filling, leaving, apart, catching_up, copies)
+    return _holders(ring, upcoming, serving, backfilling, leaving, out_of_sync, catching_up, copies)
 
 
 @lru_cache(CACHED)
@@ -256,23 +256,23 @@ def _holders(
     ring: Ring,
     upcoming: Ring,
     serving: frozenset[str],
-    filling: frozenset[str],
+    backfilling: frozenset[str],
     leaving: frozenset[str],
-    apart: Apart,
-    catching_up: Apart,
+    out_of_sync: OutOfSync,
+    catching_up: OutOfSync,
     copies: int,
 ) -> Choices:
-    among = serving | filling
-    returning = filling & {node for node, *_ in ring.nodes}  # new members all serve in one step
-    soon = ring.best(among, copies), _in_line(ring, among, filling | leaving)
+    among = serving | backfilling
+    returning = backfilling & {node for node, *_ in ring.nodes}  # new members all serve in one step
+    soon = ring.best(among, copies), _in_line(ring, among, backfilling | leaving)
     later = upcoming.best(among, copies), _in_line(upcoming, among, returning)
-    if not apart and not catching_up:
+    if not out_of_sync and not catching_up:
         rows = list(zip(ring.best(serving, copies), *soon, *later, strict=True))
         merged = {row: tuple(dict.fromkeys(chain(*row))) if row[0] else () for row in set(rows)}
         return tuple(map(merged.__getitem__, rows))
     # Each owner reports an unreachable member in a separate map: recompute only affected slots.
-    found = list(_holders(ring, upcoming, serving, filling, leaving, (), (), copies))
-    unreached, lacking = _by_owner(apart), _by_owner(apart + catching_up)
+    found = list(_holders(ring, upcoming, serving, backfilling, leaving, (), (), copies))
+    unreached, lacking = _by_owner(out_of_sync), _by_owner(out_of_sync + catching_up)
     domains, most = _domains(ring.nodes), copies + EXTRA_HOLDERS
     for slot, (nodes, order) in enumerate(zip(found, _choices(ring.nodes), strict=True)):
         # Earlier owners count, too:
@@ -287,7 +287,9 @@ def _holders(
             count = domains.needed([*islice(sound, most)], copies) if domains else copies
             reached = (n for n in order if n in serving and n not in out)
             wanted = (n for table in (*soon, *later) for n in table[slot] if n not in out)
-            found[slot] = tuple(dict.fromkeys((*_with_stand_ins(reached, behind, count), *wanted)))
+            found[slot] = tuple(
+                dict.fromkeys((*_with_temporary_replicas(reached, behind, count), *wanted))
+            )
     return tuple(found)
 
 
@@ -309,7 +311,9 @@ def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choi
     return tuple([tuple(line(order)) for order in _choices(ring.nodes)])
 
 
-def _with_stand_ins(reached: Iterable[str], behind: set[str], copies: int) -> Iterator[str]:
+def _with_temporary_replicas(
+    reached: Iterable[str], behind: set[str], copies: int
+) -> Iterator[str]:
     """The first nodes, until ``copies`` of them are not behind."""
     # Each node that is behind takes copies, not only the first:
     # 1. A takes back B and C, and D stands in for both.
@@ -323,10 +327,10 @@ def _with_stand_ins(reached: Iterable[str], behind: set[str], copies: int) -> It
             return
 
 
-def _by_owner(apart: Apart) -> dict[str, set[str]]:
+def _by_owner(out_of_sync: OutOfSync) -> dict[str, set[str]]:
     """The members that name each owner."""
     members: dict[str, set[str]] = {}
-    for node, owners in apart:
+    for node, owners in out_of_sync:
         for owner in owners:
             members.setdefault(owner, set()).add(node)
     return members
@@ -451,7 +455,7 @@ def _why_not_owner(tier_map: TierMap, node: str) -> str:
     member = tier_map.member(node)
     if member is None:
         return "not in the map"
-    if member.fills:
+    if member.is_backfilling:
         return "still copying the entries it will own"
     if member.state is NodeState.UP:
         return "none of its tiers is readable"

@@ -9,10 +9,10 @@ from tiercluster.common.codec import Size, Unsigned, dumps, from_plain, loads, t
 from tiercluster.errors import ProtocolError
 from tiercluster.values.limits import MAX_NAMESPACE_BYTES
 
-from .messages import MAX_HEADER_BYTES, Report, WireKey
+from .messages import MAX_HEADER_BYTES, EncodedKey, Report
 
-MOST_NAMESPACES = 100  # that a node names by their size, and as many by their reads
-MOST_KEYS = 50  # hot ones, and as many large ones
+MAX_NAMESPACES = 100  # that a node names by their size, and as many by their reads
+MAX_REPORTED_KEYS = 50  # hot ones, and as many large ones
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,10 +56,10 @@ class NodeUsage:
     is_counting: bool = False
     is_sampled: bool = False
     is_lacking: bool = False
-    held: Annotated[tuple[Usage, ...], Size(MOST_NAMESPACES + 1)] = ()
-    read: Annotated[tuple[Usage, ...], Size(MOST_NAMESPACES + 1)] = ()
-    hot: Annotated[tuple[tuple[WireKey, float], ...], Size(MOST_KEYS)] = ()
-    big: Annotated[tuple[tuple[WireKey, Unsigned], ...], Size(MOST_KEYS)] = ()
+    held: Annotated[tuple[Usage, ...], Size(MAX_NAMESPACES + 1)] = ()
+    read: Annotated[tuple[Usage, ...], Size(MAX_NAMESPACES + 1)] = ()
+    hot: Annotated[tuple[tuple[EncodedKey, float], ...], Size(MAX_REPORTED_KEYS)] = ()
+    big: Annotated[tuple[tuple[EncodedKey, Unsigned], ...], Size(MAX_REPORTED_KEYS)] = ()
 
 
 def encode_usage(usage: NodeUsage) -> Report:

@@ -30,7 +30,7 @@ from .attempt import Attempt
 from .operations import GetOp, Operation, Part, check, cut
 from .session import MAX_SESSIONS, Counts, Pool, Session, SharedCall, SharedSession
 
-LEAST_S = 0.002  # with less time left, a merged read is not retried alone
+MIN_S = 0.002  # with less time left, a merged read is not retried alone
 MAX_MERGED = 100  # reads in one request
 DEADLINES_S = 0.01  # reads whose deadlines differ by more are not merged
 _TOO_LATE = DeadlineExceeded("the value was not in memory, and no time was left to fetch it")
@@ -226,7 +226,7 @@ class LoopSession:
         """Retry unanswered reads individually, if time allows."""
         now = monotonic()
         for call, is_answered in zip(calls, operation.answered, strict=True):
-            if is_answered or now >= call.operation.until - LEAST_S:
+            if is_answered or now >= call.operation.until - MIN_S:
                 call.finish(None if is_answered else error or _TOO_LATE)
             elif not call.done.done():
                 self._begin(call.operation, [call], now)

@@ -62,7 +62,7 @@ MAX_SPARE_LINKS = 8  # opened at once in search of one that is alive: to members
 PROBE_EVERY_S = 1.0
 PROBE_S = 0.6  # a little longer than the pause between two attempts to connect
 ANYBODY = ""  # instead of a node: the whole cluster
-PATIENCE_S = 5.0  # for one node: the others may need this long to take over its keys
+NODE_TIMEOUT_S = 5.0  # for one node: the others may need this long to take over its keys
 
 _decoded = lru_cache(1)(decode_map)  # every member's welcome brings the same map
 
@@ -281,7 +281,7 @@ class Members:
 
     @property
     def due(self) -> float:
-        """When `follow` has to be called, even if nothing arrives."""
+        """When `keep_subscription` has to be called, even if nothing arrives."""
         return min(self.renew_at, self._choose_by)
 
     def note_behind(self, link: Link, now: float) -> None:
@@ -330,7 +330,7 @@ class Members:
         if link is not None and link.is_ready:  # else its welcome brings the map
             self.ask_for_map(link)
 
-    def follow(self, now: float, is_awaited: Callable[[], bool]) -> None:
+    def keep_subscription(self, now: float, is_awaited: Callable[[], bool]) -> None:
         """Keep a subscription at a member that answers; renew it sooner if a call waits for the
         map."""
         self._reload_keys(now)
@@ -620,7 +620,7 @@ class Outages:
     """Outages of members, as seen by all calls of one client. Its threads share it without a lock:
     each step is atomic. ``current`` is empty while all is well.
 
-        answers --a call waited for it in vain--> suspected --still so after PATIENCE_S--> away
+        answers --a call waited for it in vain--> suspected --still so after NODE_TIMEOUT_S--> away
            ^                                                                                |
            +------------------- it answers a call, or it has reconnected -------------------+
 
@@ -642,8 +642,8 @@ class Outages:
     def should_fail_fast(self, who: str, call: int, began: float, now: float) -> bool:
         """Whether a call that needs ``who`` should fail now; ``call``: a number unique to it."""
         outage = self.current.get(who)
-        patience_s = 0.0 if who == ANYBODY else PATIENCE_S
-        if outage is None or began < outage.began + patience_s:
+        timeout_s = 0.0 if who == ANYBODY else NODE_TIMEOUT_S
+        if outage is None or began < outage.began + timeout_s:
             return False
         if outage.prober == call:
             return now >= began + PROBE_S

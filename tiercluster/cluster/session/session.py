@@ -57,7 +57,7 @@ STEP_S = 0.005  # between checks of all waiting calls, unless something happened
 IDLE_S = 5.0  # without a call: the thread of the shared session ends, and closes that session
 LATE_S = 1.0  # after its deadline a caller stops waiting for that thread
 # Time to allow for each owner, so that the fast path can be left before the deadline.
-_LEAST_TIME_S = 2 * QUICK_WAIT_MS / 1000
+_MIN_TIME_S = 2 * QUICK_WAIT_MS / 1000
 _ONE: Part = (0,)
 
 
@@ -289,7 +289,7 @@ class Session:
         if router is None or router is not members.routed or self._attempts:
             return self.begin(operation, now, deadline)
         parts = _parts_by_link(operation, router, members.by_node)
-        if not parts or deadline - now < len(parts) * _LEAST_TIME_S:
+        if not parts or deadline - now < len(parts) * _MIN_TIME_S:
             return self.begin(operation, now, deadline)
         waiting: list[_InFlight] = []
         for link, part in parts:
@@ -468,7 +468,7 @@ class Session:
                 members.maintain(link, now)
                 self._receive(link, now)
                 members.maintain_direct(link, now)
-            members.follow(now, self._awaits_map)
+            members.keep_subscription(now, self._awaits_map)
             self._step(now)
             self._chores_at = now + CHORES_S
         members.watch_directs(now)

@@ -28,7 +28,7 @@ class Pause:
 
 
 @dataclass(frozen=True, slots=True)
-class Make:
+class Compute:
     """Call the function and send its result to the script. AsyncClient awaits it if necessary. Both
     happen within ``context``."""
 
@@ -43,24 +43,24 @@ class Just:
     value: Any
 
 
-Step = Operation | Pause | Make
-Script = Generator[Step, Any, T]
+Step = Operation | Pause | Compute
+Procedure = Generator[Step, Any, T]
 
 
-def with_one_timeout(script: Script[T]) -> Script[T]:
+def with_one_timeout(procedure: Procedure[T]) -> Procedure[T]:
     """Run a script whose operations share the client's timeout, which starts with the first.
 
     The timeout limits the wait for the cluster, not the application's own work. So the script must
     encode values before its first operation, and decode them after its last."""
-    return with_deadline(None, script)
+    return with_deadline(None, procedure)
 
 
-def with_deadline(until: float | None, script: Script[T]) -> Script[T]:
+def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
     """Run a script with one deadline (monotonic seconds) for all its operations; None: that of the
     first. It ends where a large value begins to move, which may take as long as it makes
     progress."""
     try:
-        step = next(script)
+        step = next(procedure)
         while True:
             if isinstance(step, Operation):
                 until = inf if step.is_transfer else until
@@ -69,10 +69,10 @@ def with_deadline(until: float | None, script: Script[T]) -> Script[T]:
                 answer = yield step
             except BaseException as error:  # noqa: BLE001 - the script handles it
                 until = _shared(until, step)
-                step = script.throw(error)
+                step = procedure.throw(error)
             else:
                 until = _shared(until, step)
-                step = script.send(answer)
+                step = procedure.send(answer)
     except StopIteration as stop:
         result: T = stop.value
         return result
@@ -83,44 +83,44 @@ def _shared(until: float | None, done: Step) -> float | None:
 
 
 def run(
-    script: Generator[S, Any, T],
+    procedure: Generator[S, Any, T],
     carry_out: Callable[[S], Any],
     interruption: BaseException | None = None,
 ) -> T:
     """Run a script in this thread. ``interruption``: an exception that a signal handler raised
     between two of its steps."""
     try:
-        step = next(script) if interruption is None else script.throw(interruption)
+        step = next(procedure) if interruption is None else procedure.throw(interruption)
         while True:
             try:
                 answer = carry_out(step)
             except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
-                step = script.throw(error)
+                step = procedure.throw(error)
             else:
-                step = script.send(answer)
+                step = procedure.send(answer)
     except StopIteration as stop:
         result: T = stop.value
         return result
     except BaseException as error:
-        if inspect.getgeneratorstate(script) == inspect.GEN_CLOSED:
+        if inspect.getgeneratorstate(procedure) == inspect.GEN_CLOSED:
             raise
-        return run(script, carry_out, error)
+        return run(procedure, carry_out, error)
 
 
-async def run_async(script: Generator[S, Any, T], carry_out: Callable[[S], Awaitable[Any]]) -> T:
+async def run_async(procedure: Generator[S, Any, T], carry_out: Callable[[S], Awaitable[Any]]) -> T:
     """Run a script in this task. Once cancelled it raises CancelledError, however the script's
     cleaning up ends."""
     cancelled = None
     try:
-        step = next(script)
+        step = next(procedure)
         while True:
             try:
                 answer = await carry_out(step)
             except BaseException as error:  # noqa: BLE001 - scripts clean up and re-raise it
                 cancelled = cancelled if isinstance(error, Exception) else error
-                step = script.throw(error)
+                step = procedure.throw(error)
             else:
-                step = script.send(answer)
+                step = procedure.send(answer)
     except StopIteration as stop:
         result: T = stop.value
         return result

@@ -24,7 +24,7 @@ from .marker import MARKER_NAME
 NAME = "store"
 MAGIC = 0x31_45_52_4F_54_53  # "STORE1"
 IDENTITY = struct.Struct("=QQQ")  # magic, store, session
-LOCK_PATIENCE_S = 2.0  # for a killed node's cold process to exit
+LOCK_TIMEOUT_S = 2.0  # for a killed node's cold process to exit
 OURS = (".blocks", ".new", ".probe")
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
@@ -89,7 +89,7 @@ class ColdDirectory:
 
 
 def _lock(fd: int, path: str) -> None:
-    until = awake_time() + LOCK_PATIENCE_S
+    until = awake_time() + LOCK_TIMEOUT_S
     while True:
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)

@@ -23,7 +23,7 @@ from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdNote
 from tiercluster.node.tiers.blocks import Buffer
 
 LENGTH = struct.Struct("=Q")
-MOST_PIECES = 512  # in one system call, which allows 1,024
+MAX_PIECES = 512  # in one system call, which allows 1,024
 
 Message = ColdCommand | ColdAnswer | ColdNote
 
@@ -50,7 +50,7 @@ def encode(message: Message) -> list[Buffer]:
 def send(to: socket, unsent: deque[Buffer], flags: int = 0) -> None:
     """Send these pieces and remove them. After an OSError the rest is left in ``unsent``."""
     while unsent:
-        sent = to.sendmsg(islice(unsent, MOST_PIECES), (), flags)
+        sent = to.sendmsg(islice(unsent, MAX_PIECES), (), flags)
         while unsent and sent >= len(unsent[0]):
             sent -= len(unsent.popleft())
         if sent:

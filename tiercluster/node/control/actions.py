@@ -33,7 +33,7 @@ class AskBarrier:
 
 
 @dataclass(frozen=True, slots=True)
-class FollowFeed:
+class SubscribeToFeed:
     """Follow another member, starting from ``state``: our Raft worker is out, or the leader does
     not reach it. ``first``: the address to try first, if any; ``anew``: even if another
     member is being followed."""
@@ -95,7 +95,7 @@ Action = (
     TellShard
     | ProposeFrame
     | AskBarrier
-    | FollowFeed
+    | SubscribeToFeed
     | LeaveFeed
     | Suspect
     | UseVoters

@@ -39,7 +39,7 @@ from .quorum import ALONE_S
 DECIDE_S = 1.3  # for a command to be decided; operators get an answer within 2 s
 PROBE_S = 1.3
 AGAIN_S = 0.3
-QUORUM_PATIENCE_S = 0.6  # an election may end within this time
+QUORUM_TIMEOUT_S = 0.6  # an election may end within this time
 REQUESTS_LIMIT = 1000
 
 
@@ -138,7 +138,7 @@ class AdminRequests:
         ``quorum_lost_s``: how long there has been no quorum, 0 if there is one; ``why``: the cause,
         if known."""
         answers = self._late_probes(now)
-        if quorum_lost_s > QUORUM_PATIENCE_S:
+        if quorum_lost_s > QUORUM_TIMEOUT_S:
             why = why or "too few voters can reach each other"
             text = f"no quorum for {quorum_lost_s:.1f} s: {why}"
             late = [_refused(token, Status.NO_QUORUM, text) for token in self._commands]

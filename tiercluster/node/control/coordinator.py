@@ -76,7 +76,7 @@ from .identity import Identity
 from .lifecycle import JoinStage, Lifecycle
 from .node_view import NodeView
 from .proposals import Proposal, Proposer, facts_of
-from .quorum import NextVoters, QuorumStatus, overrule_proposals
+from .quorum import NextVoters, QuorumStatus, split_brain_proposals
 from .rebalance import Rebalancer
 from .replica_health import ReplicaHealth
 from .resumption import Resumption
@@ -107,7 +107,7 @@ class Coordinator:
         self._settings = settings
         self._jitter = jitter
         self._state = MapState()
-        self._consensus = QuorumStatus(token, settings.follows, now, settings.join)
+        self._consensus = QuorumStatus(token, settings.joins_through, now, settings.join)
         self.counters: Counter[str] = Counter()
         self._lifecycle = Lifecycle(settings, token, self.counters, now)
         self._identity = Identity(settings, token, saved.map, now)
@@ -181,7 +181,7 @@ class Coordinator:
             self._replicas.shard_turned(event)
             self._lifecycle.shard_turned(now)
             mine = self._lifecycle.incarnation
-            self._rebalance.note(self._settings.id, mine, event.version, event.whole)
+            self._rebalance.note(self._settings.id, mine, event.version, event.fully_synced)
             if not self._consensus.is_voting:
                 self._actions += map(Suspect, sorted(event.unreachable))
             return self._drain_actions()
@@ -252,8 +252,8 @@ class Coordinator:
             return  # from a Raft worker that is healing: the feed is ahead of it
         before, self._state = self._state.map, state
         for one in self._proposer.applied(state, now):
-            self._tiers.settled(one.command, one.outcome)
-            if ejected := self._slow.settled(one.command, one.outcome):
+            self._tiers.decided(one.command, one.outcome)
+            if ejected := self._slow.decided(one.command, one.outcome):
                 self._tiers.ejected(*ejected, now)
             self._log(
                 "info",
@@ -271,8 +271,10 @@ class Coordinator:
         self._use_voters(before, state, is_ours)
         lifecycle, consensus = self._lifecycle, self._consensus
         was_joined = lifecycle.stage is JoinStage.JOINED
-        is_overruled = bool(consensus.overruled_in)
-        self._actions += lifecycle.use_map(state.map, now, consensus.is_caught_up, is_overruled)
+        has_lost_split_brain = bool(consensus.lost_split_brain_in)
+        self._actions += lifecycle.use_map(
+            state.map, now, consensus.is_caught_up, has_lost_split_brain
+        )
         if lifecycle.stage is JoinStage.JOINED and not was_joined:
             consensus.note_commit(now)
 
@@ -299,7 +301,7 @@ class Coordinator:
         mine = self._state.map
         self._consensus.peer_has(ping.map_version, ping.node)
         self._rebalance.note(
-            ping.node, ping.incarnation, ping.map_version, ping.whole, ping.leaving
+            ping.node, ping.incarnation, ping.map_version, ping.fully_synced, ping.leaving
         )
         self._lifecycle.ping_received(ping)
         self._resumption.ping_received(ping, self._consensus.has_quorum)
@@ -358,7 +360,7 @@ class Coordinator:
         """All actions due now. Call it after new events, and `pause_s` after the last call."""
         self._discount_pause(now)
         self._watch_peers(now)
-        self._actions += self._consensus.follow(self._state, now)
+        self._actions += self._consensus.subscribe_if_behind(self._state, now)
         self._check_identity(now)
         self._hand_over(now)
         self._update_shard()
@@ -386,13 +388,13 @@ class Coordinator:
             if not self._consensus.has_quorum:
                 self._replicas.without_quorum(now)
             proposals += self._replicas.proposals(
-                map_, incarnation, now, self._detector.patience, have_all
+                map_, incarnation, now, self._detector.timeout_multiplier, have_all
             )
             proposals += self._rebalance.proposals(map_)
             proposals += self._rebalance.hand_over_proposals(map_, self._lifecycle.may_leave(now))
             proposals += self._next_voters.proposals(map_, self._consensus.is_voting)
-        for rival in (self._consensus.rival, self._identity.rollback):
-            proposals += overrule_proposals(self._settings.id, rival, map_)
+        for split_brain in (self._consensus.split_brain, self._identity.rollback):
+            proposals += split_brain_proposals(self._settings.id, split_brain, map_)
         may_join = self._identity.allows_join(map_, now) and not self._resumption.holds_join
         own_proposals, actions = self._lifecycle.proposals(
             self._state, is_caught_up, now, wall, may_join
@@ -420,9 +422,15 @@ class Coordinator:
 
     def _start_proposals(self, now: float) -> list[Proposal]:
         """Those about a cluster that is stopped, or may be. Votes go on as ever."""
-        lifecycle, map_, patience = self._lifecycle, self._state.map, self._detector.patience
+        lifecycle, map_, timeout_multiplier = (
+            self._lifecycle,
+            self._state.map,
+            self._detector.timeout_multiplier,
+        )
         disk_of = None if lifecycle.cold is None else lifecycle.disk_of
-        proposals = self._resumption.listen(map_, lifecycle.incarnation, disk_of, patience, now)
+        proposals = self._resumption.listen(
+            map_, lifecycle.incarnation, disk_of, timeout_multiplier, now
+        )
         if lifecycle.stage is not JoinStage.JOINED:
             return proposals
         if not self.is_stopping:
@@ -472,8 +480,8 @@ class Coordinator:
     def _update_shard(self) -> None:
         """Call this before proposing: a member must get no more grants once it is reported."""
         is_ready = self._consensus.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
-        is_ready &= not (self._consensus.overruled_in or self._lifecycle.is_superseded)
-        withhold = Withhold(self._detector.withheld, is_ready, self._detector.patience)
+        is_ready &= not (self._consensus.lost_split_brain_in or self._lifecycle.is_superseded)
+        withhold = Withhold(self._detector.withheld, is_ready, self._detector.timeout_multiplier)
         if withhold != self._sent_withhold:
             self._sent_withhold = withhold
             self._actions.append(TellShard(withhold))

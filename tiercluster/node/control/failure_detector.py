@@ -5,9 +5,9 @@
     WITHHELD --a ping--> HEARD
     REPORTED --a ping, our report's outcome is known, our withdrawal is applied--> HEARD
 
-The timeout is ``down_after_s``, and longer on a busy host (`membership.patience`). The order keeps
-serving leases safe: first we stop granting, then the last grant ends, then we report. Grants resume
-only when the map shows no report of ours, and none is in flight.
+The timeout is ``down_after_s``, and longer on a busy host (`membership.timeout_multiplier`). The
+order keeps serving leases safe: first we stop granting, then the last grant ends, then we report.
+Grants resume only when the map shows no report of ours, and none is in flight.
 
 Members that fall silent together, as those of one host do, are reported in one command.
 
@@ -23,7 +23,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, replace
 
-from tiercluster.node.membership.patience import Patience
+from tiercluster.node.membership.timeout_multiplier import TimeoutMultiplier
 from tiercluster.node.messages import PingReceived, ShardTurn
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import (
@@ -42,7 +42,7 @@ LOST = 4.0  # times the silence that a report requires
 LEAD_S = 0.05  # how long grants are withheld before the report
 STUCK_S = 5.0  # enough for a follower to give up two members and hear a third
 TOGETHER = 0.5  # of the timeout: silences that began within it are reported together
-MOST_TOGETHER = 256  # members in one command; with the longest ids that is 50 of its 64 KiB
+MAX_TOGETHER = 256  # members in one command; with the longest ids that is 50 of its 64 KiB
 
 _Command = ReportUnreachable | ReportReachable | NodeStopped
 
@@ -60,8 +60,8 @@ class _Peer:
 
 class FailureDetector:
     """Each `tick` sets ``withheld``, the members that get no grant; ``proposals``, the reports and
-    withdrawals that the map lacks; and ``patience``, the factor for all timeouts. ``node`` is this
-    node's id. Times are monotonic seconds."""
+    withdrawals that the map lacks; and ``timeout_multiplier``, the factor for all timeouts.
+    ``node`` is this node's id. Times are monotonic seconds."""
 
     def __init__(self, settings: DetectorSettings, node: str) -> None:
         self._settings = settings
@@ -70,13 +70,13 @@ class FailureDetector:
         self._map: TierMap | None = None
         self._others: list[Member] = []  # that are UP, if this node is an observer
         self._peers: dict[str, _Peer] = {}
-        self._patience = Patience(settings)
+        self._timeout_multiplier = TimeoutMultiplier(settings)
         self._ticked_at: float | None = None
         self._shard_turned_at: float | None = None
         self._withheld_by_shard: frozenset[str] = frozenset()
         self.withheld: frozenset[str] = frozenset()
         self.proposals: list[Proposal] = []
-        self.patience = 1.0
+        self.timeout_multiplier = 1.0
 
     @property
     def is_idle(self) -> bool:
@@ -85,7 +85,7 @@ class FailureDetector:
 
     @property
     def _timeout_s(self) -> float:
-        return self._settings.down_after_s * self.patience
+        return self._settings.down_after_s * self.timeout_multiplier
 
     def next_silence(self) -> float:
         """When the first member loses its grants if no ping arrives from now on."""
@@ -104,11 +104,11 @@ class FailureDetector:
             peer.version, peer.behind_since = ping.map_version, math.inf
         if is_behind:
             peer.behind_since = min(peer.behind_since, at)
-        if at - peer.behind_since > STUCK_S * self._patience.factor(at):
+        if at - peer.behind_since > STUCK_S * self._timeout_multiplier.factor(at):
             if ping.leased_until > at:  # a pong without a grant must not put off the report
                 peer.leased_until = max(peer.leased_until, ping.leased_until)
             return
-        self._patience.silence_ended(at - peer.heard_at, at)
+        self._timeout_multiplier.silence_ended(at - peer.heard_at, at)
         peer.heard_at = max(peer.heard_at, at)
         peer.leased_until = max(peer.leased_until, ping.leased_until)
         peer.is_silent = False
@@ -125,7 +125,7 @@ class FailureDetector:
         late_s = now - before if before is not None else 0.0
         if late_s <= self._settings.stall_s:
             return 0.0
-        self._patience.stalled(late_s, now)
+        self._timeout_multiplier.stalled(late_s, now)
         for peer in self._peers.values():
             peer.heard_at, peer.behind_since = max(peer.heard_at, now), math.inf
         return late_s
@@ -139,7 +139,7 @@ class FailureDetector:
             self._use_map(tier_map, now)
         stalled_s = self._notice_stall(self._ticked_at, now)
         self._ticked_at = now
-        self.patience = self._patience.factor(now)
+        self.timeout_multiplier = self._timeout_multiplier.factor(now)
         withheld = [m for m in self._others if self._is_withheld(m, now, in_flight)]
         self.withheld = frozenset(m.id for m in withheld)
         found = (self._command(m, now) for m in withheld if m.id not in in_flight)
@@ -156,7 +156,7 @@ class FailureDetector:
         incarnation = me.incarnation if me is not None and me.state is NodeState.UP else ""
         if incarnation != self._incarnation:
             self._incarnation, self._peers = incarnation, {}
-        members = tier_map.members if self._node in tier_map.observers else ()
+        members = tier_map.members if self._node in tier_map.grantors else ()
         self._map, known = tier_map, self._peers
         self._others = [m for m in members if m.state is NodeState.UP and m is not me]
         self._peers = {m.id: _Peer(m.incarnation, now) for m in self._others}
@@ -241,7 +241,7 @@ def _merged(commands: list[_Command]) -> list[_Command]:
             lost = command.lost if isinstance(command, ReportUnreachable) else None
             kinds.setdefault(lost, []).append(command)
     for kind in kinds.values():
-        for start in range(0, len(kind), MOST_TOGETHER):
-            first, *rest = kind[start : start + MOST_TOGETHER]
+        for start in range(0, len(kind), MAX_TOGETHER):
+            first, *rest = kind[start : start + MAX_TOGETHER]
             merged.append(replace(first, also=tuple((c.node, c.incarnation) for c in rest)))
     return merged

@@ -22,7 +22,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import ClusterInfo
-from tiercluster.node.messages import ClusterHeard, RivalMet
+from tiercluster.node.messages import ClusterHeard, SplitBrainDetected
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import (
     MAX_VOTERS,
@@ -139,7 +139,11 @@ def _own_map(settings: NodeSettings, found: DataFound) -> MapState:
     """The saved map, if it is this node's. A node that joins under a new id has no use for it, nor
     has one that moves from etcd to Raft."""
     saved, data = found.saved.map, settings.data
-    if not saved.members or saved.is_on_etcd or (found.owner != settings.id and settings.follows):
+    if (
+        not saved.members
+        or saved.is_on_etcd
+        or (found.owner != settings.id and settings.joins_through)
+    ):
         return NO_STATE
     if found.owner != settings.id:
         raise ValueError(OTHER_NODE.format(data=data, owner=found.owner, node=settings.id))
@@ -206,7 +210,7 @@ class Identity:
         self._log_at = now + WAITING_S
         self._met_as: dict[str, str] = {}  # the incarnation of each of `strangers`
         self.refusal = ""
-        self.rollback: RivalMet | None = None
+        self.rollback: SplitBrainDetected | None = None
 
     @property
     def strangers(self) -> tuple[str, ...]:
@@ -220,7 +224,7 @@ class Identity:
             return False
         if self._is_sole_voter(tier_map):
             return now >= self._started_at + self._settings.discovery_wait_s
-        return bool(tier_map.members) or not self._settings.follows
+        return bool(tier_map.members) or not self._settings.joins_through
 
     def _is_sole_voter(self, tier_map: TierMap) -> bool:
         voters = tier_map.raft_voters or self._settings.voters
@@ -287,7 +291,7 @@ class Identity:
         ):
             self._refuse(OLDER_COPY, committed.address)
         elif lacks_versions:
-            self.rollback = RivalMet(tier_map.recovered_in, committed.version)
+            self.rollback = SplitBrainDetected(tier_map.recovered_in, committed.version)
             facts = {"log_version": done.version, "seen_version": committed.version}
             return [log("critical", "rollback_found", effect="the cache is emptied", **facts)]
         return []

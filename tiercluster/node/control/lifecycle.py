@@ -54,9 +54,9 @@ from .proposals import Proposal
 REJOIN_PAUSE_S = 1.0  # between two joins of one process
 FREE_LOSSES = 2  # recent losses of a node that do not delay its return
 LATELY_S = 300.0
-COLD_PATIENCE_S = 3.0  # wait for the cold store after catching up, unless it has a marker
+COLD_TIMEOUT_S = 3.0  # wait for the cold store after catching up, unless it has a marker
 COLD_DEADLINES = 12  # or this many of its deadlines, if that is longer
-READY_PATIENCE_S = 2.0  # for the shard to serve after joining
+READY_TIMEOUT_S = 2.0  # for the shard to serve after joining
 HAND_OVER_S = 60.0  # in which no other member completes a slot; then a stop gives up on them
 LOG_EACH_S = 10.0  # between two log lines about a hand-over
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
@@ -156,17 +156,21 @@ class Lifecycle:
     # --- joining --------------------------------------------------------------------------------
 
     def use_map(
-        self, tier_map: TierMap, now: float, is_caught_up: bool = True, is_overruled: bool = False
+        self,
+        tier_map: TierMap,
+        now: float,
+        is_caught_up: bool = True,
+        has_lost_split_brain: bool = False,
     ) -> list[Action]:
         """Take the stage of this process from a new map, and stop if that says so.
-        ``is_overruled``: another member has told this node of a recovery of the voters."""
+        ``has_lost_split_brain``: another member has told this node of a recovery of the voters."""
         old, self._map = self._map, tier_map
         actions = self._use_stage(tier_map, now)
         me = self._me
         # Two abandoned voters have a quorum, and catch up with their old log. One may then learn
         # of the recovery from a map alone, without having been overruled.
         shows_recovery = is_caught_up and tier_map.recovered_in > old.version > 0
-        self._is_abandoned |= me is None and (is_overruled or shows_recovery)
+        self._is_abandoned |= me is None and (has_lost_split_brain or shows_recovery)
         if (me and me.stopping) or (is_caught_up and tier_map.stop.ordered > old.version):
             actions += self.stop(now)
         if me and me.stopping and _stopping(tier_map) - _stopping(old):
@@ -254,11 +258,11 @@ class Lifecycle:
         # the cluster would resume without this disk.
         is_wanted = not self.is_stopping or (self._is_joining and self._stop_by is None)
         is_outside = self.stage is JoinStage.OUTSIDE and is_wanted
-        patience_s = max(COLD_PATIENCE_S, COLD_DEADLINES * self._settings.cold.deadline_s)
+        timeout_s = max(COLD_TIMEOUT_S, COLD_DEADLINES * self._settings.cold.deadline_s)
         if self._settings.id in self._map.awaited:
-            patience_s = max(patience_s, self._settings.start_wait_s)
+            timeout_s = max(timeout_s, self._settings.start_wait_s)
         # A shard that has fallen silent may be unpacking the index of that disk.
-        until = max(self._behind_at + patience_s, self.awaits_cold_until)
+        until = max(self._behind_at + timeout_s, self.awaits_cold_until)
         knows_cold = self.cold is not None or (self._turned_at or now) > until
         return is_outside and knows_cold
 
@@ -272,7 +276,9 @@ class Lifecycle:
             node=settings.id,
             cluster=settings.cluster,
             address=settings.address,
-            raft="" if settings.follows and not tier_map.raft_voters else settings.raft_address,
+            raft=""
+            if settings.joins_through and not tier_map.raft_voters
+            else settings.raft_address,
             weight=settings.weight,
             expected=expected,
             incarnation=self.incarnation,
@@ -338,7 +344,7 @@ class Lifecycle:
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
         if self.is_ready or self._joined_at is None or not is_caught_up:
             return []
-        if not is_serving and now - self._joined_at <= READY_PATIENCE_S:
+        if not is_serving and now - self._joined_at <= READY_TIMEOUT_S:
             return []
         self.is_ready = True
         after_s = round(now - self._started_at, 3)

@@ -18,10 +18,10 @@ from .actions import (
     BecomeReady,
     ControlEvent,
     Finish,
-    FollowFeed,
     LeaveFeed,
     Log,
     ProposeFrame,
+    SubscribeToFeed,
     Suspect,
     TellShard,
     UseVoters,
@@ -98,8 +98,8 @@ class ControlLoop:
                     self._consensus.propose(frame)
                 case AskBarrier(token):
                     self._consensus.barrier(token)
-                case FollowFeed(state, first, anew):
-                    self._consensus.follow_feed(state, first, anew)
+                case SubscribeToFeed(state, first, anew):
+                    self._consensus.subscribe_to_feed(state, first, anew)
                 case LeaveFeed():
                     self._consensus.leave_feed()
                 case Suspect(node):

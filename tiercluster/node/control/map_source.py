@@ -106,7 +106,7 @@ class Consensus:
         if self._feed is not None:
             self._feed.use_keys(keys)
 
-    def follow_feed(self, state: MapState, first: str = "", anew: bool = False) -> None:
+    def subscribe_to_feed(self, state: MapState, first: str = "", anew: bool = False) -> None:
         """The Raft worker is out or left behind: follow another member, if any is known."""
         if anew and self._feed is not None and first:
             self._feed.stop(0.0)
@@ -139,7 +139,7 @@ class Consensus:
             last.stop(0.0)
         self._worker = worker = self._workers.next(state, had_vote or is_ours)
         if worker is None:
-            self.follow_feed(state)
+            self.subscribe_to_feed(state)
             return
         worker.cut_off(self._cut_until)
         if worker.has_vote:

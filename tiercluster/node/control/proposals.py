@@ -36,7 +36,7 @@ class Proposal:
 
 
 @dataclass(frozen=True, slots=True)
-class Settled:
+class Decided:
     """A wanted command whose outcome is known."""
 
     subject: str
@@ -68,19 +68,19 @@ class Proposer:
         reports = (c for c in commands if isinstance(c, ReportUnreachable))
         return frozenset(node for report in reports for node, _ in report.about)
 
-    def applied(self, state: MapState, now: float) -> list[Settled]:
+    def applied(self, state: MapState, now: float) -> list[Decided]:
         """The wanted commands whose outcome this state shows."""
         subjects = {p.command.id: subject for subject, p in self._in_flight.items()}
-        settled = []
+        decided = []
         for outcome in _newer(state.outcomes, self._last_seen):
             subject = subjects.pop(outcome.command_id, None)
             if subject is not None:
                 done = self._in_flight.pop(subject)
                 self._pauses[subject] = (done.key, now + PAUSE_S[outcome.code])
-                settled.append(Settled(subject, done.command, outcome))
+                decided.append(Decided(subject, done.command, outcome))
         if state.outcomes:
             self._last_seen = state.outcomes[-1].command_id
-        return settled
+        return decided
 
     def due(
         self, proposals: Iterable[Proposal], now: float, wall: float

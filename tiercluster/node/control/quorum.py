@@ -12,8 +12,8 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from tiercluster.node.messages import ConsensusReport, Overruled, RivalMet
-from tiercluster.tiermap import MapState, Overrule, TierMap, VoterReady
+from tiercluster.node.messages import ConsensusReport, SplitBrainDetected, SplitBrainLost
+from tiercluster.tiermap import MapState, ResolveSplitBrain, TierMap, VoterReady
 from tiercluster.tiermap.raft import (
     BarrierDone,
     Healed,
@@ -25,7 +25,7 @@ from tiercluster.tiermap.raft import (
 )
 from tiercluster.tiermap.types import MAX_COUNT
 
-from .actions import Action, ControlEvent, FollowFeed, LeaveFeed, log
+from .actions import Action, ControlEvent, LeaveFeed, SubscribeToFeed, log
 from .proposals import Proposal
 
 BARRIER_AGAIN_S = 5.0
@@ -54,9 +54,9 @@ class QuorumStatus:
         self._behind_since: float | None = None
         self.is_left_behind = self._is_alone = False
         self._is_stalled = False  # the Raft worker
-        self.overruled_in = 0  # the version of a recovery that we lack
+        self.lost_split_brain_in = 0  # the version of a recovery that we lack
         self._obeyed_at = -math.inf
-        self.rival: RivalMet | None = None
+        self.split_brain: SplitBrainDetected | None = None
         self._differs_since: float | None = None
         self._other_voters = ""
 
@@ -76,27 +76,32 @@ class QuorumStatus:
                     return [
                         log("info", "caught_up", map_version=state.map.version, after_s=after_s)
                     ]
-            case Overruled(address, version) if version > state.map.version:
-                return self._overruled(address, version, state, now)
-            case RivalMet(since, version):
-                is_news, self.rival = self.rival is None or self.rival.since != since, event
-                return [log("critical", "rival_recovery_met", its_version=version)] * is_news
+            case SplitBrainLost(address, version) if version > state.map.version:
+                return self._split_brain_lost(address, version, state, now)
+            case SplitBrainDetected(since, version):
+                is_news, self.split_brain = (
+                    self.split_brain is None or self.split_brain.since != since,
+                    event,
+                )
+                return [log("critical", "split_brain_detected", its_version=version)] * is_news
             case Sick(reason) if reason != self.sick:
                 self.sick = reason
-                feed = FollowFeed(state, "" if state.map.members else self._seed)
+                feed = SubscribeToFeed(state, "" if state.map.members else self._seed)
                 return [log("error", "out_of_voting", reason=reason), feed]
             case Healed():
                 self._healed(now)
                 return [log("warning", "voting_again"), LeaveFeed()]
         return []
 
-    def _overruled(self, address: str, version: int, state: MapState, now: float) -> list[Action]:
+    def _split_brain_lost(
+        self, address: str, version: int, state: MapState, now: float
+    ) -> list[Action]:
         """Follow that member, even if our Raft worker has a quorum: its log was given up."""
         if now - self._obeyed_at < ALONE_S:
             return []
-        self.overruled_in, self._obeyed_at, self._barrier_due = version, now, now
+        self.lost_split_brain_in, self._obeyed_at, self._barrier_due = version, now, now
         line = log("warning", "voters_were_recovered", map_version=version, at=address)
-        return [line, FollowFeed(state, address, anew=True)]
+        return [line, SubscribeToFeed(state, address, anew=True)]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
         """Note for `report` if the Raft worker counts other voters than the map, and that lasts."""
@@ -164,13 +169,13 @@ class QuorumStatus:
         if version >= self._newest_heard:
             self._newest_heard, self._newest_from = version, node
 
-    def follow(self, state: MapState, now: float) -> list[Action]:
+    def subscribe_if_behind(self, state: MapState, now: float) -> list[Action]:
         """Follow a member for as long as the Raft worker is left behind."""
         version = state.map.version
-        if self.overruled_in:
-            if version < self.overruled_in:
+        if self.lost_split_brain_in:
+            if version < self.lost_split_brain_in:
                 return []
-            self.overruled_in, self._obeyed_at = 0, -math.inf
+            self.lost_split_brain_in, self._obeyed_at = 0, -math.inf
             return [] if self.sick or self.is_left_behind else [LeaveFeed()]
         if not self._update_left_behind(version, now) or self.sick:
             return []
@@ -181,7 +186,7 @@ class QuorumStatus:
             ]
         through = state.map.member(self._newest_from)
         first = through.address if through is not None else self._seed
-        return [log("warning", "left_behind", map_version=version), FollowFeed(state, first)]
+        return [log("warning", "left_behind", map_version=version), SubscribeToFeed(state, first)]
 
     def _update_left_behind(self, version: int, now: float) -> bool:
         """True if `is_left_behind` changes. It becomes true when a member has a newer map than
@@ -279,12 +284,16 @@ class QuorumStatus:
         )
 
 
-def overrule_proposals(node: str, rival: RivalMet | None, tier_map: TierMap) -> list[Proposal]:
-    """Overrule, until the map has leapt past the rival history that this node has met."""
-    if rival is None or rival.since != tier_map.recovered_in:
+def split_brain_proposals(
+    node: str, split_brain: SplitBrainDetected | None, tier_map: TierMap
+) -> list[Proposal]:
+    """ResolveSplitBrain, until the map has leapt past the rival history that this node has met."""
+    if split_brain is None or split_brain.since != tier_map.recovered_in:
         return []
-    since, known = rival.since, min(rival.version, MAX_COUNT)
-    return [Proposal("rival", since, Overrule(id="", by=node, since=since, known=known))]
+    since, known = split_brain.since, min(split_brain.version, MAX_COUNT)
+    return [
+        Proposal("split_brain", since, ResolveSplitBrain(id="", by=node, since=since, known=known))
+    ]
 
 
 class NextVoters:

@@ -22,7 +22,7 @@ from .proposals import Proposal
 
 def is_newcomer(tier_map: TierMap, member: Member) -> bool:
     """Whether the member is still waiting for its first keys."""
-    return member.fills and all(node != member.id for node, *_ in tier_map.ring)
+    return member.is_backfilling and all(node != member.id for node, *_ in tier_map.ring)
 
 
 class Rebalancer:
@@ -30,15 +30,20 @@ class Rebalancer:
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._whole: dict[str, tuple[str, int]] = {}  # incarnation, version when complete
+        self._fully_synced: dict[str, tuple[str, int]] = {}  # incarnation, version when complete
         self._leaving: dict[str, str] = {}  # incarnations
 
     def note(
-        self, node: str, incarnation: str, version: int, is_whole: bool, is_leaving: bool = False
+        self,
+        node: str,
+        incarnation: str,
+        version: int,
+        is_fully_synced: bool,
+        is_leaving: bool = False,
     ) -> None:
-        """``is_whole``: the member has all copies that the map of ``version`` assigns to it. The
-        copies of a leaving member do not count."""
-        self._whole[node] = incarnation, version if is_whole and not is_leaving else 0
+        """``is_fully_synced``: the member has all copies that the map of ``version`` assigns to it.
+        The copies of a leaving member do not count."""
+        self._fully_synced[node] = incarnation, version if is_fully_synced and not is_leaving else 0
         if is_leaving:
             self._leaving[node] = incarnation
 
@@ -50,7 +55,7 @@ class Rebalancer:
             return []
         names, version = {m.id for m in serving}, tier_map.version
         has_all = all(
-            self._has_all(m, version) and names.isdisjoint(m.apart) and not m.unreachable_by
+            self._has_all(m, version) and names.isdisjoint(m.out_of_sync) and not m.unreachable_by
             for m in tier_map.members
             if m.serves or is_newcomer(tier_map, m)
         )
@@ -64,7 +69,7 @@ class Rebalancer:
 
     def _has_all(self, member: Member, version: int) -> bool:
         """Whether it has reported all copies that this map version assigns to it."""
-        return self._whole.get(member.id) == (member.incarnation, version)
+        return self._fully_synced.get(member.id) == (member.incarnation, version)
 
     def has_to_hand_over(self, tier_map: TierMap) -> bool:
         """Whether this node has keys to hand over, or soon will, and another member that stays can
@@ -104,8 +109,10 @@ class Rebalancer:
         """Whether other members serve and have all copies that this map version assigns to them."""
         names, version = {m.id for m in going}, tier_map.version
         others = [m for m in tier_map.serving if m.id not in names]
-        are_whole = all(self._has_all(m, version) and names.isdisjoint(m.apart) for m in others)
-        return bool(others) and are_whole
+        are_fully_synced = all(
+            self._has_all(m, version) and names.isdisjoint(m.out_of_sync) for m in others
+        )
+        return bool(others) and are_fully_synced
 
 
 def _going_along(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:

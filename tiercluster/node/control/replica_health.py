@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from collections.abc import Hashable
 
-from tiercluster.node.membership.patience import MANY
+from tiercluster.node.membership.timeout_multiplier import MANY
 from tiercluster.node.messages import ShardTurn
 from tiercluster.tiermap import (
-    CopiesApart,
-    CopiesTogether,
     Member,
-    NodeFilled,
+    NodeBackfilled,
     NodeState,
+    ReplicaInSync,
+    ReplicaOutOfSync,
     TierMap,
     evidence,
 )
@@ -24,10 +24,10 @@ from tiercluster.tiermap import (
 from .proposals import Proposal
 from .rebalance import is_newcomer
 
-FILL_PATIENCE_S = 900.0  # then a member serves, and asks its replicas for what it lacks
+BACKFILL_TIMEOUT_S = 900.0  # then a member serves, and asks its replicas for what it lacks
 SPARED_S = 3.0  # a silent replica, while it may have entries that this node lacks
-TOGETHER_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
-LONGEST_AFTER_S = 60.0
+IN_SYNC_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
+MAX_IN_SYNC_AFTER_S = 60.0
 CALM_S = 300.0  # contact after which a peer's relapses are forgotten
 
 
@@ -39,19 +39,19 @@ class ReplicaHealth:
         self._unreachable: frozenset[str] = frozenset()
         self._silent_since: dict[str, float] = {}
         self._seen_at: dict[str, float] = {}  # when a peer was last unreachable
-        self._together_after_s: dict[str, float] = {}  # of peers that were apart
-        self._apart: frozenset[str] = frozenset()  # from this node, in the last map seen
+        self._in_sync_after_s: dict[str, float] = {}  # of peers that were apart
+        self._out_of_sync: frozenset[str] = frozenset()  # from this node, in the last map seen
         self._damper = ReplicaDamper()
-        self._is_whole = self._is_full = False
-        self._patience = 1.0
+        self._is_fully_synced = self._is_full = False
+        self._timeout_multiplier = 1.0
         self._shard_version = 0  # of the map in the shard's last report
         self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is filling
         self._phase_version, self._phase_at = 0, 0.0
 
     def shard_turned(self, turn: ShardTurn) -> None:
         self._shard_version = turn.version
-        self._unreachable, self._is_whole = turn.unreachable, turn.whole
-        self._is_full, self._patience = turn.is_full, turn.patience
+        self._unreachable, self._is_fully_synced = turn.unreachable, turn.fully_synced
+        self._is_full, self._timeout_multiplier = turn.is_full, turn.timeout_multiplier
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
         self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
@@ -65,7 +65,7 @@ class ReplicaHealth:
         tier_map: TierMap,
         incarnation: str,
         now: float,
-        patience: float = 1.0,
+        timeout_multiplier: float = 1.0,
         others_have_all: bool = True,
     ) -> list[Proposal]:
         """The commands that the map lacks; ``incarnation`` is this node's. A node that cannot be
@@ -74,42 +74,48 @@ class ReplicaHealth:
         me = tier_map.member(self._node)
         if me is None or me.incarnation != incarnation:
             return []
-        self._note_phase((incarnation, me.filling), tier_map.version, now)
+        self._note_phase((incarnation, me.backfilling), tier_map.version, now)
         # The shard's last report must be of this phase:
         # 1. This node joins. Its shard has not got that map, keeps no slots, and so lacks nothing.
-        # 2. It reports that it is whole, and we propose NodeFilled.
+        # 2. It reports that it is whole, and we propose NodeBackfilled.
         # 3. The node owns keys of which it has no copy.
         if self._shard_version < self._phase_version:
             return []
-        self._note_apart(tier_map, now)
+        self._note_out_of_sync(tier_map, now)
         found, changes = [], self._changes(tier_map, me, now)
-        is_filled = me.filling and not is_newcomer(tier_map, me)
+        is_backfilled = me.backfilling and not is_newcomer(tier_map, me)
         # Without replicas, the present owners would give up the only copies of what is to come.
-        gives_up = tier_map.copies > 1 and (self._is_full or now > self._phase_at + FILL_PATIENCE_S)
-        if is_filled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
-            found.append(self._filled(tier_map, me))
+        gives_up = tier_map.copies > 1 and (
+            self._is_full or now > self._phase_at + BACKFILL_TIMEOUT_S
+        )
+        if is_backfilled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
+            found.append(self._backfilled(tier_map, me))
         # Only a node that serves may say that it has caught up:
         # 1. This node is drained, holds no slots, and so is whole. Its proposal is delayed.
         # 2. It is restored, and begins to fill.
         # 3. The proposal is committed, and it would own its keys without their entries.
         if me.catching_up and me.serves and self._has_all(me, tier_map):
-            changes.append(self._filled(tier_map, me))
-        return found + self._damper.due(changes, tier_map, max(patience, self._patience), now)
+            changes.append(self._backfilled(tier_map, me))
+        return found + self._damper.due(
+            changes, tier_map, max(timeout_multiplier, self._timeout_multiplier), now
+        )
 
-    def _filled(self, tier_map: TierMap, me: Member) -> Proposal:
+    def _backfilled(self, tier_map: TierMap, me: Member) -> Proposal:
         # The command names the version of which it is true:
         # 1. This node is whole, and says so. The proposal is delayed.
         # 2. An owner puts this node apart, and acknowledges writes without it.
         # 3. The proposal is committed, and this node would own those keys without the writes.
-        filled = NodeFilled(
+        backfilled = NodeBackfilled(
             id="",
             by=self._node,
             node=self._node,
             incarnation=me.incarnation,
             known=tier_map.version,
-            evidence=evidence(whole=int(self._is_whole)),
+            evidence=evidence(fully_synced=int(self._is_fully_synced)),
         )
-        return Proposal("filled", (me.incarnation, me.apart_version, me.filling), filled)
+        return Proposal(
+            "backfilled", (me.incarnation, me.out_of_sync_version, me.backfilling), backfilled
+        )
 
     def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
         """The replicas to replace, and those to reinstate."""
@@ -117,10 +123,12 @@ class ReplicaHealth:
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
                 continue
-            is_apart, is_out = self._node in member.apart, self._is_out(member)
-            wanted = is_out and not (is_apart or is_cut_off or self._is_spared(member.id, now))
+            is_out_of_sync, is_out = self._node in member.out_of_sync, self._is_out(member)
+            wanted = is_out and not (
+                is_out_of_sync or is_cut_off or self._is_spared(member.id, now)
+            )
             if wanted:
-                command: CopiesApart | CopiesTogether = CopiesApart(
+                command: ReplicaOutOfSync | ReplicaInSync = ReplicaOutOfSync(
                     id="",
                     by=self._node,
                     node=member.id,
@@ -128,8 +136,8 @@ class ReplicaHealth:
                     by_incarnation=incarnation,
                     evidence=evidence(reason="confirms no writes"),
                 )
-            elif is_apart and self._is_back(member.id, now):
-                command = CopiesTogether(
+            elif is_out_of_sync and self._is_back(member.id, now):
+                command = ReplicaInSync(
                     id="",
                     by=self._node,
                     node=member.id,
@@ -144,9 +152,9 @@ class ReplicaHealth:
     def _has_all(self, me: Member, tier_map: TierMap) -> bool:
         """Whether this node has all copies that this map assigns to it. Never while it is apart
         from an owner, because copies from that owner are not counted as missing."""
-        is_cut_off = any(m.serves and m.id in me.apart for m in tier_map.members)
+        is_cut_off = any(m.serves and m.id in me.out_of_sync for m in tier_map.members)
         is_now = self._shard_version >= tier_map.version
-        return self._is_whole and is_now and not is_cut_off
+        return self._is_fully_synced and is_now and not is_cut_off
 
     def _note_phase(self, phase: tuple[str, bool], version: int, now: float) -> None:
         if phase != self._phase:
@@ -159,8 +167,8 @@ class ReplicaHealth:
         # 3. They discard their copies, it is voted out, and its keys are lost.
         # With Raft the map shows their reports by step 2. On etcd it can commit before they do.
         # Only the observers tell: the members of our own host would answer anyway.
-        observers = set(tier_map.observers) - {self._node}
-        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id in observers]
+        grantors = set(tier_map.grantors) - {self._node}
+        others = [m for m in tier_map.members if m.state is NodeState.UP and m.id in grantors]
         is_suspected = tier_map.is_on_etcd or bool(me.unreachable_by)
         return is_suspected and 2 * sum(map(self._is_out, others)) > len(others)
 
@@ -170,22 +178,22 @@ class ReplicaHealth:
 
     def _is_spared(self, node: str, now: float) -> bool:
         """A replica that is replaced discards its entries, which may be the only ones."""
-        return not self._is_whole and now < self._silent_since[node] + SPARED_S
+        return not self._is_fully_synced and now < self._silent_since[node] + SPARED_S
 
     def _is_back(self, node: str, now: float) -> bool:
-        return now - self._seen_at.get(node, 0.0) > self._together_after_s[node]
+        return now - self._seen_at.get(node, 0.0) > self._in_sync_after_s[node]
 
-    def _note_apart(self, tier_map: TierMap, now: float) -> None:
+    def _note_out_of_sync(self, tier_map: TierMap, now: float) -> None:
         """A flapping peer waits longer each time, as each change costs every node work."""
-        apart = frozenset(m.id for m in tier_map.members if self._node in m.apart)
-        for node in apart - self._apart:
-            was = self._together_after_s.get(node)
-            longer = TOGETHER_AFTER_S if was is None else min(2 * was, LONGEST_AFTER_S)
-            self._together_after_s[node] = longer
-        calm = [n for n in self._together_after_s if now - self._seen_at.get(n, 0.0) > CALM_S]
-        for node in set(calm) - apart:
-            del self._together_after_s[node]
-        self._apart = apart
+        out_of_sync = frozenset(m.id for m in tier_map.members if self._node in m.out_of_sync)
+        for node in out_of_sync - self._out_of_sync:
+            was = self._in_sync_after_s.get(node)
+            longer = IN_SYNC_AFTER_S if was is None else min(2 * was, MAX_IN_SYNC_AFTER_S)
+            self._in_sync_after_s[node] = longer
+        calm = [n for n in self._in_sync_after_s if now - self._seen_at.get(n, 0.0) > CALM_S]
+        for node in set(calm) - out_of_sync:
+            del self._in_sync_after_s[node]
+        self._out_of_sync = out_of_sync
 
 
 # --- Replica damper -------------------------------------------------------------------------------
@@ -197,7 +205,7 @@ class ReplicaHealth:
 # which no owner has to replace it.
 
 REST_S = 0.5  # without a new map, times the patience
-LONGEST_RESTS = 8  # then a change is proposed even if the map keeps changing
+MAX_RESTS = 8  # then a change is proposed even if the map keeps changing
 
 
 class ReplicaDamper:
@@ -212,7 +220,7 @@ class ReplicaDamper:
         self._wanted_at.clear()
 
     def due(
-        self, proposals: list[Proposal], tier_map: TierMap, patience: float, now: float
+        self, proposals: list[Proposal], tier_map: TierMap, timeout_multiplier: float, now: float
     ) -> list[Proposal]:
         """The wanted replica changes that may be proposed now."""
         if tier_map.version != self._version:
@@ -222,9 +230,11 @@ class ReplicaDamper:
         if len(tier_map.present) - 1 <= MANY:
             return proposals
         return [
-            proposal for proposal in proposals if now >= self._due_at(proposal, REST_S * patience)
+            proposal
+            for proposal in proposals
+            if now >= self._due_at(proposal, REST_S * timeout_multiplier)
         ]
 
     def _due_at(self, proposal: Proposal, rest_s: float) -> float:
         wanted_at = self._wanted_at[proposal.subject, proposal.key]
-        return min(max(wanted_at, self._version_at) + rest_s, wanted_at + LONGEST_RESTS * rest_s)
+        return min(max(wanted_at, self._version_at) + rest_s, wanted_at + MAX_RESTS * rest_s)

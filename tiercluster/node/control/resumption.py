@@ -66,7 +66,12 @@ class Resumption:
             self._closed[ping.node] = ping.incarnation
 
     def listen(
-        self, tier_map: TierMap, incarnation: str, disk_of: str | None, patience: float, now: float
+        self,
+        tier_map: TierMap,
+        incarnation: str,
+        disk_of: str | None,
+        timeout_multiplier: float,
+        now: float,
     ) -> list[Proposal]:
         """`AwaitDisks`, if it is due. Call it once the map has caught up. ``disk_of``: the
         incarnation that closed this node's disk; None until that is open."""
@@ -78,7 +83,7 @@ class Resumption:
         me, others = tier_map.member(node), [m for m in tier_map.serving if m.id != node]
         has_joined = me is not None and me.process == process_of(incarnation)
         has_disk = me is not None and me.serves and me.incarnation == disk_of
-        self._follows_stop |= node in tier_map.observers and any(map(_has_stopped, tier_map.voters))
+        self._follows_stop |= node in tier_map.grantors and any(map(_has_stopped, tier_map.voters))
         lacked_quorum = self._follows_stop and bool(others) and _are_few(others, tier_map)
         if self._doubts_since is None and (has_disk or lacked_quorum):
             self._doubts_since = now
@@ -93,7 +98,9 @@ class Resumption:
         is_moot = not (others or has_disk or may_have_disk) if may_doubt else has_joined
         self._is_sure |= tier_map.is_stopped or is_running or is_moot
         self.holds_join = self.is_in_doubt and me is not None and me.serves and not has_joined
-        silence_s = LOST * self._settings.detector.down_after_s * patience if others else 0.0
+        silence_s = (
+            LOST * self._settings.detector.down_after_s * timeout_multiplier if others else 0.0
+        )
         is_silent = self._doubts_since is not None and now >= self._doubts_since + silence_s
         if not (self._knows_of_disks or (is_silent and not self._is_sure)):
             return []

@@ -114,7 +114,7 @@ class SlowTiers:
             measured.incarnation, measured.paces, now
         )
 
-    def settled(self, command: Command, outcome: Outcome) -> tuple[Tier, Evidence] | None:
+    def decided(self, command: Command, outcome: Outcome) -> tuple[Tier, Evidence] | None:
         """The tier that our command has taken out, with the evidence; None if it took out none."""
         if not isinstance(command, TierFailed) or not command.is_slow:
             return None

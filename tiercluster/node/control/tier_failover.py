@@ -165,7 +165,7 @@ class TierFailover:
         facts = evidence(moved=report.moved, left_behind=report.left_behind)
         self._drained.update(dict.fromkeys(report.tiers, facts))
 
-    def settled(self, command: Command, outcome: Outcome) -> None:
+    def decided(self, command: Command, outcome: Outcome) -> None:
         """Record the outcome of one of our commands."""
         if isinstance(command, TierFailed):
             self._codes[command.ref.tier] = outcome.code

@@ -13,7 +13,7 @@ from functools import partial
 
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
+from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import GONE
 
 from .cold_queue import BATCH, BATCH_BYTES, SHED, ColdQueue, Parts
@@ -27,14 +27,14 @@ PORTION, PORTION_BYTES = 256, 4 * 2**20  # entries, and the unpacked size of the
 @dataclass(slots=True, eq=False)
 class Reading:
     """One request's reads. Their results go into ``fetched``; then ``then`` gets the time. No more
-    portions start after ``until``, or once it holds ``most_bytes``. ``heads``: without values."""
+    portions start after ``until``, or once it holds ``max_bytes``. ``heads``: without values."""
 
     wanted: Sequence[NeedsFetch]
     fetched: Fetched
     then: Callable[[float], None]
     until: float
     heads: bool = False
-    most_bytes: int = MAX_HELD_BYTES
+    max_bytes: int = MAX_HELD_BYTES
     begun: int = 0  # of the wanted entries
     waiting: int = 0  # for the disk
     held_bytes: int = 0
@@ -102,7 +102,7 @@ class BlockReads:
         addresses = [below.address for below in batch]
         self._on_disk[reading.heads].update(dict.fromkeys(addresses, others))
         deliver = partial(self._arrived, reading, batch, others)
-        where = [*batch.values()], [address % MOST_ENTRIES for address in addresses]
+        where = [*batch.values()], [address % MAX_ENTRIES for address in addresses]
         if not self._queue.read(*where, deliver, now, reading.until, size_bytes, reading.heads):
             deliver(SHED, now)
 
@@ -141,7 +141,7 @@ class BlockReads:
         reading.waiting -= count
         if reading.waiting:
             return
-        has_room = reading.held_bytes < reading.most_bytes and self._held_bytes < MAX_HELD_BYTES
+        has_room = reading.held_bytes < reading.max_bytes and self._held_bytes < MAX_HELD_BYTES
         is_over = reading.begun == len(reading.wanted) or reading.is_failed or now >= reading.until
         if is_over or not (has_room or reading.heads):
             self._end(reading, now)

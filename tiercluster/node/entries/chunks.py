@@ -20,7 +20,7 @@ from .packed import PackedEntries
 STEP_CHUNKS = 1024  # removed at one time
 CHUNK_ROW_BYTES, VALUE_ROW_BYTES = 250, 700  # of memory in this table
 # The table may take this part of the disk's size. Whole chunks need a 4,000th, if incompressible.
-TABLE_SHARE, LEAST_TABLE_BYTES = 64, 8 * 2**20
+TABLE_SHARE, MIN_TABLE_BYTES = 64, 8 * 2**20
 DISPLACED = 2  # chunks of other values that may go early for each one of an unfinished value
 
 
@@ -62,7 +62,7 @@ class ChunkTable:
         """The chunk with this key, of the value under ``key``, is on its way to the disk."""
         self._strike(chunk)
         self._enter(chunk, key)
-        if self.size_bytes > max(self._packed.disk.capacity // TABLE_SHARE, LEAST_TABLE_BYTES):
+        if self.size_bytes > max(self._packed.disk.capacity // TABLE_SHARE, MIN_TABLE_BYTES):
             if not self._leaving:
                 self.remove(next(iter(self._chunks.values())))
                 self._overflowed += 1

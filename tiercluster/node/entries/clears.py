@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from .packed_index import Part
 
-MOST_MARKS = 1024  # further prefix deletes wait until some have gone
+MAX_MARKS = 1024  # further prefix deletes wait until some have gone
 
 
 @dataclass(slots=True, eq=False)

@@ -40,7 +40,7 @@ WINDOW, WINDOW_BYTES = 8, 8 * 2**20  # read messages in flight, and all bytes
 BATCH, BATCH_BYTES = 64, 2**20  # entries per read message; one block may be larger
 SLOWEST_BYTES_PER_S = 16 * 2**20  # a deadline grows by this for more than BATCH_BYTES in flight
 MAX_WAITING = 2**17  # blocks or entries that wait to be read
-PATIENCE_S = 2.0  # how long a reader without a deadline waits for room in the window
+TIMEOUT_S = 2.0  # how long a reader without a deadline waits for room in the window
 SHED_EACH_S = 0.05  # between checks for overdue reads
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
 

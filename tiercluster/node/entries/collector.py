@@ -36,14 +36,14 @@ from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES, Space
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, unseal
 
 from .chunks import ChunkTable, LargeValue
-from .cold_queue import PATIENCE_S
+from .cold_queue import TIMEOUT_S
 
 ROUND_VALUES = 128  # asked about in one round
 BUSY_PAUSE_S, QUIET_PAUSE_S = 1.0, 10.0  # between two rounds
 BUSY_S = 60.0  # after a chunk has come or gone
 READER_S = 5.0  # for which a value stays after a read, so that an overwrite does not cut it short
 SAMPLES = 4  # chunks of a value that are asked for in a round
-MOST_ASKED = 8  # requests under way; the others are for clients that wait
+MAX_ASKED = 8  # requests under way; the others are for clients that wait
 
 Entries = dict[bytes, tuple[int, bytes] | None]  # flags and value; None: gone. No key: not known
 Round = Generator[list[bytes], Entries, list[LargeValue]]
@@ -79,7 +79,7 @@ def _needs(value: LargeValue, entry: tuple[int, bytes] | None) -> dict[bytes, by
     if envelope.flags != MANIFEST or manifest.lease != value.lease:
         return None
     tags = Space(value.key[1 : 1 + value.key[0]]).tags().prefix
-    tokens = {tags + tag: token for tag, token in envelope.notes.tokens}
+    tokens = {tags + tag: token for tag, token in envelope.metadata.tokens}
     return tokens | dict.fromkeys(_next_samples(value, manifest), b"")
 
 
@@ -140,11 +140,11 @@ class Collector:
         self._go_on(now)
 
     def _go_on(self, now: float) -> None:
-        while self._unasked and self._asked < MOST_ASKED:
+        while self._unasked and self._asked < MAX_ASKED:
             owner, keys = self._unasked.pop()
             finish = partial(self._answered, keys)
             ask = partial(self._peers.send, owner, Kind.INSPECT, Inspect(keys), b"")
-            self._asked += ask(finish, now, PATIENCE_S)
+            self._asked += ask(finish, now, TIMEOUT_S)
         if self._asked or self._round is None:
             return
         try:

@@ -18,7 +18,7 @@ from tiercluster.cluster.protocol.messages import Refusal, Status
 from tiercluster.node.effects import Answer, Origin, Outbox
 
 from .block_reads import MAX_HELD_BYTES, BlockReads, Reading
-from .cold_queue import PATIENCE_S
+from .cold_queue import TIMEOUT_S
 from .store import (
     FAILED,
     LATER,
@@ -33,7 +33,7 @@ from .store import (
     Unknown,
 )
 
-MOST_ROUNDS = 4  # after that, the client retries for an entry that keeps moving
+MAX_ROUNDS = 4  # after that, the client retries for an entry that keeps moving
 AT_ONCE_BYTES = 2**20  # unpacked in one round; `block_reads` takes turns for more
 
 NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
@@ -51,22 +51,22 @@ Listed = Callable[[tuple[list[bytes], int] | None, float], None]
 class Query:
     """``act`` gets the outcome for each key, and the time; its result answers ``origin``. The wait
     for disk and replicas ends at ``until``, and happens at most ``rounds`` times.
-    ``is_refill``: an entry in a tier that is out does not count as absent."""
+    ``is_backfill``: an entry in a tier that is out does not count as absent."""
 
     keys: Keys
     act: Callable[[list[Outcome], float], Answer | None]
     origin: Origin | None
     until: float
     heads: bool = False
-    rounds: int = MOST_ROUNDS
-    most_bytes: int = MAX_HELD_BYTES
-    is_refill: bool = False
+    rounds: int = MAX_ROUNDS
+    max_bytes: int = MAX_HELD_BYTES
+    is_backfill: bool = False
     fetched: Fetched = field(default_factory=dict)
     from_replicas: ReplicaEntries = field(default_factory=dict)
 
 
 def until_of(origin: Origin, now: float) -> float:
-    return origin.deadline or now + PATIENCE_S
+    return origin.deadline or now + TIMEOUT_S
 
 
 class Lookup:
@@ -107,7 +107,7 @@ class Lookup:
         query.rounds -= 1
         below = {one: None for at in unsure if type(one := results[at]) is NeedsFetch}
         if below:
-            limits = query.until, query.heads, query.most_bytes
+            limits = query.until, query.heads, query.max_bytes
             self._reads.start(Reading([*below], query.fetched, again, *limits), now)
             return True
         doubtful = dict(query.keys[at] for at in unsure if results[at] is not LATER)
@@ -143,7 +143,7 @@ class Lookup:
             return LATER
         theirs = query.from_replicas.get(key, LATER) if self._replicas.exist(slot) else None
         if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
-            if result is OUT and query.is_refill:
+            if result is OUT and query.is_backfill:
                 return OUT
             return FAILED if result is FAILED else None
         return theirs

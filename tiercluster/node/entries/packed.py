@@ -15,7 +15,7 @@ from collections.abc import Iterable
 
 from tiercluster.node.failures import Failure
 from tiercluster.node.settings import NodeSettings
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Packer, Record
+from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, Record
 from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import COLD, GONE, WARM
 from tiercluster.node.tiers.warm import BLOCK_BYTES, Blocks, Numbers, WarmTier
@@ -47,7 +47,7 @@ class PackedEntries:
     def locate(self, address: int) -> tuple[int, int, int]:
         """The entry's place (WARM, COLD or GONE), its block's serial (0: it is in memory), and the
         block's unpacked size."""
-        number, bit = address // MOST_ENTRIES, 1 << address % MOST_ENTRIES
+        number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number):
             return WARM if block.live & bit else GONE, 0, block.raw_bytes
         if block := self.leaving.by_number.get(number):
@@ -87,16 +87,16 @@ class PackedEntries:
 
     def release(self, address: int) -> bool:
         """The entry is dead; False if it was already."""
-        number = address // MOST_ENTRIES
+        number = address // MAX_ENTRIES
         for blocks in (self.warm.blocks, self.leaving):
             if number in blocks.by_number:
                 return blocks.release(address)
         row = self.disk.row_of(number)
-        return row >= 0 and self.disk.release(row, 1 << address % MOST_ENTRIES) > 0
+        return row >= 0 and self.disk.release(row, 1 << address % MAX_ENTRIES) > 0
 
     def mark(self, address: int) -> bool:
         """Note a read of the entry; True if it was read before."""
-        number, bit = address // MOST_ENTRIES, 1 << address % MOST_ENTRIES
+        number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):
             before, block.read = block.read, block.read | bit
         elif (row := self.disk.row_of(number)) >= 0:

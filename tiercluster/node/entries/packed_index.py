@@ -21,7 +21,7 @@ from operator import attrgetter
 
 from xxhash import xxh3_64_intdigest
 
-from tiercluster.node.tiers.blocks import MOST_ENTRIES
+from tiercluster.node.tiers.blocks import MAX_ENTRIES
 from tiercluster.node.tiers.entry import UNCHECKED
 from tiercluster.node.tiers.warm import Numbers
 
@@ -29,7 +29,7 @@ WORD_BITS, TAG_BITS, ADDRESS_BITS = 63, 24, 40
 ALL_WORDS = range(1 << WORD_BITS)
 ROW_BYTES = 27  # includes the arrays' spare capacity
 PART_BYTES = 400
-MOST_ROWS = 2048  # in a part: an insertion moves half of them
+MAX_ROWS = 2048  # in a part: an insertion moves half of them
 SIZES_AN_OCTAVE = 11  # so that the largest entry has the last
 SIZES = tuple(2 ** (at / SIZES_AN_OCTAVE) for at in range(256))
 
@@ -91,7 +91,7 @@ class PackedIndex:
 
     def address(self, location: int) -> int:
         """The full address; its missing high bits are inferred from the newest block."""
-        highest = self._numbers.last * MOST_ENTRIES + MOST_ENTRIES - 1
+        highest = self._numbers.last * MAX_ENTRIES + MAX_ENTRIES - 1
         return highest - (highest - location & _ADDRESS_MASK)
 
     def _search(self, parts: list[Part], key: bytes) -> tuple[Part, int, int, int, bool]:
@@ -129,7 +129,7 @@ class PackedIndex:
         part.sizes.insert(at, round(SIZES_AN_OCTAVE * math.log2(size_bytes)))
         self.count += 1
         size = len(part.words)
-        if size > MOST_ROWS and (middle := bisect_left(part.words, part.words[size // 2])):
+        if size > MAX_ROWS and (middle := bisect_left(part.words, part.words[size // 2])):
             parts.insert(bisect_right(parts, word, key=_first), part.cut(middle, size))
 
     def remove(self, key: bytes, slot: int) -> int:
@@ -191,7 +191,7 @@ class PackedIndex:
         """Remove the rows that expired ``before`` or are dead, and return their addresses. Those in
         the blocks ``sure`` are known not to be dead."""
         before -= self.shift_s
-        first, size = sure.start * MOST_ENTRIES, len(sure) * MOST_ENTRIES
+        first, size = sure.start * MAX_ENTRIES, len(sure) * MAX_ENTRIES
         rows = enumerate(zip(part.locations, part.expiries, strict=True))
         gone = [
             at

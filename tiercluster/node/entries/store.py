@@ -20,7 +20,7 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
-from tiercluster.node.tiers.eviction import MOST_FREQ
+from tiercluster.node.tiers.eviction import MAX_FREQ
 from tiercluster.node.tiers.hot import HotTier
 
 from .chunks import ChunkTable
@@ -117,7 +117,7 @@ class EntryStore:
     ) -> list[int]:
         """Each key's row in hot; 0 unless it is alive ``at`` that time, of this generation of the
         tier, and from after its slot's last gap. Every judgement of a hot entry begins here."""
-        by_slot, floors = self.directory.rows, self.directory.floors
+        by_slot, min_epochs = self.directory.rows, self.directory.min_epochs
         stamps, expires = self.hot.stamps, self.hot.expires
         rows: list[int] = []
         for key in keys:
@@ -129,7 +129,7 @@ class EntryStore:
             # 2. The next owner acknowledges x = 2.
             # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
             #    has told it of the write, so it would serve x = 1.
-            is_current = born >= floors[slot] and stored_in == generation and expires[row] > at
+            is_current = born >= min_epochs[slot] and stored_in == generation and expires[row] > at
             rows.append(row if is_current else 0)
         return rows
 
@@ -169,7 +169,7 @@ class EntryStore:
         sizes, flags, values = [], [], []
         rows = [0] * len(keys) if hot.faults.is_on else self.visible_rows(keys, slots, now)
         for row in rows:
-            if row and freq[row] < MOST_FREQ:
+            if row and freq[row] < MAX_FREQ:
                 freq[row] += 1
             values.append(value := hot.values[row])
             flags.append(hot.flags[row])
@@ -279,24 +279,30 @@ class EntryStore:
 
     # --- changes ----------------------------------------------------------------------------------
 
-    def set_slots(self, ring_version: int, floors: Sequence[int], era: int, owned: bytes) -> None:
+    def set_slots(
+        self, ring_version: int, min_epochs: Sequence[int], epoch: int, owned: bytes
+    ) -> None:
         """Take the slots that this node keeps and owns in a new ring; see `Directory`."""
         if self.is_sealed:
             return
         self.directory.owned = owned
         # New versions are above those that any owner gave out under an earlier ring.
         self.directory.version = max(self.directory.version, ring_version << VERSION_SHIFT)
-        self.set_floors(floors, era)
+        self.set_min_epochs(min_epochs, epoch)
 
-    def set_floors(self, floors: Sequence[int], era: int) -> None:
-        """Hide the entries that were stored in an era before ``floors[slot]``. A slot that this
+    def set_min_epochs(self, min_epochs: Sequence[int], epoch: int) -> None:
+        """Hide the entries that were stored in an era before ``min_epochs[slot]``. A slot that this
         node does not keep has the floor NOBODYS."""
         if self.is_sealed:
             return
         directory = self.directory
-        before, directory.floors, directory.era = directory.floors, list(floors), era
-        directory.kept = [slot for slot, floor in enumerate(floors) if floor != NOBODYS]
-        self.doubt([slot for slot, floor in enumerate(floors) if floor > before[slot]])
+        before, directory.min_epochs, directory.epoch = (
+            directory.min_epochs,
+            list(min_epochs),
+            epoch,
+        )
+        directory.kept = [slot for slot, min_epoch in enumerate(min_epochs) if min_epoch != NOBODYS]
+        self.doubt([slot for slot, min_epoch in enumerate(min_epochs) if min_epoch > before[slot]])
 
     def doubt(self, slots: Sequence[int]) -> None:
         """Hide the packed entries of these slots, until their owners say which are current."""
@@ -317,7 +323,7 @@ class EntryStore:
         slots, keys, versions, flags, expiries, values = batch
         if failure := hot.check_write(values):
             return failure
-        stamp = hot.stamp(directory.era, self.tier_health.generation(HOT))
+        stamp = hot.stamp(directory.epoch, self.tier_health.generation(HOT))
         is_watched = self.invalidation.count and not is_promotion
         for at, key in enumerate(keys):
             slot = slots[at]
@@ -410,18 +416,18 @@ class EntryStore:
 class Directory:
     """Every key in the hot tier, by slot.
 
-    ``rows`` maps keys to rows of hot, for each slot. ``era`` is the current era, which new entries
-    carry. ``floors``: per slot, the era below which its entries are invisible (`replica_state`).
-    ``owned``: 1 for each slot that this node owns, otherwise 0."""
+    ``rows`` maps keys to rows of hot, for each slot. ``epoch`` is the current era, which new
+    entries carry. ``min_epochs``: per slot, the era below which its entries are invisible
+    (`replica_state`). ``owned``: 1 for each slot that this node owns, otherwise 0."""
 
-    __slots__ = ("_hot", "era", "floors", "kept", "owned", "rows", "version")
+    __slots__ = ("_hot", "epoch", "min_epochs", "kept", "owned", "rows", "version")
 
     def __init__(self, hot: HotTier) -> None:
         self._hot = hot
         self.rows: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
-        self.floors: list[int] = [0] * SLOTS
+        self.min_epochs: list[int] = [0] * SLOTS
         self.kept: list[int] = []
-        self.era = 0
+        self.epoch = 0
         self.owned = bytes((1,)) * SLOTS
         self.version = 0
 
@@ -465,8 +471,8 @@ class Completeness:
     newest number as its *ticket* before it begins: it does not make up for any later loss.
 
     ``ticket``: the number of the newest loss. ``postponed``: slots, with the monotonic time before
-    which a refill would not make them complete. ``fillable``: slots in which one is of use all the
-    same, as they lack more than what no tier took; each with the number of that loss.
+    which a refill would not make them complete. ``backfillable``: slots in which one is of use all
+    the same, as they lack more than what no tier took; each with the number of that loss.
 
     ``oversized``: slots that lack an entry too large for this node, with the number of that loss.
     They count as complete, so that no refill or hand-over waits for the entry. But another holder
@@ -477,7 +483,7 @@ class Completeness:
         self._newest: dict[int, int] = {}  # the last loss of each slot, made up for or not
         self.incomplete: set[int] = set()
         self.postponed: dict[int, float] = {}
-        self.fillable: dict[int, int] = {}
+        self.backfillable: dict[int, int] = {}
         self.oversized: dict[int, int] = {}
         self._written_off: set[int] = set()
         self.never_complete: set[int] = set()  # since this node began to keep them
@@ -486,7 +492,7 @@ class Completeness:
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
         """These slots lack entries: for good, or while the tier at ``place`` is out. With ORPHAN
         they lack none, but need a refill to lose those that their owner never saw."""
-        self.fillable.update(self._note(slots, place))
+        self.backfillable.update(self._note(slots, place))
 
     def postpone(self, slot: int, until: float) -> None:
         """The slot lacks an entry that no tier takes."""
@@ -519,7 +525,7 @@ class Completeness:
         hidden = self._losses.pop(place, {})
         self.incomplete = set[int]().union(*self._losses.values())
         self.postponed.clear()
-        self.fillable = dict.fromkeys(self.incomplete, self.ticket)
+        self.backfillable = dict.fromkeys(self.incomplete, self.ticket)
         if not is_kept:
             self.lose(hidden)
         self._written_off &= self.incomplete
@@ -543,8 +549,8 @@ class Completeness:
                 self.never_complete.discard(slot)
                 for losses in self._losses.values():
                     losses.pop(slot, None)
-            if ticket is None or min(newest, self.fillable.get(slot, 0)) <= ticket:
-                self.fillable.pop(slot, None)
+            if ticket is None or min(newest, self.backfillable.get(slot, 0)) <= ticket:
+                self.backfillable.pop(slot, None)
 
     def lacks_for_good(self, slot: int) -> bool:
         """Whether the slot may lack entries that only another holder can bring back."""
@@ -560,4 +566,4 @@ class Completeness:
     def due(self, now: float) -> list[int]:
         """The incomplete slots that are worth a refill now, in order."""
         again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
-        return sorted(self.fillable or again)
+        return sorted(self.backfillable or again)

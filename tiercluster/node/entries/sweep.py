@@ -14,13 +14,13 @@ from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import HOT
 from tiercluster.node.tiers.hot import tidy_crowded
 
-from .clears import MOST_MARKS, Mark
+from .clears import MAX_MARKS, Mark
 from .packed import NO_BLOCK
 from .packed_index import Part, word_of, words_of
 from .store import OUT, EntryStore
 from .walk import END, Listing, Walk
 
-SHORTEST_PAUSE_S = 0.005  # between two slots
+MIN_PAUSE_S = 0.005  # between two slots
 PAUSE_AN_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
 SWEPT_KEYS = 2000  # of one slot at a time
 LATEST_S = 0.25  # a late tick catches up on no more than this
@@ -48,7 +48,7 @@ class ExpirySweep:
         if now >= self._due:
             tidy_crowded(self._store.directory.rows, word_of, now)
         while now >= self._due:
-            self._due += max(SHORTEST_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)
+            self._due += max(MIN_PAUSE_S, self.sweep_slot(now) * PAUSE_AN_ENTRY_S)
         self._index_due = max(self._index_due, now - LATEST_S)
         while now >= self._index_due:
             self._index_due += (self._release() or next(self._pruning)) / ROWS_PER_S
@@ -146,7 +146,7 @@ class Purge:
 
     @property
     def _is_scarce(self) -> bool:
-        return self._store.clears.count >= MOST_MARKS // 2
+        return self._store.clears.count >= MAX_MARKS // 2
 
     def _begin(self, now: float) -> None:
         due: dict[bytes, list[Mark]] = {}

@@ -12,8 +12,8 @@ The index of the packed entries is charged to the memory tiers: first to warm, t
 Writers may outrun a disk, this node's or a replica's:
 
     blocks wait for the disk --> answers wait, until it catches up or half the call's time is up
-    half of MOST_LENT_BYTES wait --> writes are refused, and their clients try again
-    more than MOST_LENT_BYTES wait --> blocks are dropped
+    half of MAX_LENT_BYTES wait --> writes are refused, and their clients try again
+    more than MAX_LENT_BYTES wait --> blocks are dropped
 
 Chunks that wait hold up only the writers of chunks, so that small writes keep their pace.
 """
@@ -32,36 +32,36 @@ from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, Record, record_of
+from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, REMOTE, WARM, Entry
 from tiercluster.values.serialization import CHUNK
 
 from .block_writer import BlockWriter
-from .clears import MOST_MARKS
-from .cold_queue import BATCH_BYTES, PATIENCE_S, ColdQueue, Parts
+from .clears import MAX_MARKS
+from .cold_queue import BATCH_BYTES, TIMEOUT_S, ColdQueue, Parts
 from .retention import Retention
 from .store import EntryStore, Found
 
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
 FULL_SHARE = 16  # above capacity - capacity / FULL_SHARE writers wait for the disk
 FULL_LEAVING_BYTES = 12 * 2**20  # they also wait above this much bypassing warm
-MOST_DEMOTED = 250  # between two ticks; then writers wait for the next
+MAX_DEMOTED = 250  # between two ticks; then writers wait for the next
 DEMOTION_US = 50  # the estimated work of one
 DEMOTED_BYTES = 8192  # of a value count as one more entry
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
 
-MOST_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
+MAX_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
 LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
-LONGEST_WAIT_S = 1.0  # for a writer without a deadline
+MAX_WAIT_S = 1.0  # for a writer without a deadline
 CHUNKS_AGAIN_S = 30.0  # without a disk: from a chunk's arrival until a refill is tried again
 
 STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BYTES
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
 # whose entries were all read would be rewritten completely to make room for one more.
-MOST_KEPT_SHARE = 0.8
-MOST_CREDIT = 100_000  # entries
+MAX_KEPT_SHARE = 0.8
+MAX_CREDIT = 100_000  # entries
 
 _Wanted = list[tuple[int, int]]  # serial and ordinal
 _HeldWriter = tuple[float, Callable[[], bool], Callable[[], None]]  # see `hold_writer`
@@ -86,7 +86,7 @@ class Tiering:
         self.was_full = False
         self._lacks_chunks_until = 0.0  # 0 unless one has come lately, while the disk is out
         self._expects_disk_until = 0.0  # 0 unless it may return with its entries
-        self._may_demote = MOST_DEMOTED
+        self._may_demote = MAX_DEMOTED
         self._chunks_leaving = deque[tuple[int, int]]()  # the block and the size of each
         self._chunk_bytes = 0  # their sum
 
@@ -124,7 +124,7 @@ class Tiering:
         self._may_demote = max(self._may_demote - work_us // DEMOTION_US, 0)
 
     def tick(self, now: float) -> None:
-        self._may_demote = MOST_DEMOTED
+        self._may_demote = MAX_DEMOTED
         self.rebalance(now)
 
     def rebalance(self, now: float) -> None:
@@ -222,7 +222,7 @@ class Tiering:
         if COLD in self._tier_health.writable:
             takes_turns = self._waiting_chunk_bytes() > 0 and self._above(FULL_SHARE) > 0
             self._writer.write(excess, now, takes_turns=takes_turns)
-            self._drop_overflow(MOST_LENT_BYTES, "dropped_disk_too_slow")
+            self._drop_overflow(MAX_LENT_BYTES, "dropped_disk_too_slow")
         else:
             # A disk that has entries may return. Till then, new copies must not displace only ones.
             self._drop_overflow(LENT_WHILE_OUT_BYTES if store.count(COLD) else 0, "dropped")
@@ -316,7 +316,7 @@ class Tiering:
     def _put(self, place: int, record: Record, slot: int, expires: float, now: float) -> bool:
         if place == COLD:
             packed = self._packed
-            has_room = packed.leaving.size_bytes < MOST_LENT_BYTES
+            has_room = packed.leaving.size_bytes < MAX_LENT_BYTES
             is_taken = has_room and self._fits_disk(record)
             return is_taken and not packed.add(record, slot, expires, is_for_disk=True)
         failure = self._try(place, record, slot, expires)
@@ -339,7 +339,7 @@ class Tiering:
         self, is_blocked: Callable[[], bool], then: Callable[[], None], deadline: float, now: float
     ) -> None:
         """Call ``then`` once it is not blocked, or halfway to the deadline (0: none)."""
-        until = (now + deadline) / 2 if deadline else now + LONGEST_WAIT_S
+        until = (now + deadline) / 2 if deadline else now + MAX_WAIT_S
         self.held_writers.append((until, is_blocked, then))
 
     @property
@@ -370,30 +370,30 @@ class Tiering:
     def pressure(self) -> int:
         """What this node cannot take now, as `Pressure` flags."""
         writable, leaving = self._tier_health.writable, self._packed.leaving.size_bytes
-        flags = Pressure.MARKS * (self._store.clears.count >= 2 * MOST_MARKS)
+        flags = Pressure.MARKS * (self._store.clears.count >= 2 * MAX_MARKS)
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
         flags |= Pressure.BUSY * (waiting > 0)
         if COLD not in writable:
-            flags |= Pressure.NO_ROOM * (self._is_refill_in_vain or not self._has_room())
+            flags |= Pressure.NO_ROOM * (self._is_backfill_in_vain or not self._has_room())
         elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
             is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
             flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
             waiting += max(0, self._above()) + leaving
-        if waiting <= MOST_LENT_BYTES // 8:
+        if waiting <= MAX_LENT_BYTES // 8:
             return flags
         in_chunks = self._waiting_chunk_bytes() if COLD in writable else 0
         if in_chunks:
-            flags |= Pressure.CHUNKS_BEHIND | Pressure.CHUNKS_FULL * (2 * waiting > MOST_LENT_BYTES)
-        is_behind = waiting - in_chunks > MOST_LENT_BYTES // 8
-        is_full = waiting - in_chunks // 2 > MOST_LENT_BYTES // 2  # both must fit into the limit
+            flags |= Pressure.CHUNKS_BEHIND | Pressure.CHUNKS_FULL * (2 * waiting > MAX_LENT_BYTES)
+        is_behind = waiting - in_chunks > MAX_LENT_BYTES // 8
+        is_full = waiting - in_chunks // 2 > MAX_LENT_BYTES // 2  # both must fit into the limit
         return flags | Pressure.BEHIND * is_behind | Pressure.FULL * is_full
 
     @property
-    def _is_refill_in_vain(self) -> bool:
+    def _is_backfill_in_vain(self) -> bool:
         """Without a disk, refills would bring all chunks again and again, and never fill memory.
         One is borne for the sake of the small values. But not while the disk may return: a chunk
         that comes takes the place of the one that is there."""
-        is_of_use = self._store.completeness.fillable and not self._expects_disk_until
+        is_of_use = self._store.completeness.backfillable and not self._expects_disk_until
         return self._lacks_chunks_until > 0 and not is_of_use
 
     def _has_room(self, size_bytes: int = 0) -> bool:
@@ -457,7 +457,7 @@ class SecondChance:
         if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
             return
         written, self._credited = self._writer.written - self._credited, self._writer.written
-        self._credit = min(self._credit + MOST_KEPT_SHARE * written, MOST_CREDIT)
+        self._credit = min(self._credit + MAX_KEPT_SHARE * written, MAX_CREDIT)
         if disk.is_crowded and (self._credit <= 0 or self.is_stopped or self._tiering.is_full):
             return
         wanted, end, size_bytes = self._due()
@@ -467,7 +467,7 @@ class SecondChance:
         deliver = partial(self._arrived, wanted, end)
         serials, ordinals = zip(*wanted, strict=True)
         self._is_reading = self._queue.read(
-            serials, ordinals, deliver, now, now + PATIENCE_S, size_bytes
+            serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes
         )
 
     def _evict_large_values(self) -> None:
@@ -513,7 +513,7 @@ class SecondChance:
     ) -> None:
         store, slot = self._store, slot_of(record.key)
         address, expires = store.packed.index.find(record.key, slot) or (0, 0.0)
-        if store.packed.locate(address)[1] != serial or address % MOST_ENTRIES != ordinal:
+        if store.packed.locate(address)[1] != serial or address % MAX_ENTRIES != ordinal:
             return
         store.packed.forget(record.key, slot)
         is_expired = expires <= store.expired_before(slot, now)

@@ -45,7 +45,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.large.chunks import is_chunk_key
-from tiercluster.node.changes import NO_NAME, Batch, Replication, name_of
+from tiercluster.node.changes import NO_IDEMPOTENCY_KEY, Batch, Replication, idempotency_key_of
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
@@ -54,8 +54,8 @@ from tiercluster.node.wall_clock import WallClock
 from tiercluster.values.serialization import CHUNK
 
 from .block_reads import PORTION_BYTES
-from .clears import MOST_MARKS, Mark
-from .lookup import MOST_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
+from .clears import MAX_MARKS, Mark
+from .lookup import MAX_ROUNDS, NOT_NOW, Lookup, Outcome, Query, until_of
 from .packed_index import TAG_BITS, WORD_BITS, words_of
 from .store import LATER, EntryStore, Found, Keys, Unknown
 from .sweep import Purge
@@ -67,7 +67,7 @@ NOT_STORED = 0  # in place of a version
 LAST = -1  # in place of the next cursor
 ROOM_EACH = 128  # keys of one STORE between two checks of the tiers' limits
 STORED_US = 15  # the estimated work for each key
-MOST_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
+MAX_PROMOTED = 100  # by one request, as each displaces others; the rest wait for their next read
 INT64 = range(-(2**63), 2**63)
 COUNTER_FLAGS = 0  # used by integers only (values/serialization.py)
 
@@ -191,24 +191,24 @@ class Verbs:
         def answer(found: list[Outcome], now: float) -> Answer:
             if not args.at_once and found.count(LATER) == len(slots) > 0:
                 return NOT_NOW
-            most_promoted = self._tiering.promoted + MOST_PROMOTED
+            max_promoted = self._tiering.promoted + MAX_PROMOTED
             for index, (key, slot), one in zip(holes, wanted, found, strict=True):
                 if one is LATER:
                     gathering.sizes[index] = LEFT_OUT
                     continue
                 if isinstance(one, Found):
                     gathering.fill(index, one)
-                self._note_read(key, slot, one, most_promoted, now)
+                self._note_read(key, slot, one, max_promoted, now)
             answered = gathering.answer(now, MAX_READ_BYTES)  # which may leave out more
             self.reads.note(args.keys, gathering.sizes)
             return answered
 
-        until, rounds = (now + until_of(origin, now)) / 2, 0 if args.at_once else MOST_ROUNDS
-        query = Query(wanted, answer, origin, until, rounds=rounds, most_bytes=MAX_READ_BYTES)
+        until, rounds = (now + until_of(origin, now)) / 2, 0 if args.at_once else MAX_ROUNDS
+        query = Query(wanted, answer, origin, until, rounds=rounds, max_bytes=MAX_READ_BYTES)
         return self._lookup.run(query, now)
 
     def _note_read(
-        self, key: bytes, slot: int, one: Outcome, most_promoted: int, now: float
+        self, key: bytes, slot: int, one: Outcome, max_promoted: int, now: float
     ) -> None:
         retention = self._tiering.retention
         if not isinstance(one, Found):
@@ -220,7 +220,7 @@ class Verbs:
             self._cold_bytes += len(one.value)
         if one.place == HOT:
             self._store.directory.hit(key, slot)
-        elif retention.note_hit(key, one) and self._tiering.promoted < most_promoted:
+        elif retention.note_hit(key, one) and self._tiering.promoted < max_promoted:
             self._tiering.promote(key, slot, one, now)
         if one.flags == CHUNK:
             self._store.chunks.note_read(key, now)
@@ -282,7 +282,7 @@ class Verbs:
             return gathering.answer(now, MAX_READ_BYTES)
 
         heads, until = all(map(is_chunk_key, args.keys)), (now + until_of(origin, now)) / 2
-        query = Query([*wanted.values()], answer, origin, until, heads, most_bytes=PORTION_BYTES)
+        query = Query([*wanted.values()], answer, origin, until, heads, max_bytes=PORTION_BYTES)
         return self._lookup.run(query, now)
 
     # --- STORE ------------------------------------------------------------------------------------
@@ -346,25 +346,26 @@ class Verbs:
         """Store and replicate the entries. ``answer`` gets their versions, NOT_STORED for those
         that found no place."""
         replication, places, is_full = self._replication, [], False
-        name = name_of(origin, now) if replication.is_on else None
+        idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
         if len(batch.keys) > ROOM_EACH:
             self._tiering.spend(STORED_US * len(batch.keys))
         for part in batch.split(ROOM_EACH) if batch.keys else ():
-            places += self._put(part, name, now)
+            places += self._put(part, idempotency_key, now)
             is_full = self._tiering.make_room(now)
         if is_full or replication.is_pressed or GONE in places or COLD in places:
             return self._answer_after_disks(batch, places, answer, origin, now)
         return answer(batch.versions)
 
-    def _put(self, batch: Batch, name: bytes | None, now: float) -> list[int]:
-        """Return the place of each entry. ``name``: that of the write, None without replicas."""
+    def _put(self, batch: Batch, idempotency_key: bytes | None, now: float) -> list[int]:
+        """Return the place of each entry. ``idempotency_key``: that of the write, None without
+        replicas."""
         count = len(batch.keys)
         if self.watches.stamps:
             self.watches.changed(batch.keys)
         if self._tiering.put_in_hot(batch):
             place = HOT
         elif count > 1:
-            return [self._put(one, name, now)[0] for one in batch.split(1)]
+            return [self._put(one, idempotency_key, now)[0] for one in batch.split(1)]
         else:
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
             place = self._tiering.place_own(Record(key, version, flags, value), slot, expires, now)
@@ -373,8 +374,8 @@ class Verbs:
                 self._remove(key, slot)
                 return [GONE]
         self._stored += count
-        if name is not None:
-            self._replication.put_all(batch, name)
+        if idempotency_key is not None:
+            self._replication.put_all(batch, idempotency_key)
         return [place] * count
 
     def _answer_after_disks(
@@ -432,7 +433,11 @@ class Verbs:
         return self._lookup.run(Query(keys, act, origin, until_of(origin, now), heads), now)
 
     def _remove(
-        self, key: bytes, slot: int, was_there: bool = False, name: bytes = NO_NAME
+        self,
+        key: bytes,
+        slot: int,
+        was_there: bool = False,
+        idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None:
         """Remove the key everywhere. A change that finds a key absent does so, too."""
         # 1. The owner evicts x, or x is in a tier that is out. A replica still has it.
@@ -442,7 +447,7 @@ class Verbs:
         self._store.invalidation.invalidate(key, slot)
         self._store.forget(key, slot)
         if self._replication.is_on:
-            self._replication.drop(slot, key, was_there, name)
+            self._replication.drop(slot, key, was_there, idempotency_key)
 
     # --- DELETE, TOUCH ----------------------------------------------------------------------------
 
@@ -451,7 +456,9 @@ class Verbs:
     ) -> Answer | None:
         """Delete the keys; with a version, only entries of that version."""
         keys = list(zip(args.keys, slots, strict=True))
-        name = name_of(origin, now) if self._replication.is_on else NO_NAME
+        idempotency_key = (
+            idempotency_key_of(origin, now) if self._replication.is_on else NO_IDEMPOTENCY_KEY
+        )
 
         def change(found: list[Found | None], now: float) -> Answer:
             deleted: dict[bytes, bool] = {}
@@ -460,7 +467,7 @@ class Verbs:
                     self._store.invalidation.invalidate(key, slot)
                 elif key not in deleted:
                     deleted[key] = one is not None
-                    self._remove(key, slot, one is not None, name)
+                    self._remove(key, slot, one is not None, idempotency_key)
             self._deleted += sum(deleted.values())
             return OK, Flags(tuple([deleted.pop(key, False) for key in args.keys])), b""
 
@@ -494,9 +501,9 @@ class Verbs:
 
     def note_reads(self, read: Mapping[bytes, Found | None], slot: int, now: float) -> None:
         """Count these entries as a GET would. That may promote them, so it precedes `commit`."""
-        most_promoted = self._tiering.promoted + MOST_PROMOTED
+        max_promoted = self._tiering.promoted + MAX_PROMOTED
         for key, found in read.items():
-            self._note_read(key, slot, found, most_promoted, now)
+            self._note_read(key, slot, found, max_promoted, now)
         self.reads.note([*read], [len(one.value) if one else MISS for one in read.values()])
 
     def send_again(self, entries: Mapping[bytes, Found | None], slot: int) -> None:
@@ -507,7 +514,7 @@ class Verbs:
                     self._remove(key, slot)
                 else:
                     copy = Batch.of(one.record(key), slot, one.expires)
-                    self._replication.put_all(copy, NO_NAME)
+                    self._replication.put_all(copy, NO_IDEMPOTENCY_KEY)
 
     def commit(
         self,
@@ -537,7 +544,11 @@ class Verbs:
         replication, body = self._replication, answer[2]
         self.watches.changed(changes)
         with replication.together(slot):
-            places = self._put(batch, NO_NAME if replication.is_on else None, now) if new else []
+            places = (
+                self._put(batch, NO_IDEMPOTENCY_KEY if replication.is_on else None, now)
+                if new
+                else []
+            )
             # The old values cannot be put back: they are overwritten, and no tier may take them.
             if GONE in places:
                 changes, places, body = dict.fromkeys(changes), [GONE] * len(places), b""
@@ -547,7 +558,7 @@ class Verbs:
                 elif one.place != GONE:
                     self._retime(key, slot, one.version, one.expires)
             kept = body if len(body) <= MAX_KEPT_ANSWER_BYTES else b""
-            replication.answered(slot, origin.keys[0], name_of(origin, now), kept)
+            replication.answered(slot, origin.keys[0], idempotency_key_of(origin, now), kept)
         self._deleted += list(changes.values()).count(None)
         self._tiering.make_room(now)
 
@@ -631,11 +642,11 @@ class Verbs:
         if args.cursor:
             return self._count(args.cursor, origin, now) if args.cursor > 0 else _NO_CURSOR
         store, slots = self._store, self._owned()
-        if store.clears.count >= MOST_MARKS or self._replication.pressure(slots) & Pressure.MARKS:
+        if store.clears.count >= MAX_MARKS or self._replication.pressure(slots) & Pressure.MARKS:
             return _MANY_MARKS
         version = store.directory.next_version()
         self._counting[version] = self._purge.clear(args.prefix, slots, version, now)
-        if len(self._counting) > 2 * MOST_MARKS:
+        if len(self._counting) > 2 * MAX_MARKS:
             del self._counting[next(iter(self._counting))]
         store.invalidation.invalidate_prefix(args.prefix, slots)
         self._replication.clear(args.prefix, slots, version)
@@ -677,10 +688,10 @@ class Gathering:
         if self.meta:
             self.entries[index] = found
 
-    def answer(self, now: float, most_bytes: int) -> Answer:
-        """Values beyond ``most_bytes``, which is at least the largest value, are left out."""
+    def answer(self, now: float, max_bytes: int) -> Answer:
+        """Values beyond ``max_bytes``, which is at least the largest value, are left out."""
         for index, total in enumerate(accumulate(map(len, self.chunks))):
-            if total > most_bytes and self.sizes[index] > 0:
+            if total > max_bytes and self.sizes[index] > 0:
                 self.sizes[index], self.chunks[index] = LEFT_OUT, b""
         body = b"".join(self.chunks)
         sizes, flags = tuple(self.sizes), bytes(self.flags)

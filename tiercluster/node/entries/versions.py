@@ -13,10 +13,10 @@ from itertools import islice
 
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
-from tiercluster.node.tiers.blocks import MOST_ENTRIES, record_of
+from tiercluster.node.tiers.blocks import MAX_ENTRIES, record_of
 from tiercluster.node.tiers.entry import COLD
 
-from .cold_queue import BATCH_BYTES, PATIENCE_S, SHED, ColdQueue, Parts
+from .cold_queue import BATCH_BYTES, SHED, TIMEOUT_S, ColdQueue, Parts
 from .packed_index import ALL_WORDS, WORD_BITS
 from .store import EntryStore
 from .walk import PAGE
@@ -63,9 +63,7 @@ class Versions:
         serials = [serial for serial, count in counts.items() for _ in range(count)]
         ordinals = [ordinal for count in counts.values() for ordinal in range(count)]
         deliver = partial(self._arrived, counts, partial(then, end))
-        if not self._queue.read(
-            serials, ordinals, deliver, now, now + PATIENCE_S, size_bytes, True
-        ):
+        if not self._queue.read(serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes, True):
             deliver(SHED, now)
 
     def _choose(self, slots: list[int], first: int, until: int) -> tuple[int, dict[int, int], int]:
@@ -105,7 +103,7 @@ class Versions:
     def _at(self, address: int) -> int:
         """The version of a live entry on disk; 0 for any other, or if it is not known."""
         serial = self._packed.locate(address)[1]
-        return serial and self._packed.disk.version_of(serial, address % MOST_ENTRIES)
+        return serial and self._packed.disk.version_of(serial, address % MAX_ENTRIES)
 
     def rows(self, slot: int, words: range) -> Iterator[tuple[int, int, float, int]]:
         """Word, address, expiry and version of the entries whose versions are known. They may be

@@ -19,8 +19,8 @@ from tiercluster.node.tiers.entry import GONE, HOT, Entry
 from tiercluster.node.tiers.hot import part_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
-from .cold_queue import PATIENCE_S
-from .lookup import MOST_ROUNDS, Listed, Replicas
+from .cold_queue import TIMEOUT_S
+from .lookup import MAX_ROUNDS, Listed, Replicas
 from .packed_index import WORD_BITS, word_of, words_of
 from .store import OUT, EntryStore, Fetched, NeedsFetch, Unknown
 
@@ -51,7 +51,7 @@ class Listing:
     until: int = END  # the latest end
     skips: Container[object] = ()  # addresses
     end: int = END
-    rounds: int = MOST_ROUNDS
+    rounds: int = MAX_ROUNDS
     hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
     below: list[NeedsFetch] = field(default_factory=list)
     fetched: Fetched = field(default_factory=dict)
@@ -83,7 +83,7 @@ class Walk:
         self._choose(listing, now)
         listing.end = min(listing.end, listing.until)
         unread = [below for below in listing.below if below.address not in listing.fetched]
-        until = now + PATIENCE_S
+        until = now + TIMEOUT_S
         self._reads.start(Reading(unread, listing.fetched, arrived, until, listing.heads), now)
 
     def _choose(self, listing: Listing, now: float) -> None:

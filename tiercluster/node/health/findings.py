@@ -33,7 +33,7 @@ from tiercluster.tiermap import (
 
 from . import domains
 from .machines import Machine, machines
-from .view import RefillStatus, View
+from .view import BackfillStatus, View
 
 
 class Level(IntEnum):
@@ -66,7 +66,7 @@ class FindingKind(StrEnum):
     TIER_LIMITED = auto()
     LACKS_COPIES = auto()
     NO_ROOM = auto()
-    APART = auto()
+    OUT_OF_SYNC = auto()
     MOVING = auto()
     VOTERS_CHANGING = auto()
     INDEX_TOO_LARGE = auto()
@@ -137,7 +137,7 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.TIER_LIMITED: Rule(Level.WARNING, "tier {}", Runbook.TIER_DOWN, is_awaited=False),
     FindingKind.LACKS_COPIES: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.NO_ROOM: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
-    FindingKind.APART: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
+    FindingKind.OUT_OF_SYNC: Rule(Level.WARNING, "replicas on {}", Runbook.COPIES),
     FindingKind.MOVING: Rule(Level.WARNING, "owners", None),
     FindingKind.VOTERS_CHANGING: Rule(Level.WARNING, "vote of {}", Runbook.VOTER),
     FindingKind.INDEX_TOO_LARGE: Rule(
@@ -380,7 +380,7 @@ def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
     """A finding if the quorum depends on one host or zone that has several votes."""
     shared = domains.shared_votes(tier_map)
     if shared and tier_map.is_on_etcd:
-        share = f"{len(shared.voters)} of {len(tier_map.observers)} observers"
+        share = f"{len(shared.voters)} of {len(tier_map.grantors)} observers"
         text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
         advice = "run nodes in at least three zones, or on three hosts"
         yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)
@@ -476,8 +476,8 @@ def _advice_on_silence(view: View, member: Member) -> str:
     advice = "check its process, its log and the network path to it"
     if not member.unreachable_by:
         return advice
-    observers = view.map.observers
-    if 2 * sum(node in view.statuses for node in observers) < len(observers) and view.has_quorum:
+    grantors = view.map.grantors
+    if 2 * sum(node in view.statuses for node in grantors) < len(grantors) and view.has_quorum:
         way_out = f"`tiercluster node remove {member.id} --force`"
         return f"{advice}; too few nodes are left to mark it DOWN, so if it is dead, run {way_out}"
     return advice
@@ -486,7 +486,7 @@ def _advice_on_silence(view: View, member: Member) -> str:
 def _of_role(view: View, member: Member) -> Iterator[Finding]:
     """Why the map gives this member no keys."""
     node = member.id
-    if member.fills:
+    if member.is_backfilling:
         text = f"{node} is syncing{_progress(view, node)} and is not serving keys yet"
         yield Finding(FindingKind.SYNCING, node, text, _HOLD_ON)
     elif not member.has_tier and _is_drained_whole(member):
@@ -505,15 +505,17 @@ def _is_drained_whole(member: Member) -> bool:
 
 def _of_drains(member: Member) -> Iterator[Finding]:
     """A node that is drained as a whole is one finding, not three."""
-    patience = "wait until the other nodes have all their replicas"
+    timeout_multiplier = "wait until the other nodes have all their replicas"
     if _is_drained_whole(member):
         if any(record.admin is AdminState.DRAINING for record in member.tiers):
-            yield Finding(FindingKind.DRAINING, member.id, f"{member.id} is DRAINING", patience)
+            yield Finding(
+                FindingKind.DRAINING, member.id, f"{member.id} is DRAINING", timeout_multiplier
+            )
         return
     for record in member.tiers:
         ref = str(TierRef(member.id, record.tier))
         if record.admin is AdminState.DRAINING:
-            yield Finding(FindingKind.DRAINING, ref, f"{ref} is DRAINING", patience)
+            yield Finding(FindingKind.DRAINING, ref, f"{ref} is DRAINING", timeout_multiplier)
         elif record.admin is AdminState.OUT:
             advice = (
                 f"run `tiercluster tier restore {ref}` to return it to service; `tier why` shows "
@@ -523,16 +525,18 @@ def _of_drains(member: Member) -> Iterator[Finding]:
 
 
 def _of_copies(view: View, member: Member) -> Iterator[Finding]:
-    node, refill = member.id, view.refill(member.id)
-    if refill.waits_for == "room" and not _has_disk(view, member):
+    node, backfill = member.id, view.backfill(member.id)
+    if backfill.waits_for == "room" and not _has_disk(view, member):
         advice = "bring its disk back before you stop or drain anything else"
-        yield Finding(FindingKind.NO_ROOM, node, f"{node} {refill.text}", advice)
-    elif refill.slots:
-        progress = "" if refill.waits_for or member.filling else _progress(view, node)
-        yield Finding(FindingKind.LACKS_COPIES, node, f"{node} {refill.text}{progress}", _HOLD_ON)
-    if member.apart:
-        text = f"{node} is not replicating the keys of {listed(member.apart)} yet"
-        yield Finding(FindingKind.APART, node, text, "it retries automatically within a minute")
+        yield Finding(FindingKind.NO_ROOM, node, f"{node} {backfill.text}", advice)
+    elif backfill.slots:
+        progress = "" if backfill.waits_for or member.backfilling else _progress(view, node)
+        yield Finding(FindingKind.LACKS_COPIES, node, f"{node} {backfill.text}{progress}", _HOLD_ON)
+    if member.out_of_sync:
+        text = f"{node} is not replicating the keys of {listed(member.out_of_sync)} yet"
+        yield Finding(
+            FindingKind.OUT_OF_SYNC, node, text, "it retries automatically within a minute"
+        )
 
 
 def _has_disk(view: View, member: Member) -> bool:
@@ -543,7 +547,7 @@ def _progress(view: View, node: str) -> str:
     status = view.statuses.get(node)
     if status is None:
         return ""
-    to_come = RefillStatus.of(status.counters).slots
+    to_come = BackfillStatus.of(status.counters).slots
     kept = max(status.counters.get("slots_kept", SLOTS), to_come, 1)
     return f" ({min(100 * (kept - to_come) // kept, 99)}% done)"  # the last step is the map's
 

@@ -67,11 +67,11 @@ class View:
         """What the node says about this tier; all zeros if it did not answer."""
         return self.statuses.get(node, _SILENCE).tier(tier)
 
-    def refill(self, node: str) -> RefillStatus:
-        return RefillStatus.of(self.statuses.get(node, _SILENCE).counters)
+    def backfill(self, node: str) -> BackfillStatus:
+        return BackfillStatus.of(self.statuses.get(node, _SILENCE).counters)
 
 
-class RefillStatus(NamedTuple):
+class BackfillStatus(NamedTuple):
     """A node's incomplete slots. ``slots``: how many, owned or replicated. ``waits_for``: a key of
     WAITS; empty while the node copies, or has nothing to copy."""
 
@@ -79,9 +79,9 @@ class RefillStatus(NamedTuple):
     waits_for: str
 
     @classmethod
-    def of(cls, counters: Mapping[str, int]) -> RefillStatus:
-        slots = counters.get("slots_to_fill", 0)
-        reasons = (reason for reason in WAITS if counters.get(f"refill_waits_for_{reason}"))
+    def of(cls, counters: Mapping[str, int]) -> BackfillStatus:
+        slots = counters.get("slots_to_backfill", 0)
+        reasons = (reason for reason in WAITS if counters.get(f"backfill_waits_for_{reason}"))
         return cls(slots, next(reasons, "") if slots else "")
 
     @property

@@ -33,7 +33,7 @@ from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import DrainDone
-from tiercluster.node.replication.refill import OUTAGE_S
+from tiercluster.node.replication.backfill import OUTAGE_S
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.tiermap import FORCED, TIERS, AdminState
@@ -199,14 +199,16 @@ class Drains:
         )
 
     def _others_have_all(self, drain: _Drain) -> bool:
-        me, whole_in = self._view.me, self._replicas.contact.whole_in
+        me, fully_synced_in = self._view.me, self._replicas.contact.fully_synced_in
         others = [member for member in self._view.map.serving if member is not me]
-        are_whole = all(
-            whole_in.get(member.id) == self._view.version and me and me.id not in member.apart
+        are_fully_synced = all(
+            fully_synced_in.get(member.id) == self._view.version
+            and me
+            and me.id not in member.out_of_sync
             for member in others
         )
         is_copying = self._replicas.is_on and not self._replicas.is_suspended
-        return is_copying and bool(others) and are_whole and self._has_turn(drain)
+        return is_copying and bool(others) and are_fully_synced and self._has_turn(drain)
 
     def _close_if_due(self, drain: _Drain, now: float) -> None:
         record = self._tier_health.tiers[drain.place].record

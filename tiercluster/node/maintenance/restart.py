@@ -58,7 +58,7 @@ from tiercluster.node.replication.receiver import ReplicationReceiver
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.replication.stream import Op
-from tiercluster.node.replication.tail import Change
+from tiercluster.node.replication.uncommitted_suffix import Change
 from tiercluster.node.tiers.entry import COLD, HOT
 from tiercluster.node.wall_clock import Stamp, WallClock
 from tiercluster.tiermap import Tier, TierMap, decode_map, encode_map
@@ -70,7 +70,7 @@ STOP_STEP_BYTES = 4 * 2**20  # per tick
 OPEN_S = 60.0  # for a store with a marker to check its files, beside the time to read the marker
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 
-Unsettled = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unsettled`
+Unreplicated = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unreplicated`
 Unpacked = dict[str, Any]  # the items of a saved index, in the form in which a store has them
 
 
@@ -91,7 +91,7 @@ class _Phase(Enum):
     SERVING = auto()
     SWEEPING = auto()
     MOVING = auto()
-    SETTLING = auto()
+    FLUSHING = auto()
     CLOSING = auto()
     OVER = auto()
 
@@ -130,7 +130,7 @@ class Shutdown:
         self._swept = self._moved = self._written = self._left_before = 0
         self._work: list[Evacuation] = []
         self._holding = Holding(TierMap(), "", frozenset(), frozenset(), frozenset())
-        self._unsettled: Unsettled = [], frozenset()
+        self._unreplicated: Unreplicated = [], frozenset()
         self.closed: StoreClosed | None = None
 
     @property
@@ -145,20 +145,22 @@ class Shutdown:
     def _cold_is_usable(self) -> bool:
         return COLD in self._store.tier_health.writable
 
-    def seal(self, tier_map: TierMap, incarnation: str, unsettled: Unsettled) -> None:
+    def seal(self, tier_map: TierMap, incarnation: str, unreplicated: Unreplicated) -> None:
         """Keep the entries that this node has under this map, whatever later maps say."""
         store, directory = self._store, self._store.directory
-        slots = frozenset(slot for slot, floor in enumerate(directory.floors) if floor != NOBODYS)
+        slots = frozenset(
+            slot for slot, min_epoch in enumerate(directory.min_epochs) if min_epoch != NOBODYS
+        )
         owned = frozenset(slot for slot in slots if directory.owned[slot])
         lacking = frozenset(filter(store.completeness.may_lack, range(SLOTS)))
         self._holding = Holding(tier_map, incarnation, slots, owned, lacking)
-        self._unsettled, self._left_before = unsettled, store.left.total()
+        self._unreplicated, self._left_before = unreplicated, store.left.total()
         store.seal()
 
     def unseal(self) -> None:
         """The cluster resumes, and this process has not stopped after all."""
         self._store.is_sealed = False
-        self._startup.in_memory = self._holding, self._unsettled
+        self._startup.in_memory = self._holding, self._unreplicated
 
     def begin(self, now: float, grace_s: float) -> None:
         """Call `seal` first. The grace begins anew whenever entries have moved."""
@@ -188,8 +190,8 @@ class Shutdown:
                 self._sweep_some(now)
             case _Phase.MOVING:
                 self._move_some(now)
-            case _Phase.SETTLING:
-                self._settle(now)
+            case _Phase.FLUSHING:
+                self._flush(now)
 
     def _sweep_some(self, now: float) -> None:
         for _ in range(SWEEP_A_TICK):
@@ -212,9 +214,9 @@ class Shutdown:
             work.step(STOP_STEP_BYTES, now)
         is_done = all(work.is_done for work in self._work)
         if is_done or self._is_late(now) or not self._cold_is_usable:
-            self._phase = _Phase.SETTLING
+            self._phase = _Phase.FLUSHING
 
-    def _settle(self, now: float) -> None:
+    def _flush(self, now: float) -> None:
         store = self._store
         if self._is_late(now) or not self._cold_is_usable:
             self._close(now)
@@ -258,7 +260,7 @@ class Shutdown:
         )
         holding = replace(holding, incomplete=holding.incomplete.union(lacking), entries=on_disk)
         marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
-        return marker, saved(store, holding, self._unsettled, self._wall.stamp(now), locks)
+        return marker, saved(store, holding, self._unreplicated, self._wall.stamp(now), locks)
 
 
 class Startup:
@@ -288,7 +290,7 @@ class Startup:
         self.undecided: ColdOpened | None = None
         self.entries = 0
         self._unpacked: Unpacked | None = None
-        self.in_memory: tuple[Holding, Unsettled] | None = None
+        self.in_memory: tuple[Holding, Unreplicated] | None = None
 
     def begin(self) -> None:
         self.is_opening = True
@@ -344,7 +346,7 @@ class Startup:
         opened, me = self.undecided, self._view.me
         kept, self.in_memory = self.in_memory, None
         if kept and me and me.disk_of == kept[0].incarnation != "" and self._counts(kept[0]):
-            self._go_on(*kept, self._store.directory.floors)
+            self._go_on(*kept, self._store.directory.min_epochs)
         # A process that has not joined has no incarnation, and nor has a member that was taken
         # back, in one of the old maps that a starting node applies.
         if opened is None or me is None or not me.incarnation == ownership.incarnation != "":
@@ -371,7 +373,7 @@ class Startup:
         """Whether a refill is to come, and the versions on the disk mean what they mean to the
         owners. A cluster that was founded anew, whose voters were recovered, or whose map comes
         from a backup, may give them out a second time."""
-        if opened.marker is None or self._view.me is None or not self._view.me.fills:
+        if opened.marker is None or self._view.me is None or not self._view.me.is_backfilling:
             return False
         then, now = holding_in(opened.index).map, self._view.map
         is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
@@ -386,7 +388,7 @@ class Startup:
         self.adopt(opened, range(SLOTS), now)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
         store.packed.unchecked |= holding.incomplete & store.packed.index.parts.keys()  # as before
-        self._go_on(holding, _unsettled_in(opened.index, self._wall, now), [0] * SLOTS)
+        self._go_on(holding, _unreplicated_in(opened.index, self._wall, now), [0] * SLOTS)
 
     def _counts(self, holding: Holding) -> bool:
         """False if this node had to begin anew after the seal, in a map that it has skipped."""
@@ -405,7 +407,9 @@ class Startup:
         table = holders(self._view.map)
         return frozenset(slot for slot in holding.owned if table[slot][:1] == (self._view.node,))
 
-    def _go_on(self, holding: Holding, unsettled: Unsettled, floors: Sequence[int]) -> None:
+    def _go_on(
+        self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
+    ) -> None:
         """Take up the slots of an earlier incarnation, as if this one had held them all along."""
         store, state, new = self._store, self._replica_state, self._view.map
         names = {m.disk_of: m.incarnation for m in new.members if m.disk_of}
@@ -415,23 +419,23 @@ class Startup:
         )
         # To `ReplicaState`, the new map follows that one at once, or after a gap.
         version = new.version - 1 if self._is_unbroken(holding) else 0
-        saved = {slot: floors[slot] for slot in self._valid_slots(holding)}
+        saved = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
         state.resume(
             replace(holding.map, members=members, version=version), saved, holding.incomplete
         )
-        store.set_floors(state.floors, state.era)
+        store.set_min_epochs(state.min_epochs, state.epoch)
         if not store.tier_health.tiers[COLD].is_readable:
             store.completeness.lose(store.directory.kept, COLD)
-        self._receiver.use_floors()
+        self._receiver.use_min_epochs()
         # A change that only some holders have must be sent again:
         # 1. A applies x = 2, and the cluster stops before its replica B has that.
         # 2. After the start a client reads x = 2 from A's disk.
         # 3. A dies, and B answers with x = 1 from its own.
-        changes, gapped = unsettled
+        changes, gapped = unreplicated
         renamed = [(names.get(source, source), ops, clear) for source, ops, clear in changes]
         self._sender.inherit(state.incarnation, renamed, gapped)
         # But not in a slot whose owner may have gone on without us: it would undo later writes.
-        self._sender.tail.pop(set(range(SLOTS)) - saved.keys())
+        self._sender.uncommitted.pop(set(range(SLOTS)) - saved.keys())
 
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
         """Restore the index of the entries on disk, in these slots. Call this before anything is
@@ -479,7 +483,7 @@ _FIGURES = *_SIZES, "count", "first", "oldest", "hand"
 
 
 def saved(
-    store: EntryStore, holding: Holding, unsettled: Unsettled, stamp: Stamp, locks: bytes
+    store: EntryStore, holding: Holding, unreplicated: Unreplicated, stamp: Stamp, locks: bytes
 ) -> bytes:
     """The serialized index. ``stamp``: the present time, by which the next process translates
     expiry times. ``locks``: kept with it, for `locks_in`.
@@ -497,7 +501,7 @@ def saved(
             "locks": locks,
             "stamp": stamp,
             "holding": _plain_holding(holding),
-            "unsettled": _plain_unsettled(unsettled),
+            "unsettled": _plain_unreplicated(unreplicated),
             "version": store.directory.version,
             "shift": index.shift_s,
             "last": packed.numbers.last,
@@ -525,7 +529,7 @@ def holding_in(data: bytes) -> Holding:
     return Holding(decode_map(encoded), incarnation, held, owned, incomplete, entries)
 
 
-def _unsettled_in(data: bytes, wall: WallClock, now: float) -> Unsettled:
+def _unreplicated_in(data: bytes, wall: WallClock, now: float) -> Unreplicated:
     shift_s = wall.shift_s(Stamp(*_early(data, "stamp")), now)
     plain, gapped = _early(data, "unsettled")
     changes: list[Change] = [
@@ -607,11 +611,11 @@ def _plain_holding(holding: Holding) -> tuple[object, ...]:
     return encode_map(holding.map), holding.incarnation, plain, holding.entries
 
 
-def _plain_unsettled(unsettled: Unsettled) -> tuple[object, ...]:
+def _plain_unreplicated(unreplicated: Unreplicated) -> tuple[object, ...]:
     def plain(op: Op) -> tuple[object, ...]:
         return tuple(op._replace(value=bytes(op.value)))
 
-    changes, gapped = unsettled
+    changes, gapped = unreplicated
     return [(source, list(map(plain, ops)), clear) for source, ops, clear in changes], sorted(
         gapped
     )

@@ -22,7 +22,9 @@ class Contact:
         self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
         self._offsets: dict[str, float] = {}  # by member: its clock minus ours
         self._version, self._version_at = _NO_MAP  # of this node
-        self.whole_in: dict[str, int] = {}  # by member: the map under which it lacks nothing, or 0
+        self.fully_synced_in: dict[
+            str, int
+        ] = {}  # by member: the map under which it lacks nothing, or 0
         self.handing_over: set[str] = set()  # members that wait for that, to stop
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
@@ -36,12 +38,12 @@ class Contact:
         self.expect([node for node in incarnations if node not in same], now)
         self._maps = {node: seen for node, seen in self._maps.items() if node in incarnations}
         self._offsets = {n: s for n, s in self._offsets.items() if known[n] == incarnations.get(n)}
-        self.whole_in = {n: v for n, v in self.whole_in.items() if n in incarnations}
+        self.fully_synced_in = {n: v for n, v in self.fully_synced_in.items() if n in incarnations}
         self.handing_over = {n for n in self.handing_over if known.get(n) == incarnations.get(n)}
 
-    def ping_received(self, node: str, whole_in: int, hands_over: bool) -> None:
+    def ping_received(self, node: str, fully_synced_in: int, hands_over: bool) -> None:
         """Take what a member's ping says of its copies."""
-        self.whole_in[node] = whole_in
+        self.fully_synced_in[node] = fully_synced_in
         if hands_over:
             self.handing_over.add(node)
 

@@ -20,7 +20,7 @@ from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import STOPPED, Member, NodeState
 from tiercluster.tiermap.types import REMOVED_BY_FORCE, process_of
 
-from .patience import LONGEST
+from .timeout_multiplier import MAX_MULTIPLIER
 
 DRIFT_S = 0.01  # between two clocks, within one lease
 ETCD_BLIND_S = 3.5  # until a node has surely noticed that it no longer reaches etcd
@@ -37,35 +37,35 @@ class _Holder:
 
 
 class Grants:
-    """``is_observer``: this process is UP, and one of the map's observers. ``confirms``: no node
+    """``is_grantor``: this process is UP, and one of the map's observers. ``confirms``: no node
     serves under an earlier ring than that of our map, as far as it would need our grant."""
 
     def __init__(self, settings: DetectorSettings, view: MapView, now: float) -> None:
         self._view = view
-        self._longest_s = max(LONGEST * settings.lease_s + DRIFT_S, ETCD_BLIND_S)
+        self._longest_s = max(MAX_MULTIPLIER * settings.lease_s + DRIFT_S, ETCD_BLIND_S)
         self._holders: dict[_Process, _Holder] = {}
         self._awaited: set[_Process] = set()
         self._ousted: list[tuple[Member, float]] = []  # and until when a lease may run
         self._incarnation = ""  # the last one with which this process was an observer
         self._changed_at = now  # when this process began, or saw the observers change
         self._began_in = self._required = 0  # versions
-        self.is_observer = self.confirms = False
+        self.is_grantor = self.confirms = False
 
     def use_map(self, now: float) -> None:
         """Take the view's new map."""
         view = self._view
-        if view.has_new_observers:
+        if view.has_new_grantors:
             self._changed_at = now
         if self._incarnation:
             self._note_ousted(now)
-        self.is_observer = bool(view.incarnation) and view.node in view.observers
-        if not self.is_observer:
+        self.is_grantor = bool(view.incarnation) and view.node in view.grantors
+        if not self.is_grantor:
             self.confirms = False
             self._awaited.clear()
             return
         for node in view.others_up:
             self._holder(view.members[node])
-        begins = view.has_new_observers or view.incarnation != self._incarnation
+        begins = view.has_new_grantors or view.incarnation != self._incarnation
         if begins:
             self._begin(now)
         self._holders = {
@@ -119,7 +119,7 @@ class Grants:
             m
             for m in members
             if m.state is NodeState.UP or (is_first and m.reason.startswith(REMOVED_BY_FORCE))
-            if m.id != view.node or (m.process == view.predecessor and len(view.observers) > 1)
+            if m.id != view.node or (m.process == view.predecessor and len(view.grantors) > 1)
         ]
 
     def _is_up(self, process: _Process) -> bool:
@@ -170,7 +170,7 @@ class Grants:
 
     def begins_to_confirm(self) -> bool:
         """True once, when nobody is awaited any more."""
-        is_due = self.is_observer and not self.confirms and not self._awaited
+        is_due = self.is_grantor and not self.confirms and not self._awaited
         self.confirms |= is_due
         return is_due
 

@@ -36,11 +36,11 @@ from tiercluster.node.latency import Pace
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import (
     ClusterHeard,
-    Overruled,
     PeerLatency,
     PingReceived,
-    RivalMet,
     ShardStats,
+    SplitBrainDetected,
+    SplitBrainLost,
 )
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
@@ -55,14 +55,14 @@ from tiercluster.tiermap import (
     TierMap,
     are_strangers,
 )
-from tiercluster.tiermap.types import LEAP
+from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP
 
 from .grants import Grants
-from .patience import LONGEST, MANY
 from .serving_lease import ServingLease, grants_needed
 from .slots import SlotOwnership
+from .timeout_multiplier import MANY, MAX_MULTIPLIER
 
-MOST_ASKED = 16  # members at one heartbeat, by a node that waits for all to be whole
+MAX_ASKED = 16  # members at one heartbeat, by a node that waits for all to be whole
 MAX_CALLED = 16  # missing members at one heartbeat; more take turns
 IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
 COMPARED = 8  # members that get our latencies
@@ -96,16 +96,18 @@ class Heartbeats:
         self._view = view
         self._grants = Grants(settings.detector, view, now)
         self._renewals = Renewals(settings.detector)
-        self._observers: list[str] = []  # the others that are UP
-        self._apart: list[str] = []  # from this node
+        self._grantors: list[str] = []  # the others that are UP
+        self._out_of_sync: list[str] = []  # from this node
         self._neighbours: list[str] = []  # all others that are UP, the nearest first
         self._out: list[str] = []  # the others that are not UP, but may come back
         self._called = 0  # of those, so far
         self._before_move: set[str] = set()  # incarnations from before this node changed address
         self._is_waiting_for_all = self._tells_all = self.has_news = False
         self._in_turn_at = now + IN_TURN_S
-        self._patience = 1.0
-        self._patience_of: dict[str, float] = {}  # by observer, as its last grant showed it
+        self._timeout_multiplier = 1.0
+        self._timeout_multiplier_of: dict[
+            str, float
+        ] = {}  # by observer, as its last grant showed it
         self.withheld: frozenset[str] = frozenset()
         self.may_grant = False
         self.is_leaving = self.hands_over = False
@@ -115,30 +117,32 @@ class Heartbeats:
         view, new, node = self._view, self._view.map, self._settings.id
         before = {m.id: m.incarnation for m in view.previous.members}
         joined = [m for m in new.members if before.get(m.id) != m.incarnation]
-        self._observers = [one for one in view.others_up if one in view.observers]
-        self._apart = [one for one in view.others_up if node in view.members[one].apart]
+        self._grantors = [one for one in view.others_up if one in view.grantors]
+        self._out_of_sync = [one for one in view.others_up if node in view.members[one].out_of_sync]
         self._out = [m.id for m in new.members if m.id != node and _is_missed(m, new)]
         if view.me is not None and view.me.address != self._settings.address:
             # The whole cluster may have moved, and another may have its old addresses by right.
             self._before_move = {m.incarnation for m in new.members}
         self._neighbours = neighbours(node, view.others_up)
         self._is_waiting_for_all = self._waits_for_all()
-        self._patience_of = {n: f for n, f in self._patience_of.items() if n in self._observers}
+        self._timeout_multiplier_of = {
+            n: f for n, f in self._timeout_multiplier_of.items() if n in self._grantors
+        }
         self._renewals.keep(set(view.others_up).difference(m.id for m in joined))
         for member in joined:
             self._lease.joined(member.id, member.since_version)
-        self._lease.use_map(new.version, self._observers, self._needed(), now, new.is_on_etcd)
+        self._lease.use_map(new.version, self._grantors, self._needed(), now, new.is_on_etcd)
         self._grants.use_map(now)
         self._confirm(now)
-        self.has_news |= view.has_new_observers or new.ring_version != view.previous.ring_version
-        self.has_news |= any(member.id in self._observers for member in joined)
+        self.has_news |= view.has_new_grantors or new.ring_version != view.previous.ring_version
+        self.has_news |= any(member.id in self._grantors for member in joined)
 
     def _needed(self) -> int:
         """How many grants the lease needs."""
         view = self._view
-        if self._settings.follows and not view.map.voters:
-            return len(view.observers) + 1  # none of the voters has joined yet
-        return grants_needed(len(view.observers), self._settings.id in view.observers)
+        if self._settings.joins_through and not view.map.voters:
+            return len(view.grantors) + 1  # none of the voters has joined yet
+        return grants_needed(len(view.grantors), self._settings.id in view.grantors)
 
     def _waits_for_all(self) -> bool:
         """Whether the map gives this node planned work that ends when all others are whole."""
@@ -148,12 +152,12 @@ class Heartbeats:
         is_draining = any(record.admin is AdminState.DRAINING for record in me.tiers)
         return is_draining or (bool(tier_map.old_ring) and tier_map.serving[0] is me)
 
-    def set_patience(self, factor: float) -> None:
+    def set_timeout_multiplier(self, factor: float) -> None:
         """Set the patience with silent members and late answers. Only observers hear enough pings
         to know how busy the hosts are, so the others take theirs, too."""
-        self._patience = factor
-        lent = () if self._grants.is_observer else self._patience_of.values()
-        self._lease.patience = max([factor, *lent])
+        self._timeout_multiplier = factor
+        lent = () if self._grants.is_grantor else self._timeout_multiplier_of.values()
+        self._lease.timeout_multiplier = max([factor, *lent])
 
     def reportable(self, now: float) -> frozenset[str]:
         """The members that get no grant, and hold no lease that the control worker does not know
@@ -174,31 +178,33 @@ class Heartbeats:
         for node in self._view.others_up:
             self._outbox.append(ToPeer(node, kind, fields, b"", 0))
 
-    def ping_all(self, now: float, is_whole: bool = False) -> None:
-        self._ping(self._view.others_up, now, is_whole)
+    def ping_all(self, now: float, is_fully_synced: bool = False) -> None:
+        self._ping(self._view.others_up, now, is_fully_synced)
 
-    def send_news(self, now: float, is_whole: bool) -> None:
+    def send_news(self, now: float, is_fully_synced: bool) -> None:
         """Tell the observers of a map that they wait for, or everybody that we confirm it."""
-        self._ping(self._view.others_up if self._tells_all else self._observers, now, is_whole)
+        self._ping(
+            self._view.others_up if self._tells_all else self._grantors, now, is_fully_synced
+        )
         self.has_news = self._tells_all = False
 
-    def ping_due(self, now: float, next_beat: float, is_whole: bool) -> None:
+    def ping_due(self, now: float, next_beat: float, is_fully_synced: bool) -> None:
         """Ping the observers whose grants are due for renewal, whoever keeps this node waiting, and
         the members whose turn it is."""
         self._grants.tick(now)
         self._confirm(now)
-        patience = self._lease.patience
-        late = self._sender.awaited(now - self._settings.detector.heartbeat_s * patience)
+        timeout_multiplier = self._lease.timeout_multiplier
+        late = self._sender.awaited(now - self._settings.detector.heartbeat_s * timeout_multiplier)
         # A silent member may be starting, and must learn that the cluster runs (`resumption`).
         silent = sorted(self.withheld.intersection(self._view.others_up)) if self.withheld else ()
-        needed = [*self._observers, *self._apart, *late, *self._grants.awaited, *silent]
+        needed = [*self._grantors, *self._out_of_sync, *late, *self._grants.awaited, *silent]
         watched = self._sender.contact.watched(needed)
         is_large = len(self._view.others_up) > MANY
-        due = self._renewals.due(watched, patience, next_beat, is_large)
+        due = self._renewals.due(watched, timeout_multiplier, next_beat, is_large)
         count, asks = self._in_turn(now)
         asked = self._least_known(count, asks) if count else []
-        self._ping([node for node in due if node not in asked], now, is_whole)
-        self._ping(asked, now, is_whole, asks)
+        self._ping([node for node in due if node not in asked], now, is_fully_synced)
+        self._ping(asked, now, is_fully_synced, asks)
         self._call_the_missing(now)
 
     @property
@@ -206,13 +212,13 @@ class Heartbeats:
         """Whether this node needs to know if all others are whole. One that fills does, as it
         serves then even if it has no room."""
         me = self._view.me
-        return self.hands_over or self._is_waiting_for_all or (me is not None and me.fills)
+        return self.hands_over or self._is_waiting_for_all or (me is not None and me.is_backfilling)
 
     def _in_turn(self, now: float) -> tuple[int, bool]:
         """How many members to ping in turn now, and whether their own pings are wanted. An observer
         gets those anyway."""
-        if self._asks and not self._grants.is_observer:
-            return MOST_ASKED if self.hands_over or self._is_waiting_for_all else 1, True
+        if self._asks and not self._grants.is_grantor:
+            return MAX_ASKED if self.hands_over or self._is_waiting_for_all else 1, True
         # Without a lease our observers may be outdated, and any other member may know that.
         if now >= min(self._in_turn_at, self._lease.held_until):
             self._in_turn_at = now + IN_TURN_S
@@ -222,13 +228,13 @@ class Heartbeats:
     def _least_known(self, count: int, asks: bool) -> list[str]:
         """The members that were pinged the longest ago. If this node ``asks``, those come first
         that have not said that they are whole."""
-        whole_in, version = self._sender.contact.whole_in, self._view.version
+        fully_synced_in, version = self._sender.contact.fully_synced_in, self._view.version
         pinged_at = self._renewals.pinged_at
 
         def rank(node: str) -> tuple[bool, float]:
-            return asks and whole_in.get(node) == version, pinged_at.get(node, -math.inf)
+            return asks and fully_synced_in.get(node) == version, pinged_at.get(node, -math.inf)
 
-        others = (node for node in self._neighbours if asks or node not in self._observers)
+        others = (node for node in self._neighbours if asks or node not in self._grantors)
         return nsmallest(count, others, key=rank)
 
     def _call_the_missing(self, now: float) -> None:
@@ -238,9 +244,9 @@ class Heartbeats:
 
         The observers call the members that are out or silent. A node without a lease calls the
         observers, because there may be none left to do the calling."""
-        missing = [*self._out, *sorted(self.withheld)] if self._grants.is_observer else []
+        missing = [*self._out, *sorted(self.withheld)] if self._grants.is_grantor else []
         if now >= self._lease.held_until:
-            missing += (node for node in self._view.observers if node != self._settings.id)
+            missing += (node for node in self._view.grantors if node != self._settings.id)
         if len(missing) > MAX_CALLED:
             first = self._called % len(missing)
             missing = [*missing[first:], *missing[:first]][:MAX_CALLED]
@@ -269,7 +275,9 @@ class Heartbeats:
             expects=expects,
         )
 
-    def _ping(self, nodes: list[str], now: float, is_whole: bool, asks: bool = False) -> None:
+    def _ping(
+        self, nodes: list[str], now: float, is_fully_synced: bool, asks: bool = False
+    ) -> None:
         me = self._ownership.incarnation
         if not me:
             return
@@ -285,7 +293,7 @@ class Heartbeats:
             version,
             self._view.map.digest,
             self.is_leaving,
-            is_whole,
+            is_fully_synced,
             not self._grants.confirms,
             self.hands_over,
             self._replica_state.missing,
@@ -295,10 +303,10 @@ class Heartbeats:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
             self._renewals.pinged(node, now)
 
-    def ping_back(self, node: str, now: float, is_whole: bool) -> None:
+    def ping_back(self, node: str, now: float, is_fully_synced: bool) -> None:
         """Send the ping that a member has asked for."""
         if node in self._view.members:
-            self._ping([node], now, is_whole)
+            self._ping([node], now, is_fully_synced)
 
     def ping_not_sent(self, node: str) -> None:
         """The link did not take a ping: try again with the next heartbeat."""
@@ -323,7 +331,7 @@ class Heartbeats:
         # Only a node that hears everybody may believe it:
         # 1. B's ping in turn says that it is whole. Then B loses entries, under the same map.
         # 2. A minute later we are asked to stop, and would hand over before B is heard again.
-        is_whole = ping.whole and (self._grants.is_observer or self._asks)
+        is_fully_synced = ping.fully_synced and (self._grants.is_grantor or self._asks)
         if is_known:
             report = PingReceived(
                 ping.node,
@@ -332,13 +340,13 @@ class Heartbeats:
                 ping.map_version,
                 ping.digest,
                 ping.leaving,
-                is_whole,
+                is_fully_synced,
                 now + lease_s,
                 ping.lacking,
             )
             self._outbox.append(ToControl(report))
-            whole_in = ping.map_version if is_whole and not ping.leaving else 0
-            self._sender.contact.ping_received(ping.node, whole_in, ping.hands_over)
+            fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0
+            self._sender.contact.ping_received(ping.node, fully_synced_in, ping.hands_over)
         return Pong(
             self._settings.id,
             self._ownership.incarnation,
@@ -352,10 +360,10 @@ class Heartbeats:
 
     def _grant(self, member: Member, now: float) -> float:
         """The length of the lease that the member gets now; 0 for none."""
-        may_grant = self.may_grant and self._grants.is_observer
+        may_grant = self.may_grant and self._grants.is_grantor
         if not may_grant or member.state is not NodeState.UP or member.id in self.withheld:
             return 0.0
-        lease_s = self._settings.detector.lease_s * self._patience
+        lease_s = self._settings.detector.lease_s * self._timeout_multiplier
         self._grants.granted(member, now + lease_s)
         return lease_s
 
@@ -369,7 +377,7 @@ class Heartbeats:
     def pong_received(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
         if are_strangers(pong.founded, self._view.map.founded):
             return
-        if pong.map_version >= self._view.version + LEAP:
+        if pong.map_version >= self._view.version + FORCED_RECONFIGURATION_GAP:
             # After a recovery our id may have another address, so nobody would tell us.
             self._send_info(node, now)
         elif self._view.map.recovered_in and pong.digest != self._view.map.digest:
@@ -377,14 +385,14 @@ class Heartbeats:
         trusted = node not in self.withheld
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
         # No member grants a longer lease than this.
-        lease_s = min(pong.lease_ms / 1000, LONGEST * self._settings.detector.lease_s)
+        lease_s = min(pong.lease_ms / 1000, MAX_MULTIPLIER * self._settings.detector.lease_s)
         # The others grant nothing. They are pinged as rarely as if they were as patient as we are.
-        usual_s = self._settings.detector.lease_s * self._lease.patience
-        self._renewals.granted(node, lease_s if node in self._observers else usual_s)
+        usual_s = self._settings.detector.lease_s * self._lease.timeout_multiplier
+        self._renewals.granted(node, lease_s if node in self._grantors else usual_s)
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
-        if lease_s and node in self._observers:
-            self._patience_of[node] = round(lease_s / self._settings.detector.lease_s, 1)
-            self.set_patience(self._patience)
+        if lease_s and node in self._grantors:
+            self._timeout_multiplier_of[node] = round(lease_s / self._settings.detector.lease_s, 1)
+            self.set_timeout_multiplier(self._timeout_multiplier)
         self._heard(pong, now)
         self._sender.contact.pong_received(node, now, pong.map_version)
         if self._sender.is_suspended and pong.digest == self._view.map.digest:
@@ -407,12 +415,12 @@ class Heartbeats:
         # A node without a map may be meant for a new cluster: if it has another id, or no flags.
         is_meant = other.expects == self._settings.id and len(self._settings.voters) != 1
         is_ours = not is_stranger and (bool(ours.founded) or is_meant)
-        if is_ours and mine.must_overrule(theirs):
-            self._outbox.append(ToControl(RivalMet(mine.recovered_in, theirs.version)))
+        if is_ours and mine.must_resolve_split_brain(theirs):
+            self._outbox.append(ToControl(SplitBrainDetected(mine.recovered_in, theirs.version)))
         elif is_ours and mine.gives_way_to(theirs):
             with suppress(ValueError):
                 split(other.address)
-                self._outbox.append(ToControl(Overruled(other.address, theirs.recovered_in)))
+                self._outbox.append(ToControl(SplitBrainLost(other.address, theirs.recovered_in)))
         elif is_stranger or (other.voters_since, other.version) > (ours.voters_since, ours.version):
             self._outbox.append(ToControl(ClusterHeard(other, member)))
 
@@ -493,12 +501,14 @@ class Renewals:
     def granted(self, node: str, lease_s: float) -> None:
         self._factors[node] = int((lease_s + ROUNDED_S) / self._settings.lease_s)
 
-    def due(self, nodes: list[str], patience: float, next_beat: float, is_large: bool) -> list[str]:
-        """The members that cannot wait for the next heartbeat. Our own ``patience`` also caps the
-        interval, because we expect answers that often. Gaps between pings count as silences, so
-        they must stay well below the timeout, or patience would never fall again."""
+    def due(
+        self, nodes: list[str], timeout_multiplier: float, next_beat: float, is_large: bool
+    ) -> list[str]:
+        """The members that cannot wait for the next heartbeat. Our own ``timeout_multiplier`` also
+        caps the interval, because we expect answers that often. Gaps between pings count as
+        silences, so they must stay well below the timeout, or patience would never fall again."""
         quarter = self._settings.down_after_s / 4 / self._settings.heartbeat_s
-        most = int(patience * min(1.0, quarter))
+        most = int(timeout_multiplier * min(1.0, quarter))
         least = _rarest(self._settings) if is_large else 1
         return [node for node in nodes if next_beat > self._due_at(node, least, most)]
 

@@ -23,10 +23,10 @@ class LeaseState(StrEnum):
     MINORITY = "minority"  # quorum lost: as on_quorum_loss says
 
 
-def grants_needed(observers: int, is_observer: bool) -> int:
+def grants_needed(grantors: int, is_grantor: bool) -> int:
     """How many other observers must have granted: a majority of all, UP or not, together with this
     node if it is one. Half of them vote a member out, and let its slots settle elsewhere."""
-    return observers // 2 + 1 - is_observer
+    return grantors // 2 + 1 - is_grantor
 
 
 class ServingLease:
@@ -51,7 +51,7 @@ class ServingLease:
         self._newest_seen = 0
         self._waiting_since = -math.inf
         self._pinged_at = math.inf  # nobody has been asked yet
-        self.patience = 1.0  # how many times longer than usual an answer may take
+        self.timeout_multiplier = 1.0  # how many times longer than usual an answer may take
         self.held_until = math.inf
 
     def use_map(
@@ -144,14 +144,14 @@ class ServingLease:
         """HELD, WAITING or MINORITY at ``now``."""
         if now < self.held_until:
             return LeaseState.HELD
-        grace_s = self._settings.quorum_grace_s * self.patience
+        grace_s = self._settings.quorum_grace_s * self.timeout_multiplier
         waiting_since = max(self.held_until, self._waiting_since)
         is_late = now - self._pinged_at > self._settings.stall_s
         if is_late or now < waiting_since + grace_s:
             return LeaseState.WAITING
         if self._newest_seen > self._version:
             return LeaseState.WAITING  # a peer has a newer map: catch up first
-        since = now - self._settings.lease_s * self.patience - grace_s
+        since = now - self._settings.lease_s * self.timeout_multiplier - grace_s
         is_answered = self._enough_since(self._answered) > since
         return LeaseState.WAITING if is_answered else LeaseState.MINORITY
 

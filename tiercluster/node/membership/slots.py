@@ -20,11 +20,11 @@ from tiercluster.tiermap.types import half_of
 
 class SlotState(IntEnum):
     NOT_MINE = 0
-    SETTLING = 1
+    HANDOFF = 1
     SERVED = 2
 
 
-_SETTLING, _SERVED = bytes((SlotState.SETTLING,)), bytes((SlotState.SERVED,))
+_HANDOFF, _SERVED = bytes((SlotState.HANDOFF,)), bytes((SlotState.SERVED,))
 
 
 class SlotOwnership:
@@ -41,14 +41,14 @@ class SlotOwnership:
         self._required = 0  # the version that the observers must confirm
         self._awaited = 0  # the same for `agreed_at`, even if no slot settles
         self.agreed_at = math.inf  # since when only the owners in this map can serve
-        self._observers: tuple[str, ...] = ()
-        self._observers_up: list[Member] = []
+        self._grantors: tuple[str, ...] = ()
+        self._grantors_up: list[Member] = []
         self.slots = bytearray(SLOTS)  # SlotState
         self.gained = [0] * SLOTS  # the ring version at which each slot became mine
         self.newest_gain = 0
 
     @property
-    def is_settled(self) -> bool:
+    def is_handoff_complete(self) -> bool:
         """Whether every slot of this node is served."""
         return self._required == 0
 
@@ -68,13 +68,15 @@ class SlotOwnership:
         """Take a newer map; True if the slots of this node may have changed."""
         old, self._map = self._map, new
         self._catch_up_with_peers()
-        self._use_observers(new)
+        self._use_grantors(new)
         me, was = new.member(self._node), old.member(self._node)
-        has_filled = me and was and was.fills and was.incarnation == me.incarnation
-        if new.ring_version != old.ring_version or (me and me.fills and not has_filled):
+        has_backfilled = me and was and was.is_backfilling and was.incarnation == me.incarnation
+        if new.ring_version != old.ring_version or (
+            me and me.is_backfilling and not has_backfilled
+        ):
             self._awaited, self.agreed_at = new.version, math.inf
         if new.ring_version == old.ring_version and old.version:
-            self._settle(now)
+            self._complete_handoff(now)
             return self._joined_without_serving(me)
         if me is None or not self._is_ours(me):
             self._drop_all()
@@ -86,7 +88,7 @@ class SlotOwnership:
         if not serves:
             return True
         self._assign(new)
-        self._settle(now)
+        self._complete_handoff(now)
         return True
 
     def _joined_without_serving(self, me: Member | None) -> bool:
@@ -104,13 +106,13 @@ class SlotOwnership:
         """Whether this member, which has our id, is this very process."""
         return me.process == self._token
 
-    def _use_observers(self, new: TierMap) -> None:
-        before, were_few = self._observers, self._are_few
-        self._observers = ids = new.observers
-        self._observers_up = [m for m in new.members if m.id in ids and m.state is NodeState.UP]
+    def _use_grantors(self, new: TierMap) -> None:
+        before, were_few = self._grantors, self._are_few
+        self._grantors = ids = new.grantors
+        self._grantors_up = [m for m in new.members if m.id in ids and m.state is NodeState.UP]
         # What has settled on the word of too few was good only for a minority.
         if were_few and not self._are_few and SlotState.SERVED in self.slots:
-            self.slots = self.slots.replace(_SERVED, _SETTLING)
+            self.slots = self.slots.replace(_SERVED, _HANDOFF)
             self._required = new.version
         if self._required and ids != before:
             self._required = new.version
@@ -118,7 +120,7 @@ class SlotOwnership:
     @property
     def _are_few(self) -> bool:
         """Whether fewer than half of the observers are UP. No node gets a lease by such a map."""
-        return len(self._observers_up) < half_of(len(self._observers))
+        return len(self._grantors_up) < half_of(len(self._grantors))
 
     def _assign(self, new: TierMap) -> None:
         node, slots, gained, ring_version = self._node, self.slots, self.gained, new.ring_version
@@ -126,7 +128,7 @@ class SlotOwnership:
             if owner != node:
                 slots[slot] = SlotState.NOT_MINE
             elif slots[slot] == SlotState.NOT_MINE:
-                slots[slot] = SlotState.SETTLING
+                slots[slot] = SlotState.HANDOFF
                 gained[slot] = ring_version
                 self.newest_gain = ring_version
                 self._required = max(self._required, ring_version)
@@ -147,7 +149,7 @@ class SlotOwnership:
             self._ahead[node] = (incarnation, version)
             return
         self._confirmed[node] = (incarnation, version)
-        self._settle(now)
+        self._complete_handoff(now)
 
     def _catch_up_with_peers(self) -> None:
         for node, (incarnation, version) in list(self._ahead.items()):
@@ -155,17 +157,17 @@ class SlotOwnership:
                 del self._ahead[node]
                 self._confirmed[node] = (incarnation, version)
 
-    def _settle(self, now: float) -> None:
+    def _complete_handoff(self, now: float) -> None:
         # Nodes apply a map at different times:
         # 1. A map moves a slot from A to us. We apply it at once, and A a moment later.
         # 2. A client with the new map writes a key here, and is answered.
         # 3. A client with the old map reads that key at A, which has a lease and the old value.
         # A stops when it applies the map, or when its lease ends. The observers know of both.
-        needed = min(half_of(len(self._observers)), len(self._observers_up))
+        needed = min(half_of(len(self._grantors)), len(self._grantors_up))
         is_waiting = self._required or self._awaited
-        if is_waiting and sum(map(self._has_confirmed, self._observers_up)) >= needed:
+        if is_waiting and sum(map(self._has_confirmed, self._grantors_up)) >= needed:
             self._required, self._awaited, self.agreed_at = 0, 0, now
-            self.slots = self.slots.replace(_SETTLING, _SERVED)
+            self.slots = self.slots.replace(_HANDOFF, _SERVED)
 
     def _has_confirmed(self, member: Member) -> bool:
         incarnation, version = self._confirmed.get(member.id, ("", 0))

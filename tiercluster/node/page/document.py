@@ -119,7 +119,7 @@ def _machine(machine: Machine) -> dict[str, Any]:
 
 
 def _node(view: View, member: Member) -> dict[str, Any]:
-    status, refill = view.statuses.get(member.id), view.refill(member.id)
+    status, backfill = view.statuses.get(member.id), view.backfill(member.id)
     return {
         "id": member.id,
         "address": member.address,
@@ -130,8 +130,8 @@ def _node(view: View, member: Member) -> dict[str, Any]:
         "answers": None if status is None and member.id in view.unasked else status is not None,
         "serving": status is not None and status.serving,
         "serving_reason": status.serving_reason if status else "",
-        "slots_to_fill": refill.slots if status else None,
-        "refill": refill.text,
+        "slots_to_backfill": backfill.slots if status else None,
+        "backfill": backfill.text,
         "tiers": [_tier(record, view.tier(member.id, record.tier)) for record in member.tiers],
     }
 

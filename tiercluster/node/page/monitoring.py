@@ -16,7 +16,7 @@ from tiercluster.node import unknown_commands
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.control.slow_tiers import WORK
 from tiercluster.node.health.findings import IDLE, FindingKind
-from tiercluster.node.health.view import WAITS, RefillStatus
+from tiercluster.node.health.view import WAITS, BackfillStatus
 from tiercluster.node.usage.summary import label_of
 from tiercluster.tiermap import TIERS, NodeState, TierRef, TierState
 
@@ -225,21 +225,21 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
 
 
 # Among a shard's counters, but they fall as well as rise.
-_LEVELS = {"slots_to_fill", "prefix_marks", "chunks_held"}
+_LEVELS = {"slots_to_backfill", "prefix_marks", "chunks_held"}
 _LEVELS |= {"old_credentials", "credentials_not_reloaded"}  # shown as findings
-_LEVELS |= {f"refill_waits_for_{reason}" for reason in WAITS}
+_LEVELS |= {f"backfill_waits_for_{reason}" for reason in WAITS}
 
 
 def _levels(counters: dict[str, int]) -> Iterator[Metric]:
-    refill = RefillStatus.of(counters)
-    yield _gauge("slots_to_fill", "Slots that are missing entries on this node", refill.slots)
+    backfill = BackfillStatus.of(counters)
+    yield _gauge("slots_to_backfill", "Slots that are missing entries on this node", backfill.slots)
     waits = GaugeMetricFamily(
-        "tiercluster_refill_waits",
+        "tiercluster_backfill_waits",
         "1 for the reason why copying replicas is waiting, otherwise 0",
         labels=("reason",),
     )
     for reason in WAITS:
-        waits.add_metric((reason,), refill.waits_for == reason)
+        waits.add_metric((reason,), backfill.waits_for == reason)
     yield waits
     marks = counters.get("prefix_marks", 0)
     yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)

@@ -181,7 +181,7 @@ class _Batch:
         self._watched = watched
         self._parts: list[_Part] = []
         self._stages = [_Stage()]
-        self._most_under_way = MAX_UNDER_WAY
+        self._max_under_way = MAX_UNDER_WAY
         self._sources: dict[int, bytes] = {}  # by id(): the cache may have made one again
         self.answer_bytes = self.source_bytes = 0
         self.has_written = False
@@ -209,7 +209,7 @@ class _Batch:
                 if not (yield from self._transact(*groups[0])):
                     return Encoded((b"*-1\r\n",)) if self._client.protocol == 2 else None
             elif groups:
-                rest, most = iter(groups), self._most_under_way
+                rest, most = iter(groups), self._max_under_way
                 yield Together([self._transact_each(rest) for _ in groups[:most]])
             for part in stage.keyless:
                 yield from self._run_here(part)
@@ -303,7 +303,7 @@ class _Batch:
             yield None
         # It may be far larger than what was queued: an EVALSHA has become its script's source.
         fitting = MAX_UNDER_WAY_BYTES // max(transaction.size_bytes, 1)
-        self._most_under_way = min(self._most_under_way, fitting)
+        self._max_under_way = min(self._max_under_way, fitting)
         return transaction
 
     # --- running ----------------------------------------------------------------------------------
@@ -462,9 +462,9 @@ def _parts_of(command: Command, request: Request, prefix: bytes) -> Iterator[_Pa
     elif len(keys) == 1:
         yield _Part(command, request, prefix, (prefix + keys[0],))
     elif command.name not in _MERGES:
-        wires = prefixed(prefix, keys[: MAX_REQUEST_KEYS + 1])
-        is_one_slot = len(set(slots_of(wires))) == 1
-        yield _Part(command, request, prefix, wires if is_one_slot else ())
+        encoded_keys = prefixed(prefix, keys[: MAX_REQUEST_KEYS + 1])
+        is_one_slot = len(set(slots_of(encoded_keys))) == 1
+        yield _Part(command, request, prefix, encoded_keys if is_one_slot else ())
     elif (len(request) - 1) % step or (step > 1 and max(map(len, request[2::2])) > MAX_VALUE_BYTES):
         yield _Part(command, request)
     else:

@@ -21,7 +21,7 @@ from .server import EVICTION_POLICY, REDIS_VERSION, hex_id
 from .state import ClientState, CommandSteps, ServerState, Steps
 
 # Clients send INFO whenever they connect, so it must stay cheap, and end although members are dead.
-MOST_ASKED = 16  # members, by one INFO; the others count with their last answers
+MAX_ASKED = 16  # members, by one INFO; the others count with their last answers
 ASKING_S = 0.5  # for all of them
 
 _NUMBERS = {namespace_of(prefix): number for number, prefix in enumerate(DATABASES)}
@@ -70,7 +70,7 @@ def _server(server: ServerState, status: NodeStatus) -> Figures:
 def _clients(server: ServerState, status: NodeStatus) -> Figures:
     return {
         "connected_clients": len(server.clients),
-        "maxclients": server.most_clients,
+        "maxclients": server.max_clients,
         "blocked_clients": 0,
         "tracking_clients": sum([client.is_tracking for client in server.clients.values()]),
     }
@@ -130,7 +130,7 @@ def _ask_for_usage(server: ServerState) -> Steps[None]:
     known = {node: usage for node, usage in server.usages.items() if node in serving}
     server.usages = {node: NodeUsage() for node in serving if node not in known} | known
     until = server.clock() + ASKING_S
-    for node in list(server.usages)[:MOST_ASKED]:
+    for node in list(server.usages)[:MAX_ASKED]:
         query = NodeOp(Kind.USAGE, node, UsageQuery(if_quick=True))
         query.until = until
         try:

@@ -201,12 +201,12 @@ def _function(dump: _Dump, out: bytearray) -> None:
     out += bytes((upvalues, parameters, has_dots, registers + 1))
     code = dump.words()
     constants = [dump.constant() for _ in range(dump.number())]
-    tolls = _tolls(code, constants, spare=registers)
-    counts = [len(toll) // _INT.size + 1 for toll in tolls]  # what each instruction becomes
+    meters = _metering_code(code, constants, spare=registers)
+    counts = [len(meter) // _INT.size + 1 for meter in meters]  # what each instruction becomes
     starts = [0, *accumulate(counts)]
     _move(code, starts)
-    out += _INT.pack(starts[-1]) + b"".join(map(add, tolls, map(_INT.pack, code)))
-    out += _INT.pack(len(constants) + len(_TOLL_NAMES)) + b"".join(constants + _TOLL_NAMES)
+    out += _INT.pack(starts[-1]) + b"".join(map(add, meters, map(_INT.pack, code)))
+    out += _INT.pack(len(constants) + len(_METER_NAMES)) + b"".join(constants + _METER_NAMES)
     out += _INT.pack(count := dump.number())
     for _ in range(count):
         _function(dump, out)
@@ -233,7 +233,7 @@ _FREE_NILS = 16  # so many take no longer than any instruction
 # What a toll pays for: a pass over all memory; comparing a string, or reading a number from it;
 # copying a string, or writing a number; storing a value in a table.
 _PASS, _READ, _COPY, _STORE = range(4)
-_TOLL_NAMES = [bytes([_STRING]) + _SIZE.pack(2) + b"%d\0" % (toll + 1) for toll in range(4)]
+_METER_NAMES = [bytes([_STRING]) + _SIZE.pack(2) + b"%d\0" % (meter + 1) for meter in range(4)]
 
 _JUMPS = frozenset({_JMP, _FORLOOP, _FORPREP})
 _CALLS = frozenset({_CALL, _TAILCALL})
@@ -242,27 +242,27 @@ _MAKES_A_PASS = _CALLS | {_GETTABLE, _NEWTABLE, _SELF, _LEN, _TFORLOOP, _CLOSURE
 _MAY_BE_OPEN = _CALLS | {_RETURN, _SETLIST}  # if B is 0, it takes all that its predecessor gave
 
 
-def _tolls(code: Sequence[int], constants: Sequence[bytes], spare: int) -> list[bytes]:
+def _metering_code(code: Sequence[int], constants: Sequence[bytes], spare: int) -> list[bytes]:
     """The instructions to put before each one. ``spare``: a register that is not in use."""
     known, opens = dict.fromkeys(code, b""), set()  # a long function repeats its instructions
     for instruction in known:
-        for toll, operand in _owed(instruction):
-            pay = _SETGLOBAL | len(constants) + toll << 14
+        for meter, operand in _meters_of(instruction):
+            pay = _SETGLOBAL | len(constants) + meter << 14
             if operand < _IS_CONSTANT:
                 known[instruction] += _INT.pack(pay | operand << 6)
-            elif toll == _STORE or constants[operand - _IS_CONSTANT][0] == _STRING:
+            elif meter == _STORE or constants[operand - _IS_CONSTANT][0] == _STRING:
                 load = _LOADK | spare << 6 | operand - _IS_CONSTANT << 14
                 known[instruction] += _INT.pack(load) + _INT.pack(pay | spare << 6)
         if instruction & 63 in _MAY_BE_OPEN and not instruction >> 23:
             opens.add(instruction)
-    tolls = [known[instruction] for instruction in code]
+    meters = [known[instruction] for instruction in code]
     for at in reversed(range(len(code))) if opens else ():
         if code[at] in opens:  # nothing may come between it and its predecessor
-            tolls[at - 1], tolls[at] = tolls[at - 1] + tolls[at], b""
-    return tolls
+            meters[at - 1], meters[at] = meters[at - 1] + meters[at], b""
+    return meters
 
 
-def _owed(instruction: int) -> list[tuple[int, int]]:
+def _meters_of(instruction: int) -> list[tuple[int, int]]:
     """The tolls of an instruction, each with its operand."""
     operation, a = instruction & 63, instruction >> 6 & 255
     c, b = instruction >> 14 & 511, instruction >> 23

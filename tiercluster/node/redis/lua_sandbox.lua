@@ -11,7 +11,7 @@ local python_command, python_sha1, MAX_MEMORY_BYTES, MAX_DEPTH, MAX_ERROR_BYTES,
 local INSTRUCTION_NS, HOOK_INSTRUCTIONS = 10, 1000
 local READ_NS = 10 -- for each byte that is compared, read as a number, or built one by one
 local NUMBER_NS = 1500 -- to write a number
-local TOLL_NS = 100 -- for the call of a toll
+local METER_NS = 100 -- for the call of a toll
 local FUNCTION_NS = 200 -- for each argument of a library function
 local ERROR_NS, ERROR_PASSES = 2000, 20 -- to name a variable, Lua reads the function from its start
 local COLLISION_NS = 2 -- for each pair of keys
@@ -493,7 +493,7 @@ getmetatable("").__index = globals.string
 local environment = setmetatable({}, {
   __index = globals,
   __newindex = function(_, name, operand)
-    spent = spent + TOLL_NS
+    spent = spent + METER_NS
     if name == "2" then
       if type(operand) == "string" then spend(#operand * READ_NS) end
     elseif name == "1" then

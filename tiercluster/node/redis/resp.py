@@ -143,7 +143,7 @@ _NOTHING = re.compile(rb"(?:\s*\n|\*0++\r\n)*+").match  # empty lines and empty 
 _COUNT = re.compile(rb"\*([0-9]{1,7})\r\n").match
 _SIZE = re.compile(rb"\$([0-9]{1,9})\r\n").match
 _FEW, _SPLIT_BYTES = 8, 2**18
-_LONGEST_HEAD = len(b"$123456789\r\n")
+_MAX_HEAD_BYTES = len(b"$123456789\r\n")
 
 Request = list[bytes]
 
@@ -264,7 +264,7 @@ class RequestReader:
         return self._keep(data, at, stop - at)
 
     def _keep_header(self, data: bytes, at: int, fault: str) -> int:
-        if len(data) - at >= _LONGEST_HEAD or b"\n" in data[at:]:
+        if len(data) - at >= _MAX_HEAD_BYTES or b"\n" in data[at:]:
             raise MalformedRequest(f"Protocol error: {fault}")
         return self._keep(data, at, 0)
 

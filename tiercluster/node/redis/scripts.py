@@ -31,7 +31,7 @@ from .values import prefixed
 from .view import MAX_WORK_US, View
 
 NO_SCRIPT = "NOSCRIPT No matching script. Please use EVAL."
-MOST_SCRIPTS = 160  # no transaction has the budget to run more
+MAX_SCRIPTS = 160  # no transaction has the budget to run more
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,7 +113,7 @@ def compile_ahead(server: ServerState, requests: Iterable[Request]) -> int:
         return 0
     sources = (one[1] for one in requests if len(one) > 1 and one[0] in (b"EVAL", b"EVAL_RO"))
     work_us = 0
-    for source in islice(sources, MOST_SCRIPTS):
+    for source in islice(sources, MAX_SCRIPTS):
         if server.scripts.with_source(source) is None:
             if work_us + compile_us(source) > MAX_WORK_US:
                 break

@@ -273,7 +273,7 @@ def _settings(server: ServerState) -> dict[bytes, bytes]:
         b"appendonly": b"no",
         b"cluster-enabled": b"yes" if server.settings.redis_cluster_enabled else b"no",
         b"databases": b"%d" % len(DATABASES),
-        b"maxclients": b"%d" % server.most_clients,
+        b"maxclients": b"%d" % server.max_clients,
         b"maxmemory": b"%d" % server.memory_bytes,
         b"maxmemory-policy": EVICTION_POLICY,
         b"proto-max-bulk-len": b"%d" % MAX_VALUE_BYTES,
@@ -355,8 +355,8 @@ def check_owner(client: ClientState, command: Command, request: list[bytes]) -> 
     first decide: any node serves any key."""
     keys = command.keys(request)[:SLICE_KEYS]
     server = client.server
-    wires = [checked_key(client.prefix, key) for key in keys]
-    owner = server.router.sole_owner(wires) if keys else server.node
+    encoded_keys = [checked_key(client.prefix, key) for key in keys]
+    owner = server.router.sole_owner(encoded_keys) if keys else server.node
     member = server.router.tier_map.member(owner) if owner else None
     if owner != server.node and member is not None:
         host, port = _address(member)

@@ -100,7 +100,7 @@ class ServerState:
     counters: Counter[str] = field(default_factory=Counter)  # the node's
     usages: dict[str, NodeUsage] = field(default_factory=dict)  # by member, the oldest first
     scripts: ScriptCache = field(default_factory=ScriptCache)
-    most_clients: int = 0
+    max_clients: int = 0
     connections: int = 0  # accepted so far
     clients: dict[int, ClientState] = field(default_factory=dict)
     commands: int = 0

@@ -36,9 +36,9 @@ OVERFLOW = "ERR increment or decrement would overflow"
 NOT_STORED = "OOM no tier could store the value: they are full, failing or too small"
 NO_FLOAT = "ERR value is not a valid float"
 # Redis calculates with the long double of x86.
-LONGEST_FLOAT = 5119
+MAX_FLOAT_BYTES = 5119
 SMALLEST_FLOAT, LARGEST_FLOAT = Decimal("3.65e-4951"), Decimal("1.18973e4932")
-MOST_REREADS = 3
+MAX_REREADS = 3
 AT_ONE_MOMENT_BYTES = 4 * 2**20  # one reply has room for so much, also from a replica's disk
 FLOAT_US = 6  # the work of an addition, beyond that of any command
 
@@ -70,7 +70,7 @@ def _read_all(client: ClientState, keys: Sequence[bytes]) -> Steps[BoundedRead]:
     # 1. The owner answers with {t}x = 1, and leaves out {t}y, for which its disk is too slow.
     # 2. A transaction sets both to 2.
     # 3. The next round brings {t}y = 2, and the answer would have half of that transaction.
-    for _ in range(1 + MOST_REREADS):
+    for _ in range(1 + MAX_REREADS):
         read = BoundedRead(keys)
         yield read
         if not read.left:
@@ -366,7 +366,7 @@ def incrbyfloat(client: ClientState, args: list[bytes]) -> CommandSteps:
 def _decimal(text: bytes) -> Decimal:
     """As C's strtold reads it; infinity is a number."""
     number = Decimal("nan")
-    if len(text) <= LONGEST_FLOAT and text == text.strip() and b"_" not in text:
+    if len(text) <= MAX_FLOAT_BYTES and text == text.strip() and b"_" not in text:
         with suppress(InvalidOperation, ValueError, OverflowError):
             digits = text.decode("ascii")
             is_hex = digits.lstrip("+-")[:2].lower() == "0x"

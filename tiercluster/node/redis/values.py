@@ -43,7 +43,7 @@ TOO_LARGE = (
 )
 
 _INTEGER = re.compile(rb"0|-?[1-9][0-9]{0,18}")
-_LONGEST_INTEGER = 20
+_MAX_INTEGER_BYTES = 20
 _CBOR, _JSON = int(Encoding.CBOR), int(Encoding.JSON)
 _JSON_TEXT = json.JSONDecoder().raw_decode
 # Major types of CBOR, in the upper three bits of the first byte.
@@ -76,14 +76,14 @@ def prefixed(prefix: bytes, keys: list[bytes]) -> tuple[bytes, ...]:
     return tuple(map(prefix.__add__, keys))
 
 
-def bare_key(wire: bytes) -> bytes:
+def bare_key(encoded_key: bytes) -> bytes:
     """A wire key as Redis clients know it."""
-    return wire[1 + wire[0] :]
+    return encoded_key[1 + encoded_key[0] :]
 
 
 def integer_in(data: bytes) -> int | None:
     """The bytes as a 64-bit integer, if they are in Redis's canonical form; else None."""
-    if len(data) > _LONGEST_INTEGER or not _INTEGER.fullmatch(data):
+    if len(data) > _MAX_INTEGER_BYTES or not _INTEGER.fullmatch(data):
         return None
     number = int(data)
     return number if MIN_INT <= number <= MAX_INT else None
@@ -91,7 +91,7 @@ def integer_in(data: bytes) -> int | None:
 
 def flags_for(data: bytes) -> int:
     """The flags to store a Redis client's value with; CommandError if it is too large."""
-    if len(data) <= _LONGEST_INTEGER:
+    if len(data) <= _MAX_INTEGER_BYTES:
         return RAW if integer_in(data) is None else INT
     if len(data) > MAX_VALUE_BYTES:
         raise CommandError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
@@ -100,7 +100,7 @@ def flags_for(data: bytes) -> int:
 
 def flags_for_all(datas: Sequence[bytes]) -> bytes:
     """`flags_for` for values that are known not to be too large."""
-    if min(map(len, datas)) > _LONGEST_INTEGER:
+    if min(map(len, datas)) > _MAX_INTEGER_BYTES:
         return RAW_FLAGS * len(datas)
     return bytes(map(flags_for, datas))
 

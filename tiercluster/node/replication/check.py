@@ -29,7 +29,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.effects import Answer, Origin, Outbox
-from tiercluster.node.entries.cold_queue import PATIENCE_S
+from tiercluster.node.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.entries.lookup import NOT_NOW
 from tiercluster.node.entries.packed_index import TAG_BITS, WORD_BITS, word_of
 from tiercluster.node.entries.store import EntryStore
@@ -99,7 +99,8 @@ class Checks:
             if not isinstance(offer, Offer):
                 then(None, now)
                 return
-            # A change that some replica may lack travels as such, so that it gets into the `tail`.
+            # A change that some replica may lack travels as such, so that it gets into the
+            # `uncommitted_suffix`.
             unconfirmed = self._sender.unconfirmed_versions() if offer.versions else set()
             versions, runs = iter(offer.versions), zip(offer.slots, offer.counts, strict=False)
             offered = {slot: set(islice(versions, max(n, 0))) - unconfirmed for slot, n in runs}
@@ -107,7 +108,7 @@ class Checks:
             then(Check(node, frozenset(slots), first, end, offered, first if offered else end), now)
 
         asked = ReplicaVersions(tuple(slots), *divmod(first, 1 << WORD_BITS))
-        if not self._peers.send(node, Kind.REPLICA_VERSIONS, asked, b"", finish, now, PATIENCE_S):
+        if not self._peers.send(node, Kind.REPLICA_VERSIONS, asked, b"", finish, now, TIMEOUT_S):
             then(None, now)
 
     def compare(self, check: Check, then: Callable[[list[Same], float], None], now: float) -> None:
@@ -153,8 +154,9 @@ class Checks:
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
         if not may_answer(slots, request.map_version):
             return NOT_NOW
-        # Only a put ends an orphan (`tail`). One that was kept would be forgotten as left over.
-        slots = sorted(set(slots) - self._sender.tail.slots_of_orphans())
+        # Only a put ends an orphan (`uncommitted_suffix`). One that was kept would be forgotten as
+        # left over.
+        slots = sorted(set(slots) - self._sender.uncommitted.slots_of_divergent_writes())
         first = asked.slot << WORD_BITS | asked.word
 
         def known(end: int, now: float) -> None:

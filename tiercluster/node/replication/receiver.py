@@ -4,9 +4,9 @@ An owner's messages are applied in order, each once (`sender`), and only if our 
 new as the sender's and shows it as the owner. The changes go into the directory like this node's
 own entries, but clients cannot read them until this node owns the slot.
 
-For the slots that are incomplete here, it asks their owners for a `refill`; not for those in which
-it only stands in for a member that restarts (`StandIns`). Entries from before a gap wait for
-that refill, which may `check` them:
+For the slots that are incomplete here, it asks their owners for a `backfill`; not for those in
+which it only stands in for a member that restarts (`TemporaryReplicas`). Entries from before a gap
+wait for that refill, which may `check` them:
 
     unchecked --the owner says that it is current--> visible
         '--its slot is filled, or is not to be held, or nothing comes for UNCHECKED_S--> removed
@@ -22,12 +22,11 @@ from itertools import repeat
 from tiercluster.cluster.protocol.codec import values_of
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
-    NAME_BYTES,
+    IDEMPOTENCY_KEY_BYTES,
     OK,
     Ack,
     Confirmed,
     Counter,
-    Fill,
     Flags,
     Kind,
     OpKind,
@@ -36,12 +35,19 @@ from tiercluster.cluster.protocol.messages import (
     Replicate,
     Request,
     Result,
+    StartBackfill,
     Status,
     Stored,
     Transacted,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, slots_of
-from tiercluster.node.changes import BY_KEY, NO_NAME, Batch, read_name, sets_in
+from tiercluster.node.changes import (
+    BY_KEY,
+    NO_IDEMPOTENCY_KEY,
+    Batch,
+    read_idempotency_key,
+    sets_in,
+)
 from tiercluster.node.effects import NOT_KEPT, Answer, Outbox, Remembered, ToPeer
 from tiercluster.node.entries.store import NOBODYS, EntryStore
 from tiercluster.node.entries.sweep import Purge
@@ -53,16 +59,16 @@ from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import STOPPED, AdminState, Member, NodeState, Tier, TierMap
 
+from .backfill import Backfill
 from .check import Checks
-from .refill import Refill
 from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
-from .tail import Tail
+from .uncommitted_suffix import UncommittedSuffix
 
 REQUEST_AGAIN_S = 1.0  # for slots that have not been filled
 REQUEST_SOON_S = 0.1  # while no messages arrive
 RESTART_S = 90.0  # for so long a member is expected after a clean stop
-FILLED_S = 900.0  # and for so long if it is back, and fills
+BACKFILLED_S = 900.0  # and for so long if it is back, and fills
 UNCHECKED_S = 900.0  # without a step of any refill; then unchecked entries are given up
 
 _PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
@@ -72,7 +78,7 @@ _OTHER_INCARNATION = "the message is from or for another incarnation"
 _CLOSING = "this node is stopping, and its store is closed"
 _GAP = "messages before this one are missing"
 _ACK = OK, Ack(), b""
-_STALE_FILL = Status.REFUSED, Refusal(_OTHER_INCARNATION), b""
+_STALE_BACKFILL = Status.REFUSED, Refusal(_OTHER_INCARNATION), b""
 
 
 @dataclass(slots=True)
@@ -97,9 +103,9 @@ class ReplicationReceiver:
         replica_state: ReplicaState,
         outbox: Outbox,
         purge: Purge,
-        refill: Refill,
+        backfill: Backfill,
         contact: Contact,
-        tail: Tail,
+        uncommitted: UncommittedSuffix,
         checks: Checks,
     ) -> None:
         self._node = node
@@ -108,13 +114,15 @@ class ReplicationReceiver:
         self._replica_state = replica_state
         self._outbox = outbox
         self._purge = purge
-        self._refill = refill
+        self._backfill = backfill
         self._contact = contact
-        self._tail = tail
+        self._uncommitted = uncommitted
         self._checks = checks
         self._checks_due = math.inf
-        self._floors = list(replica_state.floors)  # when the tail was last compared with them
-        self._stand_ins = StandIns(node)
+        self._min_epochs = list(
+            replica_state.min_epochs
+        )  # when the tail was last compared with them
+        self._temporary_replicas = TemporaryReplicas(node)
         self._view = view
         self._sources: dict[str, _Source] = {}
         self._request_at = 0.0
@@ -128,24 +136,26 @@ class ReplicationReceiver:
         for node, source in list(self._sources.items()):
             if known.get(node) != source.incarnation:
                 del self._sources[node]
-        self._stand_ins.use_map(self._view.map, now)
+        self._temporary_replicas.use_map(self._view.map, now)
         self._request_at, self.is_asking = 0.0, True
 
-    def use_floors(self) -> None:
+    def use_min_epochs(self) -> None:
         """Forget the tail of slots whose entries have become invisible."""
-        before, self._floors = self._floors, list(self._replica_state.floors)
-        if self._tail:
-            self._tail.pop({slot for slot, was in enumerate(before) if was != self._floors[slot]})
+        before, self._min_epochs = self._min_epochs, list(self._replica_state.min_epochs)
+        if self._uncommitted:
+            self._uncommitted.pop(
+                {slot for slot, was in enumerate(before) if was != self._min_epochs[slot]}
+            )
 
     def forget_torn(self) -> None:
         """Give up the orphans of transactions that an owner, who has gone, has partly replaced."""
         # 1. A transaction writes x and y. It reaches us but not the other replica, who takes over.
         # 2. It writes x, or its refill brings us the earlier x. It dies before its y arrives.
         # 3. We take over, and would answer with its x and the y of the transaction.
-        if slots := self._tail.slots_left_torn(self._source_of_slot()):
+        if slots := self._uncommitted.slots_left_torn(self._source_of_slot()):
             # They have replaced acknowledged entries, so the slots now lack something.
-            self._store.completeness.lose(slots & self._tail.slots_of_orphans())
-            self._forget_orphans(slots)
+            self._store.completeness.lose(slots & self._uncommitted.slots_of_divergent_writes())
+            self._forget_divergent_writes(slots)
 
     def _source_of_slot(self) -> Callable[[int], str]:
         sources = {member.id: member.incarnation for member in self._view.map.members}
@@ -154,22 +164,22 @@ class ReplicationReceiver:
     def use_owners(self, now: float) -> None:
         """Have the slots refilled in which this node may be ahead of a new owner."""
         state = self._replica_state
-        slots = self._tail.orphan(self._source_of_slot())
+        slots = self._uncommitted.mark_divergent(self._source_of_slot())
         if slots:
             state.doubt(slots, now)
-            self._store.set_floors(state.floors, state.era)
+            self._store.set_min_epochs(state.min_epochs, state.epoch)
 
     def release_unchecked(self, now: float) -> None:
         """Give up the unchecked entries for which no check will come."""
-        packed, floors, me = self._store.packed, self._store.directory.floors, self._view.me
+        packed, min_epochs, me = self._store.packed, self._store.directory.min_epochs, self._view.me
         if not packed.unchecked or self._store.is_sealed:
             self._checks_due = math.inf
             return
         self._checks_due = min(self._checks_due, now + UNCHECKED_S)
         is_late = now > self._checks_due
         # A member that fills may get more slots, or get them back.
-        is_expected = me is not None and me.fills and not self._view.is_of_predecessor
-        others = {slot for slot in packed.unchecked if floors[slot] == NOBODYS}
+        is_expected = me is not None and me.is_backfilling and not self._view.is_of_predecessor
+        others = {slot for slot in packed.unchecked if min_epochs[slot] == NOBODYS}
         if is_late or not is_expected:
             packed.forget_slots(others)
         packed.unchecked &= set() if is_late else others | self._store.completeness.incomplete
@@ -232,20 +242,24 @@ class ReplicationReceiver:
             source = self._sources[message.node] = _Source(message.incarnation, message.epoch)
             if message.resync:
                 self._replica_state.missed_writes(message.node, now)
-                self._store.set_floors(self._replica_state.floors, self._replica_state.era)
-                self.use_floors()
+                self._store.set_min_epochs(
+                    self._replica_state.min_epochs, self._replica_state.epoch
+                )
+                self.use_min_epochs()
                 self._request_at, self.is_asking = 0.0, True
         source.applied = message.seq
         self._messages += 1
-        self._replica_state.witness.message_from(message.node, now)
-        if message.names != bytes(len(message.names)):  # those of a refill are NO_NAME
-            self._replica_state.witness.written_at = now
+        self._replica_state.dedup_window.message_from(message.node, now)
+        if message.idempotency_keys != bytes(
+            len(message.idempotency_keys)
+        ):  # those of a refill are NO_IDEMPOTENCY_KEY
+            self._replica_state.dedup_window.written_at = now
         sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         columns, clear = self._apply_ops(message, body, sent_at, now), None
         for keep in keeps_in(message, sent_at) if message.kept else ():
             if 0 <= keep.slot < SLOTS and self._replica_state.owner_of(keep.slot) == message.node:
                 self._checks.keep(keep)
-        if message.kept or message.filled:
+        if message.kept or message.backfilled:
             self._checks_due = now + UNCHECKED_S
         if message.cleared and message.prefix:
             table = enumerate(self._replica_state.table)
@@ -253,23 +267,25 @@ class ReplicationReceiver:
             slots = sorted(its.intersection(message.cleared))
             self._purge.clear(message.prefix, slots, message.cleared_version, now)
             clear = message.prefix, tuple(slots), message.cleared_version
-        if message.position > message.settled or self._tail:
-            ops = [*map(Op._make, zip(message.kinds, *columns, repeat(NO_NAME)))]
-            self._add_to_tail(message, ops, clear)
-        if message.filled:
-            self._replica_state.filled(message.node, message.filled, message.ticket)
-            self._store.packed.unchecked.difference_update(message.filled)
-            self._forget_orphans(set(message.filled) - self._store.completeness.incomplete)
+        if message.position > message.replicated or self._uncommitted:
+            ops = [*map(Op._make, zip(message.kinds, *columns, repeat(NO_IDEMPOTENCY_KEY)))]
+            self._add_to_uncommitted(message, ops, clear)
+        if message.backfilled:
+            self._replica_state.backfilled(message.node, message.backfilled, message.ticket)
+            self._store.packed.unchecked.difference_update(message.backfilled)
+            self._forget_divergent_writes(
+                set(message.backfilled) - self._store.completeness.incomplete
+            )
         self._tiering.make_room(now)
 
-    def _add_to_tail(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
+    def _add_to_uncommitted(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
         if self._store.completeness.incomplete:
-            self._tail.tear(message.incarnation, ops)
-        self._tail.add(message.incarnation, message.position, ops, clear)
-        self._tail.settle(message.incarnation, message.settled)
+            self._uncommitted.tear(message.incarnation, ops)
+        self._uncommitted.add(message.incarnation, message.position, ops, clear)
+        self._uncommitted.mark_replicated(message.incarnation, message.replicated)
 
-    def _forget_orphans(self, slots: set[int]) -> None:
-        for op in self._tail.pop_orphans(slots):
+    def _forget_divergent_writes(self, slots: set[int]) -> None:
+        for op in self._uncommitted.pop_divergent_writes(slots):
             self._store.forget(op.key, op.slot)
 
     def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
@@ -293,16 +309,18 @@ class ReplicationReceiver:
                     self._store.forget(key, slot)
                 elif kind == _TOUCH:
                     self._store.retime(key, slot, expires)
-        marks = message.names[CLIENT_ID_BYTES::NAME_BYTES]
+        marks = message.idempotency_keys[CLIENT_ID_BYTES::IDEMPOTENCY_KEY_BYTES]
         if BY_KEY in marks:
             self._outbox += sets_in(message)
         for at, mark in enumerate(marks) if marks.count(BY_KEY) < len(marks) else ():
             if mark == BY_KEY:
                 continue
-            name = message.names[at * NAME_BYTES : (at + 1) * NAME_BYTES]
-            if name != NO_NAME:
+            idempotency_key = message.idempotency_keys[
+                at * IDEMPOTENCY_KEY_BYTES : (at + 1) * IDEMPOTENCY_KEY_BYTES
+            ]
+            if idempotency_key != NO_IDEMPOTENCY_KEY:
                 self._remember_write(
-                    name,
+                    idempotency_key,
                     slots[at],
                     message.kinds[at],
                     message.versions[at],
@@ -312,9 +330,9 @@ class ReplicationReceiver:
         return columns
 
     def _remember_write(
-        self, name: bytes, slot: int, kind: int, version: int, flags: int, value: bytes
+        self, idempotency_key: bytes, slot: int, kind: int, version: int, flags: int, value: bytes
     ) -> None:
-        client, rid, left_s, is_incr = read_name(name)
+        client, rid, left_s, is_incr = read_idempotency_key(idempotency_key)
         if kind == _ANSWER:
             answer = (OK, Transacted(), value) if value else NOT_KEPT
             self._outbox.append(Remembered(client, rid, left_s, answer, slot))
@@ -337,7 +355,7 @@ class ReplicationReceiver:
         """Ask the owners for the entries of incomplete slots, if there is room for them."""
         me = self._view.me
         self.release_unchecked(now)
-        if self._replica_state.is_whole or me is None:
+        if self._replica_state.is_fully_synced or me is None:
             self.is_asking = self.is_put_off = False
             return
         if now < self._request_at:
@@ -347,30 +365,32 @@ class ReplicationReceiver:
         self.is_asking = self.is_put_off = False
         if self._tiering.pressure & Pressure.NO_ROOM:
             return
-        put_off = self._stand_ins.slots(self._view.map, self._contact.handing_over, now)
+        put_off = self._temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
         for owner, wanted in self._replica_state.wanted(now).items():
             member, slots = self._view.map.member(owner), [s for s in wanted if s not in put_off]
             self.is_put_off |= len(slots) < len(wanted)
             if member is not None and slots:
                 self.is_asking, ticket = True, self._store.completeness.ticket
-                fields = Fill(self._node, me.incarnation, member.incarnation, tuple(slots), ticket)
-                self._outbox.append(ToPeer(owner, Kind.FILL, fields, b"", 0))
+                fields = StartBackfill(
+                    self._node, me.incarnation, member.incarnation, tuple(slots), ticket
+                )
+                self._outbox.append(ToPeer(owner, Kind.BACKFILL, fields, b"", 0))
 
     @property
     def waits_for_room(self) -> bool:
         """Whether slots are incomplete, and this node has all of them that it can take."""
         state = self._store.completeness
         is_full = bool(self._tiering.pressure & Pressure.NO_ROOM)
-        return bool(state.incomplete) and (is_full or not state.fillable)
+        return bool(state.incomplete) and (is_full or not state.backfillable)
 
-    def fill(self, request: Request) -> Answer:
+    def start_backfill(self, request: Request) -> Answer:
         """Start a refill for a replica that asks for slots owned by this node."""
         message = request.fields
-        assert isinstance(message, Fill)
+        assert isinstance(message, StartBackfill)
         me, sender = self._view.me, self._view.map.member(message.node)
         is_ours = me is not None and me.incarnation == message.to
         if not is_ours or sender is None or sender.incarnation != message.incarnation:
-            return _STALE_FILL
+            return _STALE_BACKFILL
         table = self._replica_state.table
         good = tuple(
             s
@@ -378,7 +398,7 @@ class ReplicationReceiver:
             if 0 <= s < len(table) and table[s][:1] == (self._node,) and message.node in table[s]
         )
         if good:
-            self._refill.begin(message.node, good, message.ticket)
+            self._backfill.begin(message.node, good, message.ticket)
         return _ACK
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -387,13 +407,13 @@ class ReplicationReceiver:
             ("copies_not_taken", self._refused),
             ("slots_kept", self._replica_state.kept),
             ("slots_lost", self._replica_state.slots_lost),
-            ("slots_to_fill", self._replica_state.missing),
-            ("refill_waits_for_room", int(self.waits_for_room)),
-            ("refill_waits_for_restart", int(self.is_put_off)),
+            ("slots_to_backfill", self._replica_state.missing),
+            ("backfill_waits_for_room", int(self.waits_for_room)),
+            ("backfill_waits_for_restart", int(self.is_put_off)),
         )
 
 
-class StandIns:
+class TemporaryReplicas:
     """The slots that a node replicates only until a member is back from a planned restart.
 
     Copying them would move that member's whole share onto the others' disks, for a minute, and
@@ -411,7 +431,7 @@ class StandIns:
         self._stopped_at = {
             m.id: before.get(m.id, now)
             for m in tier_map.members
-            if _has_stopped(m) or (m.fills and m.id in before)
+            if _has_stopped(m) or (m.is_backfilling and m.id in before)
         }
         if self._stopped_at:
             held = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
@@ -437,9 +457,9 @@ class StandIns:
 def _is_expected(member: Member, away_s: float) -> bool:
     """A member that cannot be filled serves only once its stand-ins are complete
     (`control/replica_health`), so they must not wait for it in turn."""
-    if not member.fills:
+    if not member.is_backfilling:
         return away_s < RESTART_S
-    return not member.apart and member.tier(Tier.COLD).is_usable and away_s < FILLED_S
+    return not member.out_of_sync and member.tier(Tier.COLD).is_usable and away_s < BACKFILLED_S
 
 
 def _has_stopped(member: Member) -> bool:

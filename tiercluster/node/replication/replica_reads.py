@@ -4,9 +4,9 @@ A replica has every acknowledged change of a key, deletes included. So what it s
 value, unless a change was on its way when the owner asked, or has been made since. The sender
 removes such a key from the answers (`ReplicationSender.watch`), and the owner asks again.
 
-A replica may also have an orphan (`tail`): an earlier owner's write that this owner never saw. To
-pass it on to a reader would let the older value return with the owner's disk, or from another
-replica. So the replica marks it, with the place ORPHAN, and the owner writes it as its own.
+A replica may also have an orphan (`uncommitted_suffix`): an earlier owner's write that this owner
+never saw. To pass it on to a reader would let the older value return with the owner's disk, or from
+another replica. So the replica marks it, with the place ORPHAN, and the owner writes it as its own.
 One that may be a part of a transaction counts as a miss, because the owner has earlier values of
 the other keys. Not so for an owner that is new to the slot, which must get everything that way.
 """
@@ -36,7 +36,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.entries.block_reads import PORTION_BYTES
-from tiercluster.node.entries.cold_queue import PATIENCE_S
+from tiercluster.node.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.entries.lookup import NOT_NOW, Listed, Lookup, Outcome, Query
 from tiercluster.node.entries.packed_index import WORD_BITS
 from tiercluster.node.entries.store import FAILED, LATER, Completeness, Found, Keys
@@ -44,12 +44,12 @@ from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import Gathering
 from tiercluster.node.entries.walk import END, Listing, Walk, position_of
 from tiercluster.node.peer_requests import PeerRequests
-from tiercluster.node.tiers.entry import NEVER, ORPHAN, PARTIAL, REMOTE
+from tiercluster.node.tiers.entry import DIVERGENT, NEVER, PARTIAL, REMOTE
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 from .replica_state import ReplicaState
 from .sender import ReplicationSender
-from .tail import Tail
+from .uncommitted_suffix import UncommittedSuffix
 
 ASKED_KEYS = 1000  # in one message
 
@@ -100,8 +100,8 @@ class ReplicaReads:
             for key, one in zip(asked, found, strict=True):
                 if one is None or key not in entries:
                     continue
-                if isinstance(one, Found) and one.place in (ORPHAN, PARTIAL):
-                    if one.place == ORPHAN or self._state.was_never_complete(slot_of(key)):
+                if isinstance(one, Found) and one.place in (DIVERGENT, PARTIAL):
+                    if one.place == DIVERGENT or self._state.was_never_complete(slot_of(key)):
                         self._adopt(key, one, now)
                     else:
                         refused.append(key)
@@ -119,18 +119,18 @@ class ReplicaReads:
         # 3. The value arrives. A refill would store it, and the key would be back.
         self._sender.watch(entries, [key for _, asked in batches for key in asked])
         for node, asked in batches:
-            fields = ReplicaGet(tuple(asked), query.heads, query.is_refill)
+            fields = ReplicaGet(tuple(asked), query.heads, query.is_backfill)
             done = partial(finish, node, asked)
-            patience_s = min((query.until - now) / 2, PATIENCE_S)
-            if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, patience_s):
+            timeout_s = min((query.until - now) / 2, TIMEOUT_S)
+            if not self._peers.send(node, Kind.REPLICA_GET, fields, b"", done, now, timeout_s):
                 done(None, now)
         return bool(batches)
 
-    def _adopt(self, key: bytes, orphan: Found, now: float) -> None:
+    def _adopt(self, key: bytes, divergent_write: Found, now: float) -> None:
         """This is a change, so the key leaves the answers and is looked up again."""
         slot = slot_of(key)
-        self._tiering.place_copy(orphan.record(key), slot, orphan.expires, now)
-        self._sender.put(slot, key, *orphan[:4])
+        self._tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
+        self._sender.put(slot, key, *divergent_write[:4])
         # From now on this node cannot tell whether a write in doubt was applied:
         # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
         # 2. We cannot read our own copy of the counter, and adopt that replica's.
@@ -169,7 +169,7 @@ class ReplicaReads:
 
         for node, its in by_node.items():
             asked = ReplicaKeys(prefix, tuple(its), *divmod(first, 1 << WORD_BITS))
-            if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, PATIENCE_S):
+            if not self._peers.send(node, Kind.REPLICA_KEYS, asked, b"", finish, now, TIMEOUT_S):
                 finish(None, now)
         if not by_node:
             then(([], END), now)
@@ -208,14 +208,14 @@ def _joined(
 
 class ReplicaAnswers:
     """The replica's side. ``may_answer`` takes slots and the version of the asker's map;
-    ``gives_up`` is that of `Refill`."""
+    ``gives_up`` is that of `Backfill`."""
 
     def __init__(
         self,
         lookup: Lookup,
         walk: Walk,
         completeness: Completeness,
-        tail: Tail,
+        uncommitted: UncommittedSuffix,
         outbox: Outbox,
         may_answer: Callable[[Sequence[int], int], bool],
         gives_up: Callable[[float], bool],
@@ -223,7 +223,7 @@ class ReplicaAnswers:
         self._lookup = lookup
         self._walk = walk
         self._completeness = completeness
-        self._tail = tail
+        self._uncommitted = uncommitted
         self._outbox = outbox
         self._may_answer = may_answer
         self._gives_up = gives_up
@@ -232,8 +232,8 @@ class ReplicaAnswers:
         asked = request.fields
         assert isinstance(asked, ReplicaGet)
         slots, count = slots_of(asked.keys), len(asked.keys)
-        orphans = [*map(self._tail.is_orphan, asked.keys)]
-        in_doubt = self._tail.slots_in_doubt(slots)
+        divergent_writes = [*map(self._uncommitted.is_divergent, asked.keys)]
+        in_doubt = self._uncommitted.slots_in_doubt(slots)
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
             if not self._may_answer(slots, request.map_version):
@@ -241,8 +241,8 @@ class ReplicaAnswers:
             sizes = [MISS if one is None else LEFT_OUT for one in outcomes]
             gathering = Gathering(True, sizes, [0] * count, [b""] * count)
             for index, one in enumerate(outcomes):
-                if isinstance(one, Found) and orphans[index]:
-                    place = PARTIAL if slots[index] in in_doubt else ORPHAN
+                if isinstance(one, Found) and divergent_writes[index]:
+                    place = PARTIAL if slots[index] in in_doubt else DIVERGENT
                     gathering.fill(index, one._replace(place=place))
                 elif isinstance(one, Found):
                     gathering.fill(index, one._replace(value=b"") if asked.heads else one)
@@ -250,10 +250,10 @@ class ReplicaAnswers:
 
         if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA
-        keys, until = list(zip(asked.keys, slots, strict=True)), now + PATIENCE_S / 2
-        heads = asked.heads and not any(orphans)
-        query = Query(keys, answer, origin, until, heads, most_bytes=PORTION_BYTES)
-        query.is_refill = asked.is_refill and not self._gives_up(now)
+        keys, until = list(zip(asked.keys, slots, strict=True)), now + TIMEOUT_S / 2
+        heads = asked.heads and not any(divergent_writes)
+        query = Query(keys, answer, origin, until, heads, max_bytes=PORTION_BYTES)
+        query.is_backfill = asked.is_backfill and not self._gives_up(now)
         return self._lookup.run(query, now)
 
     def keys(self, request: Request, origin: Origin, now: float) -> Answer | None:

@@ -10,11 +10,12 @@ entry carries the era in which it was stored. Each slot has a floor, the era sin
 kept without a gap, and entries below the floor are invisible.
 
 Two replicas of a lost owner may differ by the writes that were on their way to both. One of them
-owns the slot now and sends the other what it may lack (`tail`). Both keep their entries, but what
-the other remembers of earlier writes no longer says what it holds.
+owns the slot now and sends the other what it may lack (`uncommitted_suffix`). Both keep their
+entries, but what the other remembers of earlier writes no longer says what it holds.
 
 For the retry of a write (`shard.retries`) it also knows whether this node would have seen that
-write: `Witness` says so for a SET. For an INCR, ADD or CAS, `is_new` does, or `Witness.is_sure`.
+write: `DeduplicationWindow` says so for a SET. For an INCR, ADD or CAS, `is_new` does, or
+`DeduplicationWindow.is_sure`.
 
 A pure core, and the last of the three rules in docs/protocol.md.
 """
@@ -28,7 +29,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from tiercluster.cluster.protocol.messages import PRIOR_S
 from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, ring_of
 from tiercluster.node.entries.store import NOBODYS, Completeness
-from tiercluster.node.tiers.entry import ORPHAN
+from tiercluster.node.tiers.entry import DIVERGENT
 from tiercluster.tiermap import NodeState, TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
@@ -37,8 +38,8 @@ WATCH_S = 1.0  # of the writes, before a member that fills takes over: a client'
 
 class ReplicaState:
     """The slots that one process of ``node`` keeps. ``table`` has the owner and the replicas of
-    each slot, ``floors`` are eras, and ``era`` is the current one. ``since``: by slot, the era
-    since which this node holds exactly what the writes that it saw have left. ``slots_lost``:
+    each slot, ``min_epochs`` are eras, and ``epoch`` is the current one. ``since``: by slot, the
+    era since which this node holds exactly what the writes that it saw have left. ``slots_lost``:
     how often the last node that may have had all entries of a slot has gone."""
 
     def __init__(self, node: str, token: str, completeness: Completeness | None = None) -> None:
@@ -49,21 +50,21 @@ class ReplicaState:
         self._signature: object = None
         self.table: Choices = ((),) * SLOTS
         self.since_version = 0  # of the map that last changed the table
-        self.floors = [NOBODYS] * SLOTS
+        self.min_epochs = [NOBODYS] * SLOTS
         # A slot that this process has never kept has no floor: its entries can only come from a
         # clean stop of its last owner, this node.
         self._had = bytearray(SLOTS)
         self._began_empty = bytearray(SLOTS)  # as its owner, in a cluster without replicas
-        self.era = 1
+        self.epoch = 1
         self._completeness = completeness or Completeness()
         self.since = [0] * SLOTS
         self._began = OrderedDict[int, float]()  # when the newest eras began
         self._noted = 0
-        self.witness = Witness(node)
+        self.dedup_window = DeduplicationWindow(node)
         self.slots_lost = 0
 
     @property
-    def is_whole(self) -> bool:
+    def is_fully_synced(self) -> bool:
         """Whether this node has all entries of the slots that it keeps."""
         return not self._completeness.incomplete
 
@@ -76,7 +77,7 @@ class ReplicaState:
     def kept(self) -> int:
         """The number of slots that this node owns or replicates, including those still being
         filled."""
-        return SLOTS - self.floors.count(NOBODYS)
+        return SLOTS - self.min_epochs.count(NOBODYS)
 
     def owner_of(self, slot: int) -> str:
         """The owner of the slot, "" for none."""
@@ -98,7 +99,7 @@ class ReplicaState:
         changed."""
         old, self._map = self._map, new
         me = new.member(self._node)
-        if me is None or not (me.serves or me.fills) or me.process != self._token:
+        if me is None or not (me.serves or me.is_backfilling) or me.process != self._token:
             return self._drop_all()
         signature = _signature(new)
         has_gap = not (new.follows(old) or new.leaves_slots_with(self._node, old))
@@ -114,8 +115,8 @@ class ReplicaState:
         self._signature, self.since_version = signature, new.version
         before, self.table = self.table, holders(new)
         # Members that were filling together with this node cannot be counted on for what it lacks.
-        was_filling = any(m.fills and m.id == self._node for m in old.members)
-        sources = {m.incarnation for m in old.members if not (was_filling and m.fills)}
+        was_backfilling = any(m.is_backfilling and m.id == self._node for m in old.members)
+        sources = {m.incarnation for m in old.members if not (was_backfilling and m.is_backfilling)}
         lost = self._lost_slots(before, sources, has_gap, old.copies)
         if is_new and me.serves and new.copies > 1 and new.founded not in ("", me.incarnation):
             # Nobody was left to fill this node.
@@ -132,13 +133,13 @@ class ReplicaState:
         me = held_under.member(self._node)
         assert me is not None
         self._map, self.incarnation, self._signature = held_under, me.incarnation, None
-        self.table, self.era = holders(held_under), self.era + 1
+        self.table, self.epoch = holders(held_under), self.epoch + 1
         for slot, kept_by in enumerate(self.table):
             if self._node in kept_by:
-                self.floors[slot] = saved.get(slot, 0)
+                self.min_epochs[slot] = saved.get(slot, 0)
                 self._had[slot] |= slot in saved
                 self._forget_writes(slot)
-        held = {slot for slot, floor in enumerate(self.floors) if floor != NOBODYS}
+        held = {slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != NOBODYS}
         self._completeness.lose(held - (saved.keys() - incomplete))
 
     def count_lost(self, slots: Iterable[int]) -> None:
@@ -178,7 +179,7 @@ class ReplicaState:
             return False
         self.incarnation, self._signature = "", None
         self.table = ((),) * SLOTS
-        self.floors = [NOBODYS] * SLOTS
+        self.min_epochs = [NOBODYS] * SLOTS
         self._completeness.complete(range(SLOTS))
         return True
 
@@ -187,14 +188,14 @@ class ReplicaState:
         it may not have held the slots that it replicates."""
         if self.table is before and not has_gap:
             return
-        node, floors, era = self._node, self.floors, self.era + 1
+        node, min_epochs, epoch = self._node, self.min_epochs, self.epoch + 1
         has_skipped = not self._map.follows(old)
         for slot, kept_by in enumerate(self.table):
             if kept_by == before[slot] and not has_gap:
                 continue
             if node not in kept_by:
-                if floors[slot] != NOBODYS:
-                    floors[slot] = NOBODYS
+                if min_epochs[slot] != NOBODYS:
+                    min_epochs[slot] = NOBODYS
                     self._completeness.complete((slot,))
                 continue
             was, is_owner = before[slot], kept_by[0] == node
@@ -209,21 +210,21 @@ class ReplicaState:
             # A new owner's tail is good only for a change that both have seen.
             is_void |= has_skipped and kept_by[0] not in (node, *was[:1])
             if node not in was or is_void:
-                self.era = era
+                self.epoch = epoch
                 others_may_have = bool(was and kept_by[1:] if has_skipped else stayed)
                 self._begin(slot, is_complete=is_owner and not others_may_have)
             elif kept_by[0] not in was and node != _source(stayed, slot, was[0], old):
                 # The new owner was apart from the old one. It has no tail that would make the
                 # replicas equal, so it takes its entries from only one of them.
-                self.era = era
+                self.epoch = epoch
                 self._begin(slot, is_complete=False)
             elif _may_differ(node, was, kept_by[0]):
-                self.era = era
+                self.epoch = epoch
                 self._forget_writes(slot)
 
     def _forget_writes(self, slot: int) -> None:
-        self.since[slot], self._began_empty[slot] = self.era, False
-        self.witness.begin(slot)
+        self.since[slot], self._began_empty[slot] = self.epoch, False
+        self.dedup_window.begin(slot)
 
     def _begin(self, slot: int, is_complete: bool) -> None:
         self._forget_writes(slot)
@@ -231,7 +232,7 @@ class ReplicaState:
         # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
         # 2. The key is deleted, and nobody tells us.
         # 3. We keep the slot again. A refill sends what exists, so it would not undo the old entry.
-        self.floors[slot] = self.era if self._had[slot] else 0
+        self.min_epochs[slot] = self.epoch if self._had[slot] else 0
         self._had[slot] = True
         self._began_empty[slot] = is_complete and self._map.copies == 1
         if is_complete:
@@ -246,10 +247,10 @@ class ReplicaState:
 
     def note_time(self, now: float) -> None:
         """Note when a new era began (monotonic seconds); call this after a change."""
-        self.witness.use_table(self.table, now)
-        if self.era > self._noted:
-            self._noted = self.era
-            self._began[self.era] = now
+        self.dedup_window.use_table(self.table, now)
+        if self.epoch > self._noted:
+            self._noted = self.epoch
+            self._began[self.epoch] = now
             while now - next(iter(self._began.values())) >= NEW_S:
                 self._began.popitem(last=False)
 
@@ -265,30 +266,30 @@ class ReplicaState:
 
     # --- the writes of the owners ---------------------------------------------------------------
 
-    def filled(self, owner: str, slots: tuple[int, ...], ticket: int | None = None) -> None:
+    def backfilled(self, owner: str, slots: tuple[int, ...], ticket: int | None = None) -> None:
         """The owner has sent all its entries in these slots, as asked for with this ticket."""
         its = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
         self._completeness.complete(its, ticket)
 
     def doubt(self, slots: Iterable[int], now: float) -> None:
         """This node may have changes in these slots that their new owners lack."""
-        self.era += 1
+        self.epoch += 1
         self.note_time(now)
         for slot in slots:
             self._forget_writes(slot)
-            self._completeness.lose((slot,), ORPHAN)
+            self._completeness.lose((slot,), DIVERGENT)
 
     def adopted(self, slot: int, now: float) -> None:
         """This node has taken over an earlier owner's write in this slot, without its name. One
         reply may bring a thousand, so this goes through neither all slots nor all eras."""
-        self.era += 1
-        self.since[slot], self._began_empty[slot] = self.era, False
-        self.witness.since[slot] = max(self.witness.since[slot], now)
+        self.epoch += 1
+        self.since[slot], self._began_empty[slot] = self.epoch, False
+        self.dedup_window.since[slot] = max(self.dedup_window.since[slot], now)
         self.note_time(now)
 
     def missed_writes(self, owner: str, now: float) -> None:
         """Some writes of this owner have not reached this node: start again with its slots."""
-        self.era += 1
+        self.epoch += 1
         self.note_time(now)
         for slot, kept_by in enumerate(self.table):
             if kept_by and kept_by[0] == owner and self._node in kept_by[1:]:
@@ -301,7 +302,7 @@ def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
     and not voted out yet."""
     order = ring_of(old).preference(slot)
     owners = set(order[: order.index(owner) + 1])
-    behind = {m.id for m in old.members if not owners.isdisjoint(m.apart + m.catching_up)}
+    behind = {m.id for m in old.members if not owners.isdisjoint(m.out_of_sync + m.catching_up)}
     lost = old.member(owner)
     beside = {m.id for m in old.members if lost and m.domain == lost.domain}
     near = {m.id for m in old.members if lost and m.machine == lost.machine}
@@ -317,14 +318,23 @@ def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
 def _signature(tier_map: TierMap) -> object:
     """Everything that the table depends on."""
     members = tuple(
-        (m.id, m.weight, m.incarnation, m.serves, m.fills, m.is_leaving, m.apart, m.catching_up)
+        (
+            m.id,
+            m.weight,
+            m.incarnation,
+            m.serves,
+            m.is_backfilling,
+            m.is_leaving,
+            m.out_of_sync,
+            m.catching_up,
+        )
         for m in tier_map.members
         if m.state is not NodeState.LEFT
     )
     return members, tier_map.copies, tier_map.old_ring
 
 
-class Witness:
+class DeduplicationWindow:
     """Since when this node has seen every visible write of a slot, with its name.
 
     ``since``: monotonic seconds, by slot. A write first sent after that either reached this node or

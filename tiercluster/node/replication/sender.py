@@ -24,7 +24,7 @@ from operator import attrgetter
 
 from tiercluster.cluster.protocol.messages import Confirmed, Kind, OpKind, Pressure
 from tiercluster.cluster.protocol.routing import Choices, slots_of
-from tiercluster.node.changes import NO_NAME, Batch
+from tiercluster.node.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.effects import Answer, Origin, Outbox, ToPeer
 from tiercluster.node.entries.store import ReplicaEntries
 from tiercluster.node.membership.contact import Contact
@@ -32,10 +32,12 @@ from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, Tier, TierMap
 
 from .stream import OP_BYTES, HeldAnswers, Keep, Message, Op, Stream, cost_of, key_of
-from .tail import Change, Tail
+from .uncommitted_suffix import Change, UncommittedSuffix
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
-MOST_UNSETTLED_BYTES = 64 * 2**20  # that a replica may have and another lack; then writes are shed
+MAX_UNREPLICATED_BYTES = (
+    64 * 2**20
+)  # that a replica may have and another lack; then writes are shed
 
 _PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
 _slot_of = attrgetter("slot")
@@ -65,7 +67,7 @@ class OwnedSlots:
 class ReplicationSender:
     """All streams of this node, whose id is ``node``. ``waits`` False acknowledges writes without
     waiting. ``is_suspended``: this node, in a minority, answers without some replica.
-    ``tail``: the unsettled changes of slots that it replicates."""
+    ``uncommitted_suffix``: the unsettled changes of slots that it replicates."""
 
     def __init__(self, node: str, outbox: Outbox, waits: bool = True) -> None:
         self._node = node
@@ -77,9 +79,9 @@ class ReplicationSender:
         self._streams: dict[str, Stream] = {}
         self._suspended: dict[str, str] = {}  # replicas without a stream, and their incarnations
         self._epoch = 0
-        self.tail = Tail()
+        self.uncommitted = UncommittedSuffix()
         self._position = 0  # bytes queued in slots with more than one replica
-        self._settled = 0  # of those, the ones before every unconfirmed message
+        self._replicated = 0  # of those, the ones before every unconfirmed message
         self.is_suspended = False
         self._gapped: set[str] = set()  # peers that lack writes of ours and do not know it yet
         self._pressure: dict[str, int] = {}  # of the peers that report any
@@ -101,7 +103,7 @@ class ReplicationSender:
             self._strike(b"")
             self._streams.clear()
             self._suspended.clear()
-            self._settled = self._position
+            self._replicated = self._position
             self._gapped.clear()
             self.contact.clear(now)
             self._incarnation = incarnation
@@ -137,9 +139,9 @@ class ReplicationSender:
         for node in self._pressure.keys() - self._streams.keys():
             self._set_pressure(node, 0)
 
-    def send_tail(self) -> None:
+    def send_uncommitted(self) -> None:
         """Send what the replicas may lack in the slots that this node has taken over."""
-        clears, ops = self.tail.pop(self.owned.replicas)
+        clears, ops = self.uncommitted.pop(self.owned.replicas)
         for clear in clears:
             self.clear(*clear)
         for slot, its in groupby(sorted(ops, key=_slot_of), _slot_of):
@@ -147,18 +149,18 @@ class ReplicationSender:
                 for op in its:
                     self._queue(op)
 
-    def unsettled(self) -> tuple[list[Change], frozenset[str]]:
+    def unreplicated(self) -> tuple[list[Change], frozenset[str]]:
         """For the next process: the changes that another holder may lack, and the replicas that
         have missed writes without knowing it."""
         self._keep_unconfirmed(set(self.owned.replicas))
-        return self.tail.changes(), frozenset(self._gapped)
+        return self.uncommitted.changes(), frozenset(self._gapped)
 
     def inherit(self, incarnation: str, changes: Iterable[Change], gapped: Iterable[str]) -> None:
-        """Take over what was `unsettled`, before this incarnation has a stream."""
+        """Take over what was `unreplicated`, before this incarnation has a stream."""
         self._incarnation, self._gapped = incarnation, set(gapped)
         for source, ops, clear in changes:
             # Its owner sends it again at position 0, and says 1 or more once all have confirmed.
-            self.tail.add(source, 1, ops, clear)
+            self.uncommitted.add(source, 1, ops, clear)
 
     def _keep_unconfirmed(self, lost: set[int]) -> None:
         """The new owner may lack these changes, and this node may own their slots again."""
@@ -166,7 +168,7 @@ class ReplicationSender:
             ops, clear = [op for op in message.ops if op.slot in lost], message.clear
             if clear:
                 clear = clear[0], tuple(lost.intersection(clear[1])), clear[2]
-            self.tail.add(self._incarnation, 0, ops, clear)
+            self.uncommitted.add(self._incarnation, 0, ops, clear)
 
     def _begin(self, node: str, to: str, now: float) -> None:
         self._set_pressure(node, 0)
@@ -189,7 +191,7 @@ class ReplicationSender:
         is another incarnation, no longer replicates our slots, or will be told of the gap."""
         self._suspended.pop(node, None)
         if stream := self._streams.pop(node, None):
-            self._settle(stream.abandon())
+            self._mark_replicated(stream.abandon())
 
     def _give_up_moved(self, is_same_ring: bool) -> None:
         """Give up answers about keys that this node no longer owns. If the ring has changed,
@@ -287,8 +289,8 @@ class ReplicationSender:
             is_full = stream.is_full or (for_chunks and stream.is_half_full)
             if is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
                 return True
-        most = MOST_UNSETTLED_BYTES // 2 if for_chunks else MOST_UNSETTLED_BYTES
-        return self._position - self._settled > most and self._has_several(slots)
+        most = MAX_UNREPLICATED_BYTES // 2 if for_chunks else MAX_UNREPLICATED_BYTES
+        return self._position - self._replicated > most and self._has_several(slots)
 
     def _has_several(self, slots: Sequence[int]) -> bool:
         return any(len(self.owned.replicas.get(slot, ())) > 1 for slot in slots)
@@ -303,19 +305,19 @@ class ReplicationSender:
         flags: int,
         expires: float,
         value: bytes,
-        name: bytes = NO_NAME,
+        idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None:
         """Replicate the key's new value."""
-        self._queue(_op((_PUT, slot, key, version, flags, expires, value, name)))
+        self._queue(_op((_PUT, slot, key, version, flags, expires, value, idempotency_key)))
 
-    def put_all(self, batch: Batch, name: bytes) -> None:
+    def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
         """Replicate the new values of a write: one part of it to each replica."""
         if len(batch.keys) == 1:  # there is nothing to sort
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
-            self.put(slot, key, version, flags, expires, value, name)
+            self.put(slot, key, version, flags, expires, value, idempotency_key)
             return
         replicas, parts = self.owned.replicas, defaultdict[tuple[str, ...], list[Op]](list)
-        for op in map(_op, zip(repeat(_PUT), *batch, repeat(name))):
+        for op in map(_op, zip(repeat(_PUT), *batch, repeat(idempotency_key))):
             parts[replicas.get(op.slot, ())].append(op)
         for nodes, ops in parts.items():
             if len(nodes) > 1:
@@ -325,17 +327,23 @@ class ReplicationSender:
                     stream.put_all(ops, self.now)
                     self._answers.queued(map(key_of, ops))
 
-    def drop(self, slot: int, key: bytes, was_there: bool = False, name: bytes = NO_NAME) -> None:
+    def drop(
+        self,
+        slot: int,
+        key: bytes,
+        was_there: bool = False,
+        idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
+    ) -> None:
         """Replicate the removal of the key."""
-        self._queue(_op((_DROP, slot, key, 0, was_there, NEVER, b"", name)))
+        self._queue(_op((_DROP, slot, key, 0, was_there, NEVER, b"", idempotency_key)))
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
         """Replicate a new expiry for this version of the key's value."""
-        self._queue(_op((_TOUCH, slot, key, version, 0, expires, b"", NO_NAME)))
+        self._queue(_op((_TOUCH, slot, key, version, 0, expires, b"", NO_IDEMPOTENCY_KEY)))
 
-    def answered(self, slot: int, key: bytes, name: bytes, body: bytes) -> None:
+    def answered(self, slot: int, key: bytes, idempotency_key: bytes, body: bytes) -> None:
         """Tell the replicas the answer to a transaction on this key; b"": it is not to be kept."""
-        self._queue(_op((_ANSWER, slot, key, 0, 0, NEVER, body, name)))
+        self._queue(_op((_ANSWER, slot, key, 0, 0, NEVER, body, idempotency_key)))
 
     @contextmanager
     def together(self, slot: int) -> Iterator[None]:
@@ -368,7 +376,7 @@ class ReplicationSender:
             its = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
             stream.message(self.now).clear = prefix, its, version
 
-    def fill(
+    def send_backfill(
         self,
         node: str,
         slot: int,
@@ -380,7 +388,9 @@ class ReplicationSender:
     ) -> None:
         """Send an existing entry to one node, as part of a refill."""
         if node in self._streams and self.owned.is_kept_by(node, slot):
-            self._queue(Op(_PUT, slot, key, version, flags, expires, value, NO_NAME), (node,))
+            self._queue(
+                Op(_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
+            )
 
     def keep(self, node: str, keeps: Sequence[Keep]) -> None:
         """Tell one node, as part of a refill, which of the entries that it has are current."""
@@ -388,21 +398,21 @@ class ReplicationSender:
         if good and (stream := self._streams.get(node)):
             stream.keep(good, self.now)
 
-    def filled(self, node: str, slots: tuple[int, ...], ticket: int = 0) -> None:
+    def backfilled(self, node: str, slots: tuple[int, ...], ticket: int = 0) -> None:
         """Tell the node that it has been sent all entries of these slots."""
         stream = self._streams.get(node)
         good = tuple([slot for slot in slots if self.owned.is_kept_by(node, slot)])
         if stream is not None and good:
             message = stream.message(self.now)
-            message.ticket = min(message.ticket, ticket) if message.filled else ticket
-            message.filled += good  # after the ops of the message
+            message.ticket = min(message.ticket, ticket) if message.backfilled else ticket
+            message.backfilled += good  # after the ops of the message
 
     def backlog(self, node: str) -> int:
         """Unconfirmed or unsettled bytes; -1 if there is no stream to the node."""
         stream = self._streams.get(node)
         if stream is None:
             return -1
-        return max(stream.size, self._position - self._settled)
+        return max(stream.size, self._position - self._replicated)
 
     def epoch(self, node: str) -> int:
         """The epoch of the current stream to the node; 0 if there is none."""
@@ -456,7 +466,7 @@ class ReplicationSender:
         stream.sent(message, now)
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)
-        marks = sent_ms, self._position, self._settled
+        marks = sent_ms, self._position, self._replicated
         fields, body = stream.pack(message, self._node, self._incarnation, now, *marks)
         self._outbox.append(ToPeer(stream.node, Kind.REPLICATE, fields, body, 0))
 
@@ -477,16 +487,16 @@ class ReplicationSender:
             self._set_pressure(node, reply.pressure)
         if messages:
             self._gapped.discard(node)
-            self._settle(messages)
+            self._mark_replicated(messages)
 
-    def _settle(self, messages: list[Message]) -> None:
+    def _mark_replicated(self, messages: list[Message]) -> None:
         """Settle messages that the peer has confirmed, or no longer needs."""
         for message in messages:
             self._answers.confirmed(map(key_of, message.ops))
-            self._answers.settle(message.held)
-        if self._settled < self._position:
+            self._answers.count_confirmation(message.held)
+        if self._replicated < self._position:
             oldest = [s.unconfirmed[0].position for s in self._streams.values() if s.unconfirmed]
-            self._settled = min(oldest, default=self._position)
+            self._replicated = min(oldest, default=self._position)
 
     def tick(self, now: float) -> None:
         """Send unconfirmed messages again. Ask a peer under pressure whether it still is."""

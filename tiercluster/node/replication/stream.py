@@ -16,7 +16,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.messages import Replicate
-from tiercluster.node.changes import NO_NAME
+from tiercluster.node.changes import NO_IDEMPOTENCY_KEY
 from tiercluster.node.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.entries.store import ReplicaEntries
 from tiercluster.node.tiers.entry import NEVER
@@ -38,8 +38,8 @@ KEPT_BYTES = 17  # counted for each entry that a replica is to keep
 
 
 class Op(NamedTuple):
-    """One change of one key. ``expires`` is in monotonic seconds. ``name`` identifies the write, so
-    that any node recognizes its retry; NO_NAME for none."""
+    """One change of one key. ``expires`` is in monotonic seconds. ``idempotency_key`` identifies
+    the write, so that any node recognizes its retry; NO_IDEMPOTENCY_KEY for none."""
 
     kind: int  # OpKind
     slot: int
@@ -48,7 +48,7 @@ class Op(NamedTuple):
     flags: int
     expires: float
     value: bytes
-    name: bytes
+    idempotency_key: bytes
 
 
 class Keep(NamedTuple):
@@ -88,7 +88,7 @@ class Message:
 
     __slots__ = (
         "clear",
-        "filled",
+        "backfilled",
         "held",
         "keeps",
         "ops",
@@ -104,7 +104,7 @@ class Message:
         self.ops: list[Op] = []
         self.clear: Clear | None = None
         self.keeps: Sequence[Keep] = ()
-        self.filled: tuple[int, ...] = ()
+        self.backfilled: tuple[int, ...] = ()
         self.ticket = 0  # the lowest of the filled slots
         self.held: list[HeldAnswer] = []
         self.size = 0
@@ -219,7 +219,7 @@ class Stream:
                 self.ops -= len(gone)
                 all_gone += gone
             message.keeps = [keep for keep in message.keeps if is_kept(keep.slot)]
-            message.filled = tuple(filter(is_kept, message.filled))
+            message.backfilled = tuple(filter(is_kept, message.backfilled))
         return all_gone
 
     # --- sending --------------------------------------------------------------------------------
@@ -259,12 +259,12 @@ class Stream:
         now: float,
         sent_ms: int,
         position: int,
-        settled: int,
+        replicated: int,
     ) -> tuple[Replicate, bytes]:
         """A message of ``node`` in its wire format: fields and body."""
         prefix, cleared, version = message.clear or (b"", (), 0)
         columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
-        kinds, _, keys, versions, flags, expiries, values, names = columns
+        kinds, _, keys, versions, flags, expiries, values, idempotency_keys = columns
         fields = Replicate(
             node,
             incarnation,
@@ -278,15 +278,17 @@ class Stream:
             tuple(map(len, values)),
             bytes(flags),
             _ttls(expiries, now),
-            b"" if names.count(NO_NAME) == len(names) else b"".join(names),
+            b""
+            if idempotency_keys.count(NO_IDEMPOTENCY_KEY) == len(idempotency_keys)
+            else b"".join(idempotency_keys),
             sent_ms,
             prefix,
             cleared,
-            message.filled,
+            message.backfilled,
             version,
             message.ticket,
             position,
-            settled,
+            replicated,
             *(_kept(message.keeps, now) if message.keeps else ((), (), ())),
         )
         return fields, values[0] if len(values) == 1 else b"".join(values)
@@ -415,9 +417,9 @@ class HeldAnswers:
             waiting.append(held)
             held.waits += 1
 
-    def settle(self, settled: list[HeldAnswer]) -> None:
+    def count_confirmation(self, answers: list[HeldAnswer]) -> None:
         """Count a confirmation for each of these answers, and release those that need no more."""
-        for held in settled:
+        for held in answers:
             held.waits -= 1
             if not held.waits and held in self._held:
                 del self._held[held]

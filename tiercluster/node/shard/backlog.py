@@ -23,8 +23,8 @@ from .requests import DATA, WHOLE_NODE, keys_of
 TURN_S = 0.01  # after this much of a turn, bulk requests wait
 BULK_KEYS, BULK_BYTES = 64, 2**18  # a request with more is a bulk request
 PACKED_BYTES = 2**20  # a transaction with more is unpacked in one turn, and run in the next
-MOST_BYTES = 256 * 2**20  # of bulk requests; above it, a new one is served at once
-MOST_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
+MAX_BYTES = 256 * 2**20  # of bulk requests; above it, a new one is served at once
+MAX_HELD_BYTES = 64 * 2**20  # of reads that wait for their client; above it, they are refused
 KEY_BYTES, REQUEST_BYTES = 100, 500  # memory overhead of a decoded key, and of a request
 _READS = frozenset({Kind.GET, Kind.WATCH_GET, Kind.REPLICA_GET, Kind.PEEK, Kind.INSPECT, Kind.SCAN})
 _READS |= {Kind.TRANSACT_READ}
@@ -56,7 +56,7 @@ class Backlog:
         if not _is_bulk(request):
             return False
         name, size = (identity, request.client, request.rid), _size_of(request)
-        if name not in self.waiting and self._size_bytes + size <= MOST_BYTES:
+        if name not in self.waiting and self._size_bytes + size <= MAX_BYTES:
             self.waiting[name] = request
             self._size_bytes += size
         return name in self.waiting
@@ -66,7 +66,7 @@ class Backlog:
         if request.kind not in _READS or not (identity in self.held or self._is_clogged(identity)):
             return False
         name, size = (request.client, request.rid), _size_of(request)
-        if self._held_bytes + size > MOST_HELD_BYTES:
+        if self._held_bytes + size > MAX_HELD_BYTES:
             self._shed(identity, request)
         elif self.held.setdefault(identity, OrderedDict()).setdefault(name, request) is request:
             self._held_bytes += size

@@ -71,8 +71,8 @@ STATS_PERIOD_S = 1.0
 TICK_S = 0.01  # while the shard has work under way
 TIDY_S = 0.25  # otherwise, for expiries
 LONG_TURN_S = 2 * TICK_S  # the most that one turn counts towards a deadline of the disk
-ADMIN_PATIENCE_S = 10.0  # by then the caller of an admin request has given up
-MOST_ADMIN_REQUESTS = 256  # waiting at one time
+ADMIN_TIMEOUT_S = 10.0  # by then the caller of an admin request has given up
+MAX_ADMIN_REQUESTS = 256  # waiting at one time
 
 _GET, _STORE = Kind.GET, Kind.STORE
 
@@ -138,8 +138,8 @@ class ShardCore:
         engine, outbox = self.engine, self._outbox
         if engine.cold_queue.waiting:
             engine.cold_queue.flush(now)
-        if engine.invalidations.has_recalls:
-            self._send_recalls_first(now)
+        if engine.invalidations.has_invalidations:
+            self._send_invalidations_first(now)
         effects = []
         for effect in outbox:  # which grows meanwhile
             if isinstance(effect, Effect):
@@ -149,12 +149,12 @@ class ShardCore:
         outbox.clear()
         return effects
 
-    def _send_recalls_first(self, now: float) -> None:
+    def _send_invalidations_first(self, now: float) -> None:
         """A near cache hears of a change before its writer is answered, and before a lease whose
         number covers that recall."""
         later = self._outbox.copy()
         self._outbox.clear()
-        for identity, news in self.engine.invalidations.pop_recalls():
+        for identity, news in self.engine.invalidations.pop_invalidations():
             self._replies.send(Origin(identity, 0, Kind.INVALIDATE), Status.OK, news, b"", now)
         self._outbox += later
 
@@ -190,12 +190,12 @@ class ShardCore:
         self._ticked_at = now
         if now >= self._pulse.due:
             self._pulse.beat(now)
-            self._heartbeats.ping_due(now, self._pulse.due, self._is_whole(now))
+            self._heartbeats.ping_due(now, self._pulse.due, self._is_fully_synced(now))
             self._check_replication(now)
-            if self._ownership.is_settled:
-                self.engine.locks.table.settled(now)
+            if self._ownership.is_handoff_complete:
+                self.engine.locks.table.handoff_completed(now)
             if now >= self._ownership.agreed_at:
-                self.engine.replica_state.witness.owners_agreed(now)
+                self.engine.replica_state.dedup_window.owners_agreed(now)
             self._report_serving(now)
         if now >= self._next_stats:
             self._next_stats = now + STATS_PERIOD_S
@@ -228,7 +228,7 @@ class ShardCore:
         """Send the writes of this turn to the replicas, one message to each. If the ring changed,
         confirm it to the observers; one ping covers all maps of the turn."""
         if self._heartbeats.has_news:
-            self._heartbeats.send_news(now, self._is_whole(now))
+            self._heartbeats.send_news(now, self._is_fully_synced(now))
         self._sender.flush(now)
 
     def _check_replication(self, now: float) -> None:
@@ -286,7 +286,7 @@ class ShardCore:
                     origin, Status.OK, self._heartbeats.answer_ping(ping, now), b"", now
                 )
                 if ping.asks:
-                    self._heartbeats.ping_back(ping.node, now, self._is_whole(now))
+                    self._heartbeats.ping_back(ping.node, now, self._is_fully_synced(now))
                 self._pulse.join(now)
                 self.due = min(self.due, self._pulse.due)
             case ClusterInfo() as theirs:
@@ -360,9 +360,9 @@ class ShardCore:
         match order:
             case UseMap(state) if state.map.version >= self.view.version:
                 self._use_map(state, now)
-            case Withhold(nodes, ready, patience):
+            case Withhold(nodes, ready, timeout_multiplier):
                 self._heartbeats.withheld, self._heartbeats.may_grant = nodes, ready
-                self._heartbeats.set_patience(patience)
+                self._heartbeats.set_timeout_multiplier(timeout_multiplier)
                 self._report_turn(now)
                 self._update_gate()
             case RunProbe(tier):
@@ -374,11 +374,11 @@ class ShardCore:
             case ConsensusReport():
                 self.reports.leader_status = order
                 self._lease.use_quorum(order.quorum)
-            case LendDisk(most_bytes):
-                self.engine.store.packed.disk.lend(most_bytes)
+            case LendDisk(max_bytes):
+                self.engine.store.packed.disk.lend(max_bytes)
             case HandOver():
                 self._heartbeats.hands_over = True
-                self._heartbeats.ping_all(now, self._is_whole(now))
+                self._heartbeats.ping_all(now, self._is_fully_synced(now))
             case StopServing(grace_s):
                 self._stop(grace_s, now)
             case Dismiss():
@@ -391,7 +391,7 @@ class ShardCore:
         self.engine.locks.table.stop(now)
         self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
         self.engine.begin_stop(now, grace_s)
-        self._heartbeats.ping_all(now, self._is_whole(now))
+        self._heartbeats.ping_all(now, self._is_fully_synced(now))
 
     def _use_map(self, state: MapState, now: float) -> None:
         """Tiers, members, slots; then everything that follows from a change of slots."""
@@ -444,12 +444,14 @@ class ShardCore:
             self.engine.store.is_sealed or self.view.map.is_stopped
         )
 
-    def _is_whole(self, now: float) -> bool:
+    def _is_fully_synced(self, now: float) -> bool:
         """A member that fills asks for its keys only when no call would notice the move.
         Until then their present owners serve them."""
-        witness, agreed_at = self.engine.replica_state.witness, self._ownership.agreed_at
-        fills = self.view.me is not None and self.view.me.fills
-        return self.engine.is_whole and (not fills or now >= witness.ready_at(agreed_at))
+        dedup_window, agreed_at = self.engine.replica_state.dedup_window, self._ownership.agreed_at
+        is_backfilling = self.view.me is not None and self.view.me.is_backfilling
+        return self.engine.is_fully_synced and (
+            not is_backfilling or now >= dedup_window.ready_at(agreed_at)
+        )
 
     def serving_state(self, now: float) -> tuple[bool, str]:
         """Whether this node serves, and the reason in words."""
@@ -457,14 +459,17 @@ class ShardCore:
         if self.view.map.is_stopped:
             return False, self.view.map.why_stopped
         if self._gate.open and me is not None and not me.serves:
-            what = "syncing: receiving the keys that it will own" if me.filling else "drained"
+            what = "syncing: receiving the keys that it will own" if me.backfilling else "drained"
             return False, what
         if not self._gate.open:
             return False, "stopping" if self.engine.store.is_sealed else self._awaited()
         state = self._lease.state(now)
         if state is LeaseState.WAITING:
             return False, "waiting for heartbeats from its peers"
-        return True, f"lease {state.value}{'' if self._ownership.is_settled else ', settling'}"
+        return (
+            True,
+            f"lease {state.value}{'' if self._ownership.is_handoff_complete else ', settling'}",
+        )
 
     def _is_alone(self, now: float) -> bool:
         return self._gate.open and self._lease.state(now) is LeaseState.MINORITY
@@ -478,7 +483,7 @@ class ShardCore:
 
     def _awaited(self) -> str:
         """The reason for waiting, until this node is in the map and has the newest version."""
-        if source := self._settings.follows or self._settings.map:
+        if source := self._settings.joins_through or self._settings.map:
             return f"waiting for the tier map, from {source}"
         others = ", ".join(node for node, _ in self._settings.peers)
         return f"waiting for the other voters: {others}" if others else "reading the tier map"
@@ -492,7 +497,7 @@ class ShardCore:
 
     def _unreachable(self, now: float) -> frozenset[str]:
         """The members that this node has waited for long enough."""
-        after_s = self._settings.detector.down_after_s * self._lease.patience
+        after_s = self._settings.detector.down_after_s * self._lease.timeout_multiplier
         return self._sender.unreachable(now, after_s)
 
     def _report_turn(self, now: float) -> None:
@@ -500,12 +505,12 @@ class ShardCore:
         facts = (
             self._heartbeats.reportable(now),
             self.view.version,
-            self._is_whole(now),
+            self._is_fully_synced(now),
             self._unreachable(now),
         )
         is_full = self.engine.receiver.waits_for_room
         is_news, self._reported_turn = (facts, is_full) != self._reported_turn, (facts, is_full)
-        turn = ShardTurn(now, *facts, is_news, is_full, self._lease.patience)
+        turn = ShardTurn(now, *facts, is_news, is_full, self._lease.timeout_multiplier)
         self._outbox.append(ToControl(turn))
 
 
@@ -518,7 +523,7 @@ class PendingAdmin:
 
     def begin(self, origin: Origin, now: float) -> int:
         """Add a request and return its token; 0 if too many are waiting."""
-        if len(self._waiting) >= MOST_ADMIN_REQUESTS:
+        if len(self._waiting) >= MAX_ADMIN_REQUESTS:
             return 0
         self._last += 1
         self._waiting[self._last] = now, origin
@@ -532,7 +537,7 @@ class PendingAdmin:
         """Drop old requests: a full inbox may have lost the request or its answer."""
         while self._waiting:
             token = next(iter(self._waiting))
-            if now < self._waiting[token][0] + ADMIN_PATIENCE_S:
+            if now < self._waiting[token][0] + ADMIN_TIMEOUT_S:
                 return
             del self._waiting[token]
 

@@ -16,7 +16,6 @@ from dataclasses import replace
 from tiercluster.cluster.protocol.messages import (
     Ack,
     Fault,
-    Fill,
     Locks,
     LocksQuery,
     Refusal,
@@ -25,6 +24,7 @@ from tiercluster.cluster.protocol.messages import (
     Replicate,
     ReplicaVersions,
     Request,
+    StartBackfill,
     Status,
     TopKeysQuery,
     UsageQuery,
@@ -56,9 +56,9 @@ from tiercluster.node.near_cache import InvalidationTable, first_subscription
 from tiercluster.node.peer_requests import PeerRequests
 from tiercluster.node.redis.owner import Transactions
 from tiercluster.node.replication.auditor import Auditor
+from tiercluster.node.replication.backfill import Backfill
 from tiercluster.node.replication.check import Checks
 from tiercluster.node.replication.receiver import ReplicationReceiver
-from tiercluster.node.replication.refill import Refill
 from tiercluster.node.replication.replica_reads import ReplicaAnswers, ReplicaReads
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
@@ -108,7 +108,7 @@ class ShardEngine:
         )
         self._versions = Versions(store, queue)
         self._checks = Checks(store, self._versions, sender, peers, outbox)
-        self._refill = Refill(store, tiering, lookup, walk, replicas, sender, self._checks)
+        self._backfill = Backfill(store, tiering, lookup, walk, replicas, sender, self._checks)
         self.receiver = ReplicationReceiver(
             settings.id,
             self.view,
@@ -117,19 +117,19 @@ class ShardEngine:
             self.replica_state,
             self.outbox,
             self._purge,
-            self._refill,
+            self._backfill,
             self.sender.contact,
-            self.sender.tail,
+            self.sender.uncommitted,
             self._checks,
         )
         self._as_replica = ReplicaAnswers(
             lookup,
             walk,
             store.completeness,
-            self.sender.tail,
+            self.sender.uncommitted,
             self.outbox,
             self.receiver.may_answer,
-            self._refill.gives_up,
+            self._backfill.gives_up,
         )
         self.auditor = Auditor(view, store, self.replica_state, peers)
         self.locks = LockRequests(settings.id, view, store.directory, peers)
@@ -177,16 +177,16 @@ class ShardEngine:
             mine = (self._settings.id,)
             owned = bytes([kept_by[:1] == mine for kept_by in replica_state.table])
             self.store.set_slots(
-                tier_map.ring_version, replica_state.floors, replica_state.era, owned
+                tier_map.ring_version, replica_state.min_epochs, replica_state.epoch, owned
             )
         self.sender.use_map(tier_map, incarnation, replica_state.table, now)
-        self.receiver.use_floors()
+        self.receiver.use_min_epochs()
         self.receiver.forget_torn()
-        self.sender.send_tail()
+        self.sender.send_uncommitted()
         self.receiver.use_owners(now)
         self.receiver.release_unchecked(now)
         if is_new_table:
-            self._refill.stop()
+            self._backfill.stop()
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
 
     def held_up(self, seconds: float) -> None:
@@ -203,10 +203,10 @@ class ShardEngine:
         self.replica_state.count_lost(slot for slot in lacking if not replicas_of(slot))
 
     @property
-    def is_whole(self) -> bool:
+    def is_fully_synced(self) -> bool:
         """Whether this node lacks no entry of its slots, and is not about to."""
         self.store.watch_tiers()
-        return self.replica_state.is_whole and not self._drains.may_drop_entries
+        return self.replica_state.is_fully_synced and not self._drains.may_drop_entries
 
     # --- events -----------------------------------------------------------------------------------
 
@@ -222,8 +222,8 @@ class ShardEngine:
                 return self._as_replica.keys(request, origin, now)
             case ReplicaVersions():
                 return self._checks.offer(request, origin, self.receiver.may_answer, now)
-            case Fill():
-                return self.receiver.fill(request)
+            case StartBackfill():
+                return self.receiver.start_backfill(request)
             case LocksQuery():
                 return Status.OK, self.locks.table.report(now, args.slot), b""
             case Locks():
@@ -259,9 +259,9 @@ class ShardEngine:
     def seal(self) -> None:
         """Keep what this node holds for its next incarnation, and accept no more changes."""
         if not self.store.is_sealed:
-            incarnation, unsettled = self.replica_state.incarnation, self.sender.unsettled()
-            self.shutdown.seal(self.view.map, incarnation, unsettled)
-            self._refill.stop()
+            incarnation, unreplicated = self.replica_state.incarnation, self.sender.unreplicated()
+            self.shutdown.seal(self.view.map, incarnation, unreplicated)
+            self._backfill.stop()
 
     def begin_stop(self, now: float, grace_s: float) -> None:
         """Move hot and warm to cold, then close the store with a clean marker; see `StopServing`.
@@ -282,7 +282,7 @@ class ShardEngine:
             and not (
                 self._purge.is_ready or self._second_chance.is_needed or self.tiering.is_overfull
             )
-            and (self._refill.is_idle and not self.receiver.is_asking)
+            and (self._backfill.is_idle and not self.receiver.is_asking)
             and (self._drains.is_idle and self._routine.is_idle)
         )
         return not is_idle or self.shutdown.is_begun or self._census.is_hurried
@@ -290,7 +290,7 @@ class ShardEngine:
     def is_ready(self, now: float) -> bool:
         """True if background work waits only for the next turn."""
         is_due = bool(self._reads.ready) or self._purge.is_ready or self.tiering.is_overfull
-        return is_due or self._refill.is_ready(now)
+        return is_due or self._backfill.is_ready(now)
 
     def tick(self, now: float) -> None:
         """Run what is due: deadlines, a slice of the sweep, of each drain and of each walk."""
@@ -306,7 +306,7 @@ class ShardEngine:
         self._purge.tick(now)
         self.peers.tick(now)
         self.receiver.tick(now)
-        self._refill.tick(now)
+        self._backfill.tick(now)
         self._versions.tick(now)
         self.sender.tick(now)
         self.auditor.tick(now)
@@ -368,7 +368,7 @@ class ShardEngine:
             self.writer,
             self.sender,
             self.receiver,
-            self._refill,
+            self._backfill,
             self._checks,
             self.auditor,
             self._collector,
@@ -387,7 +387,7 @@ class ShardEngine:
             ("peer_failures", self.peers.failures),
             ("peer_requests_refused", self.peers.refused),
             ("near_invalidations", self.invalidations.count),
-            ("near_told", self.invalidations.recalled),
+            ("near_told", self.invalidations.keys_invalidated),
             ("locks", self.locks.table.count),
             ("locks_refused_unknown", self.locks.table.refused),
         )

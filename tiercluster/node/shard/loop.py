@@ -89,7 +89,7 @@ class ShardLoop:
         self._backlog = Backlog(self.serve, clock, shell.is_clogged, self._shed)
         self._bulk_until = 0.0  # later in this turn, bulk requests go to the backlog
         self._is_behind = False  # the client port ran out of time in the last turn
-        self._owes_tick = False  # the last turn was long, and the core's timers are due
+        self._is_tick_pending = False  # the last turn was long, and the core's timers are due
         self._chores_at = 0.0
 
     def start(self, boot_id: str) -> None:
@@ -111,7 +111,7 @@ class ShardLoop:
         # 1. Twenty connections each send a script that runs for long. Then a ping arrives.
         # 2. A turn serves the first script, as it has time. After that it has none to read more.
         # 3. So does every later turn, and the ping waits for all twenty.
-        has_no_time = backlog.waiting or self._is_behind or self._owes_tick
+        has_no_time = backlog.waiting or self._is_behind or self._is_tick_pending
         self._bulk_until = 0.0 if has_no_time else now + TURN_S
         if self._unread.size_bytes:
             self._unread.recount(now)
@@ -125,13 +125,13 @@ class ShardLoop:
             clients, REQUEST_TURN, self._clock() + TURN_S
         )
         self._shell.serve_tcp(now)
-        if (backlog.waiting or backlog.held) and not self._owes_tick:
+        if (backlog.waiting or backlog.held) and not self._is_tick_pending:
             backlog.serve_some()
         began, now = now, self._clock()
-        is_long = now - began > TURN_S and not self._owes_tick
+        is_long = now - began > TURN_S and not self._is_tick_pending
         if core.has_work or now >= core.due:
             self._step(TurnEnded(has_messages or bool(peers), is_long), now)
-        self._owes_tick = is_long and now >= core.due
+        self._is_tick_pending = is_long and now >= core.due
 
     def _begin_turn(self, now: float) -> None:
         self._tell_time(now)

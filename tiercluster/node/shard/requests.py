@@ -64,7 +64,7 @@ from tiercluster.values.serialization import CHUNK
 
 from .engine import ShardEngine
 from .retries import Retries, SavedAnswer, answer_for_all, is_set, rest_of
-from .status import LONGEST_CALL_S, StatusReports
+from .status import MAX_CALL_S, StatusReports
 
 DATA = WRITES | kinds_for(Route.READ, Route.READ_ALL)
 WHOLE_NODE = kinds_for(Route.READ_ALL, Route.WRITE_ALL)
@@ -104,7 +104,9 @@ class Requests:
     def expire(self, now: float) -> None:
         self.retries.expire(now)
         self._again = {
-            name: o for name, o in self._again.items() if self.retries.answers.knows(*name)
+            idempotency_key: o
+            for idempotency_key, o in self._again.items()
+            if self.retries.answers.knows(*idempotency_key)
         }
         self._invalidations.expire(now)
 
@@ -120,7 +122,7 @@ class Requests:
             else:  # not answered yet; the connection of the first attempt may be gone
                 self._again[request.client, request.rid] = origin
             return
-        deadline = origin.deadline or now + LONGEST_CALL_S
+        deadline = origin.deadline or now + MAX_CALL_S
         if is_write and request.retry and self.retries.may_have_forgotten(request, deadline):
             # This comes before the gate:
             # 1. An INCR is applied, its answer is lost, and its record is dropped for lack of room.
@@ -213,7 +215,7 @@ class Requests:
         # 2. The refusal arrives. The client takes it that nothing was applied, and uses a new id.
         # 3. By now we serve. If we applied both the copy and the new request, it would count twice.
         if request.kind in WRITES:
-            deadline = origin.deadline or now + LONGEST_CALL_S
+            deadline = origin.deadline or now + MAX_CALL_S
             is_known = status is not Status.UNKNOWN_OUTCOME
             answer = _REFUSED_BEFORE if is_known else SavedAnswer(status, Refusal(text), b"")
             self.retries.answers.begin(request.client, request.rid, deadline, now, answer)
@@ -279,7 +281,7 @@ class Requests:
 
     def complete(self, effect: InnerEffect, now: float) -> None:
         """Go on with a request that has waited, or remember a write of another owner."""
-        era = self._engine.replica_state.era
+        epoch = self._engine.replica_state.epoch
         match effect:
             case Release(origin, answer, True):
                 self._finish(origin, *answer, now)
@@ -288,12 +290,12 @@ class Requests:
             case Release(origin):
                 self._replies.refuse(origin, Status.RETRY, _NOT_KNOWN, now)
             case Remembered():
-                saved = SavedAnswer(*effect.answered, effect.slot, era)
+                saved = SavedAnswer(*effect.answered, effect.slot, epoch)
                 self.retries.answers.begin(
                     effect.client, effect.rid, now + effect.left_s, now, saved
                 )
             case SetKeys():
-                self.retries.remember_set(effect, era, now)
+                self.retries.remember_set(effect, epoch, now)
             case ToItself(kind, asked, token):
                 version = self._view.version
                 request = Request(kind, token, version, 0, _NOBODY, False, asked)
@@ -342,10 +344,10 @@ class Requests:
             is_one_slot = len(origin.keys) == 1 or (origin.kind is Kind.TRANSACT and origin.keys)
             slot = slot_of(origin.keys[0]) if is_one_slot else -1
             kept = answered = SavedAnswer(
-                status, fields, body, slot, self._engine.replica_state.era
+                status, fields, body, slot, self._engine.replica_state.epoch
             )
             if len(body) > MAX_KEPT_ANSWER_BYTES:  # a few would displace those of all other writes
-                kept = SavedAnswer(*NOT_KEPT, slot, answered.era)
+                kept = SavedAnswer(*NOT_KEPT, slot, answered.epoch)
             self.retries.answers.finish(origin.client, origin.rid, kept)
             again = self._again.pop((origin.client, origin.rid), None) if self._again else None
             if again is not None and again.identity != origin.identity:
@@ -376,7 +378,7 @@ _LATE = Admission(Status.DEADLINE, "the request arrived after its deadline")
 _CLOSED = Admission(Status.RETRY, "this node is not serving (starting, stopping, or voted out)")
 _NO_LEASE = Admission(Status.RETRY, "this node has no lease from its peers at the moment")
 _BEHIND = Admission(Status.RETRY, "this node has not applied that map yet")
-_SETTLING = Admission(
+_HANDOFF = Admission(
     Status.RETRY, "this node is taking over these keys and is waiting for its peers"
 )
 _STALE = Admission(Status.STALE_MAP, "these keys have another owner in the newer map")
@@ -418,13 +420,13 @@ class Gate:
             return self._check_slots(slots, request.map_version)
         if request.map_version < self._ownership.ring_version:
             return _STALE  # a client that asks every member must know them all
-        return PASS if self._ownership.is_settled else _SETTLING
+        return PASS if self._ownership.is_handoff_complete else _HANDOFF
 
     def _check_slots(self, slots: Sequence[int], version: int) -> Admission:
         states, gained = self._ownership.slots, self._ownership.gained
         for slot in slots:
             if states[slot] != _SERVED:
-                return _SETTLING if states[slot] == SlotState.SETTLING else _STALE
+                return _HANDOFF if states[slot] == SlotState.HANDOFF else _STALE
             # It is not enough that the slot is ours now:
             # 1. A client sends x = 1 to this node, which is cut off and voted out.
             # 2. The client tries the next owner, which applies it. Later x = 2 is acknowledged.

@@ -55,20 +55,20 @@ KEY_BYTES = 8  # so many bytes of an answer's body count as a key
 LONG_S = 10.0  # writes with a later deadline are kept separately
 MAX_SET_KEYS = 1_000_000  # 16 MB
 RUN_KEYS = 40  # the memory overhead of a run, in keys
-NO_ERA = -1  # below every floor: the key's next owner may not have got the write
+NO_EPOCH = -1  # below every floor: the key's next owner may not have got the write
 CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
 
 
 @dataclass(slots=True)
 class SavedAnswer:
-    """An answer to remember. ``slot``: the slot of a write of one key, else -1; ``era``: the era of
-    this process when the answer was recorded."""
+    """An answer to remember. ``slot``: the slot of a write of one key, else -1; ``epoch``: the era
+    of this process when the answer was recorded."""
 
     status: Status
     fields: Result
     body: bytes
     slot: int = -1
-    era: int = 0
+    epoch: int = 0
 
 
 _TOO_NEW = SavedAnswer(
@@ -83,40 +83,48 @@ class _Writes:
     lack of room; 0: none."""
 
     def __init__(self, limit: int, keys_limit: int) -> None:
-        self.by_name: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
+        self.by_idempotency_key: OrderedDict[tuple[bytes, int], _Write] = OrderedDict()
         self._limit, self._keys_limit = limit, keys_limit
         self._keys = self.forgotten = 0
         self.forgotten_until = self.forgotten_at = 0.0
 
     def put(
-        self, name: tuple[bytes, int], deadline: float, answer: SavedAnswer | None, at: float
+        self,
+        idempotency_key: tuple[bytes, int],
+        deadline: float,
+        answer: SavedAnswer | None,
+        at: float,
     ) -> None:
         """Add or update a write."""
-        by_name, keys = self.by_name, 0
+        by_idempotency_key, keys = self.by_idempotency_key, 0
         if answer is not None:
             fields = answer.fields
             if type(fields) is Flags:
                 keys = len(fields.found)
             elif type(fields) is Stored and (keys := len(fields.versions)) > 1:
                 fields = Stored(_compact(fields.versions))
-                answer = SavedAnswer(answer.status, fields, answer.body, answer.slot, answer.era)
+                answer = SavedAnswer(answer.status, fields, answer.body, answer.slot, answer.epoch)
             keys += len(answer.body) // KEY_BYTES
-        self._keys += keys - by_name[name][3] if name in by_name else keys
-        by_name[name] = deadline, answer, at, keys
-        while len(by_name) > self._limit or self._keys > self._keys_limit:
+        self._keys += (
+            keys - by_idempotency_key[idempotency_key][3]
+            if idempotency_key in by_idempotency_key
+            else keys
+        )
+        by_idempotency_key[idempotency_key] = deadline, answer, at, keys
+        while len(by_idempotency_key) > self._limit or self._keys > self._keys_limit:
             dropped, _, self.forgotten_at, _ = self._drop_oldest()
             self.forgotten += 1
             self.forgotten_until = max(self.forgotten_until, dropped)
 
     def expire(self, now: float, most: int) -> None:
         for _ in range(most):
-            oldest = next(iter(self.by_name.values()), None)
+            oldest = next(iter(self.by_idempotency_key.values()), None)
             if oldest is None or oldest[0] >= now:
                 return
             self._drop_oldest()
 
     def _drop_oldest(self) -> _Write:
-        _, write = self.by_name.popitem(last=False)
+        _, write = self.by_idempotency_key.popitem(last=False)
         self._keys -= write[3]
         return write
 
@@ -140,7 +148,7 @@ class RequestDedup:
         self._late = _Writes(limit, keys_limit)
 
     def __len__(self) -> int:
-        return len(self._soon.by_name) + len(self._late.by_name)
+        return len(self._soon.by_idempotency_key) + len(self._late.by_idempotency_key)
 
     @property
     def forgotten(self) -> int:
@@ -160,21 +168,24 @@ class RequestDedup:
         writes.put((client, rid), deadline, answer, now)
 
     def finish(self, client: bytes, rid: int, answer: SavedAnswer) -> None:
-        name = client, rid
-        writes = self._soon if name in self._soon.by_name else self._late
-        known = writes.by_name.get(name)
+        idempotency_key = client, rid
+        writes = self._soon if idempotency_key in self._soon.by_idempotency_key else self._late
+        known = writes.by_idempotency_key.get(idempotency_key)
         if known is not None:
-            writes.put(name, known[0], answer, known[2])
+            writes.put(idempotency_key, known[0], answer, known[2])
 
     def knows(self, client: bytes, rid: int) -> bool:
         """True if this write was begun, even if it has no answer yet."""
-        return (client, rid) in self._soon.by_name or (client, rid) in self._late.by_name
+        return (client, rid) in self._soon.by_idempotency_key or (
+            client,
+            rid,
+        ) in self._late.by_idempotency_key
 
     def answer(self, client: bytes, rid: int) -> SavedAnswer | None:
         """The answer to this write; None if the write is unknown or not answered yet."""
-        name = client, rid
-        writes = self._soon if name in self._soon.by_name else self._late
-        answer = writes.by_name.get(name, (0.0, None))[1]
+        idempotency_key = client, rid
+        writes = self._soon if idempotency_key in self._soon.by_idempotency_key else self._late
+        answer = writes.by_idempotency_key.get(idempotency_key, (0.0, None))[1]
         if answer is not None and type(answer.fields) is Stored:
             return replace(answer, fields=Stored(tuple(answer.fields.versions)))
         return answer
@@ -197,7 +208,7 @@ class _Run(NamedTuple):
 
     hashes: Sequence[int]
     versions: Sequence[int]
-    era: int
+    epoch: int
     at: float = 0.0
     until: float = 0.0
 
@@ -220,9 +231,9 @@ class Retries:
         """How many writes were forgotten before their deadline."""
         return self.answers.forgotten + self._forgotten
 
-    def remember_set(self, stored: SetKeys, era: int, now: float) -> None:
+    def remember_set(self, stored: SetKeys, epoch: int, now: float) -> None:
         hashes, versions = array("q", map(hash, stored.keys)), array("q", stored.versions)
-        run = _Run(hashes, versions, era, now, now + stored.left_s)
+        run = _Run(hashes, versions, epoch, now, now + stored.left_s)
         self._runs.setdefault((stored.client, stored.rid), []).append(run)
         self._keys += len(hashes) + RUN_KEYS
         while self._keys > MAX_SET_KEYS:
@@ -231,9 +242,9 @@ class Retries:
 
     def set_moved(self, stored: SetKeys, stayed: Sequence[bool], now: float) -> None:
         """Remember a SET of this node that ends with MOVED; ``stayed``: which keys did not move."""
-        self.remember_set(stored, NO_ERA, now)
+        self.remember_set(stored, NO_EPOCH, now)
         keys, versions = [*compress(stored.keys, stayed)], [*compress(stored.versions, stayed)]
-        self.remember_set(stored._replace(keys=keys, versions=versions), self._state.era, now)
+        self.remember_set(stored._replace(keys=keys, versions=versions), self._state.epoch, now)
 
     def expire(self, now: float) -> None:
         before = now - CLOCK_SLACK_S
@@ -265,7 +276,7 @@ class Retries:
         # 2. The other owns the key, and refills us with the value before that write.
         # 3. We become the owner, and the retry comes. We remember a write that we no longer have.
         is_kept = known is not None and (
-            known.slot < 0 or self._state.since[known.slot] <= known.era
+            known.slot < 0 or self._state.since[known.slot] <= known.epoch
         )
         # A replica rebuilds an answer from the change that it got, which does not name the verb.
         if known is not None and is_kept and type(known.fields) is request.kind.reply:
@@ -282,7 +293,7 @@ class Retries:
         #    we became the owner, and never seen here. It would count twice.
         # It does where we were the replica of the only node that could apply it. Otherwise every
         # return of a member would fail the INCRs that are under way.
-        is_sure = self._state.witness.is_sure(slots, request.began_ms / 1000)
+        is_sure = self._state.dedup_window.is_sure(slots, request.began_ms / 1000)
         is_sure |= self._state.began_empty(slots)
         return _TOO_NEW if has_moved or (self._state.is_new(slots, now) and not is_sure) else None
 
@@ -298,8 +309,8 @@ class Retries:
         if first is not None and isinstance(first.fields, Stored):
             if len(first.fields.versions) != len(keys):
                 return None
-            runs = [_Run([*map(hash, keys)], first.fields.versions, first.era), *runs]
-        seen = _eras_by_version(runs)
+            runs = [_Run([*map(hash, keys)], first.fields.versions, first.epoch), *runs]
+        seen = _epochs_by_version(runs)
         done = []
         for key, slot in zip(keys, slots, strict=True):
             version = self._earlier_version(key, slot, seen[hash(key)], began, now)
@@ -310,33 +321,35 @@ class Retries:
         return done
 
     def _earlier_version(
-        self, key: bytes, slot: int, eras: dict[int, int], began: float, now: float
+        self, key: bytes, slot: int, epochs: dict[int, int], began: float, now: float
     ) -> int | None:
-        if not eras:
+        if not epochs:
             # A SET is not harmless twice:
             # 1. The last owner stores x = 1, a client reads it, and the writer's answer is lost.
             # 2. Another client writes x = 2, and is answered. We get the slot, and x = 2 with it.
             # 3. The retry of x = 1 comes. Stored again, it would bring the older value back.
-            return 0 if began > max(self._state.witness.since[slot], self._forgotten_at) else None
-        kept = [version for version, era in eras.items() if era >= self._state.since[slot]]
+            return (
+                0 if began > max(self._state.dedup_window.since[slot], self._forgotten_at) else None
+            )
+        kept = [version for version, epoch in epochs.items() if epoch >= self._state.since[slot]]
         if kept:
             return min(kept)
         entry = self._engine.store.hot_entry(key, slot, now)
         if entry is None:
             return None
-        if entry.version not in eras:
-            return 0 if entry.version < min(eras) else None
+        if entry.version not in epochs:
+            return 0 if entry.version < min(epochs) else None
         # It came back with the slot, so a replica may never have got it.
         self._engine.sender.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
         return entry.version
 
 
-def _eras_by_version(runs: list[_Run]) -> defaultdict[int, dict[int, int]]:
+def _epochs_by_version(runs: list[_Run]) -> defaultdict[int, dict[int, int]]:
     seen: defaultdict[int, dict[int, int]] = defaultdict(dict)
     for run in runs:
         for key, version in zip(run.hashes, run.versions, strict=True):
             if version > 0:
-                seen[key][version] = run.era
+                seen[key][version] = run.epoch
     return seen
 
 

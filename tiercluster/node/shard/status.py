@@ -23,7 +23,7 @@ from tiercluster.node.messages import ConsensusReport, ServingChanged, ShardStat
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import encode_event
 
-LONGEST_CALL_S = 60.0  # how long a write without a deadline is remembered
+MAX_CALL_S = 60.0  # how long a write without a deadline is remembered
 
 
 class StatusReports:
@@ -34,7 +34,9 @@ class StatusReports:
         self._token = token
         self._view = view
         self._started = now
-        self.leader_status = ConsensusReport(None, False, bool(not settings.follows), "starting")
+        self.leader_status = ConsensusReport(
+            None, False, bool(not settings.joins_through), "starting"
+        )
         self.counters: Counter[str] = Counter()
         self.direct_port = 0  # 0: there is none
 

@@ -33,7 +33,7 @@ class Subscribers:
         self._replies = replies
         self._limit = limit
         self._until: dict[bytes, float] = {}  # by connection: when its subscription ends
-        self._followers: set[bytes] = set()  # the connections that also get the events
+        self._replay_subscribers: set[bytes] = set()  # the connections that also get the events
         self._changes: deque[MapUpdate] = deque(maxlen=KEPT_CHANGES)
         self._events: deque[tuple[int, bytes]] = deque(maxlen=MAX_EVENTS)  # version, encoded event
         self.refused = 0
@@ -67,8 +67,8 @@ class Subscribers:
         missed = list(dropwhile(lambda change: change.base != version, self._changes))
         # A map of a rival history has a version of ours, but no change fits it. Its node would ask
         # again for ever, so it must get the whole map.
-        may_be_rival = version < self._view.map.recovered_in
-        return [] if may_be_rival and len(missed) > REPLAYED_CHANGES else missed
+        may_be_split_brain = version < self._view.map.recovered_in
+        return [] if may_be_split_brain and len(missed) > REPLAYED_CHANGES else missed
 
     def push_change(self, now: float) -> None:
         """Send the newest change of the map to all subscribers."""
@@ -84,22 +84,24 @@ class Subscribers:
         with_events = replace(update, events=tuple(event for _, event in new))
         self._changes.append(with_events)
         for identity in self._until:
-            self._push(identity, with_events if identity in self._followers else update, now)
+            self._push(
+                identity, with_events if identity in self._replay_subscribers else update, now
+            )
 
     def _push(self, identity: bytes, update: MapUpdate, now: float) -> None:
         self._replies.send(Origin(identity, 0, Kind.MAP_PUSH), Status.OK, update, b"", now)
 
-    def _add(self, identity: bytes, is_follower: bool, now: float) -> None:
+    def _add(self, identity: bytes, wants_replay: bool, now: float) -> None:
         if identity in self._until or len(self._until) < self._limit:
             self._until[identity] = now + EXPIRY_S
-            if is_follower:
-                self._followers.add(identity)
+            if wants_replay:
+                self._replay_subscribers.add(identity)
         else:
             self.refused += 1
 
     def drop(self, identity: bytes) -> None:
         self._until.pop(identity, None)
-        self._followers.discard(identity)
+        self._replay_subscribers.discard(identity)
 
     def expire(self, now: float) -> None:
         gone = [identity for identity, until in self._until.items() if until < now]

@@ -21,15 +21,15 @@ from xxhash import xxh3_64_digest
 from tiercluster.node.failures import Failure, FailureKind
 
 LEVEL = 1
-LEAST_SAVING = 8  # a block that shrinks by less than 1 / LEAST_SAVING is not worth decompressing
-MOST_ENTRIES = 64  # so that an ordinal fits in 6 bits
+MIN_SAVING = 8  # a block that shrinks by less than 1 / MIN_SAVING is not worth decompressing
+MAX_ENTRIES = 64  # so that an ordinal fits in 6 bits
 _HEAD = Struct("<QBH")
 _HEAD_BYTES = _HEAD.size
 _COUNT = Struct("<B")
-_ENDS = tuple(Struct(f"<{count}I") for count in range(MOST_ENTRIES + 1))
+_ENDS = tuple(Struct(f"<{count}I") for count in range(MAX_ENTRIES + 1))
 _STORED, _PACKED = b"\0", b"\1"
 _CHECK_BYTES = 8
-_LARGEST = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
+_MAX_UNPACKED_BYTES = 9 * 2**20  # of an unpacked block: one value of full size, and small ones
 _new = tuple.__new__  # half the time of a named tuple's own constructor
 
 Buffer = bytes | memoryview
@@ -55,10 +55,10 @@ class Packer:
         self._unpacker = zstandard.ZstdDecompressor()
 
     def pack(self, records: Sequence[Record]) -> bytes:
-        """The block of 1 to MOST_ENTRIES records."""
+        """The block of 1 to MAX_ENTRIES records."""
         plain = _joined(records)
         packed: bytes = self._packer.compress(plain)
-        if len(packed) < len(plain) - len(plain) // LEAST_SAVING:
+        if len(packed) < len(plain) - len(plain) // MIN_SAVING:
             return b"".join((xxh3_64_digest(packed, 1), _PACKED, packed))
         return b"".join((xxh3_64_digest(plain, 0), _STORED, plain))
 
@@ -71,7 +71,7 @@ class Packer:
         if method == _STORED:
             return rest
         try:
-            if zstandard.frame_content_size(rest) > _LARGEST:
+            if zstandard.frame_content_size(rest) > _MAX_UNPACKED_BYTES:
                 return Failure(FailureKind.CORRUPT, "a compressed block of impossible size")
             plain: bytes = self._unpacker.decompress(rest)
         except zstandard.ZstdError as error:

@@ -16,7 +16,7 @@ from bisect import bisect_right
 from .warm import LARGEST_SHARE, Block
 
 DUE_SHARE = 32  # the oldest 1 / DUE_SHARE of a full disk is due for eviction
-LEAST_SEGMENT_BYTES, MOST_SEGMENT_BYTES = 2**16, 2**26  # the store evicts so much at once
+MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES = 2**16, 2**26  # the store evicts so much at once
 # While less of the disk is alive, all live entries are moved. That writes each at most five times.
 CROWDED_SHARE = 0.8
 HEADER_BYTES = 24  # of a block in the store
@@ -33,7 +33,7 @@ class ColdTier:
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity = capacity_bytes  # in force now
         self._own = capacity_bytes
-        self._lent = self._most_lent = self._fitted = 0
+        self._lent = self._max_lent = self._fitted = 0
         self.largest = capacity_bytes // LARGEST_SHARE
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
         self.next_bytes = 0
@@ -187,14 +187,14 @@ class ColdTier:
         self._trim(with_rows=True)
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = 0
 
-    def lend(self, most_bytes: int) -> None:
-        """Let the capacity follow the content up to ``most_bytes``; 0: back to its own size."""
-        self._lent, self._most_lent = most_bytes, max(most_bytes, self._most_lent)
+    def lend(self, max_bytes: int) -> None:
+        """Let the capacity follow the content up to ``max_bytes``; 0: back to its own size."""
+        self._lent, self._max_lent = max_bytes, max(max_bytes, self._max_lent)
         self.fit(is_calm=False)
 
     def restored(self) -> None:
         """The figures are those of the last process. A loan covers them even if it has ended."""
-        self.capacity = max(self.capacity, min(self._most_lent, self.size_bytes))
+        self.capacity = max(self.capacity, min(self._max_lent, self.size_bytes))
 
     def fit(self, is_calm: bool) -> None:
         """Take a step after `lend`. ``is_calm``: dead entries are known as such, and those that the
@@ -212,7 +212,7 @@ class ColdTier:
 
     @property
     def _segment_bytes(self) -> int:
-        return min(max(self.capacity // DUE_SHARE // 2, LEAST_SEGMENT_BYTES), MOST_SEGMENT_BYTES)
+        return min(max(self.capacity // DUE_SHARE // 2, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
 
     @property
     def _margin(self) -> int:

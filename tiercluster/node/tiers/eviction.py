@@ -7,12 +7,12 @@ from collections.abc import Iterator
 
 from xxhash import xxh3_64_intdigest
 
-MOST_FREQ = 3  # reads are counted up to this
+MAX_FREQ = 3  # reads are counted up to this
 SMALL_SHARE = 0.1  # the small queue's initial share of a tier's bytes
-LEAST_SHARE, MOST_SHARE = 0.05, 0.9  # the limits of the learned share
+MIN_SHARE, MAX_SHARE = 0.05, 0.9  # the limits of the learned share
 MORE_ROWS = 64  # allocated at a time
 GHOST_SHARE = 0.9  # remembered keys, as a share of the number of entries
-LEAST_GHOSTS, MOST_GHOSTS = 1 << 10, 1 << 20
+MIN_GHOSTS, MAX_GHOSTS = 1 << 10, 1 << 20
 WAYS = 4  # associativity of the ghost table
 _TIME_MASK = 2**32 - 1
 
@@ -26,7 +26,7 @@ class Ghosts:
     __slots__ = ("_now", "_reach", "_table", "count")
 
     def __init__(self) -> None:
-        self._table = array("Q", bytes(8 * LEAST_GHOSTS))
+        self._table = array("Q", bytes(8 * MIN_GHOSTS))
         self._now = 0  # evictions so far
         self._reach = 0  # older ones are forgotten
         self.count = 0  # an upper bound
@@ -49,12 +49,12 @@ class Ghosts:
 
     def remember(self, key: bytes, most: float) -> None:
         """Remember a key, keeping about ``most`` keys in total."""
-        self._reach = int(min(most, MOST_GHOSTS))
+        self._reach = int(min(most, MAX_GHOSTS))
         if 2 * self._reach > len(self._table):
             # Rehashing would take up to a second. This puts each ghost into both sets that it may
             # belong to now. In the wrong one it is never found, and ages until it is replaced.
             self._table *= 2
-        elif len(self._table) > max(16 * self._reach, LEAST_GHOSTS):
+        elif len(self._table) > max(16 * self._reach, MIN_GHOSTS):
             del self._table[len(self._table) // 2 :]  # the others keep their places
         self._now += 1
         self._put(xxh3_64_intdigest(key) >> 32 << 32 | self._now & _TIME_MASK)
@@ -142,11 +142,11 @@ class S3Fifo:
 
     def _learn(self, entries: float) -> None:
         share = self._share + entries / max(self.count, 1)
-        self._share = min(max(share, LEAST_SHARE), MOST_SHARE)
+        self._share = min(max(share, MIN_SHARE), MAX_SHARE)
 
     def hit(self, row: int) -> None:
         """The entry was read."""
-        if self.freq[row] < MOST_FREQ:
+        if self.freq[row] < MAX_FREQ:
             self.freq[row] += 1
 
     def is_new(self, row: int) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.settings import TierSettings
 
-from .blocks import MOST_ENTRIES, Packer, Record, record_at
+from .blocks import MAX_ENTRIES, Packer, Record, record_at
 from .injected_faults import MemoryFaults
 
 BLOCK_BYTES = 8192  # of entries in a block, before compression
@@ -80,9 +80,9 @@ class Blocks:
         self.live += 1
         if records is not self._open:
             self._pack(block, records)
-        elif block.raw_bytes >= self._block_bytes or block.count == MOST_ENTRIES:
+        elif block.raw_bytes >= self._block_bytes or block.count == MAX_ENTRIES:
             self.seal()
-        return number * MOST_ENTRIES + ordinal
+        return number * MAX_ENTRIES + ordinal
 
     def seal(self) -> None:
         """Pack the open block. Released entries become empty placeholders."""
@@ -104,7 +104,7 @@ class Blocks:
 
     def read(self, address: int) -> Record | Failure | None:
         """The entry at this address, in a block that is here. A Failure if that is damaged."""
-        number, ordinal = divmod(address, MOST_ENTRIES)
+        number, ordinal = divmod(address, MAX_ENTRIES)
         if number == self._number:
             return self._open[ordinal]
         if number == self._last_read:
@@ -117,7 +117,7 @@ class Blocks:
 
     def release(self, address: int) -> bool:
         """Count an entry as dead; False if it was already. A block goes with its last entry."""
-        number, bit = address // MOST_ENTRIES, 1 << address % MOST_ENTRIES
+        number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
         block = self.by_number[number]
         if not block.live & bit:
             return False

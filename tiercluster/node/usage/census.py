@@ -23,11 +23,11 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
-from tiercluster.cluster.protocol.usage import MOST_KEYS, MOST_NAMESPACES, NodeUsage, Usage
+from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, NodeUsage, Usage
 from tiercluster.large import chunks
 from tiercluster.node.entries.block_reads import BlockReads, Reading
 from tiercluster.node.entries.chunks import LargeValue
-from tiercluster.node.entries.cold_queue import PATIENCE_S
+from tiercluster.node.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.entries.packed_index import SIZES, TAG_BITS, Part, word_of
 from tiercluster.node.entries.store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.failover.tier_health import NOT_LIVE
@@ -37,8 +37,8 @@ from tiercluster.node.tiers.entry import COLD, GONE
 from tiercluster.values.keys import is_internal, namespace_of
 
 SAMPLE_ROWS = 50_000  # of the index; a smaller one is counted row by row
-MOST_TALLIED = 2048  # namespaces; then the smaller half loses its names
-MOST_NAMED = 2 * MOST_NAMESPACES  # some turn out to be the tags or rate limits of others
+MAX_TALLIED = 2048  # namespaces; then the smaller half loses its names
+MAX_NAMED = 2 * MAX_NAMESPACES  # some turn out to be the tags or rate limits of others
 NAMED_SHARE = 1000  # among still more, only those with 1 / NAMED_SHARE of the bytes are named
 
 # Work is measured in microseconds, as estimated from the number of things looked at.
@@ -51,7 +51,7 @@ PIECE = 1000  # keys that are looked at together
 HURRIED_PAUSE_S, PAUSE_S = 0.008, 0.1  # between two steps, with and without somebody who waits
 PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
 PERIOD_A_US_S = 200e-6  # and so that they take half a percent of the time
-SETTLE_S = 2.0  # from a change of the owned slots to the next count
+STABLE_AFTER_S = 2.0  # from a change of the owned slots to the next count
 
 _CHUNKS = word_of(chunks.PREFIX) >> TAG_BITS
 
@@ -124,7 +124,7 @@ class Census:
 
     def _follow_slots(self, now: float) -> None:
         if self._owned != self._store.directory.owned:
-            self._owned, self._due = self._store.directory.owned, now + SETTLE_S
+            self._owned, self._due = self._store.directory.owned, now + STABLE_AFTER_S
             self._wish = max(self._wish, self._count.wish if self._count else Wish.NOTHING)
             self._count, self._result, self.big = None, None, ()
 
@@ -215,9 +215,9 @@ class _Count:
         self._big_bytes = -1.0 if wish is Wish.KEYS else inf  # what a candidate has to exceed
         self._steps = self._all_steps()
 
-    def step(self, now: float, most_us: float) -> bool:
+    def step(self, now: float, max_us: float) -> bool:
         """Do about so much work; True if the count is over."""
-        self._now, until_us = now, self.work_us + most_us
+        self._now, until_us = now, self.work_us + max_us
         for work_us in self._steps:
             self.work_us += work_us if work_us < inf else 0
             if work_us == inf or self.work_us >= until_us:
@@ -242,9 +242,9 @@ class _Count:
         if hashed == _CHUNKS:  # the lease of a writer, which is nobody's entry
             return _Sum()
         if hashed not in self._sums:
-            if len(self._sums) >= MOST_TALLIED:
+            if len(self._sums) >= MAX_TALLIED:
                 self._is_sampled = True  # one that is met again lacks what it had
-                self._keep_largest(MOST_TALLIED // 2)
+                self._keep_largest(MAX_TALLIED // 2)
             self._sums[hashed] = _Sum(name=self.names.get(hashed))
         return self._sums[hashed]
 
@@ -253,16 +253,16 @@ class _Count:
         found.name = namespace_of(key)
         return found
 
-    def _keep_largest(self, most: int, least_bytes: float = 0.0) -> None:
+    def _keep_largest(self, most: int, min_bytes: float = 0.0) -> None:
         ranked = sorted(self._sums.items(), key=lambda pair: -pair[1].size_bytes)
-        self._sums = {hashed: one for hashed, one in ranked[:most] if one.size_bytes >= least_bytes}
+        self._sums = {hashed: one for hashed, one in ranked[:most] if one.size_bytes >= min_bytes}
         for _, one in ranked[len(self._sums) :]:
             self._other.add(one.entries, one.size_bytes, one.largest_bytes, one.expiring)
 
     def _note_big(self, candidate: _Candidate) -> None:
         if candidate.size_bytes > self._big_bytes:
             heappush(self._candidates, candidate)
-            if len(self._candidates) > MOST_KEYS:
+            if len(self._candidates) > MAX_REPORTED_KEYS:
                 self._big_bytes = heappop(self._candidates).size_bytes
 
     def result(self) -> NodeUsage:
@@ -271,7 +271,7 @@ class _Count:
             by_name[one.name] = by_name.get(one.name, Usage(one.name)) + one.usage()
         other = by_name.pop(None)
         ranked = sorted(by_name.values(), key=lambda usage: -usage.size_bytes)
-        held = *ranked[:MOST_NAMESPACES], sum(ranked[MOST_NAMESPACES:], other)
+        held = *ranked[:MAX_NAMESPACES], sum(ranked[MAX_NAMESPACES:], other)
         return NodeUsage(is_sampled=self._is_sampled, is_lacking=self._is_lacking, held=held)
 
     # --- entries whose keys are in memory ---------------------------------------------------------
@@ -384,11 +384,11 @@ class _Count:
     # --- what has to be read ----------------------------------------------------------------------
 
     def _find_names(self) -> Steps:
-        if len(self._sums) > MOST_NAMED:
+        if len(self._sums) > MAX_NAMED:
             # Among countless small ones, chance would choose others each time: each a read from
             # disk, and a new series for monitors.
             total = sum([one.size_bytes for one in (self._other, *self._sums.values())])
-            self._keep_largest(MOST_NAMED, total / NAMED_SHARE)
+            self._keep_largest(MAX_NAMED, total / NAMED_SHARE)
         unnamed = {hashed: one for hashed, one in self._sums.items() if one.name is None}
         wanted = {hashed: one.example[1] for hashed, one in unnamed.items() if one.example}
         fetched = yield from self._read([*wanted.values()], heads=True)
@@ -415,7 +415,7 @@ class _Count:
     def _read(self, wanted: list[NeedsFetch], heads: bool) -> Generator[float, None, Fetched]:
         fetched: Fetched = {}
         ended: list[float] = []
-        reading = Reading(wanted, fetched, ended.append, self._now + PATIENCE_S, heads)
+        reading = Reading(wanted, fetched, ended.append, self._now + TIMEOUT_S, heads)
         self._reads.start(reading, self._now)
         while not ended:
             yield inf

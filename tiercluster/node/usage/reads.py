@@ -10,22 +10,22 @@ from collections import Counter
 from collections.abc import Sequence
 
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS
-from tiercluster.cluster.protocol.usage import MOST_KEYS, MOST_NAMESPACES, Usage
+from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, Usage
 from tiercluster.values.keys import is_internal, namespace_of
 
 QUIET_S = 600.0  # a namespace that was not read for this long gives way to others
-MOST_RETIRED = 4096  # namespaces that have given way, and whose counts go on if they return
+MAX_RETIRED = 4096  # namespaces that have given way, and whose counts go on if they return
 
 WINDOW_S = 30.0  # a key's rate is that of this window and the one before
 DENSE_READS = 2048  # in a window; after each so many, the mean gap between two samples grows by 1
-LONGEST_GAP = 64  # reads, on average
-MOST_SAMPLED = 512  # keys in a window; then the less read half is forgotten
+MAX_GAP = 64  # reads, on average
+MAX_SAMPLED = 512  # keys in a window; then the less read half is forgotten
 
 _Counts = list[int]  # hits, misses
 
 
 class ReadCounts:
-    """The first MOST_NAMESPACES namespaces that are read have counts of their own, and all others
+    """The first MAX_NAMESPACES namespaces that are read have counts of their own, and all others
     share one. A read is counted in one place and stays there, so no count ever falls or jumps."""
 
     def __init__(self) -> None:
@@ -67,7 +67,7 @@ class ReadCounts:
         """Where to count the reads of a namespace that has no counts of its own."""
         if is_internal(prefix):
             return [0, 0]
-        if len(self._counts) >= MOST_NAMESPACES:
+        if len(self._counts) >= MAX_NAMESPACES:
             self._is_crowded = True
             return self._other
         counts = self._counts[prefix] = self._retired.pop(prefix, [0, 0])
@@ -85,7 +85,7 @@ class ReadCounts:
         for prefix, total in self._totals.items():
             if sum(self._counts[prefix]) == total:
                 self._retired[prefix] = self._counts.pop(prefix)
-        for prefix in list(self._retired)[:-MOST_RETIRED]:
+        for prefix in list(self._retired)[:-MAX_RETIRED]:
             del self._retired[prefix]
 
     def usages(self, now: float) -> tuple[Usage, ...]:
@@ -100,7 +100,7 @@ class ReadCounts:
         )
 
     def hot_keys(self, now: float) -> tuple[tuple[bytes, float], ...]:
-        return tuple(self._hot.rates(now)[:MOST_KEYS])
+        return tuple(self._hot.rates(now)[:MAX_REPORTED_KEYS])
 
 
 class HotKeys:
@@ -120,11 +120,11 @@ class HotKeys:
         while self.skip < 0:
             if sizes[self.skip] != LEFT_OUT and not is_internal(keys[self.skip]):
                 self._window[keys[self.skip]] += self._gap
-            if len(self._window) > MOST_SAMPLED:
-                self._window = Counter(dict(self._window.most_common()[: MOST_SAMPLED // 2]))
+            if len(self._window) > MAX_SAMPLED:
+                self._window = Counter(dict(self._window.most_common()[: MAX_SAMPLED // 2]))
             self._reads += self._gap
             self._dice = self._dice * 48271 % (2**31 - 1)  # Park and Miller's generator
-            mean = min(1 + self._reads // DENSE_READS, LONGEST_GAP)
+            mean = min(1 + self._reads // DENSE_READS, MAX_GAP)
             self._gap = 1 + self._dice % (2 * mean - 1)
             self.skip += self._gap
 

@@ -11,7 +11,7 @@ from tiercluster.tiermap import Member, NodeState, TierMap, listed
 from tiercluster.values.keys import decode_text
 
 DEFAULT, OTHER = "(default)", "(other)"
-MOST_LISTED = 5  # nodes in one sentence
+MAX_LISTED = 5  # nodes in one sentence
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,7 +93,7 @@ def _in_words(gaps: Mapping[str, str]) -> tuple[str, ...]:
     nodes: dict[str, list[str]] = {}
     for node, gap in gaps.items():
         nodes.setdefault(gap, []).append(node)
-    return tuple(f"{listed(ids, MOST_LISTED)}: {gap}" for gap, ids in nodes.items() if gap)
+    return tuple(f"{listed(ids, MAX_LISTED)}: {gap}" for gap, ids in nodes.items() if gap)
 
 
 def namespaces_document(summary: Summary) -> dict[str, Any]:

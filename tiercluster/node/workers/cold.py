@@ -40,7 +40,7 @@ from tiercluster.node.tiers.blocks import Buffer
 WAITING_LIMIT = 2048  # commands that are not answered yet
 WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command
 SOCKET_BYTES = 2**20  # the system may give less
-DEATH_PATIENCE_S = 1.0  # wait for the exit code after the process's sockets close
+EXIT_TIMEOUT_S = 1.0  # wait for the exit code after the process's sockets close
 
 _READ, _READ_WRITE = int(zmq.POLLIN), int(zmq.POLLIN | zmq.POLLOUT)  # combining enums is slow
 
@@ -126,7 +126,7 @@ class ColdProcess:
         if self._child is not None:
             child.process.kill()
             with contextlib.suppress(subprocess.TimeoutExpired):
-                child.process.wait(DEATH_PATIENCE_S)
+                child.process.wait(EXIT_TIMEOUT_S)
             self._reap(child)
 
     # --- the process ----------------------------------------------------------------------------
@@ -201,7 +201,7 @@ class _Child:
         now = monotonic()
         self._closed_at = self._closed_at or now
         is_known = self.process.poll() is not None
-        return is_known or now >= self._closed_at + DEATH_PATIENCE_S
+        return is_known or now >= self._closed_at + EXIT_TIMEOUT_S
 
     def tell(self, command: ColdCommand) -> bool:
         """False if there is no room."""

@@ -399,12 +399,12 @@ class MemberReports:
     ) -> dict[str, T]:
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         addresses = {m.address for m in others[:MAX_MEMBERS]}
-        patience_s = ANSWER_S if addresses <= self._links.keys() else CONNECT_S
+        timeout_s = ANSWER_S if addresses <= self._links.keys() else CONNECT_S
         try:
             self._connect(addresses)
         except (zmq.ZMQError, TierclusterError):  # no descriptor is left
             self.close()
-        self._gather(kind, fields, monotonic() + patience_s)
+        self._gather(kind, fields, monotonic() + timeout_s)
         least, decoded = monotonic() - kept_s, {}
         for member in others:
             at, answer = self._answers.get(member.address, {}).get(kind, (least, Result()))

@@ -46,7 +46,7 @@ from .saved_map import examine
 
 ID = "local"
 MEMORY_BYTES = 128 * MiB  # of hot, and of warm; the page cache holds more, and gives it back
-LEAST_DISK_BYTES, MOST_DISK_BYTES, DISK_SHARE = 256 * MiB, 16 * 1024 * MiB, 4
+MIN_DISK_BYTES, MAX_DISK_BYTES, DISK_SHARE = 256 * MiB, 16 * 1024 * MiB, 4
 # There is no other node to fail over to, so a disk that a laptop keeps busy is better waited for.
 DISK_DEADLINE_S, STOP_GRACE_S = 5.0, 30.0
 MAX_LOG_BYTES = MiB  # of the log, and of the one before it
@@ -93,7 +93,7 @@ def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> 
 def _settings(directory: LocalDirectory, given: Mapping[str, int]) -> NodeSettings:
     """A size that is not given stays as it was: a smaller disk would lose entries."""
     free_bytes = shutil.disk_usage(directory.path).free
-    disk_bytes = min(max(free_bytes // DISK_SHARE // MiB * MiB, LEAST_DISK_BYTES), MOST_DISK_BYTES)
+    disk_bytes = min(max(free_bytes // DISK_SHARE // MiB * MiB, MIN_DISK_BYTES), MAX_DISK_BYTES)
     last = directory.last_serving()
     first = {"hot": MEMORY_BYTES, "warm": MEMORY_BYTES, "cold": disk_bytes}
     sizes = {**first, **(last[1].sizes if last else {}), **given}

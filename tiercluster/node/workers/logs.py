@@ -13,7 +13,7 @@ from typing import TextIO, cast
 import structlog
 from structlog.typing import Processor
 
-PATIENCE_S = 0.1  # for a line to be written; after that nobody waits until the stream has caught up
+TIMEOUT_S = 0.1  # for a line to be written; after that nobody waits until the stream has caught up
 MAX_WAITING = 10_000  # pieces of text; more are dropped, and the log says how many
 
 
@@ -42,7 +42,7 @@ class NonBlockingStream:
         with self._changed:
             self._changed.notify_all()
             if not self._is_late:
-                self._is_late = not self._changed.wait_for(self._is_written, PATIENCE_S)
+                self._is_late = not self._changed.wait_for(self._is_written, TIMEOUT_S)
 
     def _is_written(self) -> bool:
         return not self._waiting and not self._is_writing

@@ -31,7 +31,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     WireError,
 )
-from tiercluster.node.membership.patience import MANY
+from tiercluster.node.membership.timeout_multiplier import MANY
 from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.tiermap import TierMap, first_shard_of, process_of
 
@@ -92,7 +92,7 @@ class PeerLinks:
         is_back = was != mine and process_of(was) == process_of(mine)  # perhaps from a partition
         self._incarnations = now
         were_quick = self._quick
-        self._quick = {*tier_map.observers, *list(dict.fromkeys([*self._links, *wanted]))[:MANY]}
+        self._quick = {*tier_map.grantors, *list(dict.fromkeys([*self._links, *wanted]))[:MANY]}
         for node, address in wanted.items():
             if node not in self._links:
                 self._connect(node, address)

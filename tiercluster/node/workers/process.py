@@ -46,8 +46,8 @@ from .control import ControlWorker
 from .etcd_gateway import EtcdPlace, Gateway, load_secrets
 from .http import HttpServer
 from .logs import log_to_stderr
-from .map_follower import MapFollower
 from .map_on_etcd import MapOnEtcd
+from .map_subscriber import MapSubscriberWorker
 from .raft_groups import RaftWorkers
 from .saved_map import MapSaver, examine, forget
 from .shard import ShardWorker
@@ -276,9 +276,9 @@ class Node:
         """Where the HTTP port listens; empty if there is none."""
         return self._http.address if self._http is not None else ""
 
-    def lend_disk(self, most_bytes: int) -> bool:
+    def lend_disk(self, max_bytes: int) -> bool:
         """See `LendDisk`; False if the shard has no room for the order."""
-        return self._shard.orders.tell(LendDisk(most_bytes))
+        return self._shard.orders.tell(LendDisk(max_bytes))
 
     def stop(self) -> None:
         """Begin a clean stop; MainMessage.ENDED follows."""
@@ -320,8 +320,8 @@ def _make_consensus(
 
     workers = RaftWorkers(settings, token, keys, deliver, flags)
 
-    def make_feed(state: MapState, first: str) -> MapFollower:
-        return MapFollower(settings.id, settings.join, deliver, workers.keys, state, first)
+    def make_feed(state: MapState, first: str) -> MapSubscriberWorker:
+        return MapSubscriberWorker(settings.id, settings.join, deliver, workers.keys, state, first)
 
     first = _map_on_etcd(settings, deliver) if settings.map else workers.first()
     return Consensus(first, make_feed, workers, settings.id, saved)
@@ -439,9 +439,9 @@ def _refuse_original(settings: NodeSettings, saved: TierMap, keys: NodeKeys | No
 def _refuse_namesake(settings: NodeSettings, keys: NodeKeys | None) -> None:
     """StartError if this node's id is taken: the two processes would keep replacing each other in
     the map. A voter is refused by the others' Raft workers."""
-    if not settings.follows:
+    if not settings.joins_through:
         return
-    seed = settings.follows.partition(",")[0]
+    seed = settings.joins_through.partition(",")[0]
     where = _namesake_at(settings.id, settings.address, seed, keys.for_links if keys else None)
     if where:
         raise StartError(

@@ -107,7 +107,7 @@ class RaftWorkers:
 
     def first(self) -> RaftWorker[MapState] | None:
         """The Raft worker at the start of the process; None if this node does not vote."""
-        if self._settings.follows:
+        if self._settings.joins_through:
             return None
         self._part = replace(self._part, is_voter=True)
         settings = self._raft_settings()

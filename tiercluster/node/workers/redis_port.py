@@ -52,7 +52,7 @@ class RedisSockets:
             closing=self._link_closing,
         )
         self._server = ServerState(
-            settings.id, time.time, settings=settings, process=_process, most_clients=limit
+            settings.id, time.time, settings=settings, process=_process, max_clients=limit
         )
         self.port = RedisPort(self._server, serve, self._session, monotonic, counters)
         strangers = Strangers[TcpClient](is_only_way=True) if settings.redis_secrets else None

@@ -56,7 +56,7 @@ from .redis_port import RedisSockets
 
 SOCKETS = 4 * MAX_MEMBERS  # a link has several while it reconnects; ZeroMQ's default is 1,023
 ORDERS_LIMIT = 10_000
-COLD_PATIENCE_S = 1.0  # for the cold process to end with the node
+COLD_TIMEOUT_S = 1.0  # for the cold process to end with the node
 _HELLO = Kind.HELLO
 
 log = structlog.get_logger("tiercluster.shard")
@@ -187,7 +187,7 @@ class ShardWorker:
         self._peers.close()
         self._clients.close()
         self._context.term()
-        self._cold.close(COLD_PATIENCE_S)
+        self._cold.close(COLD_TIMEOUT_S)
 
     # --- the loop's `ShardShell` ------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ other voter. Each answers in a hello that echoes the member's session, so old an
 
     COLLECTING --every other voter has answered--> CATCHING_UP --commit >= target--> VOTER
          |                                                                             ^
-         +--a majority has answered, all of them empty, for ``patience_s``-------------+
+         +--a majority has answered, all of them empty, for ``timeout_s``-------------+
 
 While COLLECTING, the member takes part in nothing. When all have answered, it adopts T, the highest
 of their terms, as a term in which it has voted. Every candidate that ever got its vote knows the
@@ -17,7 +17,7 @@ the target. From then on it holds every committed entry, and votes. (When a peer
 session, the leader forgets the acknowledgements of its earlier ones.)
 
 The same rule covers a first start: if all others answer with term 0 and an empty log, the target is
-reached at once. A majority of empty members is enough after ``patience_s``, so that a cluster can
+reached at once. A majority of empty members is enough after ``timeout_s``, so that a cluster can
 form while a minority has not been started yet. This is the only guess in the rule. It is wrong if a
 member was wiped, the members that remember are down, and the rest was never started. Losing a
 majority of the disks at once loses the cluster in any case.
@@ -75,11 +75,11 @@ class VoterAdmission:
         peers: frozenset[str],
         admitted: bool,
         now: float,
-        patience_s: float,
+        timeout_s: float,
         least: int = EMPTY_INDEX,
     ) -> None:
         self._peers = peers
-        self._patience_s = patience_s
+        self._timeout_s = timeout_s
         self._since = now
         self._answers: dict[str, LogPosition] = {}
         self._target, self._least = EMPTY_INDEX, least
@@ -126,7 +126,7 @@ class VoterAdmission:
             return None
         if len(self._answers) == len(self._peers) and self._somebody_has_the_state():
             return self._adopt()
-        if self._majority_is_empty() and now - self._since >= self._patience_s:
+        if self._majority_is_empty() and now - self._since >= self._timeout_s:
             return self._admit()
         return None
 

@@ -88,7 +88,7 @@ class RaftMember(Generic[S]):
             peers,
             directory.admitted,
             self._clock(),
-            settings.bootstrap_patience_s,
+            settings.bootstrap_timeout_s,
             least=least_index(settings),
         )
         self.consensus = HardenedSyncObj(

@@ -56,7 +56,7 @@ class RaftSettings:
     proposal_ttl_s: float = 5.0  # how long a proposal waits for a leader
     heal_first_s: float = 0.5  # then twice as long each time, up to heal_max_s
     heal_max_s: float = 5.0
-    bootstrap_patience_s: float = 3.0
+    bootstrap_timeout_s: float = 3.0
     inbox_limit: int = 1000
     compact_entries: int = 20_000
     batch_bytes: int = 2**20

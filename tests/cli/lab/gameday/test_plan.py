@@ -15,7 +15,7 @@ from tiercluster.cli.lab.gameday.plan import SCENARIOS, make_plan
 from tiercluster.cli.lab.gameday.traffic import keys_on, mixed_keys
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.node.health.view import View
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 from .rehearsal import wish
 
@@ -158,7 +158,7 @@ def test_generated_keys_belong_to_the_named_nodes(cluster: StagedCluster) -> Non
     router = Router(cluster.map)
 
     def owner(key: str) -> str | None:
-        return router.owner_of(wire_key(b"space", key.encode()))
+        return router.owner_of(namespaced_key(b"space", key.encode()))
 
     keys = keys_on(cluster.map, "space", "k", ("n2",))
     assert {owner(next(keys)) for _ in range(50)} == {"n2"}

@@ -14,7 +14,7 @@ from tiercluster.cluster.net.listener import Listener
 from tiercluster.common.names import NAMES
 
 Pair = tuple[bytes, bytes]
-PATIENCE_S = 120.0
+WAIT_TIMEOUT_S = 120.0
 
 
 class World:
@@ -47,7 +47,7 @@ class World:
 
     def arrives(self, dialer: Dialer, text: bytes) -> bool:
         """Resend until it arrives: a dying connection loses its messages, as it does for Raft."""
-        until = time.monotonic() + PATIENCE_S
+        until = time.monotonic() + WAIT_TIMEOUT_S
         while time.monotonic() < until:
             dialer.send([text])
             if self.server.poll(20):
@@ -103,7 +103,7 @@ def test_after_a_renewal_the_new_key_is_the_one_that_is_seen(world: World) -> No
     opened = set(world.open)
     world.ours = zmq.curve_keypair()
     dialer.renew(world.dealer, (first,))
-    until = time.monotonic() + PATIENCE_S
+    until = time.monotonic() + WAIT_TIMEOUT_S
     while len(dialer.sockets) > 1 and time.monotonic() < until:
         assert world.arrives(dialer, b"two")
     assert len(dialer.sockets) == 1

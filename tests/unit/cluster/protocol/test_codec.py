@@ -22,9 +22,10 @@ from tiercluster.cluster.protocol.codec import (
     encode_request,
 )
 from tiercluster.cluster.protocol.messages import (
+    IDEMPOTENCY_KEY_BYTES,
     KINDS,
-    NAME_BYTES,
     REPLY,
+    EncodedKey,
     Get,
     Int32,
     Kind,
@@ -42,24 +43,23 @@ from tiercluster.cluster.protocol.messages import (
     Ttl,
     Values,
     WireError,
-    WireKey,
 )
 from tiercluster.common.codec import PROTOCOL, Unsigned, annotations_of
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
-LONGEST_KEY_BYTES = 1 + wire.MAX_NAMESPACE_BYTES + wire.MAX_KEY_BYTES
+MAX_ENCODED_KEY_BYTES = 1 + wire.MAX_NAMESPACE_BYTES + wire.MAX_KEY_BYTES
 COUNTS = st.integers(0, 2**63 - 1)
-KEYS = st.builds(wire_key, st.binary(max_size=9), st.binary(min_size=1, max_size=30))
+KEYS = st.builds(namespaced_key, st.binary(max_size=9), st.binary(min_size=1, max_size=30))
 ONE: dict[Any, st.SearchStrategy[Any]] = {
     int: st.integers(-(2**63), 2**63 - 1),
     Unsigned: COUNTS,
     float: st.floats(allow_nan=False, allow_infinity=False) | st.integers(-1000, 1000),
     Ttl: st.floats(-wire.MAX_TTL_S, wire.MAX_TTL_S) | st.integers(-1000, 1000),
-    Prefix: st.builds(wire_key, st.binary(max_size=9), st.binary(max_size=9)),
+    Prefix: st.builds(namespaced_key, st.binary(max_size=9), st.binary(max_size=9)),
     bool: st.booleans(),
     str: st.text(max_size=20),
     bytes: st.binary(max_size=40),
-    WireKey: KEYS | st.binary(max_size=9).map(lambda end: b"\0\xff" + end),
+    EncodedKey: KEYS | st.binary(max_size=9).map(lambda end: b"\0\xff" + end),
     Int32: st.integers(-(2**31), 2**31 - 1),
 }
 
@@ -107,7 +107,7 @@ def replicates(draw: st.DrawFn) -> tuple[Replicate, bytes]:
         sizes=tuple(map(len, values)),
         flags=draw(st.binary(min_size=n, max_size=n)),
         ttls=tuple(draw(st.lists(TTLS, min_size=n, max_size=n))),
-        names=draw(st.sampled_from([b"", bytes(n * NAME_BYTES)])),
+        idempotency_keys=draw(st.sampled_from([b"", bytes(n * IDEMPOTENCY_KEY_BYTES)])),
         kept_ttls=tuple(draw(TTLS) for _ in plain.kept),
         kept_spans=(5, 0, 2**63 - 1, len(plain.kept)) if plain.kept else (),
     )
@@ -225,15 +225,15 @@ def test_the_helper_makes_good_requests() -> None:
     "fields",
     [
         [[b"k"], False],  # below the shortest wire key
-        [[b"k" * (LONGEST_KEY_BYTES + 1)], False],
-        [[b"\0k", b"k" * (LONGEST_KEY_BYTES + 1)], False],
+        [[b"k" * (MAX_ENCODED_KEY_BYTES + 1)], False],
+        [[b"\0k", b"k" * (MAX_ENCODED_KEY_BYTES + 1)], False],
         [[b"\0k", "kk"], False],
         [["kk"], False],
         [[b"\0k"] * (wire.MAX_KEYS + 1), False],
         [b"k", False],
         [b"", False],
         [b"\0k\xff", False],
-        [b"\0k\xff" + b"k" * (LONGEST_KEY_BYTES + 1), False],
+        [b"\0k\xff" + b"k" * (MAX_ENCODED_KEY_BYTES + 1), False],
         [b"\0k\xff" * wire.MAX_KEYS + b"\0k", False],
         [[b"\0k"], 0],
         [],
@@ -354,7 +354,7 @@ def test_an_invalid_status_or_kind_is_refused() -> None:
 
 @given(st.binary(max_size=9), st.binary(max_size=9), st.binary(max_size=9), st.binary(max_size=9))
 def test_wire_keys_of_different_keys_differ(a: bytes, b: bytes, c: bytes, d: bytes) -> None:
-    assert (wire_key(a, b) == wire_key(c, d)) == ((a, b) == (c, d))
+    assert (namespaced_key(a, b) == namespaced_key(c, d)) == ((a, b) == (c, d))
 
 
 def test_another_version_is_an_error_that_says_which_side_to_upgrade() -> None:

@@ -13,7 +13,7 @@ from tiercluster.cluster.protocol.routing import SLOTS, Router, holders, ring_of
 from tiercluster.tiermap import (
     MapState,
     Member,
-    NodeFilled,
+    NodeBackfilled,
     NodeJoined,
     NodeState,
     Rebalanced,
@@ -123,7 +123,7 @@ def test_domains_do_not_change_who_owns_a_slot_in_a_healthy_cluster() -> None:
 @pytest.mark.parametrize("out", [("n0",), ("n0", "n1"), ("n0", "n4"), ("n0", "n1", "n6", "n7")])
 def test_copies_stay_on_two_hosts_while_some_of_their_nodes_are_out(out: tuple[str, ...]) -> None:
     assert spread(without(map_of(TWO_HOSTS), *out)) == {(2, 2)}
-    assert spread(changed(map_of(TWO_HOSTS), *out, filling=True)) == {(2, 2)}
+    assert spread(changed(map_of(TWO_HOSTS), *out, backfilling=True)) == {(2, 2)}
 
 
 def test_a_lost_zone_of_three_costs_no_more_copies_than_it_had() -> None:
@@ -132,8 +132,8 @@ def test_a_lost_zone_of_three_costs_no_more_copies_than_it_had() -> None:
     assert {len(nodes) for nodes in holders(tier_map)} == {2}
 
 
-@pytest.mark.parametrize("lack", ["apart", "catching_up"])
-def test_a_stand_in_is_on_another_host_than_the_owner(lack: str) -> None:
+@pytest.mark.parametrize("lack", ["out_of_sync", "catching_up"])
+def test_a_temporary_replica_is_on_another_host_than_the_owner(lack: str) -> None:
     tier_map = changed(map_of(TWO_HOSTS), "n4", **{lack: ("n0",)})
     its = {nodes for nodes in holders(tier_map) if nodes[0] == "n0"}
     assert all({"n5", "n6", "n7"}.intersection(nodes) for nodes in its)
@@ -179,7 +179,7 @@ def test_a_node_in_another_zone_changes_the_ring_only_once_the_copies_are_made()
     )
     state = apply(MapState(before), joined)
     known = state.map.version
-    state = apply(state, NodeFilled(id="2", by="n0", node="n0", incarnation="q#1", known=known))
+    state = apply(state, NodeBackfilled(id="2", by="n0", node="n0", incarnation="q#1", known=known))
     moving = decode_map(encode_map(state.map))
     after = apply(state, Rebalanced(id="3", by="n0", known=moving.version)).map
     assert moving.ring == before.ring != after.ring

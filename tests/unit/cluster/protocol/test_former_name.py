@@ -1,4 +1,4 @@
-"""Programs outside this repository send raw messages through `cluster.wire`."""
+"""Programs outside this repository send raw messages through `cluster.encoded_key`."""
 
 from __future__ import annotations
 

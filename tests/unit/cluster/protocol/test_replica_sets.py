@@ -11,7 +11,7 @@ from tiercluster.cluster.protocol.routing import (
     CATCHING_UP,
     SLOTS,
     Ring,
-    filling_nodes,
+    backfilling_nodes,
     holders,
     ring_of,
 )
@@ -39,8 +39,8 @@ def members_of(node: str) -> st.SearchStrategy[Member]:
         weight=st.sampled_from([1.0, 1.0, 1.0, 0.5, 3.0]),
         state=st.sampled_from([NodeState.UP] * 5 + [NodeState.DOWN, NodeState.LEFT]),
         tiers=st.sampled_from([base.tiers] * 4 + [lame, half]),
-        filling=st.sampled_from([False, False, False, True]),
-        apart=st.sampled_from([()] * 3 + [tuple(n for n in NODES[:2] if n != node)]),
+        backfilling=st.sampled_from([False, False, False, True]),
+        out_of_sync=st.sampled_from([()] * 3 + [tuple(n for n in NODES[:2] if n != node)]),
     )
 
 
@@ -52,10 +52,10 @@ def holders_of(ring: Ring, tier_map: TierMap, slot: int) -> tuple[str, ...]:
     if not serving:
         return ()
     owner, copies = serving[0].id, tier_map.copies
-    kept = [m.id for m in serving if owner not in m.apart][:copies]
-    best = [m for m in order if m.serves or m.fills]
+    kept = [m.id for m in serving if owner not in m.out_of_sync][:copies]
+    best = [m for m in order if m.serves or m.is_backfilling]
     best = best[: max(copies, best.index(serving[0]))]  # all ahead of the owner may own it next
-    return (*kept, *(m.id for m in best if m.fills and owner not in m.apart))
+    return (*kept, *(m.id for m in best if m.is_backfilling and owner not in m.out_of_sync))
 
 
 maps = st.builds(
@@ -80,7 +80,7 @@ def test_the_table_of_holders_agrees_with_the_rule_for_each_slot(tier_map: TierM
 @given(maps)
 def test_the_replicas_of_a_slot(tier_map: TierMap) -> None:
     members = {m.id: m for m in tier_map.members}
-    serving, filling = {m.id for m in tier_map.members if m.serves}, filling_nodes(tier_map)
+    serving, backfilling = {m.id for m in tier_map.members if m.serves}, backfilling_nodes(tier_map)
     ring, table = ring_of(tier_map), holders(tier_map)
     for slot in SAMPLE:
         kept_by = table[slot]
@@ -90,11 +90,11 @@ def test_the_replicas_of_a_slot(tier_map: TierMap) -> None:
             continue
         owner, *copies = kept_by
         best = [n for n in ring.preference(slot) if n in serving]
-        reached = [n for n in best if owner not in members[n].apart]
+        reached = [n for n in best if owner not in members[n].out_of_sync]
         assert owner == best[0]
         assert [n for n in kept_by if n in serving] == reached[: tier_map.copies]
-        assert serving.isdisjoint(filling)
-        assert not any(owner in members[n].apart for n in copies)
+        assert serving.isdisjoint(backfilling)
+        assert not any(owner in members[n].out_of_sync for n in copies)
 
 
 @settings(max_examples=30)
@@ -114,38 +114,42 @@ def test_the_best_nodes_of_a_slot_are_the_first_given_ones_in_its_preference(
         assert table[slot] == tuple([n for n in ring.preference(slot) if n in names][:count])
 
 
-def test_a_filling_member_is_one_more_replica_of_its_future_slots() -> None:
+def test_a_backfilling_member_is_one_more_replica_of_its_future_slots() -> None:
     one, two, three, four = plain(4)
     after = map_of(one, two, three, four)
-    filling = map_of(one, two, three, replace(four, filling=True))
+    backfilling = map_of(one, two, three, replace(four, backfilling=True))
     without = holders(map_of(one, two, three, replace(four, state=NodeState.DOWN)))
-    later, now = holders(after), holders(filling)
+    later, now = holders(after), holders(backfilling)
     for slot in SAMPLE:
         more = ("n4",) if "n4" in later[slot] else ()
         assert now[slot] == (*without[slot], *more)
 
 
-def test_a_node_that_fills_while_another_joins_also_holds_its_slots_of_the_old_ring() -> None:
+def test_a_node_that_backfills_while_another_joins_also_holds_its_slots_of_the_old_ring() -> None:
     old = plain(3)
-    joining = Member("n4", "a:1", incarnation="i", filling=True)
+    joining = Member("n4", "a:1", incarnation="i", backfilling=True)
     before = map_of(old[0], old[1], old[2])
-    filling = replace(old[1], filling=True)
-    during = replace(map_of(old[0], filling, old[2], joining), old_ring=before.new_ring)
-    filled = replace(during, members=(*old, joining))
-    for now, soon in zip(holders(during), holders(filled), strict=True):
+    backfilling = replace(old[1], backfilling=True)
+    during = replace(map_of(old[0], backfilling, old[2], joining), old_ring=before.new_ring)
+    backfilled = replace(during, members=(*old, joining))
+    for now, soon in zip(holders(during), holders(backfilled), strict=True):
         assert set(soon) <= set(now)
 
 
 def test_whichever_of_many_returning_members_serves_first_has_the_slots_that_it_will_own() -> None:
-    back = [replace(m, filling=at < 4) for at, m in enumerate(plain(6))]
+    back = [replace(m, backfilling=at < 4) for at, m in enumerate(plain(6))]
     before = holders(map_of(*back))
     for first in NODES[:4]:
-        after = holders(map_of(*(replace(m, filling=m.filling and m.id != first) for m in back)))
+        after = holders(
+            map_of(*(replace(m, backfilling=m.backfilling and m.id != first) for m in back))
+        )
         assert all(now[0] in was for was, now in zip(before, after, strict=True))
 
 
-def test_a_new_member_has_the_slots_that_it_will_own_until_those_ahead_of_it_are_filled() -> None:
-    members = [replace(m, filling=at not in (2, 3)) for at, m in enumerate(plain(6))]
+def test_a_new_member_has_the_slots_that_it_will_own_until_those_ahead_of_it_are_backfilled() -> (
+    None
+):
+    members = [replace(m, backfilling=at not in (2, 3)) for at, m in enumerate(plain(6))]
     before = holders(replace(map_of(*members), old_ring=map_of(*plain(4)).ring))
     after = holders(map_of(*members[:4], *plain(6)[4:]))
     assert all(now[0] in was for was, now in zip(before, after, strict=True))
@@ -153,7 +157,7 @@ def test_a_new_member_has_the_slots_that_it_will_own_until_those_ahead_of_it_are
 
 def test_the_old_ring_holds_until_all_members_have_their_entries_of_the_new_one() -> None:
     """n5 is new. Keys move to it, and a few between the others, which also replicate them first."""
-    members = [*plain(4), replace(plain(5)[4], filling=True)]
+    members = [*plain(4), replace(plain(5)[4], backfilling=True)]
     before, after = map_of(*plain(4)), map_of(*plain(5))
     moving = replace(map_of(*members), old_ring=before.ring)
     now, old, new = holders(moving), holders(before), holders(after)
@@ -172,9 +176,9 @@ def test_when_the_owner_goes_its_replica_owns_the_slot() -> None:
     assert all(after[s][0] == before[s][1] for s in moved)
 
 
-def test_a_node_apart_from_one_owner_still_replicates_for_the_other_owners() -> None:
+def test_a_node_out_of_sync_with_one_owner_still_replicates_for_the_other_owners() -> None:
     one, two, three, four = plain(4)
-    tier_map = map_of(one, replace(two, apart=("n1",)), three, four)
+    tier_map = map_of(one, replace(two, out_of_sync=("n1",)), three, four)
     table = holders(tier_map)
     assert {kept_by[0] for kept_by in table} == {"n1", "n2", "n3", "n4"}
     assert all(len(kept_by) == 2 for kept_by in table)
@@ -182,14 +186,14 @@ def test_a_node_apart_from_one_owner_still_replicates_for_the_other_owners() -> 
     assert ("n3", "n2") in table
 
 
-def test_a_stand_in_stays_beside_a_replica_that_is_catching_up() -> None:
+def test_a_temporary_replica_stays_beside_a_replica_that_is_catching_up() -> None:
     one, two, *others = plain(5)
     usual = holders(map_of(one, two, *others))
-    apart = holders(map_of(one, replace(two, apart=("n1",)), *others))
+    out_of_sync = holders(map_of(one, replace(two, out_of_sync=("n1",)), *others))
     table = holders(map_of(one, replace(two, catching_up=("n1",)), *others))
     assert table != usual
     for slot in range(SLOTS):
-        assert table[slot] == tuple(dict.fromkeys(usual[slot] + apart[slot]))
+        assert table[slot] == tuple(dict.fromkeys(usual[slot] + out_of_sync[slot]))
 
 
 def test_only_the_first_choices_of_a_slot_catch_up_at_once() -> None:

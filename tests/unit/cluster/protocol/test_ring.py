@@ -36,13 +36,13 @@ def test_slots_are_neighbouring_slots_of_redis_cluster() -> None:
 @pytest.mark.parametrize("database", [b"redis-db1", b"redis-db15"])
 def test_a_key_has_the_same_slot_in_every_redis_database(database: bytes) -> None:
     for keys in (["a", "b", "redis-db1"], ["{a}b", "{}a"]):
-        assert slots_of(Space(database).wires(keys)) == slots_of(Space(b"").wires(keys))
+        assert slots_of(Space(database).encode_keys(keys)) == slots_of(Space(b"").encode_keys(keys))
 
 
 def test_braces_in_a_namespace_are_no_tag() -> None:
     space = Space(b"{app}")
-    assert len({slot_of(space.wire(f"k{i}")) for i in range(100)}) > 50
-    assert slot_of(space.wire("{a}1")) == slot_of(space.wire("{a}2"))
+    assert len({slot_of(space.encode_key(f"k{i}")) for i in range(100)}) > 50
+    assert slot_of(space.encode_key("{a}1")) == slot_of(space.encode_key("{a}2"))
 
 
 def test_the_preferences_of_known_slots_never_change() -> None:

@@ -39,8 +39,8 @@ def test_a_delta_that_does_not_fit_asks_for_a_snapshot() -> None:
     assert not feed.apply(delta, 12)
     assert feed.apply(update(map_of(version=11)), 11)
     assert not feed.apply(delta, 12)
-    of_a_rival = diff(replace(map_of(version=11), digest="other"), map_of(version=12))
-    assert not feed.apply(MapUpdate(11, encode_delta(of_a_rival)), 12)
+    of_a_split_brain = diff(replace(map_of(version=11), digest="other"), map_of(version=12))
+    assert not feed.apply(MapUpdate(11, encode_delta(of_a_split_brain)), 12)
     assert feed.version == 11
 
 

@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
-from tiercluster.cluster.session.members import ANYBODY, PATIENCE_S, PROBE_EVERY_S, PROBE_S, Outages
+from tiercluster.cluster.session.members import (
+    ANYBODY,
+    NODE_TIMEOUT_S,
+    PROBE_EVERY_S,
+    PROBE_S,
+    Outages,
+)
 
 T = 100.0
 
@@ -37,10 +43,10 @@ def test_one_call_at_a_time_probes_the_member() -> None:
 
 def test_one_node_is_waited_for_while_others_may_take_over_its_keys() -> None:
     outages = Outages()
-    for second in range(int(PATIENCE_S)):
+    for second in range(int(NODE_TIMEOUT_S)):
         outages.note("n2", T + second)
         assert not outages.should_fail_fast("n2", 1, T + second, T + second)
-    now = T + PATIENCE_S
+    now = T + NODE_TIMEOUT_S
     outages.note("n2", now)
     assert outages.should_fail_fast("n2", 1, now, now)
     assert not outages.should_fail_fast("n1", 1, now, now)

@@ -18,7 +18,7 @@ def test_a_store_is_used_by_one_process_at_a_time(
     store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The process of a node that was killed may still hang at the disk when the node is back."""
-    monkeypatch.setattr("tiercluster.node.cold.directory.LOCK_PATIENCE_S", 0)
+    monkeypatch.setattr("tiercluster.node.cold.directory.LOCK_TIMEOUT_S", 0)
     late = ColdStore(str(tmp_path / "cold"), Faults(lambda _: None))
     put(store, 1)
     assert kind_of(late.open(wipe=True)) is FailureKind.IO_ERROR

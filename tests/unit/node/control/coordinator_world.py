@@ -86,7 +86,7 @@ class World:
         self.stuck: dict[str, TierMap] = {}  # members that stay at an earlier map
         self.now, self.commits = 100.0, True
         self.lacking: dict[str, int] = {}  # slots, by member
-        self.whole: set[str] = set()  # members that say so
+        self.fully_synced: set[str] = set()  # members that say so
         self.is_shard_silent = False
         self.withheld: frozenset[str] = frozenset()
         self.proposed: list[Command] = []
@@ -146,8 +146,12 @@ class World:
                 if node not in self.silent and member is not None:
                     its = self.stuck.get(node, self.state.map)
                     heard = PingReceived(node, member.incarnation, self.now, its.version, "", False)
-                    lacking, whole = self.lacking.get(node, 0), node in self.whole
-                    self.tell(replace(heard, digest=its.digest, lacking=lacking, whole=whole))
+                    lacking, fully_synced = self.lacking.get(node, 0), node in self.fully_synced
+                    self.tell(
+                        replace(
+                            heard, digest=its.digest, lacking=lacking, fully_synced=fully_synced
+                        )
+                    )
             self.tick()
 
     def tick(self) -> None:

@@ -46,9 +46,9 @@ def test_a_silent_member_is_called_lost_only_after_a_much_longer_silence() -> No
     assert [one.lost for one in world.of(ReportUnreachable)] == [False, True]
 
 
-def test_the_shard_learns_of_the_patience_that_a_busy_host_needs() -> None:
+def test_the_shard_learns_of_the_timeout_multiplier_that_a_busy_host_needs() -> None:
     world = World("n2", "n3")
     for _ in range(5):
         world.now += 1.0
         world.run(0.05)
-    assert world.of(Withhold)[-1].patience > 1.0
+    assert world.of(Withhold)[-1].timeout_multiplier > 1.0

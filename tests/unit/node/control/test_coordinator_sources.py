@@ -11,9 +11,9 @@ from tests.unit.node.control.coordinator_world import LEADS, LOST, SETTINGS, Wor
 from tiercluster.node.control.actions import (
     Action,
     Finish,
-    FollowFeed,
     LeaveFeed,
     StopRequested,
+    SubscribeToFeed,
     UseVoters,
 )
 from tiercluster.node.control.lifecycle import ELECTION_S, HAND_OVER_S, SILENT_SHARD_S
@@ -57,7 +57,7 @@ def test_while_its_raft_worker_is_out_a_node_follows_the_others() -> None:
     world = World("n2")
     world.other_actions.clear()
     world.tell(Sick("the disk of DATA/raft is full"))
-    assert world.other_actions == [FollowFeed(world.state)]
+    assert world.other_actions == [SubscribeToFeed(world.state)]
     behind, known = world.state, world.state.map.version
     world.commit(Barrier(id="b", by="n2"))
     world.commit(join("n3"))
@@ -98,7 +98,7 @@ def hear_of_newer(world: World) -> None:
 
 
 def followed(world: World) -> list[Action]:
-    return [a for a in world.other_actions if isinstance(a, FollowFeed | LeaveFeed)]
+    return [a for a in world.other_actions if isinstance(a, SubscribeToFeed | LeaveFeed)]
 
 
 def test_a_voter_cut_off_from_the_leader_follows_a_member_with_a_newer_map() -> None:
@@ -109,7 +109,7 @@ def test_a_voter_cut_off_from_the_leader_follows_a_member_with_a_newer_map() -> 
     world.run(0.4)
     assert followed(world) == [], "an election may bring it"
     world.run(0.3)
-    assert followed(world) == [FollowFeed(world.state, "n2:1")]
+    assert followed(world) == [SubscribeToFeed(world.state, "n2:1")]
     assert not world.of(ConsensusReport)[-1].voting, "nobody should follow this node"
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
     assert world.of(ConsensusReport)[-1].quorum
@@ -138,7 +138,7 @@ def test_a_node_long_without_a_quorum_asks_known_members_for_a_newer_map() -> No
     world.run(4)
     assert followed(world) == []
     world.run(2)
-    assert followed(world) == [FollowFeed(world.state, "n3:1")]
+    assert followed(world) == [SubscribeToFeed(world.state, "n3:1")]
     assert world.of(ConsensusReport)[-1].voting, "it is in a minority, as far as anybody knows"
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
     world.run(0.1)
@@ -154,7 +154,7 @@ def test_a_voter_whose_raft_worker_hangs_follows_a_member_that_knows_more() -> N
     assert followed(world) == [], "nobody knows more"
     hear_of_newer(world)
     world.run(0.7)
-    assert followed(world) == [FollowFeed(world.state, "n2:1")]
+    assert followed(world) == [SubscribeToFeed(world.state, "n2:1")]
     world.tell(LeaderStatus("n3", False, True, 0))  # of the feed
     assert world.of(ConsensusReport)[-1].quorum
     world.run(2)
@@ -180,9 +180,13 @@ def test_a_voter_that_never_had_a_map_asks_the_member_that_it_was_given() -> Non
     """Its disk is new, and the voters in its settings now vote with other members."""
     seeded, unseeded = (QuorumStatus("t", "", 0.0, seed) for seed in ("cluster:7701", ""))
     for now in (1.0, 5.1):  # a new cluster may take that long
-        assert seeded.follow(MapState(), now) == []
-    assert FollowFeed(MapState(), "cluster:7701") in seeded.follow(MapState(), 5.7)
-    assert [unseeded.follow(MapState(), now) for now in (1.0, 5.1, 5.7, 60.0)] == [[]] * 4
+        assert seeded.subscribe_if_behind(MapState(), now) == []
+    assert SubscribeToFeed(MapState(), "cluster:7701") in seeded.subscribe_if_behind(
+        MapState(), 5.7
+    )
+    assert [unseeded.subscribe_if_behind(MapState(), now) for now in (1.0, 5.1, 5.7, 60.0)] == [
+        []
+    ] * 4
 
 
 def take_vote_of_n3(world: World) -> None:
@@ -201,7 +205,7 @@ def test_a_node_can_follow_a_member_again_after_the_voters_changed() -> None:
     assert world.of(UseVoters)[-1] == UseVoters(world.state)
     hear_of_newer(world)
     world.run(1)
-    assert followed(world)[1:] == [FollowFeed(world.state, "n2:1")]
+    assert followed(world)[1:] == [SubscribeToFeed(world.state, "n2:1")]
 
 
 def test_a_sick_raft_worker_is_forgotten_when_the_voters_change() -> None:
@@ -212,7 +216,7 @@ def test_a_sick_raft_worker_is_forgotten_when_the_voters_change() -> None:
     world.tell(LOST)
     hear_of_newer(world)
     world.run(1)
-    assert followed(world)[-1] == FollowFeed(world.state, "n2:1")
+    assert followed(world)[-1] == SubscribeToFeed(world.state, "n2:1")
 
 
 def test_lost_orders_are_sent_to_the_shard_again() -> None:
@@ -225,7 +229,7 @@ def test_lost_orders_are_sent_to_the_shard_again() -> None:
 
 def test_a_clean_stop_tells_the_cluster_after_the_shard_has_stopped() -> None:
     world = World("n2")
-    world.whole = {"n2"}
+    world.fully_synced = {"n2"}
     world.tell(StopRequested())
     world.run(SETTINGS.stop_together_s + 0.1)
     assert world.of(StopServing)
@@ -371,7 +375,7 @@ def test_a_shard_that_ends_by_itself_ends_the_node_with_an_error() -> None:
 
 def test_the_shard_is_told_of_a_stop_once_and_before_it_stops_serving() -> None:
     world = World("n2")
-    world.whole = {"n2"}
+    world.fully_synced = {"n2"}
     for _ in range(2):
         world.tell(StopRequested())
     world.run(SETTINGS.stop_together_s + 0.1)

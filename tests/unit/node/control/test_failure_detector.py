@@ -53,9 +53,9 @@ class Run:
         self.now = 100.0
         self.tick()
 
-    def tick(self, unsettled: frozenset[str] = NOBODY) -> tuple[Command, ...]:
+    def tick(self, undecided: frozenset[str] = NOBODY) -> tuple[Command, ...]:
         """A tick, then a turn of the shard, which obeys."""
-        self.stalled_s = self.detector.tick(self.now, self.map, unsettled)
+        self.stalled_s = self.detector.tick(self.now, self.map, undecided)
         self.detector.shard_turned(ShardTurn(self.now, self.detector.withheld))
         return tuple(proposal.command for proposal in self.detector.proposals)
 
@@ -100,7 +100,7 @@ def test_reports_are_withdrawn_in_one_command() -> None:
     assert run.run(0.1, "n2", "n3") == (replace(BACK, also=(("n3", "n3#1"),)),)
 
 
-def test_a_node_that_is_no_observer_reports_nobody() -> None:
+def test_a_node_that_is_no_grantor_reports_nobody() -> None:
     assert Run(a_map(replace(N2, raft="b:2"), N3)).run(3.0) == ()
 
 
@@ -186,7 +186,7 @@ def test_a_node_counts_silence_only_from_its_own_join() -> None:
     assert [found.also for found in run.run(0.2)] == [(("n3", "n3#1"),)]
 
 
-def test_the_reports_of_an_observer_that_hears_nobody_in_the_largest_cluster_can_be_sent() -> None:
+def test_the_reports_of_a_grantor_that_hears_nobody_in_the_largest_cluster_can_be_sent() -> None:
     ids = [f"{number:0{MAX_NODE_ID_CHARS}}" for number in range(MAX_MEMBERS - 1)]
     run = Run(a_map(*(Member(node, "b:1", incarnation="t" * MAX_ID_BYTES) for node in ids)))
     sent = [decode_command(encode_command(replace(one, id="c"))) for one in run.run(0.6)]
@@ -219,8 +219,8 @@ class Reporter:
         if self.pending and outcome_of(self.state, self.pending.id):
             self.pending = None
         is_report = isinstance(self.pending, ReportUnreachable)
-        unsettled = frozenset({"n2"}) if is_report else NOBODY
-        self.detector.tick(now, self.state.map, unsettled)
+        undecided = frozenset({"n2"}) if is_report else NOBODY
+        self.detector.tick(now, self.state.map, undecided)
         self.withheld = self.detector.withheld
         self.detector.shard_turned(ShardTurn(now, self.withheld))
         for proposal in self.detector.proposals:
@@ -296,11 +296,11 @@ def test_a_stall_of_the_shard_restarts_the_timers() -> None:
     assert len(run.run(0.2)) == 1
 
 
-def test_a_control_worker_that_is_late_again_and_again_grows_patient() -> None:
+def test_a_control_worker_that_is_late_again_and_again_raises_its_timeout_multiplier() -> None:
     detector = FailureDetector(RULES, "n1")
     seen = []
     for second in range(5):
         detector.tick(100.0 + second, a_map(N2), NOBODY)
-        seen.append(detector.patience)
+        seen.append(detector.timeout_multiplier)
     assert seen[:2] == [1.0, 1.0]
     assert seen[-1] * RULES.down_after_s > 2.0

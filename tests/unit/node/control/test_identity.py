@@ -20,12 +20,12 @@ from tiercluster.tiermap import (
     MapState,
     NodeJoined,
     NodeStopped,
-    Overrule,
     RemoveNode,
+    ResolveSplitBrain,
     Voters,
 )
 from tiercluster.tiermap.raft import Applied
-from tiercluster.tiermap.types import LEAP
+from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP
 
 from .coordinator_world import SETTINGS, World, join
 
@@ -87,7 +87,7 @@ def test_flags_and_directory_decide_the_start(directory: str, flags: str) -> Non
         return
     settings, saved = plan_start(FLAGS[flags], DIRECTORIES[directory])
     votes = f"votes with {', '.join(dict(settings.peers))}" if settings.peers else "founds"
-    role = f"follows {settings.follows}" if settings.follows else votes
+    role = f"follows {settings.joins_through}" if settings.joins_through else votes
     assert role + KNOWS * bool(saved.map.members) == expected
 
 
@@ -170,7 +170,7 @@ def test_a_founder_may_hear_of_its_own_cluster_before_it_has_applied_its_join() 
     assert not refusal_of(world)
 
 
-def test_a_follower_founds_no_cluster_and_may_lag_behind_its_own_join() -> None:
+def test_a_non_voter_founds_no_cluster_and_may_lag_behind_its_own_join() -> None:
     world = World(settings=replace(SETTINGS, join="seed:1"))
     world.tell(ClusterHeard(replace(OTHER, founded=THREE.map.founded)))
     assert not world.of(NodeJoined)
@@ -228,18 +228,18 @@ def ahead_of(world: World, versions: int, voters_since: int = 0) -> ClusterHeard
     )
 
 
-def test_a_log_that_lacks_what_a_member_has_seen_leaps_past_it() -> None:
+def test_a_log_that_lacks_what_a_member_has_seen_skips_past_it() -> None:
     world = World(state=ALONE)
     seen = world.state.map.version + 5
     world.tell(ahead_of(world, 5))
-    assert [command.known for command in world.of(Overrule)] == [seen]
-    assert world.state.map.recovered_in == seen + LEAP
+    assert [command.known for command in world.of(ResolveSplitBrain)] == [seen]
+    assert world.state.map.recovered_in == seen + FORCED_RECONFIGURATION_GAP
 
 
-def test_a_log_that_lacks_what_this_node_has_saved_leaps_past_it_before_the_node_joins() -> None:
+def test_a_log_that_lacks_what_this_node_has_saved_skips_past_it_before_the_node_joins() -> None:
     later = committed(ALONE, NodeStopped(id="s", by="n1", node="n1", incarnation="n1-t#1"))
     world = World(state=ALONE, saved=later)
-    assert [type(command) for command in world.proposed] == [Overrule, NodeJoined]
+    assert [type(command) for command in world.proposed] == [ResolveSplitBrain, NodeJoined]
     assert world.logged("rollback_found")
 
 
@@ -248,7 +248,7 @@ def test_a_log_that_only_lags_is_left_alone() -> None:
     heard = ahead_of(world, 1)
     world.state = committed(world.state, join("n4"))
     world.tell(heard)
-    assert not world.of(Overrule)
+    assert not world.of(ResolveSplitBrain)
     assert not refusal_of(world)
 
 
@@ -257,17 +257,17 @@ def test_a_log_whose_voters_have_changed_since_is_given_up(versions: int) -> Non
     world = World(state=ALONE)
     world.tell(ahead_of(world, versions, voters_since=1))
     assert "is an older copy" in refusal_of(world)
-    assert not world.of(Overrule)
+    assert not world.of(ResolveSplitBrain)
 
 
 def test_a_copy_that_is_started_beside_the_live_voter_exits() -> None:
     world = World(state=ALONE)
     world.tell(ClusterHeard(replace(ahead_of(world, 5).info, has_quorum=True), "n2"))
     assert "is an older copy" in refusal_of(world)
-    assert not world.of(Overrule)
+    assert not world.of(ResolveSplitBrain)
 
 
 def test_an_older_copy_that_has_run_on_does_not_empty_the_cluster() -> None:
     world = World(state=replace(THREE, map=replace(THREE.map, voters_since=3)))
     world.tell(ahead_of(world, 50, voters_since=0))
-    assert not world.of(Overrule)
+    assert not world.of(ResolveSplitBrain)

@@ -81,8 +81,8 @@ def test_a_voter_proposes_through_its_raft_worker() -> None:
 
 def test_while_its_raft_worker_is_out_a_voter_follows_from_the_state_it_has() -> None:
     world = World()
-    world.consensus.follow_feed(STATE)
-    world.consensus.follow_feed(STATE)  # told twice
+    world.consensus.subscribe_to_feed(STATE)
+    world.consensus.subscribe_to_feed(STATE)  # told twice
     assert world.consensus.propose(b"x")
     world.consensus.leave_feed()
     world.consensus.leave_feed()
@@ -100,20 +100,20 @@ def test_while_its_raft_worker_is_out_a_voter_follows_from_the_state_it_has() ->
 def test_before_a_map_names_others_there_is_nobody_to_follow() -> None:
     world = World()
     for state in (MapState(), ALONE):
-        world.consensus.follow_feed(state)
+        world.consensus.subscribe_to_feed(state)
     assert world.log == ["worker starts"]
 
 
 def test_one_other_member_in_the_map_is_enough_to_follow() -> None:
     world = World()
-    world.consensus.follow_feed(MapState(TierMap(members=STATE.map.members[1:2])))
+    world.consensus.subscribe_to_feed(MapState(TierMap(members=STATE.map.members[1:2])))
     assert world.log == ["worker starts", "feed starts"]
 
 
-def test_a_follower_has_no_raft_worker_to_return_to() -> None:
+def test_a_non_voter_has_no_raft_worker_to_return_to() -> None:
     world = World(votes=False)
     world.consensus.leave_feed()
-    world.consensus.follow_feed(STATE)
+    world.consensus.subscribe_to_feed(STATE)
     assert world.consensus.propose(b"x")
     world.consensus.stop()
     assert world.log == ["feed starts", "feed proposes x", "feed stops"]
@@ -122,7 +122,7 @@ def test_a_follower_has_no_raft_worker_to_return_to() -> None:
 def test_a_partition_holds_for_the_raft_worker_and_for_a_feed_that_comes_later() -> None:
     world = World()
     world.consensus.cut_off(5.0)
-    world.consensus.follow_feed(STATE)
+    world.consensus.subscribe_to_feed(STATE)
     assert "worker is cut off until 5.0" in world.log
     assert "feed is cut off until 5.0" in world.log
 
@@ -134,9 +134,9 @@ def test_only_a_voter_has_a_raft_worker_that_can_hang() -> None:
 
 def test_without_a_map_a_voter_follows_only_a_given_address() -> None:
     world = World()
-    world.consensus.follow_feed(MapState())
+    world.consensus.subscribe_to_feed(MapState())
     assert world.states == []
-    world.consensus.follow_feed(MapState(), "cluster:7701")
+    world.consensus.subscribe_to_feed(MapState(), "cluster:7701")
     assert world.states == [MapState()]
 
 
@@ -168,7 +168,7 @@ class Votes(NoVote):
 
 @pytest.mark.parametrize("is_ours", [False, True])
 @pytest.mark.parametrize("has_vote", [False, True])
-def test_a_follower_that_gets_a_raft_worker_follows_until_that_may_vote(
+def test_a_non_voter_that_gets_a_raft_worker_subscribes_until_that_may_vote(
     has_vote: bool, is_ours: bool
 ) -> None:
     log: list[str] = []

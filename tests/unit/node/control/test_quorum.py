@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.control.coordinator_world import LEADS, SETTINGS
-from tiercluster.node.control.actions import FollowFeed
+from tiercluster.node.control.actions import SubscribeToFeed
 from tiercluster.node.control.coordinator import Coordinator
 from tiercluster.node.control.quorum import BARRIER_AGAIN_S, QuorumStatus
 from tiercluster.tiermap import MapState
@@ -32,7 +32,9 @@ def test_a_sick_raft_worker_reports_no_first_hand_quorum() -> None:
 
 def test_a_voter_whose_raft_worker_is_out_before_any_map_follows_its_seed() -> None:
     node = Coordinator(replace(SETTINGS, join="seed:7701"), "t", lambda: "id", lambda: 0.5, 0.0)
-    assert FollowFeed(MapState(), "seed:7701") in node.handle(Sick("its disk is full"), 1.0, 1.0)
+    assert SubscribeToFeed(MapState(), "seed:7701") in node.handle(
+        Sick("its disk is full"), 1.0, 1.0
+    )
 
 
 def test_commands_that_the_raft_worker_could_not_apply_are_reported() -> None:
@@ -42,7 +44,7 @@ def test_commands_that_the_raft_worker_could_not_apply_are_reported() -> None:
 
 
 @pytest.mark.parametrize(("ok", "lost_s"), [(True, 0.0), (False, 10.0)])
-def test_a_committed_barrier_tells_a_follower_that_there_is_a_quorum(
+def test_a_committed_barrier_tells_a_non_voter_that_there_is_a_quorum(
     ok: bool, lost_s: float
 ) -> None:
     status = QuorumStatus("t", "seed:7701", 0.0)

@@ -17,17 +17,17 @@ from tiercluster.tiermap.raft import Applied
 
 @pytest.mark.parametrize(("reported_by", "moves"), [((), True), (("n2",), False)])
 def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], moves: bool) -> None:
-    new = Member("n3", "c:1", filling=True, unreachable_by=reported_by)
+    new = Member("n3", "c:1", backfilling=True, unreachable_by=reported_by)
     members = Member("n1", "a:1"), Member("n2", "b:1"), new
     rebalancer = Rebalancer("n1")
     for member in members:
-        rebalancer.note(member.id, member.incarnation, 9, is_whole=True)
+        rebalancer.note(member.id, member.incarnation, 9, is_fully_synced=True)
     tier_map = TierMap("c", 9, 9, members, old_ring=(("n1", 1.0, 0, 0), ("n2", 1.0, 0, 0)))
     assert bool(rebalancer.proposals(tier_map)) is moves
 
 
 @pytest.mark.parametrize(
-    ("whole", "leaving", "apart", "hands_over"),
+    ("fully_synced", "leaving", "out_of_sync", "hands_over"),
     [
         (True, False, (), True),
         (False, False, (), False),
@@ -35,23 +35,26 @@ def test_keys_do_not_move_to_a_reported_member(reported_by: tuple[str, ...], mov
         (True, False, ("n1",), False),
     ],
 )
-def test_a_stopping_node_hands_over_once_all_others_are_whole(
-    whole: bool, leaving: bool, apart: tuple[str, ...], hands_over: bool
+def test_a_stopping_node_hands_over_once_all_others_are_fully_synced(
+    fully_synced: bool, leaving: bool, out_of_sync: tuple[str, ...], hands_over: bool
 ) -> None:
     world = World()
-    n2, n3 = Member("n2", "b:1", incarnation="i"), Member("n3", "c:1", incarnation="i", apart=apart)
+    n2, n3 = (
+        Member("n2", "b:1", incarnation="i"),
+        Member("n3", "c:1", incarnation="i", out_of_sync=out_of_sync),
+    )
     members = (*world.state.map.members, n2, n3)
     tier_map = replace(world.state.map, version=9, members=members)
     world.commits = False
     world.tell(Applied(MapState(tier_map)))
-    said = PingReceived("n2", "i", world.now, 9, tier_map.digest, leaving=False, whole=True)
+    said = PingReceived("n2", "i", world.now, 9, tier_map.digest, leaving=False, fully_synced=True)
     world.tell(StopRequested())
     until = world.now + ELECTION_S + 0.1  # its NodeStopping is not committed
     while world.now < until:
         world.now += 0.1
         for node in ("n2", "n3"):
-            world.tell(replace(said, node=node, at=world.now, whole=False))
+            world.tell(replace(said, node=node, at=world.now, fully_synced=False))
     world.tell(replace(said, at=world.now))
-    world.tell(replace(said, node="n3", at=world.now, whole=whole, leaving=leaving))
+    world.tell(replace(said, node="n3", at=world.now, fully_synced=fully_synced, leaving=leaving))
     world.tick()
     assert bool(world.of(HandedOver)) is hands_over

@@ -7,11 +7,17 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.cluster.protocol.messages import Status
-from tiercluster.node.control.actions import FollowFeed, LeaveFeed, UseVoters
+from tiercluster.node.control.actions import LeaveFeed, SubscribeToFeed, UseVoters
 from tiercluster.node.control.coordinator import REST_S
 from tiercluster.node.control.quorum import ALONE_S, MEND_S
-from tiercluster.node.messages import AdminAnswer, ConsensusReport, Overruled, RivalMet, Withhold
-from tiercluster.tiermap import Overrule, RecoverVoters, apply
+from tiercluster.node.messages import (
+    AdminAnswer,
+    ConsensusReport,
+    SplitBrainDetected,
+    SplitBrainLost,
+    Withhold,
+)
+from tiercluster.tiermap import RecoverVoters, ResolveSplitBrain, apply
 from tiercluster.tiermap.raft import Applied, RaftCounters
 
 from .coordinator_world import LOST, World, ask
@@ -52,8 +58,8 @@ def test_a_node_that_hears_of_a_recovery_serves_nothing_until_it_has_that_map() 
     world.other_actions.clear()
     after = apply(world.state, recovery(world, "n2"))
     for _ in range(2):
-        world.tell(Overruled("n2:1", after.map.version))
-    assert world.other_actions == [FollowFeed(world.state, "n2:1", anew=True)]
+        world.tell(SplitBrainLost("n2:1", after.map.version))
+    assert world.other_actions == [SubscribeToFeed(world.state, "n2:1", anew=True)]
     assert not world.of(Withhold)[-1].ready
     world.state = after
     world.tell(Applied(after))
@@ -61,14 +67,14 @@ def test_a_node_that_hears_of_a_recovery_serves_nothing_until_it_has_that_map() 
     assert world.of(Withhold)[-1].ready
 
 
-def test_a_node_that_meets_a_rival_history_leaps_past_it_once_and_joins_again() -> None:
+def test_a_node_that_detects_a_split_brain_resolves_it_once_and_joins_again() -> None:
     world = World("n2", "n3")
     world.commit(recovery(world, "n1"))
     before = world.state.map
     for _ in range(2):
-        world.tell(RivalMet(before.recovered_in, before.version + 50))
+        world.tell(SplitBrainDetected(before.recovered_in, before.version + 50))
         world.run(2)
-    assert len(world.of(Overrule)) == 1
+    assert len(world.of(ResolveSplitBrain)) == 1
     assert world.state.map.recovered_in > before.version + 50
     assert [m.incarnation for m in world.state.map.serving] == ["t#2"]
 

@@ -7,7 +7,7 @@ import pytest
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import WALL, World, vote_out
 from tiercluster.node.control.actions import BecomeReady, Finish, StopRequested
-from tiercluster.node.control.lifecycle import LATELY_S, READY_PATIENCE_S, hold_down_s, losses_of
+from tiercluster.node.control.lifecycle import LATELY_S, READY_TIMEOUT_S, hold_down_s, losses_of
 from tiercluster.node.messages import ShardStopped
 from tiercluster.tiermap import (
     STOPPED,
@@ -19,7 +19,7 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.raft import Applied
 
-NOW, LONGEST_S = 1000.0, 20.0
+NOW, MAX_S = 1000.0, 20.0
 
 
 def event(
@@ -30,13 +30,13 @@ def event(
 
 
 def test_the_rejoin_wait_doubles_from_the_third_loss_up_to_its_limit() -> None:
-    waits = [hold_down_s([event()] * losses, NOW, LONGEST_S) for losses in range(1, 9)]
-    assert waits == [0, 0, 1, 2, 4, 8, 16, LONGEST_S]
+    waits = [hold_down_s([event()] * losses, NOW, MAX_S) for losses in range(1, 9)]
+    assert waits == [0, 0, 1, 2, 4, 8, 16, MAX_S]
 
 
 @pytest.mark.parametrize(("ago_s", "wait_s"), [(0.25, 0.75), (2.0, 0.0), (-0.5, 1.0)])
 def test_the_rejoin_wait_counts_from_the_last_loss(ago_s: float, wait_s: float) -> None:
-    assert hold_down_s([event(20), event(10), event(ago_s)], NOW, LONGEST_S) == wait_s
+    assert hold_down_s([event(20), event(10), event(ago_s)], NOW, MAX_S) == wait_s
 
 
 @pytest.mark.parametrize(
@@ -51,12 +51,12 @@ def test_the_rejoin_wait_counts_from_the_last_loss(ago_s: float, wait_s: float) 
     ],
 )
 def test_only_recent_unplanned_losses_of_this_node_delay_its_rejoin(other: Event) -> None:
-    assert hold_down_s(losses_of("n1", [other, event(), event()]), NOW, LONGEST_S) == 0
+    assert hold_down_s(losses_of("n1", [other, event(), event()]), NOW, MAX_S) == 0
 
 
 def test_old_losses_do_not_count_as_recent_when_the_clock_is_behind() -> None:
     losses = [event(ago_s) for ago_s in (3000, 2000, 1000, 20, 10, 0)]
-    assert hold_down_s(losses, NOW - 3600, LONGEST_S) == 1.0
+    assert hold_down_s(losses, NOW - 3600, MAX_S) == 1.0
 
 
 @pytest.mark.parametrize("ahead_s", [0.0, 3600.0])
@@ -80,12 +80,12 @@ def test_a_node_that_is_voted_out_before_it_serves_does_not_call_itself_ready() 
     world = World("n2", "n3")
     world.commits = False
     vote_out(world, "t#1")
-    world.run(READY_PATIENCE_S + 1)
+    world.run(READY_TIMEOUT_S + 1)
     assert not world.of(BecomeReady)
 
 
 @pytest.mark.parametrize("is_removed", [False, True])
-def test_a_follower_ends_with_an_error_only_if_it_was_removed(is_removed: bool) -> None:
+def test_a_non_voter_ends_with_an_error_only_if_it_was_removed(is_removed: bool) -> None:
     world = World("n2")
     world.commit(ChangeVoters(id="no vote", by="op", node="n1"))
     world.state = with_voters_ready(world.state)

@@ -6,7 +6,7 @@ import pytest
 
 from tiercluster.node.control.proposals import Proposal
 from tiercluster.node.control.replica_health import ReplicaDamper
-from tiercluster.node.membership.patience import MANY
+from tiercluster.node.membership.timeout_multiplier import MANY
 from tiercluster.tiermap import Barrier, Member, TierMap
 
 WANTED = [Proposal("copies:n2", True, Barrier(id="", by="n1"))]
@@ -19,7 +19,7 @@ def map_of(others: int, version: int = 1) -> TierMap:
 
 
 @pytest.mark.parametrize(
-    ("others", "patience", "maps_until_s", "due_s"),
+    ("others", "timeout_multiplier", "maps_until_s", "due_s"),
     [
         (MANY, 8, 99, 0),
         (MANY + 1, 1, 0, 0.5),
@@ -30,11 +30,13 @@ def map_of(others: int, version: int = 1) -> TierMap:
     ],
 )
 def test_among_many_it_waits_for_the_map_to_rest_but_not_for_ever(
-    others: int, patience: float, maps_until_s: int, due_s: float
+    others: int, timeout_multiplier: float, maps_until_s: int, due_s: float
 ) -> None:
     damper = ReplicaDamper()
     maps = ((step / 4, map_of(others, min(step, 4 * maps_until_s))) for step in range(400))
-    assert next(now for now, new in maps if damper.due(WANTED, new, patience, now)) == due_s
+    assert (
+        next(now for now, new in maps if damper.due(WANTED, new, timeout_multiplier, now)) == due_s
+    )
 
 
 def test_a_replica_that_caught_up_in_between_is_given_the_whole_time_again() -> None:

@@ -7,36 +7,36 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.node.control.replica_health import (
+    BACKFILL_TIMEOUT_S,
     CALM_S,
-    FILL_PATIENCE_S,
-    LONGEST_AFTER_S,
+    IN_SYNC_AFTER_S,
+    MAX_IN_SYNC_AFTER_S,
     SPARED_S,
-    TOGETHER_AFTER_S,
     ReplicaHealth,
 )
 from tiercluster.node.messages import ShardTurn
 from tiercluster.tiermap import (
     Command,
-    CopiesApart,
-    CopiesTogether,
     Member,
-    NodeFilled,
+    NodeBackfilled,
     NodeState,
+    ReplicaInSync,
+    ReplicaOutOfSync,
     TierMap,
 )
 
 N1, N2, N3 = (Member(f"n{i}", "a:1", incarnation=f"i{i}") for i in (1, 2, 3))
-FILLING = replace(N1, filling=True)
-APART = replace(N2, apart=("n1",))
+BACKFILLING = replace(N1, backfilling=True)
+OUT_OF_SYNC = replace(N2, out_of_sync=("n1",))
 
 
 def map_of(*members: Member, replicas: int = 2) -> TierMap:
     return TierMap("c", 1, 1, members, replicas=replicas)
 
 
-def turn(at: float, *unreachable: str, whole: bool | None = None) -> ShardTurn:
-    whole = bool(unreachable) if whole is None else whole
-    return ShardTurn(at, frozenset(), 1, whole, frozenset(unreachable))
+def turn(at: float, *unreachable: str, fully_synced: bool | None = None) -> ShardTurn:
+    fully_synced = bool(unreachable) if fully_synced is None else fully_synced
+    return ShardTurn(at, frozenset(), 1, fully_synced, frozenset(unreachable))
 
 
 def wanted(
@@ -45,98 +45,109 @@ def wanted(
     return [proposal.command for proposal in health.proposals(tier_map, incarnation, now)]
 
 
-def test_a_filling_node_serves_once_it_is_whole() -> None:
-    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
+def test_a_backfilling_node_serves_once_it_is_fully_synced() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3)
     health.shard_turned(turn(1.0))
     assert wanted(health, tier_map, 1.0) == []
-    health.shard_turned(turn(2.0, whole=True))
-    [filled] = wanted(health, tier_map, 2.0)
-    assert isinstance(filled, NodeFilled)
-    assert (filled.node, filled.incarnation, filled.evidence) == ("n1", "i1", (("whole", 1),))
+    health.shard_turned(turn(2.0, fully_synced=True))
+    [backfilled] = wanted(health, tier_map, 2.0)
+    assert isinstance(backfilled, NodeBackfilled)
+    assert (backfilled.node, backfilled.incarnation, backfilled.evidence) == (
+        "n1",
+        "i1",
+        (("fully_synced", 1),),
+    )
     assert wanted(health, map_of(N1, N2, N3), 3.0) == []
 
 
-def test_a_node_has_caught_up_only_once_it_is_whole_however_long_that_takes() -> None:
+def test_a_node_has_caught_up_only_once_it_is_fully_synced_however_long_that_takes() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(replace(N1, catching_up=("n2",)), N2, N3)
     health.shard_turned(turn(1.0))
-    assert wanted(health, tier_map, 1.0) == wanted(health, tier_map, 2 * FILL_PATIENCE_S) == []
-    health.shard_turned(turn(2 * FILL_PATIENCE_S, whole=True))
-    [filled] = wanted(health, tier_map, 2 * FILL_PATIENCE_S)
-    assert isinstance(filled, NodeFilled)
+    assert wanted(health, tier_map, 1.0) == wanted(health, tier_map, 2 * BACKFILL_TIMEOUT_S) == []
+    health.shard_turned(turn(2 * BACKFILL_TIMEOUT_S, fully_synced=True))
+    [backfilled] = wanted(health, tier_map, 2 * BACKFILL_TIMEOUT_S)
+    assert isinstance(backfilled, NodeBackfilled)
 
 
 def test_a_node_that_holds_no_slots_does_not_say_that_it_has_caught_up() -> None:
     health, drained = ReplicaHealth("n1"), replace(N1, catching_up=("n2",), handed_over=True)
-    health.shard_turned(turn(1.0, whole=True))
+    health.shard_turned(turn(1.0, fully_synced=True))
     assert wanted(health, map_of(drained, N2, N3), 1.0) == []
 
 
-def test_a_node_that_cannot_be_filled_serves_after_a_timeout() -> None:
-    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
+def test_a_node_that_cannot_be_backfilled_serves_after_a_timeout() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3)
     health.shard_turned(turn(10.0))
     assert wanted(health, tier_map, 10.0) == []
-    assert wanted(health, tier_map, 10.0 + FILL_PATIENCE_S) == []
-    [filled] = wanted(health, tier_map, 10.1 + FILL_PATIENCE_S)
-    assert isinstance(filled, NodeFilled)
-    assert filled.evidence == (("whole", 0),)
+    assert wanted(health, tier_map, 10.0 + BACKFILL_TIMEOUT_S) == []
+    [backfilled] = wanted(health, tier_map, 10.1 + BACKFILL_TIMEOUT_S)
+    assert isinstance(backfilled, NodeBackfilled)
+    assert backfilled.evidence == (("fully_synced", 0),)
 
 
-def test_without_replicas_a_node_fills_for_as_long_as_it_takes() -> None:
-    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3, replicas=1)
+def test_without_replicas_a_node_backfills_for_as_long_as_it_takes() -> None:
+    health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3, replicas=1)
     health.shard_turned(turn(10.0))
-    assert wanted(health, tier_map, 10.0) == wanted(health, tier_map, 2 * FILL_PATIENCE_S) == []
+    assert wanted(health, tier_map, 10.0) == wanted(health, tier_map, 2 * BACKFILL_TIMEOUT_S) == []
 
 
-def test_the_fill_timeout_restarts_with_each_incarnation() -> None:
+def test_the_backfill_timeout_restarts_with_each_incarnation() -> None:
     health = ReplicaHealth("n1")
-    wanted(health, map_of(FILLING, N2, N3), 10.0)
-    restarted = map_of(replace(FILLING, incarnation="i1b"), N2, N3)
-    assert wanted(health, restarted, 11.0 + FILL_PATIENCE_S, "i1b") == []
+    wanted(health, map_of(BACKFILLING, N2, N3), 10.0)
+    restarted = map_of(replace(BACKFILLING, incarnation="i1b"), N2, N3)
+    assert wanted(health, restarted, 11.0 + BACKFILL_TIMEOUT_S, "i1b") == []
 
 
 def test_a_node_that_lacks_entries_waits_before_it_gives_up_a_replica() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
     for now, count in (1.0, 0), (0.9 + SPARED_S, 0), (1.0 + SPARED_S, 1):
-        health.shard_turned(turn(now, "n2", whole=False))
+        health.shard_turned(turn(now, "n2", fully_synced=False))
         assert len(wanted(health, tier_map, now)) == count
 
 
 def test_the_wait_of_an_incomplete_owner_begins_when_the_quorum_is_back() -> None:
     health, tier_map = ReplicaHealth("n1"), map_of(N1, N2, N3)
-    health.shard_turned(turn(1.0, "n2", whole=False))
+    health.shard_turned(turn(1.0, "n2", fully_synced=False))
     health.without_quorum(9.0)
     assert wanted(health, tier_map, 8.9 + SPARED_S) == []
     assert len(wanted(health, tier_map, 9.0 + SPARED_S)) == 1
 
 
-def test_a_silent_replica_is_put_apart_and_taken_back_after_a_while_without_silence() -> None:
+def test_a_silent_replica_is_marked_out_of_sync_and_taken_back_after_a_while_without_silence() -> (
+    None
+):
     health = ReplicaHealth("n1")
     health.shard_turned(turn(5.0, "n2"))
-    [apart] = wanted(health, map_of(N1, N2, N3), 5.0)
-    assert isinstance(apart, CopiesApart)
-    assert (apart.node, apart.incarnation, apart.by, apart.by_incarnation) == (
+    [out_of_sync] = wanted(health, map_of(N1, N2, N3), 5.0)
+    assert isinstance(out_of_sync, ReplicaOutOfSync)
+    assert (
+        out_of_sync.node,
+        out_of_sync.incarnation,
+        out_of_sync.by,
+        out_of_sync.by_incarnation,
+    ) == (
         "n2",
         "i2",
         "n1",
         "i1",
     )
-    assert wanted(health, map_of(N1, APART, N3), 5.1) == []
+    assert wanted(health, map_of(N1, OUT_OF_SYNC, N3), 5.1) == []
     health.shard_turned(turn(6.0))
-    assert wanted(health, map_of(N1, APART, N3), 5.0 + TOGETHER_AFTER_S) == []
-    [together] = wanted(health, map_of(N1, APART, N3), 5.1 + TOGETHER_AFTER_S)
-    assert isinstance(together, CopiesTogether)
+    assert wanted(health, map_of(N1, OUT_OF_SYNC, N3), 5.0 + IN_SYNC_AFTER_S) == []
+    [in_sync] = wanted(health, map_of(N1, OUT_OF_SYNC, N3), 5.1 + IN_SYNC_AFTER_S)
+    assert isinstance(in_sync, ReplicaInSync)
     health.shard_turned(turn(6.2, "n2"))
-    assert wanted(health, map_of(N1, APART, N3), 6.2) == []
+    assert wanted(health, map_of(N1, OUT_OF_SYNC, N3), 6.2) == []
     assert wanted(health, map_of(N1, N2, N3), 6.3) != []
 
 
-def quiet_until_together(health: ReplicaHealth, at: float) -> float:
+def quiet_until_in_sync(health: ReplicaHealth, at: float) -> float:
     """Seconds from the last silence, at ``at``, until n2 is proposed as together again."""
     health.shard_turned(turn(at, "n2"))
     wanted(health, map_of(N1, N2, N3), at)
     health.shard_turned(turn(at + 0.01))
     waits = [0.25 * i for i in range(1, 400)]
-    found = next(w for w in waits if wanted(health, map_of(N1, APART, N3), at + w))
+    found = next(w for w in waits if wanted(health, map_of(N1, OUT_OF_SYNC, N3), at + w))
     wanted(health, map_of(N1, N2, N3), at + found)
     return found
 
@@ -144,26 +155,26 @@ def quiet_until_together(health: ReplicaHealth, at: float) -> float:
 def test_a_flapping_peer_is_taken_back_later_each_time_until_it_has_been_calm() -> None:
     health, at, waits = ReplicaHealth("n1"), 5.0, []
     for _ in range(8):
-        waits.append(quiet_until_together(health, at) - 0.25)
+        waits.append(quiet_until_in_sync(health, at) - 0.25)
         at += 100.0
-    assert waits == [TOGETHER_AFTER_S * 2**i for i in range(6)] + [LONGEST_AFTER_S] * 2
+    assert waits == [IN_SYNC_AFTER_S * 2**i for i in range(6)] + [MAX_IN_SYNC_AFTER_S] * 2
     wanted(health, map_of(N1, N2, N3), at + CALM_S)
-    assert quiet_until_together(health, at + CALM_S) - 0.25 == TOGETHER_AFTER_S
+    assert quiet_until_in_sync(health, at + CALM_S) - 0.25 == IN_SYNC_AFTER_S
 
 
-def test_members_that_are_down_or_apart_from_other_owners_get_no_proposal() -> None:
+def test_members_that_are_down_or_out_of_sync_with_other_owners_get_no_proposal() -> None:
     health = ReplicaHealth("n1")
     health.shard_turned(turn(5.0, "n2"))
     assert wanted(health, map_of(N1, replace(N2, state=NodeState.DOWN), N3), 5.0) == []
-    assert wanted(health, map_of(N1, N2, replace(N3, apart=("n2",))), 9.0) != []
-    other = replace(N3, apart=("n2",))
+    assert wanted(health, map_of(N1, N2, replace(N3, out_of_sync=("n2",))), 9.0) != []
+    other = replace(N3, out_of_sync=("n2",))
     assert [c.node for c in wanted(health, map_of(N1, N2, other), 9.0)] == ["n2"]  # type: ignore[union-attr]
 
 
 def test_nothing_is_proposed_for_another_incarnation() -> None:
     health = ReplicaHealth("n1")
-    health.shard_turned(turn(5.0, "n2", whole=True))
-    assert wanted(health, map_of(FILLING, N2, N3), 5.0, "i1b") == []
+    health.shard_turned(turn(5.0, "n2", fully_synced=True))
+    assert wanted(health, map_of(BACKFILLING, N2, N3), 5.0, "i1b") == []
     assert wanted(health, map_of(N2, N3), 5.0) == []
 
 
@@ -184,14 +195,14 @@ def test_a_node_that_nobody_reports_replaces_all_replicas_that_confirm_nothing()
 
 
 def test_a_node_without_room_serves_only_if_those_that_serve_lack_nothing() -> None:
-    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3)
+    health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3)
     health.shard_turned(replace(turn(10.0), is_full=True))
-    for now in (10.0, 11.0 + FILL_PATIENCE_S):
+    for now in (10.0, 11.0 + BACKFILL_TIMEOUT_S):
         assert health.proposals(tier_map, "i1", now, others_have_all=False) == []
         assert len(wanted(health, tier_map, now)) == 1
 
 
 def test_without_replicas_a_node_without_room_leaves_its_keys_with_the_others() -> None:
-    health, tier_map = ReplicaHealth("n1"), map_of(FILLING, N2, N3, replicas=1)
+    health, tier_map = ReplicaHealth("n1"), map_of(BACKFILLING, N2, N3, replicas=1)
     health.shard_turned(replace(turn(10.0), is_full=True))
     assert wanted(health, tier_map, 10.0) == []

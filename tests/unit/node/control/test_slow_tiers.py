@@ -39,11 +39,11 @@ def cluster(*nodes: str) -> MapState:
     state = MapState()
     for node in nodes:
         state = apply(state, join(node))
-    return filled(state)
+    return backfilled(state)
 
 
-def filled(state: MapState) -> MapState:
-    members = tuple(replace(member, filling=False) for member in state.map.members)
+def backfilled(state: MapState) -> MapState:
+    members = tuple(replace(member, backfilling=False) for member in state.map.members)
     return replace(state, map=replace(state.map, members=members))
 
 
@@ -243,7 +243,7 @@ def test_a_slow_tier_stays_while_another_is_up_but_cannot_stand_in(lack: str) ->
     tier_map = cluster("n1", "n2", "n3", "n4").map
     *others, last = tier_map.members
     cold = replace(last.tier(Tier.COLD), suspect=lack == "failing")
-    last = replace(last, filling=lack != "failing", tiers=(*last.tiers[:2], cold))
+    last = replace(last, backfilling=lack != "failing", tiers=(*last.tiers[:2], cold))
     refusal = refusal_of_slow(replace(tier_map, members=(*others, last)), TierRef("n1", Tier.COLD))
     assert refusal.startswith(f"n4/cold is {lack}")
 

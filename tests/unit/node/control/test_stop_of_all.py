@@ -22,12 +22,11 @@ from tiercluster.tiermap import (
     AdminState,
     AwaitDisks,
     Command,
-    CopiesApart,
     Drain,
     HandedOver,
     MapState,
     Member,
-    NodeFilled,
+    NodeBackfilled,
     NodeSaved,
     NodeState,
     NodeStopped,
@@ -35,6 +34,7 @@ from tiercluster.tiermap import (
     OutcomeCode,
     Rebalanced,
     RemoveNode,
+    ReplicaOutOfSync,
     ReportUnreachable,
     ResumeCluster,
     StopCluster,
@@ -70,7 +70,7 @@ def member(state: MapState, node: str) -> Member:
 
 def running() -> MapState:
     state = after(MapState(), *map(join, NODES))
-    state = after(state, command(NodeFilled, "n3", known=state.map.version))
+    state = after(state, command(NodeBackfilled, "n3", known=state.map.version))
     return after(state, command(Rebalanced, known=state.map.version))
 
 
@@ -125,18 +125,18 @@ def test_a_member_that_saves_is_voted_out_only_after_a_long_silence(lost: bool) 
 
 
 def test_members_with_their_disks_go_on_as_they_were() -> None:
-    apart = command(CopiesApart, "n2", by="n3", by_incarnation="n3-t#1")
-    state = after(running(), apart, Drain(id="d", by="op", node="n1", tiers=(Tier.COLD,)))
+    out_of_sync = command(ReplicaOutOfSync, "n2", by="n3", by_incarnation="n3-t#1")
+    state = after(running(), out_of_sync, Drain(id="d", by="op", node="n1", tiers=(Tier.COLD,)))
     state = resumed(after(stopped(state), *map(back, NODES)))
     assert len(state.map.serving) == 3
-    assert member(state, "n2").apart == ("n3",)
+    assert member(state, "n2").out_of_sync == ("n3",)
     assert member(state, "n1").tier(Tier.COLD).admin is AdminState.DRAINING
     assert state.events[-1].reason == "with all disks"
 
 
-def test_a_member_without_its_disk_fills_and_is_not_waited_for() -> None:
+def test_a_member_without_its_disk_backfills_and_is_not_waited_for() -> None:
     state = resumed(after(stopped(running()), back("n1"), back("n2"), back("n3", has_disk=False)))
-    assert [m.fills for m in state.map.members] == [False, False, True]
+    assert [m.is_backfilling for m in state.map.members] == [False, False, True]
     assert state.events[-1].reason == "without the disks of n3"
 
 
@@ -144,7 +144,7 @@ def test_the_disk_of_a_late_member_does_not_count_afterwards() -> None:
     state = after(stopped(running()), back("n1"), back("n2"))
     assert resumed(state).outcomes[-1].code is OutcomeCode.STALE
     late = member(after(resumed(state, "n3"), back("n3")), "n3")
-    assert (late.fills, late.disk_of, late.tier(Tier.COLD).generation) == (True, "", 2)
+    assert (late.is_backfilling, late.disk_of, late.tier(Tier.COLD).generation) == (True, "", 2)
 
 
 def test_a_member_that_is_removed_is_not_waited_for() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 
-from tiercluster.node.control.following import SILENCE_S, Upstream
+from tiercluster.node.control.map_subscription import SILENCE_S, Upstream
 from tiercluster.tiermap import Member, TierMap
 
 MAP = TierMap(
@@ -23,7 +23,7 @@ def following_n1(node: str = "n100") -> Upstream:
     return upstream
 
 
-def test_the_followers_of_a_dead_voter_spread_over_the_other_voters() -> None:
+def test_the_subscribers_of_a_dead_voter_spread_over_the_other_voters() -> None:
     chosen = Counter(following_n1(m.id).choose(MAP, SEEDS, 1.0) for m in MAP.members[5:])
     assert set(chosen) == {"n2:1", "n3:1", "n4:1", "n5:1"}
     assert max(chosen.values()) < 1.5 * chosen.total() / 4

@@ -237,7 +237,7 @@ def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> Non
 def test_writers_that_outrun_the_disk_are_refused_before_anything_is_dropped(
     below: tuple[Tier, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(tiering, "MOST_LENT_BYTES", 32 * MiB)
+    monkeypatch.setattr(tiering, "MAX_LENT_BYTES", 32 * MiB)
     world = only(Tier.HOT, *below, config=node_settings(cold=64 * MiB))
     world.hold_cold, packed = True, world.shard.store.packed
     rids = []
@@ -283,13 +283,13 @@ def test_bulk_reads_stay_queued_for_as_long_as_the_disk_answers() -> None:
 def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(tiering, "MOST_LENT_BYTES", MiB // 2)
+    monkeypatch.setattr(tiering, "MAX_LENT_BYTES", MiB // 2)
     world = World()
     world.hold_cold = True
     burst(world, 1)
     assert MiB < world.shard.store.packed.warm.size_bytes <= 1.5 * MiB
     assert counter(world, "dropped_disk_too_slow")
-    assert counter(world, "slots_to_fill")
+    assert counter(world, "slots_to_backfill")
 
 
 def test_a_read_leaves_no_reference_cycle_behind() -> None:

@@ -23,14 +23,14 @@ from tiercluster.node.entries.packed_index import (
 )
 from tiercluster.node.entries.tiering import FREE_INDEX_BYTES
 from tiercluster.node.settings import MiB
-from tiercluster.node.tiers.blocks import MOST_ENTRIES
+from tiercluster.node.tiers.blocks import MAX_ENTRIES
 from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.node.tiers.warm import Block, Numbers
 from tiercluster.tiermap import Tier
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
-BLOCKS = 2**ADDRESS_BITS // MOST_ENTRIES  # then addresses wrap around
+BLOCKS = 2**ADDRESS_BITS // MAX_ENTRIES  # then addresses wrap around
 
 
 @pytest.mark.parametrize("base", [0, BLOCKS - 4, 3 * BLOCKS])
@@ -38,11 +38,11 @@ def test_pruning_keeps_the_rows_of_the_blocks_that_are_left(base: int) -> None:
     index = PackedIndex(numbers := Numbers())
     numbers.last = base + 10
     for at in range(10):
-        index.put(key(at), 5, (base + at) * MOST_ENTRIES + 63, 1.0 if at == 9 else NEVER)
+        index.put(key(at), 5, (base + at) * MAX_ENTRIES + 63, 1.0 if at == 9 else NEVER)
     (part,) = index.parts[5]
     index.prune(5, part, 2.0, range(base + 6, base + 11), lambda at: at >> 6 != base + 2)
     assert [at for at in range(10) if index.find(key(at), 5)] == [2, 6, 7, 8]
-    assert index.find(key(6), 5) == ((base + 6) * MOST_ENTRIES + 63, NEVER)
+    assert index.find(key(6), 5) == ((base + 6) * MAX_ENTRIES + 63, NEVER)
     assert index.count == 4
 
 
@@ -50,9 +50,9 @@ def test_pruning_keeps_the_rows_of_the_blocks_that_are_left(base: int) -> None:
 def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, int, int]]) -> None:
     index, model = PackedIndex(numbers := Numbers()), dict[bytes, tuple[int, float]]()
     numbers.last = len(steps) + 1
-    with patch.object(packed_index, "MOST_ROWS", 3):
+    with patch.object(packed_index, "MAX_ROWS", 3):
         for address, (verb, namespace, number) in enumerate(steps, 1):
-            name = wire_key(b"%d" % namespace, b"%d" % number)
+            name = namespaced_key(b"%d" % namespace, b"%d" % number)
             if verb == "p":
                 index.put(name, 0, address, address / 2)
                 model[name] = address, address / 2
@@ -75,7 +75,7 @@ def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> No
     for at, name in enumerate(keys):
         if at % 8 == 0:
             disk.add(numbers.next(), disk.reserve(1), block)
-        index.put(name, at % 16, numbers.last * MOST_ENTRIES + at % 8, NEVER)
+        index.put(name, at % 16, numbers.last * MAX_ENTRIES + at % 8, NEVER)
     size_bytes, _ = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert size_bytes / count <= 32

@@ -252,4 +252,4 @@ def test_a_disk_that_is_full_of_live_entries_evicts_and_counts_them() -> None:
     fill(world, 2 * ROOM)
     gone = sum(world.place(number) is None for number in range(2 * ROOM))
     assert counter(world, "evicted") == gone > 0
-    assert counter(world, "slots_to_fill") == 0
+    assert counter(world, "slots_to_backfill") == 0

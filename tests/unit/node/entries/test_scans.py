@@ -25,7 +25,7 @@ from tiercluster.node.entries.walk import PAGE
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers import hot
 from tiercluster.tiermap import TIERS, AdminState, Tier
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 
 def all_pages(world: World, prefix: bytes, limit: int) -> list[Page]:
@@ -43,13 +43,13 @@ def test_a_scan_gives_each_key_of_its_prefix_once() -> None:
     world = World()
     for number in range(500):
         world.store(number, b"v")
-    other = wire_key(b"ns", b"1")
+    other = namespaced_key(b"ns", b"1")
     world.ask(Store(0, (other,), (1,), b"\0", (None,)), b"v")
     pages = all_pages(world, b"\0", 50)
     keys = [k for page in pages for k in page.keys]
     assert sorted(keys) == sorted(key(number) for number in range(500))
     assert len(pages) >= 9
-    assert [k for p in all_pages(world, wire_key(b"ns", b""), 50) for k in p.keys] == [other]
+    assert [k for p in all_pages(world, namespaced_key(b"ns", b""), 50) for k in p.keys] == [other]
 
 
 @pytest.mark.parametrize("tier", TIERS)
@@ -149,7 +149,7 @@ def test_a_key_that_leaves_hot_while_its_page_waits_for_the_disk_is_listed(what:
 def test_a_scan_reads_nothing_of_other_namespaces() -> None:
     world = only(Tier.COLD)
     fill(world, 50)
-    world.ask(put(mine := wire_key(b"ns", b"k")), b"v")
+    world.ask(put(mine := namespaced_key(b"ns", b"k")), b"v")
     assert [k for page in all_pages(world, mine[:-1], 100) for k in page.keys] == [mine]
     assert [len(c.numbers) for c in world.cold.log if isinstance(c, ColdRead)] == [1]
 
@@ -186,7 +186,7 @@ def test_a_prefix_is_gone_before_anything_is_read_and_later_writes_stay(
     world = only(tier)
     for name in ("user 1", "user 2"):
         world.store(name, b"old")
-    world.ask(put(other := wire_key(b"ns", b"user 1")), b"v")
+    world.ask(put(other := namespaced_key(b"ns", b"user 1")), b"v")
     world.hold_cold = True
     first = world.ask(DeletePrefix(prefix, 0))
     world.hold_cold = False
@@ -200,7 +200,7 @@ def test_a_prefix_is_gone_before_anything_is_read_and_later_writes_stay(
 
 
 def test_too_many_marks_slow_the_caller_and_lose_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(verbs, "MOST_MARKS", 4)
+    monkeypatch.setattr(verbs, "MAX_MARKS", 4)
     world = only(Tier.COLD)
     fill(world, 10)
     world.hold_cold = True
@@ -227,7 +227,7 @@ def test_a_mark_outlasts_a_disk_that_is_out() -> None:
 
 def test_a_dead_disk_does_not_stop_prefix_deletes(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (verbs, sweep):
-        monkeypatch.setattr(module, "MOST_MARKS", 4)
+        monkeypatch.setattr(module, "MAX_MARKS", 4)
     world = only(Tier.COLD)
     fill(world, 3)
     world.fail(Tier.COLD)

@@ -158,7 +158,7 @@ def test_large_values_count_as_many_and_answers_of_the_disk_do_not_lengthen_a_tu
     world = World(is_alone=True)
     world.hold_cold = True
     fill(world, 65)
-    monkeypatch.setattr(tiering, "MOST_DEMOTED", 8)
+    monkeypatch.setattr(tiering, "MAX_DEMOTED", 8)
     world.shard.store.hot.capacity //= 2
     before = counter(world, "demoted")
     world.shard.tiering.tick(world.now)
@@ -210,7 +210,7 @@ def test_a_value_that_displaces_thousands_does_so_over_several_turns(
     world = World(is_alone=True)
     for number in range(4000):
         world.store(number, b"v")
-    monkeypatch.setattr(tiering, "MOST_DEMOTED", 50)
+    monkeypatch.setattr(tiering, "MAX_DEMOTED", 50)
     world.tick()
     before, value = counter(world, "demoted"), noise(0, 60_000)
     request = Request(Kind.STORE, 0, 1, 0, CLIENT, False, put(key("large"), value), value)
@@ -224,7 +224,7 @@ def test_a_value_that_displaces_thousands_does_so_over_several_turns(
 def test_one_request_promotes_few_entries_and_the_next_one_more(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(verbs, "MOST_PROMOTED", 2)
+    monkeypatch.setattr(verbs, "MAX_PROMOTED", 2)
     world, promoted = World(is_alone=True), []
     fill(world, 50)
     for _ in range(4):

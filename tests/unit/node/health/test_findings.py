@@ -28,7 +28,7 @@ NODES = ("n1", "n2", "n3")
 WELL = NodeStatus(version=9, leader="n1", quorum=True, hears_quorum=True, voting=True, serving=True)
 LOST = {"quorum": False, "hears_quorum": False}
 TOLD = {"quorum": False, "voting": False}  # of a quorum, by another member
-NO_ROOM = {"slots_to_fill": 3, "refill_waits_for_room": 1}
+NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
 TRIPPED = (TierReport("cold", breaker="half_open"),)
 
 
@@ -85,7 +85,7 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"raft": "moved:2", "incarnation": "not joined yet"}), "", False),
     (view(says={"serving": False}), "not_serving n2", True),
     (view({"handed_over": True}, {"serving": False}), "no_tier n2", True),
-    (view({"filling": True}, {"serving": False}), "syncing n2", True),
+    (view({"backfilling": True}, {"serving": False}), "syncing n2", True),
     (view(says={"version": 8}), "other_version n2", True),
     (view(cold(health=Health.DOWN), {"tiers": TRIPPED}), "tier_down n2/cold", True),
     (view(cold(health=Health.RECOVERING)), "tier_recovering n2/cold", True),
@@ -107,7 +107,7 @@ CASES: list[tuple[View, str, bool]] = [
         "no_room n2, tier_drained n2/cold",
         True,
     ),
-    (view({"apart": ("n1",)}), "apart n2", True),
+    (view({"out_of_sync": ("n1",)}), "out_of_sync n2", True),
     (view(old_ring=(("n1", 1.0, 0, 0),)), "moving", True),
     (view({"disk_of": "i"}, stop=ClusterStop(8)), "stopped", True),
     (view(voter_change=VoterChange(8, "n2")), "voters_changing n2", True),
@@ -156,7 +156,7 @@ def test_a_quorum_that_is_only_known_second_hand_does_not_count() -> None:
     assert (seen.has_quorum, seen.leader) == (False, None)
 
 
-def test_a_follower_is_believed_in_place_of_voters_that_were_not_heard() -> None:
+def test_a_non_voter_is_believed_in_place_of_voters_that_were_not_heard() -> None:
     seen = view({"raft": ""}, TOLD, silent=("n1", "n3"))
     assert (seen.has_quorum, seen.leader) == (True, "n1")
 

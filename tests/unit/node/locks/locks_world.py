@@ -134,8 +134,8 @@ class Cluster:
     def later(self, seconds: float) -> None:
         self.now += seconds
         for node in self.nodes.values():
-            if node.ownership.is_settled:
-                node.table.settled(self.now)
+            if node.ownership.is_handoff_complete:
+                node.table.handoff_completed(self.now)
             node.table.tick(self.now)
             node.receive_answers(self.now)
 

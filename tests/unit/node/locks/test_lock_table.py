@@ -12,7 +12,7 @@ from tests.unit.node.locks.locks_world import KEYS, Cluster, T, owned
 from tiercluster.cluster.protocol.messages import IN_DOUBT, LOCK_GRACE_S, Locks
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node import locks
-from tiercluster.node.locks import PATIENCE_S, REFUSED
+from tiercluster.node.locks import REFUSED, TIMEOUT_S
 from tiercluster.tiermap import AdminState, Member, NodeState
 
 
@@ -269,7 +269,7 @@ def test_a_last_owner_that_does_not_answer_is_asked_for_a_moment_and_then_waited
     cluster.join("n2")
     key, began = owned(cluster, "n2")[0], cluster.now
     assert cluster.add(key) == REFUSED
-    assert cluster.now - began == pytest.approx(PATIENCE_S, abs=0.05)
+    assert cluster.now - began == pytest.approx(TIMEOUT_S, abs=0.05)
     cluster.nodes["n1"].is_cut = False
     cluster.later(locks.ASK_S)
     assert cluster.granted([key]) == {key}

@@ -18,15 +18,15 @@ from tiercluster.cluster.protocol.messages import (
     Store,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.node.locks import PATIENCE_S, is_lock
+from tiercluster.node.locks import TIMEOUT_S, is_lock
 from tiercluster.values.keys import Space
 
 
 def test_names_of_locks_are_distinguished_from_keys() -> None:
     assert all(map(is_lock, KEYS))
     assert is_lock(Space(b"users").locks().prefix + b"m123")
-    assert not is_lock(Space(b"").wire("\0lock:a"))
-    assert not is_lock(Space(b"users").wire("x"))
+    assert not is_lock(Space(b"").encode_key("\0lock:a"))
+    assert not is_lock(Space(b"users").encode_key("x"))
 
 
 def test_a_request_takes_one_lock_and_needs_a_ttl() -> None:
@@ -42,7 +42,7 @@ def test_a_request_takes_one_lock_and_needs_a_ttl() -> None:
     for asked in bad:
         assert world.answers[world.send(asked)][0] is Status.BAD_REQUEST
     assert world.answers[world.send(Peek((KEYS[0],)))][0] is Status.RETRY  # members are asked
-    world.now += PATIENCE_S
+    world.now += TIMEOUT_S
     assert world.ask(Delete((KEYS[0],), 5)) == Flags((False,))
     seen = world.ask(Peek((KEYS[0],)))
     assert isinstance(seen, Peeked)
@@ -69,7 +69,7 @@ def test_time_in_which_no_lock_can_be_put_back_does_not_end_the_doubt(how: str) 
     for seconds in [LOCK_GRACE_S] if how == "frozen" else [0.1] * round(LOCK_GRACE_S * 10):
         world.pass_by(seconds)
     seen = []
-    for rid, seconds in enumerate((1.0, PATIENCE_S + 1, LOCK_GRACE_S - PATIENCE_S - 3), 1):
+    for rid, seconds in enumerate((1.0, TIMEOUT_S + 1, LOCK_GRACE_S - TIMEOUT_S - 3), 1):
         serve(world, seconds)
         seen.append(world.ask(rid, Peek((key,))).fields)
     assert [one.versions for one in seen[1:] if isinstance(one, Peeked)] == [(IN_DOUBT,), (0,)]

@@ -33,15 +33,15 @@ from tiercluster.tiermap import (
     TIERS,
     AwaitDisks,
     Command,
-    CopiesApart,
     Drain,
     HandedOver,
     MapState,
-    NodeFilled,
+    NodeBackfilled,
     NodeJoined,
     NodeStopped,
     NodeStopping,
     Rebalanced,
+    ReplicaOutOfSync,
     Restore,
     ResumeCluster,
     Tier,
@@ -64,9 +64,11 @@ class Committed:
         for node, incarnation in INCARNATIONS.items():
             self.join(node, incarnation)
         for member in self.map.members:
-            if member.filling:
+            if member.backfilling:
                 known = self.map.version
-                self.commit(NodeFilled, node=member.id, incarnation=member.incarnation, known=known)
+                self.commit(
+                    NodeBackfilled, node=member.id, incarnation=member.incarnation, known=known
+                )
         self.commit(Rebalanced, known=self.map.version)
 
     @property
@@ -142,7 +144,7 @@ class Shutdown(World):
             (None,),
             b"",
             0,
-            filled=(slot_of(name),),
+            backfilled=(slot_of(name),),
         )
         asked = Request(Kind.REPLICATE, seq, self.map.version, 0, bytes(8), False, message, value)
         self.step(Requested(b"n3", asked))
@@ -242,7 +244,7 @@ def test_a_drained_node_that_is_restored_after_its_signal_takes_copies_and_maps_
     world.use(committed.commit(TierRecovered, ref=TierRef("n1", Tier.HOT), generation=2))
     world.use(committed.commit(NodeStopping, **me))
     assert world.told(1, name, 5, b"theirs").applied == 1
-    world.use(committed.commit(NodeFilled, known=committed.map.version, **me))
+    world.use(committed.commit(NodeBackfilled, known=committed.map.version, **me))
     assert world.core.view.map == committed.map
 
 
@@ -281,7 +283,9 @@ def test_a_copy_that_its_owner_changed_during_the_stop_is_not_adopted() -> None:
     world.step(StopServing(5.0))
     world.run(9)  # the entries in memory are on their way to disk
     world.use(
-        committed.commit(CopiesApart, "n3", node="n1", incarnation="boot#1", by_incarnation="i3")
+        committed.commit(
+            ReplicaOutOfSync, "n3", node="n1", incarnation="boot#1", by_incarnation="i3"
+        )
     )
     world.run(200)
     assert world.core.is_stopped
@@ -289,22 +293,22 @@ def test_a_copy_that_its_owner_changed_during_the_stop_is_not_adopted() -> None:
     assert found_after_a_start(committed, world.disk, name) is None
 
 
-def test_nor_is_such_a_copy_sent_to_the_replicas_because_it_was_unsettled() -> None:
+def test_nor_is_such_a_copy_sent_to_the_replicas_because_it_was_unreplicated() -> None:
     committed = Committed()
     world = Shutdown(committed)
     replicated(world, a_key(committed.map, "n3", "n1"), b"old", b"", position=100)
     world.step(StopServing(5.0))
     world.run(200)
-    committed.commit(CopiesApart, "n3", node="n1", incarnation="boot#1", by_incarnation="i3")
+    committed.commit(ReplicaOutOfSync, "n3", node="n1", incarnation="boot#1", by_incarnation="i3")
     committed.stop("n3", "n2", "n1")
     committed.join("n2", "again2#1", "i2")
     sent = [one for _, one in started(committed, world.disk).sent if isinstance(one, Replicate)]
     assert not any(message.keys for message in sent)
 
 
-@pytest.mark.parametrize(("is_filled", "found"), [(False, b"old"), (True, None)])
+@pytest.mark.parametrize(("is_backfilled", "found"), [(False, b"old"), (True, None)])
 def test_a_copy_on_disk_outlives_its_owner_unless_that_has_served_again(
-    is_filled: bool, found: bytes | None
+    is_backfilled: bool, found: bytes | None
 ) -> None:
     committed = Committed()
     world = Shutdown(committed)
@@ -313,8 +317,8 @@ def test_a_copy_on_disk_outlives_its_owner_unless_that_has_served_again(
     world.step(StopServing(5.0))
     world.run(200)
     known = committed.join("n3", "i3b", "i3").version
-    if is_filled:
-        committed.commit(NodeFilled, node="n3", incarnation="i3b", known=known)
+    if is_backfilled:
+        committed.commit(NodeBackfilled, node="n3", incarnation="i3b", known=known)
     committed.commit(NodeStopped, node="n3", incarnation="i3b")
     committed.stop("n2", "n1")
     assert found_after_a_start(committed, world.disk, name) == found
@@ -331,11 +335,11 @@ def test_a_node_that_was_taken_for_stopped_keeps_what_it_has_in_memory() -> None
     world.use(committed.join("n1", "boot#2", "boot#1", keep=True))
     world.use(committed.commit(ResumeCluster, since=committed.map.stop.since))
     assert world.core.engine.store.held == 1
-    assert world.core.engine.replica_state.floors[slot_of(name)] == 0
+    assert world.core.engine.replica_state.min_epochs[slot_of(name)] == 0
     assert not world.core.engine.store.is_sealed
 
 
-def test_a_disk_does_not_count_if_its_node_was_filling_in_a_map_that_it_skipped() -> None:
+def test_a_disk_does_not_count_if_its_node_was_backfilling_in_a_map_that_it_skipped() -> None:
     committed = Committed()
     world = Shutdown(committed)
     name = a_key(committed.map, "n1", "n2")
@@ -356,20 +360,22 @@ def test_a_replica_that_skips_a_hand_over_keeps_the_slot_or_counts_it(is_displac
     committed, state = Committed(), ReplicaState("n1", "boot")
     state.use_map(committed.map)
     slots = tuple(slot for slot, kept_by in enumerate(state.table) if kept_by == ("n3", "n1"))
-    state.filled("n3", slots)
+    state.backfilled("n3", slots)
     if is_displaced:
-        committed.commit(CopiesApart, "n2", node="n1", incarnation="boot#1", by_incarnation="i2")
+        committed.commit(
+            ReplicaOutOfSync, "n2", node="n1", incarnation="boot#1", by_incarnation="i2"
+        )
     known = committed.map.version
     committed.commit(HandedOver, node="n3", incarnation="i3", known=known, stops=True)
     committed.stop("n3")
     state.use_map(committed.map)
-    assert (state.floors[slots[0]] > 0, state.slots_lost) == (
+    assert (state.min_epochs[slots[0]] > 0, state.slots_lost) == (
         is_displaced,
         len(slots) * is_displaced,
     )
 
 
-def test_a_node_that_finds_nobody_to_fill_it_counts_its_slots_as_lost() -> None:
+def test_a_node_that_finds_nobody_to_backfill_it_counts_its_slots_as_lost() -> None:
     committed, state = Committed(), ReplicaState("n1", "again")
     committed.stop("n2", "n3")
     state.use_map(committed.join("n1", "again#1", "boot#1"))

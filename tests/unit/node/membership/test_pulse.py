@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tiercluster.node.membership.heartbeats import LATE_S, QUIET_S, Pulse, Renewals
-from tiercluster.node.membership.patience import MANY, Patience
+from tiercluster.node.membership.timeout_multiplier import MANY, TimeoutMultiplier
 from tiercluster.node.settings import DetectorSettings
 
 RULES = DetectorSettings()
@@ -62,7 +62,7 @@ def test_a_hurried_node_is_not_hurried_further_by_the_pings_of_others() -> None:
 
 
 @pytest.mark.parametrize(
-    ("others", "leases", "patience", "pings"),
+    ("others", "leases", "timeout_multiplier", "pings"),
     [
         (2, 1, 1, 24),
         (2, 1.5, 1.5, 24),
@@ -78,11 +78,11 @@ def test_a_hurried_node_is_not_hurried_further_by_the_pings_of_others() -> None:
     ],
 )
 def test_long_leases_and_many_members_make_pings_rarer(
-    others: int, leases: float, patience: float, pings: int
+    others: int, leases: float, timeout_multiplier: float, pings: int
 ) -> None:
     renewals, nodes, count = Renewals(RULES), [f"n{i}" for i in range(others)], 0
     for beat in range(24):
-        for node in renewals.due(nodes, patience, (beat + 1) * USUAL_S, others > MANY):
+        for node in renewals.due(nodes, timeout_multiplier, (beat + 1) * USUAL_S, others > MANY):
             renewals.pinged(node, beat * USUAL_S)
             renewals.granted(node, int(leases * RULES.lease_s * 1000) / 1000)
             count += 1
@@ -99,14 +99,16 @@ def test_a_member_that_has_restarted_is_pinged_at_once() -> None:
 
 
 @pytest.mark.parametrize("heartbeat_s", [0.05, 0.1, 0.2])
-def test_rare_pings_do_not_keep_the_patience_that_made_them_rare(heartbeat_s: float) -> None:
+def test_rare_pings_do_not_keep_the_timeout_multiplier_that_made_them_rare(
+    heartbeat_s: float,
+) -> None:
     rules = DetectorSettings(heartbeat_s=heartbeat_s)
-    renewals, patience, pinged_at = Renewals(rules), Patience(rules), 0.0
+    renewals, timeout_multiplier, pinged_at = Renewals(rules), TimeoutMultiplier(rules), 0.0
     for _ in range(8):
-        patience.silence_ended(3.0, 0.0)
+        timeout_multiplier.silence_ended(3.0, 0.0)
     for now in (beat * heartbeat_s for beat in range(int(90 / heartbeat_s))):
-        if renewals.due(["a"], patience.factor(now), now + heartbeat_s, False):
-            patience.silence_ended(now - pinged_at, now)
+        if renewals.due(["a"], timeout_multiplier.factor(now), now + heartbeat_s, False):
+            timeout_multiplier.silence_ended(now - pinged_at, now)
             renewals.pinged("a", pinged_at := now)
-            renewals.granted("a", patience.factor(now) * rules.lease_s)
-    assert patience.factor(90.0) == 1.0
+            renewals.granted("a", timeout_multiplier.factor(now) * rules.lease_s)
+    assert timeout_multiplier.factor(90.0) == 1.0

@@ -33,11 +33,11 @@ def granted(at: float) -> ServingLease:
     return lease
 
 
-@pytest.mark.parametrize("is_observer", [False, True])
-@pytest.mark.parametrize("observers", range(1, 8))
-def test_a_node_needs_just_so_many_grants_that_the_rest_cannot_vote_it_out(observers, is_observer):
-    rest = observers - is_observer - grants_needed(observers, is_observer)
-    assert rest == half_of(observers) - 1
+@pytest.mark.parametrize("is_grantor", [False, True])
+@pytest.mark.parametrize("grantors", range(1, 8))
+def test_a_node_needs_just_so_many_grants_that_the_rest_cannot_vote_it_out(grantors, is_grantor):
+    rest = grantors - is_grantor - grants_needed(grantors, is_grantor)
+    assert rest == half_of(grantors) - 1
 
 
 def test_a_lone_node_holds_its_lease_for_ever():
@@ -79,7 +79,7 @@ def test_a_newcomer_in_the_map_has_granted_nothing():
     assert lease.state(50.41) is LeaseState.MINORITY
 
 
-def test_with_four_other_observers_the_second_newest_grant_counts():
+def test_with_four_other_grantors_the_second_newest_grant_counts():
     lease = lease_of("a", "b", "c", "d")
     for node, sent_at in (("a", 1.0), ("b", 2.0), ("c", 3.0)):
         lease.pong(node, sent_at, LEASE_S, 1, sent_at, trusted=True)
@@ -141,7 +141,7 @@ def test_grants_of_two_of_five_voters_make_no_majority_with_one_of_them():
     assert lease.state(5.0) is LeaseState.HELD
 
 
-def test_a_follower_needs_a_majority_of_the_voters():
+def test_a_non_voter_needs_a_majority_of_the_voters():
     lease = ServingLease(SETTINGS)
     lease.use_map(1, ("n1",), grants_needed(1, False), 5.0)
     lease.pong("f2", 5.0, LEASE_S, 1, 5.0, trusted=True)

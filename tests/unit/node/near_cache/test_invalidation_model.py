@@ -40,25 +40,25 @@ class NearCopiesAgainstHistories(ShardAgainstHistories):
             rid = self.send(Get((key(name),)))
             self.reads[rid] = [(name, len(self.history[name]) - 1, self.world.now)]
             self.pending[rid] = name, watching.seq
-        self.settle_answers()
+        self.await_answers()
 
     @rule(chosen=several)
     def get_near_again(self, chosen: list[int]) -> None:
         """Otherwise there would be few copies among so many rules."""
         self.get_near(chosen)
 
-    def settle_answers(self) -> None:
+    def await_answers(self) -> None:
         self.hear()
         for rid in [rid for rid in self.pending if rid in self.world.answers]:
             name, seq = self.pending.pop(rid)
             _, values, body = self.world.answers[rid]
             if values.sizes[0] >= 0 and self.last_told.get(name, 0) <= seq:
                 self.copies[name] = body, self.history[name][-1].expires
-        super().settle_answers()
+        super().await_answers()
 
     def hear(self) -> None:
-        recalls, self.world.recalls = self.world.recalls, []
-        for _, told in recalls + self.watches.pop_recalls():
+        invalidations, self.world.invalidations = self.world.invalidations, []
+        for _, told in invalidations + self.watches.pop_invalidations():
             for name in (NAMES[k] for k in told.keys):
                 self.copies.pop(name, None)
                 self.last_told[name] = told.seq

@@ -33,7 +33,7 @@ class Node:
         """The recipient, the number and the contents of each message."""
         return [
             (identity, m.seq, "everything" if m.everything else m.keys)
-            for identity, m in self.watches.pop_recalls()
+            for identity, m in self.watches.pop_invalidations()
         ]
 
 
@@ -43,15 +43,15 @@ def test_a_change_is_sent_once_to_each_watcher() -> None:
     node.watch(b"b", K)
     node.watch(b"c", L)
     node.fire(K)
-    assert node.watches.has_recalls
+    assert node.watches.has_invalidations
     assert sorted(node.told()) == [(b"a", 1, (K,)), (b"b", 1, (K,))]
     node.fire(K)
-    assert not node.watches.has_recalls
+    assert not node.watches.has_invalidations
     assert node.told() == []
     assert node.watches.count == 2
 
 
-def test_keys_that_change_together_are_recalled_in_one_message() -> None:
+def test_keys_that_change_together_are_invalidated_in_one_message() -> None:
     node = Node(b"a")
     node.watch(b"a", K, L, M)
     node.fire(K, L)
@@ -60,7 +60,7 @@ def test_keys_that_change_together_are_recalled_in_one_message() -> None:
     assert node.told() == [(b"a", 2, (M,))]
 
 
-def test_a_watch_is_numbered_after_all_earlier_recalls() -> None:
+def test_a_watch_is_numbered_after_all_earlier_invalidations() -> None:
     """Otherwise the client would mistake earlier invalidations for those of its read, or miss later
     ones."""
     node = Node(b"a")
@@ -72,14 +72,14 @@ def test_a_watch_is_numbered_after_all_earlier_recalls() -> None:
     assert node.told() == [(b"a", 1, (K,)), (b"a", 2, (K,))]
 
 
-def test_a_lease_covers_all_earlier_recalls() -> None:
+def test_a_lease_covers_all_earlier_invalidations() -> None:
     node = Node(b"a")
     node.watch(b"a", K)
     node.fire(K)
     assert node.renew(b"a", node.subscriptions[b"a"]).seq == 1
 
 
-def test_an_unknown_client_gets_no_recalls() -> None:
+def test_an_unknown_client_gets_no_invalidations() -> None:
     assert Node().watch(b"a", K) == NOT_WATCHING
 
 
@@ -129,7 +129,7 @@ def test_a_key_that_was_not_found_is_not_watched() -> None:
     assert node.watches.count == 0
 
 
-def test_a_prefix_delete_recalls_its_keys_whether_they_have_entries_or_not() -> None:
+def test_a_prefix_delete_invalidates_its_keys_whether_they_have_entries_or_not() -> None:
     node = Node(b"a")
     node.watch(b"a", b"\0x1", b"\0x2", b"\0y")
     for key in (b"\0x1", b"\0x2", b"\0y"):
@@ -171,7 +171,7 @@ def test_when_all_watch_too_much_the_one_with_the_most_drops_everything(
     assert node.watches.count == 2
 
 
-def test_dropped_watches_go_a_few_at_a_time_and_cause_no_recall(
+def test_dropped_watches_go_a_few_at_a_time_and_cause_no_invalidation(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(module, "TIDY_KEYS", 2)
@@ -210,19 +210,19 @@ def test_the_number_of_clients_is_limited(monkeypatch: pytest.MonkeyPatch) -> No
     assert node.renew(b"a", node.subscriptions[b"a"]).subscription == node.subscriptions[b"a"]
 
 
-def test_the_number_of_keys_in_a_recall_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "MAX_RECALLED_KEYS", 2)
+def test_the_number_of_keys_in_an_invalidation_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "MAX_INVALIDATED_KEYS", 2)
     node = Node(b"a")
     node.watch(b"a", K, L, M)
     node.fire(K, L, M)
     assert node.told() == [(b"a", 1, (K, L)), (b"a", 2, (M,))]
-    assert node.watches.recalled == 3
+    assert node.watches.keys_invalidated == 3
 
 
 def test_the_message_names_its_subscription() -> None:
     node = Node(b"a")
     node.watch(b"a", K)
     node.fire(K)
-    assert node.watches.pop_recalls() == [
+    assert node.watches.pop_invalidations() == [
         (b"a", Invalidated(node.subscriptions[b"a"], 1, (K,), False))
     ]

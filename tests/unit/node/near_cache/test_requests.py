@@ -100,7 +100,7 @@ WRITES: list[tuple[Fields, bytes]] = [
 
 
 @pytest.mark.parametrize(("fields", "body"), WRITES, ids=lambda f: type(f).__name__)
-def test_every_write_is_recalled_before_it_is_answered(fields: Fields, body: bytes) -> None:
+def test_every_write_is_invalidated_before_it_is_answered(fields: Fields, body: bytes) -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
@@ -125,7 +125,7 @@ def test_every_write_is_recalled_before_it_is_answered(fields: Fields, body: byt
     ],
     ids=lambda f: type(f).__name__,
 )
-def test_a_write_is_recalled_also_if_the_entry_was_evicted_since(fields: Fields) -> None:
+def test_a_write_is_invalidated_also_if_the_entry_was_evicted_since(fields: Fields) -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
@@ -138,7 +138,7 @@ def test_a_write_is_recalled_also_if_the_entry_was_evicted_since(fields: Fields)
     assert [told.keys for told in world.news()] == [(key("k"),)]
 
 
-def test_a_write_that_changes_nothing_causes_no_recall() -> None:
+def test_a_write_that_changes_nothing_causes_no_invalidation() -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")
@@ -147,7 +147,7 @@ def test_a_write_that_changes_nothing_causes_no_recall() -> None:
     assert world.news() == []
 
 
-def test_a_key_that_was_not_found_is_not_recalled() -> None:
+def test_a_key_that_was_not_found_is_not_invalidated() -> None:
     world = NearWorld()
     world.watch("k")
     world.store("k", b"1")
@@ -180,7 +180,7 @@ def test_a_refused_read_is_not_watched() -> None:
     assert world.news() == []
 
 
-def test_a_client_that_never_asked_for_a_lease_gets_no_recalls() -> None:
+def test_a_client_that_never_asked_for_a_lease_gets_no_invalidations() -> None:
     world = NearWorld()
     world.store("k", b"1")
     fields = WatchGet((key("k"),), b"stranger")
@@ -231,7 +231,7 @@ def test_another_ring_drops_everything() -> None:
     assert world.lease(world.subscription).seq == 1
 
 
-def test_a_recall_goes_out_before_the_lease_that_covers_it() -> None:
+def test_an_invalidation_goes_out_before_the_lease_that_covers_it() -> None:
     world = NearWorld()
     world.store("k", b"1")
     world.watch("k")

@@ -27,7 +27,7 @@ assert.deepEqual(states(life, 80, { node: "DOWN", tier: "UP" }), [
   ["DOWN", 70, 80],
 ]);
 // Gaining or losing a vote is no outage, even as the oldest event that is left.
-const elected = [joined, event(2, 20, "n2", "FOLLOWER", "VOTER"), event(3, 30, "n2", "UP", "DOWN")];
+const elected = [joined, event(2, 20, "n2", "NON_VOTER", "VOTER"), event(3, 30, "n2", "UP", "DOWN")];
 assert.deepEqual(states(elected, 40, { node: "DOWN", tier: "UP" }), [
   ["UP", 10, 30],
   ["DOWN", 30, 40],
@@ -73,7 +73,7 @@ const three = [
 assert.equal(page.headline(three, 9), "n2 and n3/cold are down, n1/warm is drained");
 assert.deepEqual(page.troubles(three, "n1"), [three[2]]);
 assert.equal(
-  page.headline([found("lacks_copies", "n1"), found("apart", "n1")], 9),
+  page.headline([found("lacks_copies", "n1"), found("out_of_sync", "n1")], 9),
   "n1 is missing replicas",
 );
 const lost = found("no_quorum", "", "critical", "there is no quorum");

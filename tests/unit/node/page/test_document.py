@@ -69,11 +69,11 @@ def test_only_later_changes_are_sent_and_each_is_encoded_once() -> None:
 
 
 def test_a_node_tells_how_many_slots_lack_copies_and_why() -> None:
-    said = {OTHERS[0]: {"counters": {"slots_to_fill": 7, "refill_waits_for_room": 1}}}
+    said = {OTHERS[0]: {"counters": {"slots_to_backfill": 7, "backfill_waits_for_room": 1}}}
     nodes = {node["id"]: node for node in document(said)["nodes"]}
-    assert (nodes[VIEW.node]["slots_to_fill"], nodes[VIEW.node]["refill"]) == (0, "")
-    assert nodes[OTHERS[0]]["slots_to_fill"] == 7
-    assert "7 slots, and has no room" in nodes[OTHERS[0]]["refill"]
+    assert (nodes[VIEW.node]["slots_to_backfill"], nodes[VIEW.node]["backfill"]) == (0, "")
+    assert nodes[OTHERS[0]]["slots_to_backfill"] == 7
+    assert "7 slots, and has no room" in nodes[OTHERS[0]]["backfill"]
 
 
 def test_members_of_a_large_cluster_take_turns_and_are_silent_only_once_they_were_asked() -> None:

@@ -20,7 +20,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.entries import verbs, watches
 from tiercluster.node.redis import batches, changes
 from tiercluster.node.redis.changes import pack_words
-from tiercluster.node.redis.strings import MOST_REREADS
+from tiercluster.node.redis.strings import MAX_REREADS
 from tiercluster.values.serialization import ValueCodec
 
 KEY = b"\0k"
@@ -88,7 +88,7 @@ def test_the_reads_of_a_batch_are_counted(world: RedisWorld) -> None:
     assert (world.server.hits, world.server.misses) == (sum(owner.hits), owner.misses) == (1, 1)
 
 
-@pytest.mark.parametrize("short_replies", range(1, 4 + 2 * MOST_REREADS))
+@pytest.mark.parametrize("short_replies", range(1, 4 + 2 * MAX_REREADS))
 def test_a_read_of_one_slot_that_is_cut_short_never_has_half_of_a_transaction(
     world: RedisWorld, monkeypatch: pytest.MonkeyPatch, short_replies: int
 ) -> None:
@@ -101,7 +101,7 @@ def test_a_read_of_one_slot_that_is_cut_short_never_has_half_of_a_transaction(
         monkeypatch.setattr(verbs, "MAX_READ_BYTES", 1 if replies <= short_replies else 2)
         world.finish()
     (answer,) = world.answers()
-    if short_replies > 2 * MOST_REREADS:
+    if short_replies > 2 * MAX_REREADS:
         assert str(answer).startswith("CLUSTERDOWN a tier is too slow")
     else:
         assert answer == [str(replies)] * 2

@@ -120,7 +120,7 @@ def test_info_waits_only_briefly_for_a_silent_member_and_says_that_it_is_missing
 def test_in_a_large_cluster_members_take_turns(
     ports: list[Port], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(info, "MOST_ASKED", 1)
+    monkeypatch.setattr(info, "MAX_ASKED", 1)
     missing = [ports[0].info()["tiercluster_uncounted_members"] for _ in range(4)]
     assert missing == ["2", "1", "0", "0"]
 

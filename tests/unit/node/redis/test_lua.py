@@ -17,7 +17,7 @@ from tiercluster.node.redis.resp import Answer, CommandError
 
 from .lua_attacks import ATTACKS, MiB, Spent, run
 
-LONGEST_S = 0.15  # of CPU; a slow host needs a multiple of the budget, a hole in it seconds
+MAX_S = 0.15  # of CPU; a slow host needs a multiple of the budget, a hole in it seconds
 
 # --- time and memory ------------------------------------------------------------------------------
 
@@ -27,7 +27,7 @@ def test_a_script_that_wants_too_much_is_stopped_in_time(name: str) -> None:
     began = time.thread_time()
     with pytest.raises(Spent):
         run(*ATTACKS[name])
-    assert time.thread_time() - began < LONGEST_S
+    assert time.thread_time() - began < MAX_S
 
 
 def test_a_script_that_ends_at_the_limit_of_the_allocator_does_not_end_the_process(

@@ -17,7 +17,7 @@ from tiercluster.node.redis import batches
 from tiercluster.node.redis.table import TABLE, find
 from tiercluster.values.keys import SCRIPTS
 
-from .test_lua import LONGEST_S
+from .test_lua import MAX_S
 
 INCR = "return redis.call('incr', KEYS[1])"
 WRITES = "redis.call('set', KEYS[1], 'new') redis.call('del', KEYS[2]) "
@@ -162,7 +162,7 @@ def test_the_commands_of_a_script_count_as_its_work(world: RedisWorld, body: str
     began = time.thread_time()
     answer = evaluate(world, f"local k = KEYS[1] while true do {body} end", "k")
     assert "too much work" in str(answer)
-    assert time.thread_time() - began < LONGEST_S
+    assert time.thread_time() - began < MAX_S
 
 
 def test_keys_of_several_slots_are_refused_with_advice(world: RedisWorld) -> None:

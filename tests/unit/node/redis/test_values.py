@@ -11,7 +11,7 @@ import pytest
 
 from tiercluster.node.redis.resp import CommandError
 from tiercluster.node.redis.values import text_of, text_or_none
-from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_NOTES, Encoding, in_envelope
+from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_METADATA, Encoding, in_envelope
 
 NUMBERS = [0, 23, 24, 2**16, 2**64 - 1, 2**64, -1, -(2**64), -(2**64) - 1, 2**8191, 1.5, 0.1, 1e300]
 
@@ -47,4 +47,4 @@ def test_nothing_inside_a_big_integer_is_decoded() -> None:
 
 def test_a_large_value_is_an_error_that_says_how_to_read_it() -> None:
     with pytest.raises(CommandError, match=r"WRONGTYPE .* larger than 8 MiB .* Python client"):
-        text_of(in_envelope(b"", MANIFEST, NO_NOTES), ENVELOPE)
+        text_of(in_envelope(b"", MANIFEST, NO_METADATA), ENVELOPE)

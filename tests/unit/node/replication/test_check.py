@@ -31,7 +31,7 @@ from tiercluster.node.settings import MiB
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.usage.census import Census
 from tiercluster.tiermap import STOPPED, NodeState, Tier
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 LARGE, SMALL = 70_000, 600  # too large for memory; many in a block
 
@@ -43,7 +43,7 @@ class Returning(Cluster):
         self, size: int = LARGE, count: int = 24, ttl: float | None = None, replicas: int = 2
     ) -> None:
         super().__init__(replicas=replicas)
-        names = [wire_key(b"ab"[at % 2 :], b"{%d}%d" % (at % 12, at)) for at in range(count)]
+        names = [namespaced_key(b"ab"[at % 2 :], b"{%d}%d" % (at % 12, at)) for at in range(count)]
         self.values = self.fill(names, size)
         self.mine = [name for name in names if "n1" in self.holders(name)]
         for name in names if ttl else ():
@@ -53,7 +53,7 @@ class Returning(Cluster):
     def stop(self) -> None:
         shard = self["n1"].shard
         shard.begin_stop(self.now, 5.0)
-        self.change("n1", state=NodeState.DOWN, reason=STOPPED, filling=False)
+        self.change("n1", state=NodeState.DOWN, reason=STOPPED, backfilling=False)
         while not shard.shutdown.is_over:
             self.tick(0.01)
 
@@ -62,7 +62,7 @@ class Returning(Cluster):
         node, token = self["n1"], f"n1-{self.map.version}"
         node.shard = ShardEngine(replace(settings(cold=64 * MiB), id="n1"), token)
         node.cold.log.clear()
-        self.change("n1", state=NodeState.UP, incarnation=f"{token}#1", filling=True)
+        self.change("n1", state=NodeState.UP, incarnation=f"{token}#1", backfilling=True)
         before_open()
         ownership = SlotOwnership("n1", token)
         ownership.use_map(self.map, self.now)
@@ -92,12 +92,12 @@ class Returning(Cluster):
 
     @property
     def sent(self) -> int:
-        return sum(node.counter("filled_entries") for node in self.nodes.values())
+        return sum(node.counter("backfilled_entries") for node in self.nodes.values())
 
     def finish(self) -> None:
         """n1 has exactly what it should, and nothing else takes room."""
         self.release()
-        self.settle()
+        self.run_until_stable()
         assert self.shown == {name: self.values[name] for name in self.mine if name in self.values}
         assert "n1" not in self.incomplete
         assert self["n1"].counter("entries") == len(self.shown)
@@ -148,7 +148,7 @@ def test_nothing_is_shown_before_the_owner_has_confirmed_it() -> None:
     cluster = Returning()
     cluster.holds = keeps
     cluster.start()
-    cluster.settle()
+    cluster.run_until_stable()
     name = cluster.mine[0]
     assert cluster.ask("n1", ReplicaGet((name,)))[1].sizes == (MISS,)  # type: ignore[attr-defined]
     slots = (slot_of(name),)
@@ -213,14 +213,14 @@ def test_entries_that_were_offered_and_then_lost_are_sent_after_all() -> None:
     cluster.tick()
     disk = cluster["n1"].shard.store.packed.disk
     assert disk.evict(disk.oldest + 3) == 3
-    cluster.holds = lambda message: message.kind is Kind.FILL
-    cluster.settle()
+    cluster.holds = lambda message: message.kind is Kind.BACKFILL
+    cluster.run_until_stable()
     assert "n1" in cluster.incomplete
     cluster.finish()
     assert cluster.sent == 3
 
 
-def test_a_disk_that_fails_during_the_check_is_refilled() -> None:
+def test_a_disk_that_fails_during_the_check_is_backfilled() -> None:
     cluster = Returning()
     cluster.holds = keeps
     cluster.start()
@@ -239,13 +239,13 @@ def test_a_check_does_not_make_up_for_a_disk_that_is_lost_before_the_rest_is_sen
     cluster.tick(0.1, 3)
     assert cluster.shown
     cluster.recover("n1", Tier.COLD)
-    cluster.settle()
+    cluster.run_until_stable()
     cluster.finish()
 
 
 def test_an_entry_whose_touch_died_with_its_owner_is_not_lost() -> None:
     cluster = Returning(replicas=3)
-    cluster.holds = lambda message: message.kind is Kind.FILL or message.node == "n3"
+    cluster.holds = lambda message: message.kind is Kind.BACKFILL or message.node == "n3"
     cluster.start()
     name = next(name for name in cluster.mine if cluster.holders(name)[0] == "n2")
     cluster.send("n2", Touch((name,), 100.0))
@@ -262,7 +262,7 @@ def test_a_value_that_another_replica_has_not_confirmed_is_sent_as_a_change() ->
     cluster.stop()
     cluster.start()
     cluster.tick(0.1, 2)
-    assert cluster["n2"].counter("filled_entries") > 0
+    assert cluster["n2"].counter("backfilled_entries") > 0
 
 
 def test_a_second_stop_in_the_middle_keeps_the_disk() -> None:
@@ -273,7 +273,7 @@ def test_a_second_stop_in_the_middle_keeps_the_disk() -> None:
     assert 0 < len(cluster.shown) < len(cluster.mine)
     cluster["n1"].shard.seal()
     cluster.change("n1", state=NodeState.DOWN)
-    cluster.settle()
+    cluster.run_until_stable()
     cluster.stop()
     cluster.release()
     cluster.write(cluster.mine[0])
@@ -282,13 +282,13 @@ def test_a_second_stop_in_the_middle_keeps_the_disk() -> None:
     assert cluster.sent == 1
 
 
-def test_being_put_apart_in_the_middle_costs_no_entries() -> None:
+def test_being_marked_out_of_sync_in_the_middle_costs_no_entries() -> None:
     cluster = Returning()
     cluster.start()
-    cluster.settle()
-    cluster.change("n1", apart=("n2", "n3"))
+    cluster.run_until_stable()
+    cluster.change("n1", out_of_sync=("n2", "n3"))
     cluster.delete(cluster.mine[0])
-    cluster.change("n1", apart=())
+    cluster.change("n1", out_of_sync=())
     assert cluster.shown == {}
     cluster.finish()
     assert cluster["n1"].counter("cold_bytes_written") == 0
@@ -302,9 +302,9 @@ def test_the_disk_of_another_history_is_emptied(other: dict[str, object]) -> Non
     assert not cluster["n1"].cold.blocks
 
 
-def test_the_disk_of_a_node_that_is_not_to_be_refilled_is_emptied() -> None:
+def test_the_disk_of_a_node_that_is_not_to_be_backfilled_is_emptied() -> None:
     cluster = Returning()
-    cluster.start(before_open=lambda: cluster.change("n1", filling=False))
+    cluster.start(before_open=lambda: cluster.change("n1", backfilling=False))
     assert not cluster["n1"].cold.blocks
 
 
@@ -317,14 +317,14 @@ def test_a_disk_that_opens_after_the_first_write_is_emptied() -> None:
 
 def test_entries_that_nobody_checks_are_given_up() -> None:
     cluster = Returning()
-    cluster.holds = lambda message: message.kind is Kind.FILL
+    cluster.holds = lambda message: message.kind is Kind.BACKFILL
     cluster.start()
     cluster.tick()
     cluster.tick(UNCHECKED_S - 10)
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster["n1"].counter("entries") == len(cluster.mine)
     cluster.tick(10)
-    cluster.settle()
+    cluster.run_until_stable()
     assert (cluster["n1"].counter("entries"), cluster["n1"].counter("slots_unchecked")) == (0, 0)
 
 
@@ -332,8 +332,8 @@ def test_the_entries_of_slots_that_it_does_not_get_back_go_when_it_serves() -> N
     cluster = Returning()
     cluster.change("n1", weight=0.2)
     cluster.start()
-    cluster.settle()
-    cluster.change("n1", filling=False)
+    cluster.run_until_stable()
+    cluster.change("n1", backfilling=False)
     cluster.mine = [name for name in cluster.mine if "n1" in cluster.holders(name)]
     assert cluster["n1"].counter("entries") > len(cluster.mine)
     cluster.finish()
@@ -345,23 +345,23 @@ def test_a_replica_that_has_lost_its_memory_is_not_sent_what_is_on_its_disk() ->
     small = cluster.keys_of("n3", "n1")[0]
     cluster.send("n3", put(small, b"x"), b"x")
     cluster.recover("n1", Tier.HOT)
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster.lacking(values | {small: b"x"}) == []
-    assert cluster["n2"].counter("filled_entries") == 0
+    assert cluster["n2"].counter("backfilled_entries") == 0
 
 
 @pytest.mark.parametrize("is_checked", [False, True])
 def test_slots_count_as_lost_if_their_owner_dies_before_the_check(is_checked: bool) -> None:
     """n3 stands in for n1, and has copied nothing. The map does not say what n1 has so far."""
     cluster = Returning(SMALL)
-    cluster.holds = lambda message: message.kind is Kind.FILL and not is_checked
+    cluster.holds = lambda message: message.kind is Kind.BACKFILL and not is_checked
     cluster.start()
-    cluster.settle()
+    cluster.run_until_stable()
     stood_in = cluster.incomplete["n3"]
     cluster.held.clear()
     cluster.holds = lambda message: message.node == "n2"
     cluster.change("n2", state=NodeState.DOWN)
-    cluster.settle()
+    cluster.run_until_stable()
     lost = cluster["n3"].counter("slots_lost")
     assert lost == (0 if is_checked else stood_in)
     assert any(cluster.get(name) is None for name in cluster.values) == (lost > 0)
@@ -370,5 +370,5 @@ def test_slots_count_as_lost_if_their_owner_dies_before_the_check(is_checked: bo
 def test_no_slot_counts_as_lost_while_its_owners_disk_may_return() -> None:
     cluster = Returning()
     cluster.fail("n2", Tier.COLD)
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster["n2"].counter("slots_lost") == 0

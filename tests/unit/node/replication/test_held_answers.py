@@ -166,7 +166,7 @@ def test_a_peer_that_lacks_writes_is_told_even_if_nothing_is_written(
     world.streams.suspend(("n2", "n3"))
     if is_gone_meanwhile:
         # n3 takes no part for a while; it is the same incarnation.
-        world.use(map_of(2, N1, N2, replace(N3, apart=("n1",))))
+        world.use(map_of(2, N1, N2, replace(N3, out_of_sync=("n1",))))
         world.use(map_of(3, N1, N2, N3))
     world.streams.resume(world.now)
     assert {node: m.resync for node, m in world.flush()} == {"n2": True, "n3": True}

@@ -11,17 +11,17 @@ from tests.unit.node.fake_cold import FakeCold, value_in
 from tests.unit.node.maps import map_of
 from tests.unit.node.shard_world import CLIENT, drain, handle, key, settings
 from tiercluster.cluster.protocol.messages import (
-    NAME_BYTES,
+    IDEMPOTENCY_KEY_BYTES,
     Ack,
     Confirmed,
     Counter,
-    Fill,
     Flags,
     Kind,
     OpKind,
     Refusal,
     Replicate,
     Request,
+    StartBackfill,
     Stored,
 )
 from tiercluster.cluster.protocol.routing import slot_of
@@ -84,7 +84,7 @@ class World:
             sizes=(size,) * count,
             flags=bytes(count),
             ttls=(None,) * count,
-            names=b"",
+            idempotency_keys=b"",
             sent_ms=0,
         )
         message = replace(message, **fields)  # type: ignore[arg-type]
@@ -99,11 +99,15 @@ class World:
     def value(self, name: bytes) -> bytes | None:
         return value_in(self.shard, FakeCold(), name, self.now)
 
-    def asked(self) -> list[Fill]:
+    def asked(self) -> list[StartBackfill]:
         effects = drain(self.shard, self.now)
-        return [e.fields for e in effects if isinstance(e, ToPeer) and isinstance(e.fields, Fill)]
+        return [
+            e.fields
+            for e in effects
+            if isinstance(e, ToPeer) and isinstance(e.fields, StartBackfill)
+        ]
 
-    def tick(self, seconds: float) -> list[Fill]:
+    def tick(self, seconds: float) -> list[StartBackfill]:
         self.now += seconds
         self.shard.tick(self.now)
         return self.asked()
@@ -194,7 +198,7 @@ def test_a_message_from_before_the_keys_moved_away_and_back_is_refused() -> None
     out = tuple(replace(t, health=Health.DOWN, since_version=2) for t in N1.tiers)
     world.use(map_of(2, replace(N1, tiers=out), N2, N3, N4, replicas=3))
     assert world.take(1, [name], b"newer", node="n2", incarnation="i2").applied == 1
-    world.use(map_of(3, replace(N1, filling=True), N2, N3, N4, replicas=3))
+    world.use(map_of(3, replace(N1, backfilling=True), N2, N3, N4, replicas=3))
     world.use(map_of(4, N1, N2, N3, N4, replicas=3))
     assert world.take(2, [name], b"late", version=1).applied == 1
     assert world.value(name) != b"late"
@@ -251,7 +255,7 @@ def test_a_replica_serves_its_entries_when_the_owner_goes() -> None:
     assert world.value(name) == b"v"
 
 
-def name_of(rid: int, left_ms: int = 500, counts: bool = False) -> bytes:
+def idempotency_key_of(rid: int, left_ms: int = 500, counts: bool = False) -> bytes:
     first = rid | (COUNTED << 56 if counts else 0)
     return CLIENT + first.to_bytes(8, "big") + left_ms.to_bytes(4, "big")
 
@@ -259,10 +263,10 @@ def name_of(rid: int, left_ms: int = 500, counts: bool = False) -> bytes:
 def test_the_names_of_writes_are_remembered_with_their_answers() -> None:
     world = World()
     name = world.key_of("n1", "n3")
-    world.take(1, [name], names=name_of(7))
-    world.take(2, [name], b"5", names=name_of(8, counts=True))
-    world.take(3, [name], kind=OpKind.DROP, flags=b"\1", names=name_of(9))
-    world.take(4, [name], names=bytes(NAME_BYTES))
+    world.take(1, [name], idempotency_keys=idempotency_key_of(7))
+    world.take(2, [name], b"5", idempotency_keys=idempotency_key_of(8, counts=True))
+    world.take(3, [name], kind=OpKind.DROP, flags=b"\1", idempotency_keys=idempotency_key_of(9))
+    world.take(4, [name], idempotency_keys=bytes(IDEMPOTENCY_KEY_BYTES))
     found = drain(world.shard, world.now)
     assert [(r.client, r.rid, r.left_s) for r in found] == [(CLIENT, i, 0.5) for i in (7, 8, 9)]
     assert [r.answered[1] for r in found] == [
@@ -277,7 +281,10 @@ def test_the_names_of_writes_are_remembered_with_their_answers() -> None:
 def test_an_incr_with_an_invalid_value_is_stored_but_not_remembered(value: bytes) -> None:
     world = World()
     name = world.key_of("n1", "n3")
-    assert world.take(1, [name], value, names=name_of(8, counts=True)).applied == 1
+    assert (
+        world.take(1, [name], value, idempotency_keys=idempotency_key_of(8, counts=True)).applied
+        == 1
+    )
     assert drain(world.shard, world.now) == []
     assert world.value(name) == value
 
@@ -289,21 +296,23 @@ def test_owners_are_asked_for_incomplete_slots_until_they_have_sent_them() -> No
     world = World()
     replica_state = world.shard.replica_state
     wanted = replica_state.wanted()
-    fills = world.tick(0.0)
-    assert {s for f in fills for s in f.slots} == {s for slots in wanted.values() for s in slots}
-    assert {f.to for f in fills} == {"i1", "i2", "i4"}
+    is_backfilling = world.tick(0.0)
+    assert {s for f in is_backfilling for s in f.slots} == {
+        s for slots in wanted.values() for s in slots
+    }
+    assert {f.to for f in is_backfilling} == {"i1", "i2", "i4"}
     assert world.tick(REQUEST_SOON_S * 0.9) == []
     assert world.tick(REQUEST_SOON_S * 0.2)
-    world.take(1, filled=tuple(wanted["n1"]), ticket=fills[0].ticket)
+    world.take(1, backfilled=tuple(wanted["n1"]), ticket=is_backfilling[0].ticket)
     world.tick(REQUEST_SOON_S)
     assert world.tick(REQUEST_AGAIN_S * 0.9) == []  # something comes
     assert {f.to for f in world.tick(REQUEST_AGAIN_S * 0.2)} == {"i2", "i4"}
 
 
-def fill(world: World, *slots: int, **fields: object) -> object:
-    asked = replace(Fill("n1", "i1", "boot#1", slots), **fields)  # type: ignore[arg-type]
-    request = Request(Kind.FILL, 1, world.map.version, 0, CLIENT, False, asked)
-    answered = handle(world.shard, request, Origin(b"", 1, Kind.FILL), world.now)
+def request_backfill(world: World, *slots: int, **fields: object) -> object:
+    asked = replace(StartBackfill("n1", "i1", "boot#1", slots), **fields)  # type: ignore[arg-type]
+    request = Request(Kind.BACKFILL, 1, world.map.version, 0, CLIENT, False, asked)
+    answered = handle(world.shard, request, Origin(b"", 1, Kind.BACKFILL), world.now)
     assert answered is not None
     return answered[1]
 
@@ -312,17 +321,17 @@ def test_only_replicas_are_sent_the_entries() -> None:
     world = World()
     mine = slot_of(world.key_of("n3", "n1"))
     others = [slot_of(world.key_of("n3", "n2")), slot_of(world.key_of("n1", "n3")), -1, 99999]
-    assert isinstance(fill(world, *others), Ack)
-    assert dict(world.shard.counters())["slots_being_filled"] == 0
-    assert isinstance(fill(world, mine, mine), Ack)
-    assert dict(world.shard.counters())["slots_being_filled"] == 1
+    assert isinstance(request_backfill(world, *others), Ack)
+    assert dict(world.shard.counters())["slots_being_backfilled"] == 0
+    assert isinstance(request_backfill(world, mine, mine), Ack)
+    assert dict(world.shard.counters())["slots_being_backfilled"] == 1
 
 
 @pytest.mark.parametrize("fields", [{"to": "boot#0"}, {"incarnation": "i0"}, {"node": "n9"}])
-def test_a_fill_of_another_incarnation_is_refused(fields: dict[str, object]) -> None:
+def test_a_backfill_of_another_incarnation_is_refused(fields: dict[str, object]) -> None:
     world = World()
     mine = slot_of(world.key_of("n3", "n1"))
-    assert isinstance(fill(world, mine, **fields), Refusal)
+    assert isinstance(request_backfill(world, mine, **fields), Refusal)
 
 
 @pytest.mark.parametrize(("sent_ms", "expires"), [(97_000, 102.0), (0, 105.0), (999_000, 105.0)])

@@ -31,8 +31,8 @@ from tiercluster.node.failures import FailureKind
 from tiercluster.tiermap import TIERS, NodeState, Tier
 
 
-def without_refill(cluster: Cluster) -> Cluster:
-    cluster.holds = lambda message: message.kind in (Kind.FILL, Kind.REPLICA_KEYS)
+def without_backfill(cluster: Cluster) -> Cluster:
+    cluster.holds = lambda message: message.kind in (Kind.BACKFILL, Kind.REPLICA_KEYS)
     return cluster
 
 
@@ -41,7 +41,7 @@ def lost(value: bytes = b"old") -> tuple[Cluster, bytes]:
     cluster = Cluster()
     (name,) = cluster.keys_of("n1", "n2")
     cluster.store(name, value)
-    without_refill(cluster).fail("n1", Tier.HOT)
+    without_backfill(cluster).fail("n1", Tier.HOT)
     cluster.recover("n1", Tier.HOT)
     return cluster, name
 
@@ -72,8 +72,8 @@ def test_keys_with_equal_versions_keep_their_own_values() -> None:
     names = [*cluster.keys_of("n1", "n2", "n3"), *cluster.keys_of("n3", "n1", "n2")]
     values = cluster.fill(names, size=10)
     cluster.change("n3", state=NodeState.DOWN)
-    cluster.settle()
-    without_refill(cluster).fail("n1", Tier.HOT)
+    cluster.run_until_stable()
+    without_backfill(cluster).fail("n1", Tier.HOT)
     _, found, body = cluster.ask("n1", Get(tuple(names), meta=True))
     assert isinstance(found, Values)
     assert found.versions[0] == found.versions[1]
@@ -100,7 +100,7 @@ def test_a_damaged_entry_comes_from_a_replica_and_makes_its_slot_incomplete() ->
     values = cluster.fill(cluster.keys_of("n1", "n2", count=100))
     cluster["n1"].cold.blocks[1] = b"garbage"
     name = next(iter(values))
-    assert without_refill(cluster).get(name) == values[name]
+    assert without_backfill(cluster).get(name) == values[name]
     assert (cluster.incomplete, cluster["n1"].counter("unreadable")) == ({"n1": 1}, 1)
 
 
@@ -212,7 +212,7 @@ def test_a_touch_holds_while_the_tier_is_out_and_afterwards(ttl: float, keep: bo
     (name,) = cluster.keys_of("n1", "n2")
     cluster.store(name, b"v")
     cluster.ask("n1", Touch((name,), 5.0))
-    without_refill(cluster).fail("n1", Tier.HOT)
+    without_backfill(cluster).fail("n1", Tier.HOT)
     assert cluster.ask("n1", Touch((name,), ttl))[1] == Flags((True,))
     cluster.recover("n1", Tier.HOT, keep)
     cluster.now += 2.0 if ttl < 5 else 50.0
@@ -240,7 +240,7 @@ def test_a_merged_read_leaves_out_what_a_failing_tier_cannot_give() -> None:
 def test_a_slot_that_becomes_complete_while_its_page_is_read_is_listed_whole() -> None:
     cluster = Cluster()
     values = cluster.fill(cluster.keys_of("n1", "n2", count=80))
-    without_refill(cluster).recover("n1", Tier.HOT)
+    without_backfill(cluster).recover("n1", Tier.HOT)
     cluster["n1"].holds_cold = True
     rid = cluster.send("n1", Scan(b"\0", 0, 1000))
     cluster.release()
@@ -263,20 +263,20 @@ def on_disk_and_in_hot() -> tuple[Cluster, bytes, bytes]:
     cluster.store(on_disk, b"v")
     cluster.recover("n1", Tier.HOT)
     cluster.store(in_hot, b"v")
-    cluster.settle()
+    cluster.run_until_stable()
     return cluster, on_disk, in_hot
 
 
 def test_a_key_is_listed_if_the_replica_gives_it_up_once_the_owner_has_it_again() -> None:
     cluster, on_disk, in_hot = on_disk_and_in_hot()
-    without_refill(cluster).recover("n1", Tier.HOT)
+    without_backfill(cluster).recover("n1", Tier.HOT)
     cluster["n1"].shard.store.forget(in_hot, slot_of(in_hot))  # as the sweep does
     cluster["n1"].holds_cold = True
     rid = cluster.send("n1", Scan(b"\0", 0, 1000))
     cluster.release()
     cluster.tick(0.06, 3)
     assert "n1" not in cluster.incomplete
-    cluster.holds = lambda message: message.kind is Kind.FILL
+    cluster.holds = lambda message: message.kind is Kind.BACKFILL
     cluster.recover("n2", Tier.HOT)  # as a drain may, now that n1 lacks nothing
     cluster["n1"].holds_cold = False
     cluster.run()
@@ -285,7 +285,7 @@ def test_a_key_is_listed_if_the_replica_gives_it_up_once_the_owner_has_it_again(
     assert set(page.keys) == {on_disk, in_hot}
 
 
-def test_a_key_that_is_lost_and_refilled_while_its_page_is_read_is_listed() -> None:
+def test_a_key_that_is_lost_and_backfilled_while_its_page_is_read_is_listed() -> None:
     cluster, damaged, in_hot = on_disk_and_in_hot()
     node = cluster["n1"]
     node.cold.blocks.update(dict.fromkeys(node.cold.blocks, b"garbage"))

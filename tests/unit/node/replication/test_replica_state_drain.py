@@ -37,9 +37,9 @@ def test_the_replica_of_a_drained_node_owns_its_keys_then(node: str) -> None:
     maps = [_map(*step) for step in _STEPS]
     replica_state = ReplicaState(node, node)
     replica_state.use_map(maps[0])
-    before, floors = replica_state.table, list(replica_state.floors)
+    before, min_epochs = replica_state.table, list(replica_state.min_epochs)
     for later in maps[1:]:
         replica_state.use_map(later)
     for slot, kept_by in enumerate(before):
         if kept_by[0] == "n1" and node in kept_by and replica_state.owner_of(slot) == node:
-            assert replica_state.floors[slot] == floors[slot]
+            assert replica_state.min_epochs[slot] == min_epochs[slot]

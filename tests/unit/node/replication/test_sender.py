@@ -7,7 +7,7 @@ from dataclasses import replace
 from tests.unit.node.maps import map_of
 from tiercluster.cluster.protocol.messages import Confirmed
 from tiercluster.cluster.protocol.routing import SLOTS, holders, slot_of, slots_of
-from tiercluster.node.changes import NO_NAME, Batch
+from tiercluster.node.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.replication.stream import (
     MAX_BYTES,
     MESSAGE_OPS,
@@ -20,20 +20,20 @@ from tiercluster.node.tiers.entry import NEVER
 from .sender_world import N1, N2, N3, World
 
 
-def test_a_slot_that_has_moved_away_is_not_refilled() -> None:
+def test_a_slot_that_has_moved_away_is_not_backfilled() -> None:
     """The member that is filled first owns the slots; this one was filling a third. Its messages
     would be refused, and all behind them would wait."""
-    fills = [replace(member, filling=True) for member in (N2, N3)]
-    world = World(map_of(1, N1, *fills))
-    table = holders(map_of(2, N1, N2, fills[1]))
+    backfilling_members = [replace(member, backfilling=True) for member in (N2, N3)]
+    world = World(map_of(1, N1, *backfilling_members))
+    table = holders(map_of(2, N1, N2, backfilling_members[1]))
     slot = next(s for s in range(SLOTS) if table[s] == ("n2", "n1", "n3"))
     mine = next(s for s in range(SLOTS) if table[s] == ("n1", "n2", "n3"))
-    world.use(map_of(2, N1, N2, fills[1]))
-    world.streams.fill("n3", slot, b"theirs", 1, 0, NEVER, b"v")
-    world.streams.fill("n3", mine, b"ours", 1, 0, NEVER, b"v")
-    world.streams.filled("n3", (slot, mine))
+    world.use(map_of(2, N1, N2, backfilling_members[1]))
+    world.streams.send_backfill("n3", slot, b"theirs", 1, 0, NEVER, b"v")
+    world.streams.send_backfill("n3", mine, b"ours", 1, 0, NEVER, b"v")
+    world.streams.backfilled("n3", (slot, mine))
     ((node, message),) = world.flush()
-    assert (node, message.keys, message.filled) == ("n3", (b"ours",), (mine,))
+    assert (node, message.keys, message.backfilled) == ("n3", (b"ours",), (mine,))
 
 
 def test_the_writes_of_a_turn_go_in_one_message_to_each_replica() -> None:
@@ -56,16 +56,16 @@ def test_a_message_is_closed_at_its_limits() -> None:
     assert [len(m.keys) for _, m in world.flush()] == [MESSAGE_OPS, 1]
 
 
-def test_a_clear_closes_its_message_and_the_end_of_a_refill_does_not() -> None:
+def test_a_clear_closes_its_message_and_the_end_of_a_backfill_does_not() -> None:
     world = World()
     name = world.key_to("n2")
     world.put(name)
     world.streams.clear(b"\0k", (slot_of(name), slot_of(world.key_to("n3"))), 7)
     world.put(name)
-    world.streams.filled("n2", (slot_of(name),))
+    world.streams.backfilled("n2", (slot_of(name),))
     world.put(name)
     told = [
-        (m.seq, len(m.keys), m.prefix, m.cleared, m.filled)
+        (m.seq, len(m.keys), m.prefix, m.cleared, m.backfilled)
         for node, m in world.flush()
         if node == "n2"
     ]
@@ -221,7 +221,7 @@ def test_each_replica_gets_its_part_of_a_bulk_write_in_one_message_and_in_order(
     keys, expiries = (first, other, second, first), (NEVER, 105.0, NEVER, 101.0)
     values = b"a", b"bb", b"ccc", b"dddd"
     world.streams.put_all(
-        Batch(slots_of(keys), keys, range(7, 11), b"\1\2\3\4", expiries, values), NO_NAME
+        Batch(slots_of(keys), keys, range(7, 11), b"\1\2\3\4", expiries, values), NO_IDEMPOTENCY_KEY
     )
     assert sorted(
         (to, m.keys, m.versions, m.flags, m.sizes, m.ttls) for to, m in world.flush()

@@ -14,7 +14,7 @@ from tiercluster.node.effects import Outbox
 from tiercluster.node.messages import ShardTurn
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
-from tiercluster.tiermap import CopiesApart, Member, NodeFilled, TierMap
+from tiercluster.tiermap import Member, NodeBackfilled, ReplicaOutOfSync, TierMap
 
 with_3_replicas = partial(map_of, replicas=3)
 
@@ -34,13 +34,15 @@ def replica_state(node: str, *maps: TierMap) -> ReplicaState:
 
 
 @pytest.mark.parametrize("version", [5, 6])
-def test_a_node_is_whole_only_by_a_report_under_the_map_in_which_it_fills(version: int) -> None:
+def test_a_node_is_fully_synced_only_by_a_report_under_the_map_in_which_it_backfills(
+    version: int,
+) -> None:
     """Before, it misses nothing, for it keeps nothing."""
     health = ReplicaHealth("n2")
-    tier_map = with_3_replicas(6, ALL[0], replace(ALL[1], filling=True), ALL[2])
-    health.shard_turned(ShardTurn(1.0, frozenset(), version, whole=True))
+    tier_map = with_3_replicas(6, ALL[0], replace(ALL[1], backfilling=True), ALL[2])
+    health.shard_turned(ShardTurn(1.0, frozenset(), version, fully_synced=True))
     wanted = [proposal.command for proposal in health.proposals(tier_map, "n2#1", 1.0)]
-    assert [type(command) for command in wanted] == [NodeFilled] * (version == 6)
+    assert [type(command) for command in wanted] == [NodeBackfilled] * (version == 6)
 
 
 def test_a_peers_silence_counts_only_under_a_map_of_this_incarnation() -> None:
@@ -52,7 +54,7 @@ def test_a_peers_silence_counts_only_under_a_map_of_this_incarnation() -> None:
     wanted = [
         proposal.command for proposal in health.proposals(with_3_replicas(6, *ALL), "n2#1", 1.1)
     ]
-    assert [type(command) for command in wanted] == [CopiesApart]
+    assert [type(command) for command in wanted] == [ReplicaOutOfSync]
 
 
 def streams_of(tier_map: TierMap) -> ReplicationSender:
@@ -83,13 +85,13 @@ def test_a_new_incarnation_does_not_inherit_the_silence_of_the_last() -> None:
     assert not health.proposals(tier_map, "n2#1", 9.0)
 
 
-def test_a_node_that_is_apart_from_a_serving_owner_is_not_filled() -> None:
+def test_a_node_that_is_out_of_sync_with_a_serving_owner_is_not_backfilled() -> None:
     health = ReplicaHealth("n2")
-    filling = replace(ALL[1], filling=True, apart=("n1",))
+    backfilling = replace(ALL[1], backfilling=True, out_of_sync=("n1",))
     health.shard_turned(ShardTurn(1.0, frozenset(), 6, True))
-    assert not health.proposals(with_3_replicas(6, ALL[0], filling, ALL[2]), "n2#1", 1.0)
-    assert health.proposals(with_3_replicas(6, down(ALL[0], 6), filling, ALL[2]), "n2#1", 1.0)
-    together = replace(filling, apart=())
-    assert not health.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.0)
+    assert not health.proposals(with_3_replicas(6, ALL[0], backfilling, ALL[2]), "n2#1", 1.0)
+    assert health.proposals(with_3_replicas(6, down(ALL[0], 6), backfilling, ALL[2]), "n2#1", 1.0)
+    in_sync = replace(backfilling, out_of_sync=())
+    assert not health.proposals(with_3_replicas(7, ALL[0], in_sync, ALL[2]), "n2#1", 1.0)
     health.shard_turned(ShardTurn(1.1, frozenset(), 7, True))
-    assert health.proposals(with_3_replicas(7, ALL[0], together, ALL[2]), "n2#1", 1.1)
+    assert health.proposals(with_3_replicas(7, ALL[0], in_sync, ALL[2]), "n2#1", 1.1)

@@ -16,11 +16,11 @@ LARGE = 900_000  # above a sixteenth of n2's disk
 
 
 def join(cluster: Cluster, node: str) -> None:
-    cluster.change(node, state=NodeState.UP, incarnation=f"{node}#2", filling=True)
-    cluster.settle()
+    cluster.change(node, state=NodeState.UP, incarnation=f"{node}#2", backfilling=True)
+    cluster.run_until_stable()
     assert cluster.incomplete == {}
-    cluster.change(node, filling=False)
-    cluster.settle()
+    cluster.change(node, backfilling=False)
+    cluster.run_until_stable()
 
 
 def joined_by_small_node(
@@ -76,7 +76,7 @@ def test_it_counts_as_a_loss_when_the_only_node_with_room_leaves() -> None:
 def test_a_drain_does_not_wait_for_entries_that_no_other_node_can_take() -> None:
     cluster, _ = joined_by_small_node(4, MiB)
     cluster.set_tier("n1", Tier.COLD, admin=AdminState.DRAINING)
-    cluster.settle()
+    cluster.run_until_stable()
     assert any(isinstance(report, DrainDone) for report in cluster["n1"].reports)
 
 
@@ -88,5 +88,5 @@ def test_a_large_copy_displaces_dead_bytes_and_no_live_entry() -> None:
         values |= cluster.fill(small[5:6], 100_000)
         cluster.tick()
     values |= cluster.fill(small[6:7], LARGE)
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster.lacking(values) == []

@@ -51,7 +51,7 @@ def test_above_the_limit_a_bulk_request_is_not_deferred(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Making room for a large one could mean serving thousands in one turn."""
-    monkeypatch.setattr(backlog_module, "MOST_BYTES", 5 * BULK_BYTES)
+    monkeypatch.setattr(backlog_module, "MAX_BYTES", 5 * BULK_BYTES)
     served: list[int] = []
     waiting = backlog_of(served)
     taken = [waiting.takes(b"a", store(rid, 2 * BULK_BYTES)) for rid in (1, 2, 3, 1)]
@@ -76,7 +76,7 @@ def test_reads_wait_while_their_connection_is_clogged() -> None:
 def test_above_the_limit_reads_of_a_clogged_connection_are_refused(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(backlog_module, "MOST_HELD_BYTES", 1000)
+    monkeypatch.setattr(backlog_module, "MAX_HELD_BYTES", 1000)
     served: list[int] = []
     waiting = backlog_of(served, {b"a"})
     assert all(waiting.holds(b"a", get(rid, 1)) for rid in (1, 2, 3))

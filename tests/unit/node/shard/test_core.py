@@ -171,10 +171,10 @@ def test_admin_requests_that_were_lost_on_the_way_leave_room_for_others() -> Non
     """The control worker's inbox was full, so that no answer will come."""
     world = CoreWorld()
     request = Request(Kind.PROPOSE, 0, 2, 0, CLIENT, False, Propose(b"x"))
-    for rid in range(1, core.MOST_ADMIN_REQUESTS + 2):
+    for rid in range(1, core.MAX_ADMIN_REQUESTS + 2):
         world.step(Requested(b"new", replace(request, rid=rid)))
     assert [r.status for r in world.replies.values()] == [Status.SHED]
-    world.pass_by(core.ADMIN_PATIENCE_S)
+    world.pass_by(core.ADMIN_TIMEOUT_S)
     world.replies.clear()
     world.step(Requested(b"new", request))
     assert not world.replies

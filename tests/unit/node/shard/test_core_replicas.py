@@ -207,7 +207,7 @@ def test_the_control_worker_hears_of_a_replica_that_confirms_nothing() -> None:
         world.step(TurnBegan(world.now))
         world.granted()
     assert world.turns[-1].unreachable == {"n2"}
-    assert not world.turns[-1].whole
+    assert not world.turns[-1].fully_synced
 
 
 def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_ping() -> None:
@@ -215,7 +215,7 @@ def test_a_tick_is_due_soon_while_a_copy_is_under_way_and_else_with_the_next_pin
     heartbeat_s = settings().detector.heartbeat_s
     replica_state = world.core.engine.replica_state
     for owner, slots in replica_state.wanted().items():
-        replica_state.filled(owner, tuple(slots))
+        replica_state.backfilled(owner, tuple(slots))
     world.now += heartbeat_s
     world.step(TurnEnded(False))
     assert world.core.due == pytest.approx(world.now + heartbeat_s)
@@ -231,7 +231,7 @@ def test_a_lost_copy_is_sent_again_without_a_tick_of_the_whole_engine() -> None:
     world = World()
     engine = world.core.engine
     for owner, slots in engine.replica_state.wanted().items():
-        engine.replica_state.filled(owner, tuple(slots))
+        engine.replica_state.backfilled(owner, tuple(slots))
     world.pass_by(TIDY_S)
     world.granted()
     written = world.begin(1, put(key_of("n1", "n2")), b"v")

@@ -16,7 +16,7 @@ from tests.unit.node.replicas_world import (
     key_of,
     named,
     replicated,
-    settle,
+    run_until_stable,
     status,
     taken_over,
 )
@@ -40,7 +40,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.replication.replica_state import NEW_S
 from tiercluster.node.shard.events import PeerReplied, Requested
-from tiercluster.node.tiers.entry import HOT, ORPHAN
+from tiercluster.node.tiers.entry import DIVERGENT, HOT
 from tiercluster.tiermap import NodeState
 
 
@@ -134,7 +134,7 @@ def told_by(
         (None,),
         names,
         0,
-        filled=(slot_of(name),),
+        backfilled=(slot_of(name),),
     )
     asked = Request(Kind.REPLICATE, seq, world.map.version, 0, b"peer-xx-", False, message, value)
     world.step(Requested(node.encode(), asked))
@@ -150,15 +150,15 @@ def test_a_replicated_write_that_was_dropped_since_is_not_reported_as_done(
     """n1 fills. n3 sends it a write that n2 misses, and dies. n2 then owns the key without that
     write, and fills n1 with the older value. Finally n1 owns the key and is asked about the
     write."""
-    fills = replace(N1, filling=True)
-    first = map_of(1, fills, N2, N3)
+    newcomer = replace(N1, backfilling=True)
+    first = map_of(1, newcomer, N2, N3)
     table = holders(first)
     names = (key(f"k{i}") for i in range(2000))
     name = next(k for k in names if table[slot_of(k)] == ("n3", "n2", "n1"))
     world = World(first)
     told_by(world, "n3", 1, name, b"5")
     told_by(world, "n3", 2, name, b"6", named(70, counts=counts), 7)
-    world.use(map_of(2, fills, N2, down(N3, 2)))
+    world.use(map_of(2, newcomer, N2, down(N3, 2)))
     told_by(world, "n2", 1, name, b"5")
     world.use(map_of(3, N1, N2, down(N3, 2)))
     for _ in range(3):
@@ -245,7 +245,7 @@ def test_an_unseen_incr_or_add_is_unknown_to_a_node_that_is_new_to_the_slot() ->
 def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again() -> None:
     """n1 is apart from n3, which is removed by force. n3 and its replica have not got that map when
     the INCR is first sent, so they may have applied it (decision 0034)."""
-    n1, n4 = replace(N1, apart=("n3",)), replace(N2, id="n4", incarnation="i4")
+    n1, n4 = replace(N1, out_of_sync=("n3",)), replace(N2, id="n4", incarnation="i4")
     before, after = (
         map_of(1, n1, N2, N3, n4),
         map_of(2, n1, N2, replace(N3, state=NodeState.LEFT), n4),
@@ -257,7 +257,7 @@ def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again(
     world.now += NEW_S
     world.use(after)
     began = world.now + 0.01
-    settle(world)
+    run_until_stable(world)
     again = world.begin(1, Incr(counter, 1, 1, None), prior=70, began=began)
     assert status(again) is Status.UNKNOWN_OUTCOME
 
@@ -274,8 +274,8 @@ def test_the_first_node_does_not_count_twice_in_slots_that_it_once_began_empty()
     began = world.now
     world.use(map_of(3, N1, N2, down(N3, 3), replicas=3))
     told_by(world, "n2", 1, counter, b"6", version=7)
-    world.use(map_of(4, N1, down(N2, 4), replace(N3, filling=True), replicas=3))
-    settle(world)
+    world.use(map_of(4, N1, down(N2, 4), replace(N3, backfilling=True), replicas=3))
+    run_until_stable(world)
     again = world.begin(1, Incr(counter, 1, 1, None), prior=70, began=began)
     world.confirm()
     assert status(again) is Status.UNKNOWN_OUTCOME
@@ -309,8 +309,10 @@ class LosesOwner(World):
         self.confirm()
 
 
-@pytest.mark.parametrize(("place", "answer"), [(ORPHAN, Status.UNKNOWN_OUTCOME), (HOT, Status.OK)])
-def test_the_retry_of_an_incr_does_not_count_on_top_of_an_orphan(
+@pytest.mark.parametrize(
+    ("place", "answer"), [(DIVERGENT, Status.UNKNOWN_OUTCOME), (HOT, Status.OK)]
+)
+def test_the_retry_of_an_incr_does_not_count_on_top_of_a_divergent_write(
     place: int, answer: Status
 ) -> None:
     world = LosesOwner()
@@ -320,10 +322,10 @@ def test_the_retry_of_an_incr_does_not_count_on_top_of_an_orphan(
 
 
 @pytest.mark.parametrize("counts", [False, True])
-def test_a_retry_is_unknown_once_a_read_has_adopted_an_orphan(counts: bool) -> None:
+def test_a_retry_is_unknown_once_a_read_has_adopted_a_divergent_write(counts: bool) -> None:
     world, name = LosesOwner(), key_of("n3", "n1")
     read = world.get(1, name)
-    world.n2_answers(b"6", ORPHAN)
+    world.n2_answers(b"6", DIVERGENT)
     assert status(read) is Status.OK
     asked: Fields = Incr(name, 1, 1, None) if counts else put(name, b"6")
     again = world.begin(2, asked, b"" if counts else b"6", prior=70, began=world.began)
@@ -331,18 +333,18 @@ def test_a_retry_is_unknown_once_a_read_has_adopted_an_orphan(counts: bool) -> N
     assert status(again) is Status.UNKNOWN_OUTCOME
 
 
-def test_thousands_of_orphans_are_adopted_without_stalling_the_shard() -> None:
+def test_thousands_of_divergent_writes_are_adopted_without_stalling_the_shard() -> None:
     """The yardstick is the time for as many values that are no orphans."""
     table = holders(map_of(1, N1, N2, N3, replicas=3))
     names = (key(f"o{number}") for number in range(40_000))
-    orphans = [name for name in names if table[slot_of(name)][:2] == ("n3", "n1")]
+    divergent_writes = [name for name in names if table[slot_of(name)][:2] == ("n3", "n1")]
 
     def seconds_for(place: int) -> float:
         world, began = LosesOwner(), time.thread_time()
         for at in range(0, 5000, 1000):
-            read = world.begin(at + 1, Get(tuple(orphans[at : at + 1000])))
+            read = world.begin(at + 1, Get(tuple(divergent_writes[at : at + 1000])))
             world.n2_answers(b"6", place, 1000)
             assert status(read) is Status.OK
         return time.thread_time() - began
 
-    assert seconds_for(ORPHAN) < 8 * seconds_for(HOT)
+    assert seconds_for(DIVERGENT) < 8 * seconds_for(HOT)

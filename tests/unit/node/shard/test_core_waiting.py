@@ -8,8 +8,8 @@ import pytest
 
 from tests.unit.node.maps import down, map_of
 from tests.unit.node.replicas_world import (
+    BACKFILLING,
     EARLIER,
-    FILLING,
     LARGE,
     LATER,
     N1,
@@ -17,7 +17,7 @@ from tests.unit.node.replicas_world import (
     N3,
     World,
     key_of,
-    settle,
+    run_until_stable,
     status,
 )
 from tests.unit.node.shard_world import put
@@ -67,7 +67,7 @@ def told(world: World, name: bytes, value: bytes, version: int, *, to: str = "bo
         (None,),
         b"",
         0,
-        filled=(slot_of(name),),
+        backfilled=(slot_of(name),),
     )
     peer = Request(Kind.REPLICATE, 1, world.map.version, 0, bytes(8), False, message, value)
     world.step(Requested(b"n2", peer))
@@ -100,7 +100,7 @@ def test_a_cas_that_waits_while_another_owner_takes_a_rival_cas_does_not_also_wi
     if is_stored:
         assert told(world, name, b"x", (2 << 40) + 1) == ""
     world.use(map_of(3, N1, down(N2, 3), N3))
-    settle(world)
+    run_until_stable(world)
     world.written(asked)
     world.confirm()
     assert status(waiting) is Status.MOVED
@@ -124,12 +124,12 @@ def test_a_write_that_waits_while_this_node_is_out_and_comes_back_has_moved() ->
     waiting = world.begin(2, put(name, LARGE), LARGE)
     (asked,) = world.writes()
     world.use(map_of(2, replace(N1, state=NodeState.DOWN, since_version=2), N2, N3))
-    back = replace(N1, incarnation="boot#2", since_version=3, filling=True)
+    back = replace(N1, incarnation="boot#2", since_version=3, backfilling=True)
     world.use(map_of(3, back, N2, N3))
     world.granted()
     assert told(world, name, b"v", first, to="boot#2") == ""
-    world.use(map_of(4, replace(back, filling=False), N2, N3))
-    settle(world)
+    world.use(map_of(4, replace(back, backfilling=False), N2, N3))
+    run_until_stable(world)
     world.written(asked)
     world.confirm()
     assert status(waiting) is Status.MOVED
@@ -143,14 +143,14 @@ def test_a_request_whose_key_goes_to_another_owner_while_it_is_read_is_not_carri
 ) -> None:
     """n2 gives its values the same versions, so n1's write would pass for one of them. n1 may have
     read a write that n2 never heard of."""
-    world = World(map_of(1, memory(N1, Health.DOWN), FILLING, N3))
+    world = World(map_of(1, memory(N1, Health.DOWN), BACKFILLING, N3))
     name = key_of("n2", "n1")
     stored = world.begin(1, put(name, b"5"), b"5")
     (asked,) = world.writes()
     world.written(asked)
     world.confirm()
     assert status(stored) is Status.OK
-    world.use(map_of(2, N1, FILLING, N3))
+    world.use(map_of(2, N1, BACKFILLING, N3))
     waits = world.begin(2, Incr(name, 1, None, None) if asks == "incr" else Get((name,), False))
     read = next(command for command in world.cold if isinstance(command, ColdRead))
     world.use(map_of(3, N1, N2, N3))
@@ -181,7 +181,7 @@ def test_a_set_whose_key_leaves_and_comes_back_is_applied_once() -> None:
     world.use(LATER)
     world.granted()
     world.use(map_of(3, N1, down(N2, 3), N3))
-    settle(world)
+    run_until_stable(world)
     reads = [world.get(10, name)]
     for rid, value, prior in ((2, b"B", 0), (3, b"A", 1)):
         world.begin(rid, put(name, value), value, prior=prior)

@@ -18,10 +18,10 @@ from tiercluster.cluster.protocol.messages import (
     Status,
 )
 from tiercluster.node.membership.heartbeats import MAX_CALLED
-from tiercluster.node.messages import ClusterHeard, Overruled, RivalMet
+from tiercluster.node.messages import ClusterHeard, SplitBrainDetected, SplitBrainLost
 from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import Member, NodeState, TierMap
-from tiercluster.tiermap.types import LEAP
+from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP
 
 N1, N2 = WITH_N2.members
 OURS = replace(WITH_N2, founded="n1#1")
@@ -62,24 +62,46 @@ def test_a_voter_tells_of_a_recovery_those_that_are_out_or_have_another_map(ahea
     assert set(world.told) == {"n2", "n3"}
 
 
-AT = LEAP + 4
+AT = FORCED_RECONFIGURATION_GAP + 4
 
 
 @pytest.mark.parametrize("is_answer", [False, True])
 @pytest.mark.parametrize(
     ("told", "news"),
     [
-        (ClusterInfo("b:1", "n1#1", AT + LEAP, "a", AT + LEAP), [Overruled("b:1", AT + LEAP)]),
-        (ClusterInfo("b:1", "z#1", AT + LEAP, "a", AT + LEAP), []),
-        (ClusterInfo("no address", "n1#1", AT + LEAP, "a", AT + LEAP), []),
+        (
+            ClusterInfo(
+                "b:1", "n1#1", AT + FORCED_RECONFIGURATION_GAP, "a", AT + FORCED_RECONFIGURATION_GAP
+            ),
+            [SplitBrainLost("b:1", AT + FORCED_RECONFIGURATION_GAP)],
+        ),
+        (
+            ClusterInfo(
+                "b:1", "z#1", AT + FORCED_RECONFIGURATION_GAP, "a", AT + FORCED_RECONFIGURATION_GAP
+            ),
+            [],
+        ),
+        (
+            ClusterInfo(
+                "no address",
+                "n1#1",
+                AT + FORCED_RECONFIGURATION_GAP,
+                "a",
+                AT + FORCED_RECONFIGURATION_GAP,
+            ),
+            [],
+        ),
         (ClusterInfo("b:1", "n1#1", AT, "m", AT + 99), []),
         (ClusterInfo("b:1", "n1#1", 0, "", 7), []),
-        (ClusterInfo("b:1", "n1#1", AT, "a", AT + 99), [RivalMet(AT, AT + 99)]),
+        (ClusterInfo("b:1", "n1#1", AT, "a", AT + 99), [SplitBrainDetected(AT, AT + 99)]),
         (ClusterInfo("b:1", "n1#1", AT + 9, "a", AT + 9), []),  # it has to leap first
-        (ClusterInfo("b:1", "n1#1", 0, "", AT), [RivalMet(AT, AT)]),  # the lost voters went on
+        (
+            ClusterInfo("b:1", "n1#1", 0, "", AT),
+            [SplitBrainDetected(AT, AT)],
+        ),  # the lost voters went on
     ],
 )
-def test_control_is_told_of_a_history_that_overrules_ours_or_must_be_overruled(
+def test_control_is_told_of_a_split_brain_that_we_have_lost_or_must_resolve(
     told: ClusterInfo, news: list[object], is_answer: bool
 ) -> None:
     world = World(replace(OURS, version=AT + 5, recovered_in=AT, recovery="m"))
@@ -87,10 +109,14 @@ def test_control_is_told_of_a_history_that_overrules_ours_or_must_be_overruled(
         world.step(PeerReplied("n2", Reply(Kind.PEER_CLUSTER, 0, 0, 0, Status.OK, told)))
     else:
         world.step(Requested(b"n2", Request(Kind.PEER_CLUSTER, 0, 0, 0, bytes(8), False, told)))
-    assert [one for one in world.reports if isinstance(one, Overruled | RivalMet)] == news
+    assert [
+        one for one in world.reports if isinstance(one, SplitBrainLost | SplitBrainDetected)
+    ] == news
 
 
-@pytest.mark.parametrize(("ahead", "told"), [(LEAP - 1, ()), (LEAP, ("n2",))])
+@pytest.mark.parametrize(
+    ("ahead", "told"), [(FORCED_RECONFIGURATION_GAP - 1, ()), (FORCED_RECONFIGURATION_GAP, ("n2",))]
+)
 def test_a_member_that_has_leapt_is_asked_for_its_history(
     ahead: int, told: tuple[str, ...]
 ) -> None:
@@ -107,14 +133,14 @@ def told_in_a_beat(world: World) -> set[str]:
 
 
 @pytest.mark.parametrize(("state", "told"), [(NodeState.DOWN, {"n3"}), (NodeState.LEFT, set())])
-def test_an_observer_calls_the_address_of_a_member_that_is_down(
+def test_a_grantor_calls_the_address_of_a_member_that_is_down(
     state: NodeState, told: set[str]
 ) -> None:
     members = (replace(N1, raft="a:2"), N2, replace(LOST, state=state))
     assert told_in_a_beat(World(replace(OURS, members=members))) == told
 
 
-def test_a_node_without_a_lease_calls_the_observers() -> None:
+def test_a_node_without_a_lease_calls_the_grantors() -> None:
     world = World(replace(OURS, members=(N1, replace(N2, raft="b:2"))))
     assert told_in_a_beat(world) == set()
     world.pass_by(0.4)
@@ -159,4 +185,4 @@ def test_a_new_node_joins_a_recovered_cluster_only_if_that_expects_it(
 ) -> None:
     world, info = World(TierMap()), ClusterInfo("b:1", "z#1", AT, "a", AT, expects=expects)
     world.step(Requested(b"n2", Request(Kind.PEER_CLUSTER, 0, 0, 0, bytes(8), False, info)))
-    assert (Overruled("b:1", AT) in world.reports) is obeys
+    assert (SplitBrainLost("b:1", AT) in world.reports) is obeys

@@ -18,13 +18,13 @@ from tests.unit.node.replicas_world import (
     key_of,
     named,
     replicated,
-    settle,
+    run_until_stable,
     status,
     taken_over,
 )
 from tests.unit.node.shard_world import put
 from tiercluster.cluster.protocol.messages import (
-    NAME_BYTES,
+    IDEMPOTENCY_KEY_BYTES,
     Delete,
     Mode,
     Replicate,
@@ -53,8 +53,13 @@ def read(world: World, *keys: bytes) -> list[bytes]:
 def names_sent(world: World) -> list[bytes]:
     """Without the time that is left."""
     world.flush()
-    names = b"".join(asked.names for _, asked in world.sent if isinstance(asked, Replicate))
-    return [names[at : at + NAME_BYTES - 4] for at in range(0, len(names), NAME_BYTES)]
+    names = b"".join(
+        asked.idempotency_keys for _, asked in world.sent if isinstance(asked, Replicate)
+    )
+    return [
+        names[at : at + IDEMPOTENCY_KEY_BYTES - 4]
+        for at in range(0, len(names), IDEMPOTENCY_KEY_BYTES)
+    ]
 
 
 def test_a_batch_and_a_retry_go_to_the_replicas_under_the_first_id() -> None:
@@ -115,8 +120,8 @@ def test_a_key_that_left_came_back_and_was_deleted_stays_deleted(is_applied: boo
     world.now += 0.1
     world.use(LATER)
     world.use(map_of(3, N1, down(N2, 3), N3))
-    settle(world)
-    world.core.engine.replica_state.filled("n1", (slot_of(name),))  # n3 had nothing to add
+    run_until_stable(world)
+    world.core.engine.replica_state.backfilled("n1", (slot_of(name),))  # n3 had nothing to add
     world.begin(2, Delete((name,)))
     again = world.begin(3, put(name), b"A", prior=1)
     assert read(world, name) == [b""]

@@ -15,7 +15,7 @@ from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.tiermap import (
     TIERS,
     Command,
-    NodeFilled,
+    NodeBackfilled,
     OutcomeCode,
     Tier,
     TierFailed,
@@ -23,7 +23,7 @@ from tiercluster.tiermap import (
     TierRef,
     apply,
 )
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 
 class Cluster(MemoryCluster):
@@ -34,7 +34,7 @@ class Cluster(MemoryCluster):
         joins = [replace(joined(f"n{n + 1}"), replicas=replicas) for n in range(nodes)]
         super().__init__(joins, lambda: self.time)
         table = holders(replace(self.map, replicas=2))
-        keys = (wire_key(b"", b"%d" % number) for number in range(100))
+        keys = (namespaced_key(b"", b"%d" % number) for number in range(100))
         self.key = next(key for key in keys if table[slot_of(key)] == ("n1", "n2"))
         self.wait()
 
@@ -62,9 +62,9 @@ class Cluster(MemoryCluster):
         join = replace(joined(node), id=name, expected=was, incarnation=f"{was}+")
         self.state = apply(self.state, replace(join, weight=weight))
 
-    def filled(self, node: str) -> None:
+    def backfilled(self, node: str) -> None:
         incarnation = self.member(node).incarnation
-        self.only(NodeFilled, node=node, incarnation=incarnation, known=self.map.version)
+        self.only(NodeBackfilled, node=node, incarnation=incarnation, known=self.map.version)
 
     def jump(self, node: str) -> None:
         self[node].skip_maps()
@@ -87,7 +87,7 @@ def test_nobody_serves_the_slots_of_an_owner_that_misses_the_map(replicas: int) 
     cluster.wait()
     assert cluster.write("n2", b"value") is Status.OK
     cluster["n2"].is_running = False
-    cluster.filled("n1")
+    cluster.backfilled("n1")
     for _ in range(4):
         cluster.wait()
     assert cluster.write("n1", b"other") is Status.RETRY
@@ -104,7 +104,7 @@ def test_an_owner_that_was_out_in_the_maps_that_it_skipped_begins_anew(replicas:
     cluster.wait()
     assert cluster.write("n2", b"old") is Status.OK
     cluster["n2"].is_running = False
-    cluster.filled("n1")
+    cluster.backfilled("n1")
     cluster.turn()
     cluster["n1"].is_running = False
     cluster.fail_tiers_of("n1")
@@ -126,7 +126,7 @@ def test_a_replica_that_was_out_in_the_maps_that_it_skipped_begins_anew() -> Non
     assert cluster.write("n1", b"new") is Status.OK
     cluster.recover_hot_of("n2")
     cluster.jump("n2")
-    cluster.filled("n2")
+    cluster.backfilled("n2")
     cluster.down("n1")
     cluster.wait()
     assert cluster.read("n2") == b"new"

@@ -40,7 +40,7 @@ def test_a_node_claims_only_a_quorum_that_it_sees_itself(is_first_hand: bool) ->
     assert decode_status(reports.brief()) == NodeStatus(said.id, leader="n2", quorum=is_first_hand)
 
 
-def test_a_follower_gets_the_few_facts_that_it_needs_and_no_figures() -> None:
+def test_a_non_voter_gets_the_few_facts_that_it_needs_and_no_figures() -> None:
     node = MemoryCluster([joined("n1")], lambda: 100.0)["n1"]
     whole = decode_status(node.ask(StatusQuery()).fields)
     brief = decode_status(node.ask(StatusQuery(brief=True)).fields)

@@ -97,7 +97,7 @@ def test_at_the_limit_new_subscribers_are_refused_and_old_ones_can_renew() -> No
     assert (world.change_map(), world.subscribers.refused) == ([b"a"], 1)
 
 
-def test_a_follower_gets_every_map_with_its_events_and_a_client_without() -> None:
+def test_a_subscriber_gets_every_map_with_its_events_and_a_client_without() -> None:
     def events_sent() -> list[list[int]]:
         return [
             [decode_event(e).version for e in sent.reply.fields.events] for sent in world.outbox

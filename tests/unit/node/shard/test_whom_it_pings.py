@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Subscribe,
 )
-from tiercluster.node.membership.heartbeats import MOST_ASKED
+from tiercluster.node.membership.heartbeats import MAX_ASKED
 from tiercluster.node.messages import HandOver, PingReceived, ShardTurn
 from tiercluster.node.shard.events import PeerReplied, Requested
 from tiercluster.tiermap import Member, TierMap
@@ -27,14 +27,14 @@ from tiercluster.tiermap import Member, TierMap
 VOTERS = ("v1", "v2", "v3")
 
 
-class Follower(CoreWorld):
+class NonVoter(CoreWorld):
     """n1 among three voters and so many other followers. All but ``silent`` answer its pings."""
 
-    def __init__(self, followers: int) -> None:
+    def __init__(self, non_voters: int) -> None:
         self.pings: list[tuple[str, Ping]] = []
         self.silent: set[str] = set()
         self.lease_ms = 400
-        members = [Member(f"f{i:03}", "a:1", incarnation="x") for i in range(followers)]
+        members = [Member(f"f{i:03}", "a:1", incarnation="x") for i in range(non_voters)]
         members.append(Member("n1", "a:1", incarnation=f"{TOKEN}#1"))
         members += [Member(node, "a:1", "r:1", incarnation="x") for node in VOTERS]
         super().__init__(TierMap("c", 1, 1, tuple(members), "digest"), peers=())
@@ -66,15 +66,15 @@ class Follower(CoreWorld):
         return self.replies[b"peer", 1]
 
 
-@pytest.mark.parametrize("followers", [10, 40])
-def test_an_idle_member_sends_as_many_pings_in_a_cluster_of_any_size(followers: int) -> None:
-    counts = Counter(node for node, _ in Follower(followers).run(4.0))
+@pytest.mark.parametrize("non_voters", [10, 40])
+def test_an_idle_member_sends_as_many_pings_in_a_cluster_of_any_size(non_voters: int) -> None:
+    counts = Counter(node for node, _ in NonVoter(non_voters).run(4.0))
     assert all(20 <= counts.pop(node) <= 21 for node in VOTERS)
     assert list(counts.values()) == [1] * 4
 
 
 def test_a_member_that_has_missed_its_turn_is_pinged_until_it_answers() -> None:
-    world = Follower(1)
+    world = NonVoter(1)
     world.silent = {"f000"}
     world.run(2.0)
     assert [r for r in world.reports if isinstance(r, ShardTurn)][-1].unreachable == {"f000"}
@@ -84,39 +84,39 @@ def test_a_member_that_has_missed_its_turn_is_pinged_until_it_answers() -> None:
 
 
 def test_long_grants_show_a_busy_host_on_which_a_silent_member_is_pinged_rarely() -> None:
-    world = Follower(1)
+    world = NonVoter(1)
     world.lease_ms = 4 * 400
     world.run(2.0)
     world.silent = {"f000"}
     assert 2 <= sum(node == "f000" for node, _ in world.run(2.0)) <= 6
-    assert [r for r in world.reports if isinstance(r, ShardTurn)][-1].patience == 4.0
+    assert [r for r in world.reports if isinstance(r, ShardTurn)][-1].timeout_multiplier == 4.0
 
 
 def test_a_member_that_stops_asks_all_others_a_few_at_a_time() -> None:
-    world = Follower(40)
+    world = NonVoter(40)
     world.step(HandOver())
     beats = [{node for node, ping in world.run(0.1) if ping.asks} for _ in range(4)]
-    assert (max(map(len, beats)), len(set().union(*beats))) == (MOST_ASKED, 43)
+    assert (max(map(len, beats)), len(set().union(*beats))) == (MAX_ASKED, 43)
 
 
 def test_a_member_pings_back_when_it_is_asked_and_grants_nothing() -> None:
-    world = Follower(10)
+    world = NonVoter(10)
     reply = world.requested(Kind.PEER_PING, Ping("f003", "x", 0, 1, "digest", False, asks=True))
     assert [(node, ping.asks) for node, ping in world.pings] == [("f003", False)]
     assert isinstance(reply.fields, Pong)
     assert (reply.fields.lease_ms, reply.fields.awaits) == (0, True)
 
 
-def test_that_a_member_is_whole_is_believed_only_while_this_one_asks() -> None:
-    world, ping = Follower(10), Ping("f003", "x", 0, 1, "digest", False, whole=True)
+def test_that_a_member_is_fully_synced_is_believed_only_while_this_one_asks() -> None:
+    world, ping = NonVoter(10), Ping("f003", "x", 0, 1, "digest", False, fully_synced=True)
     world.requested(Kind.PEER_PING, ping)
     world.step(HandOver())
     world.requested(Kind.PEER_PING, ping)
-    assert [r.whole for r in world.reports if isinstance(r, PingReceived)] == [False, True]
+    assert [r.fully_synced for r in world.reports if isinstance(r, PingReceived)] == [False, True]
 
 
 def test_a_subscriber_that_has_the_map_is_not_sent_it_again() -> None:
-    world, renewal = Follower(10), Subscribe(1, True, "digest")
+    world, renewal = NonVoter(10), Subscribe(1, True, "digest")
     asked = renewal, replace(renewal, digest="a rival's"), replace(renewal, digest="")
     sent = [world.requested(Kind.SUBSCRIBE, one).fields for one in asked]
     assert [bool(getattr(update, "data", None)) for update in sent] == [False, True, True]

@@ -20,8 +20,8 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.cluster.protocol.usage import (
-    MOST_KEYS,
-    MOST_NAMESPACES,
+    MAX_NAMESPACES,
+    MAX_REPORTED_KEYS,
     NodeUsage,
     Usage,
     decode_usage,
@@ -32,9 +32,9 @@ from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.usage import census
-from tiercluster.node.usage.census import PERIOD_S, SETTLE_S
+from tiercluster.node.usage.census import PERIOD_S, STABLE_AFTER_S
 from tiercluster.tiermap import Tier
-from tiercluster.values.keys import Space, namespace_of, wire_key
+from tiercluster.values.keys import Space, namespace_of, namespaced_key
 from tiercluster.values.serialization import CHUNK
 
 
@@ -75,7 +75,7 @@ class Filled(World):
 
 
 def some(namespace: bytes, count: int, size: int) -> list[tuple[bytes, int]]:
-    return [(wire_key(namespace, b"%d-%d" % (size, n)), size) for n in range(count)]
+    return [(namespaced_key(namespace, b"%d-%d" % (size, n)), size) for n in range(count)]
 
 
 def in_all_tiers() -> Filled:
@@ -129,7 +129,7 @@ def test_what_is_overwritten_deleted_cleared_or_expired_is_not_counted() -> None
     world.put(some(b"cleared", 20, 50_000) + some(b"kept", 60, 50_000) * 2)
     world.put(some(b"brief", 5, 10), ttl=1.0)
     world.send(Delete(tuple(key for key, _ in some(b"kept", 10, 50_000))))
-    world.send(DeletePrefix(wire_key(b"cleared", b""), 0))
+    world.send(DeletePrefix(namespaced_key(b"cleared", b""), 0))
     world.now += 1.0
     assert {name: one.entries for name, one in world.held().items()} == {b"kept": 50}
 
@@ -159,7 +159,7 @@ def test_a_sample_misses_neither_a_small_namespace_nor_a_few_large_values(
     sizes = [(b"web", rng.randrange(150, 250)) for _ in range(9000)] + [(b"tiny", 200)] * 3
     sizes = [(b"web", 400_000 + n) for n in range(5)] + sizes[::-1]
     world.put(
-        (wire_key(name, b"{%d}%d" % (n % 4, n)), size) for n, (name, size) in enumerate(sizes)
+        (namespaced_key(name, b"{%d}%d" % (n % 4, n)), size) for n, (name, size) in enumerate(sizes)
     )
     owned = {slot_of(key) for key in world.sizes}
     world.shard.store.set_slots(2, [1] * SLOTS, 1, bytes(slot in owned for slot in range(SLOTS)))
@@ -167,7 +167,7 @@ def test_a_sample_misses_neither_a_small_namespace_nor_a_few_large_values(
     report = world.counted(TopKeysQuery)
     assert report.is_sampled
     assert sorted(size for _, size in report.big)[-5:] == [400_000 + n for n in range(5)]
-    assert len(report.big) == MOST_KEYS
+    assert len(report.big) == MAX_REPORTED_KEYS
 
 
 @pytest.mark.slow
@@ -179,7 +179,7 @@ def test_the_error_of_a_sample_among_many_namespaces_and_expired_rows(
     world, brief = Filled(), some(b"a", 2000, 301)
     world.put(brief, ttl=5.0)
     world.put(some(b"a", 4000, 300) + some(b"b", 4000, 900))
-    world.put((wire_key(b"%d" % n, b"k"), 300) for n in range(4000))
+    world.put((namespaced_key(b"%d" % n, b"k"), 300) for n in range(4000))
     world.now += 5.0
     monkeypatch.setattr(world.shard.sweep, "tick", lambda now: None)
     held = world.held()
@@ -190,9 +190,11 @@ def test_the_error_of_a_sample_among_many_namespaces_and_expired_rows(
 def test_countless_namespaces_are_summed_up_and_the_large_one_is_still_named(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(census, "MOST_TALLIED", 512)
+    monkeypatch.setattr(census, "MAX_TALLIED", 512)
     world = Filled()
-    world.put([(wire_key(b"%d" % n, b"k"), 500) for n in range(3000)] + some(b"large", 900, 500))
+    world.put(
+        [(namespaced_key(b"%d" % n, b"k"), 500) for n in range(3000)] + some(b"large", 900, 500)
+    )
     held = world.held()
     assert held.keys() == {b"large", None}
     assert held[b"large"].entries == pytest.approx(900, rel=0.02)
@@ -201,13 +203,13 @@ def test_countless_namespaces_are_summed_up_and_the_large_one_is_still_named(
 
 def test_a_node_names_its_largest_namespaces() -> None:
     world = Filled()
-    world.put((wire_key(b"%d" % n, b"k"), 10 * n) for n in range(MOST_NAMESPACES + 10))
+    world.put((namespaced_key(b"%d" % n, b"k"), 10 * n) for n in range(MAX_NAMESPACES + 10))
     held = world.held()
-    assert (len(held), held[None].entries, b"9" in held) == (MOST_NAMESPACES + 1, 10, False)
+    assert (len(held), held[None].entries, b"9" in held) == (MAX_NAMESPACES + 1, 10, False)
 
 
 def test_chunks_with_odd_keys_or_heads_do_no_harm() -> None:
-    world, head = Filled(), head_for(wire_key(b"web", b"k"))
+    world, head = Filled(), head_for(namespaced_key(b"web", b"k"))
     for n, (end, body) in enumerate(((b":x", head), (b":" + b"9" * 900, head), (b":0", b"?"))):
         key = lease_key(bytes((n,)) * 16) + end
         world.send(Store(Mode.SET, (key,), (len(body),), bytes((CHUNK,)), (None,)), body)
@@ -245,7 +247,7 @@ def test_a_count_takes_many_turns_and_goes_on_while_the_store_changes(
     for turn in range(10_000):
         world.put(some(b"new%d" % (turn // 9), 2, 30_000 + turn))
         if turn % 9 == 0:
-            world.send(DeletePrefix(wire_key(b"new%d" % (turn // 9 - 2), b""), 0))
+            world.send(DeletePrefix(namespaced_key(b"new%d" % (turn // 9 - 2), b""), 0))
         world.tick()
         if not world.shard.usage(world.now).is_counting:
             break
@@ -258,7 +260,7 @@ def test_a_node_counts_by_itself_but_only_after_a_change(monkeypatch: pytest.Mon
 
     world = Filled()
     world.put(some(b"web", 3, 10))
-    world.tick(0.25, round(8 * SETTLE_S))
+    world.tick(0.25, round(8 * STABLE_AFTER_S))
     assert entries() == 3
     world.put(some(b"web", 4, 10))
     assert world.shard.usage(world.now).age_s

@@ -9,10 +9,10 @@ import pytest
 
 from tests.unit.node.shard_world import World, fill, key
 from tiercluster.cluster.protocol.messages import LEFT_OUT, MISS, Get
-from tiercluster.cluster.protocol.usage import MOST_KEYS, MOST_NAMESPACES
+from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS
 from tiercluster.node.usage import reads as module
-from tiercluster.node.usage.reads import MOST_SAMPLED, QUIET_S, WINDOW_S, HotKeys, ReadCounts
-from tiercluster.values.keys import Space, wire_key
+from tiercluster.node.usage.reads import MAX_SAMPLED, QUIET_S, WINDOW_S, HotKeys, ReadCounts
+from tiercluster.values.keys import Space, namespaced_key
 
 
 def counts(reads: ReadCounts) -> dict[bytes | None, tuple[int, int]]:
@@ -21,11 +21,11 @@ def counts(reads: ReadCounts) -> dict[bytes | None, tuple[int, int]]:
 
 def read(reads: ReadCounts, *namespaces: bytes) -> None:
     for namespace in namespaces:
-        reads.note((wire_key(namespace, b"k"),), (1,))
+        reads.note((namespaced_key(namespace, b"k"),), (1,))
 
 
 def test_each_key_of_a_read_counts_for_its_own_namespace_unless_it_is_left_out() -> None:
-    reads, (a, b, plain) = ReadCounts(), (wire_key(name, b"k") for name in (b"a", b"b", b""))
+    reads, (a, b, plain) = ReadCounts(), (namespaced_key(name, b"k") for name in (b"a", b"b", b""))
     reads.note((), ())
     reads.note((a,), (LEFT_OUT,))
     reads.note((a, a, a), (0, MISS, LEFT_OUT))
@@ -46,7 +46,7 @@ def test_reads_from_all_tiers_are_counted_once() -> None:
 
 def test_reads_of_tags_and_rate_limits_are_no_lookups() -> None:
     reads, space = ReadCounts(), Space(b"web")
-    reads.note((space.tags().wire("t"), space.rates().wire("r")), (8, MISS))
+    reads.note((space.tags().encode_key("t"), space.rates().encode_key("r")), (8, MISS))
     assert (counts(reads), reads.hot_keys(0.0)) == ({None: (0, 0)}, ())
 
 
@@ -59,19 +59,19 @@ def test_no_count_falls_or_takes_anothers_reads_while_namespaces_come_and_go() -
         true.update(names)
         read(reads, *names)
         now = {name: hits for name, (hits, _) in counts(reads).items()}
-        assert len(now) <= MOST_NAMESPACES + 1
+        assert len(now) <= MAX_NAMESPACES + 1
         assert all(hits >= shown.get(name, 0) for name, hits in now.items())
         shown |= now
         assert sum(shown.values()) == true.total()
     assert shown[b"steady"] == 12
-    assert len(shown) > 1.5 * MOST_NAMESPACES, "the quiet ones have given way"
+    assert len(shown) > 1.5 * MAX_NAMESPACES, "the quiet ones have given way"
 
 
 def test_only_so_many_namespaces_that_have_given_way_are_remembered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(module, "MOST_RETIRED", 1)
-    reads, names = ReadCounts(), [b"%d" % n for n in range(MOST_NAMESPACES)]
+    monkeypatch.setattr(module, "MAX_RETIRED", 1)
+    reads, names = ReadCounts(), [b"%d" % n for n in range(MAX_NAMESPACES)]
     read(reads, *names)
     reads.tick(0.0)
     read(reads, b"late")
@@ -92,15 +92,15 @@ def test_the_rates_of_hot_keys_among_countless_others_are_within_a_quarter() -> 
         (key("a"), pytest.approx(3200, rel=0.25)),
         (key("b"), pytest.approx(800, rel=0.25)),
     )
-    assert len(found) == MOST_KEYS
+    assert len(found) == MAX_REPORTED_KEYS
 
 
 def test_the_sample_is_bounded_and_forgets_after_two_windows() -> None:
-    hot, keys = HotKeys(), list(map(key, range(2 * MOST_SAMPLED)))
+    hot, keys = HotKeys(), list(map(key, range(2 * MAX_SAMPLED)))
     hot.tick(0.0)
     hot.skip -= len(keys)
     hot.sample(keys, [1] * len(keys))
     hot.tick(WINDOW_S)
-    assert 0 < len(hot.rates(WINDOW_S)) <= MOST_SAMPLED
+    assert 0 < len(hot.rates(WINDOW_S)) <= MAX_SAMPLED
     hot.tick(2 * WINDOW_S)
     assert hot.rates(2 * WINDOW_S) == []

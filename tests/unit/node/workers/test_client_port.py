@@ -91,10 +91,10 @@ def test_a_client_that_never_reads_is_hung_up_on(
     if is_crowded:
         monkeypatch.setattr(backpressure, "CROWDED_BYTES", 2**20)
     assert world.unread.is_clogged(b"other") is is_crowded
-    patience_s = CROWDED_SLOW_S if is_crowded else SLOW_S
-    world.unread.recount(patience_s - 1)
+    timeout_s = CROWDED_SLOW_S if is_crowded else SLOW_S
+    world.unread.recount(timeout_s - 1)
     assert not world.counters
-    world.unread.recount(2 * patience_s)
+    world.unread.recount(2 * timeout_s)
     assert world.counters == {"clients_dropped_not_reading": 1}
     wait_until(world.is_empty, "its answers are freed")
 

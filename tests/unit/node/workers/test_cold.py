@@ -37,7 +37,7 @@ from tiercluster.node.workers import cold as cold_module
 from tiercluster.node.workers.cold import ColdProcess
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
-PATIENCE_S = 120.0
+WAIT_TIMEOUT_S = 120.0
 ROOM = 2**30
 
 
@@ -54,7 +54,7 @@ class Shard:
 
     def wait(self, is_there: Callable[[], bool]) -> None:
         while not is_there():
-            ready = dict(self.poller.poll(PATIENCE_S * 1000))
+            ready = dict(self.poller.poll(WAIT_TIMEOUT_S * 1000))
             assert self.cold.descriptor in ready, "nothing more comes"
             self.answers += self.cold.drain()
 
@@ -76,7 +76,7 @@ def shard(tmp_path: Path) -> Iterator[Shard]:
     shard = Shard(tmp_path / "cold")
     assert shard.ask(ColdOpen(1, wipe=False)) == ColdOpened(1, None, b"", 0, 0)
     yield shard
-    shard.cold.close(PATIENCE_S)
+    shard.cold.close(WAIT_TIMEOUT_S)
     assert shard.cold.pid is None
 
 
@@ -122,7 +122,7 @@ def test_big_blocks_pass_both_ways_in_pieces(shard: Shard) -> None:
 def test_a_marked_close_is_found_by_the_next_open_and_by_the_next_process(shard: Shard) -> None:
     shard.ask(write(2, 1, 2))
     assert isinstance(shard.ask(ColdClose(3, ("n1#1", 4), b"index" * 10_000)), ColdDone)
-    shard.cold.close(PATIENCE_S)
+    shard.cold.close(WAIT_TIMEOUT_S)
     shard.tell(ColdOpen(4, wipe=False))
     opening, opened = shard.next(), shard.next()
     assert isinstance(opening, ColdOpening)
@@ -212,7 +212,7 @@ def test_a_kill_does_not_wait_for_the_commands_before_it(shard: Shard) -> None:
 
 def test_answers_sent_before_the_process_died_are_received(shard: Shard) -> None:
     shard.tell(write(2, 1))
-    select.select([shard.cold.descriptor], [], [], PATIENCE_S)
+    select.select([shard.cold.descriptor], [], [], WAIT_TIMEOUT_S)
     kill(shard, signal.SIGKILL)
     assert isinstance(shard.next(), ColdWritten)
     assert isinstance(shard.next(), ColdDied)
@@ -264,7 +264,7 @@ def test_signals_do_not_end_a_process_that_is_still_starting(tmp_path: Path) -> 
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         kill(shard, number)
     assert isinstance(shard.next(), ColdOpened)
-    shard.cold.close(PATIENCE_S)
+    shard.cold.close(WAIT_TIMEOUT_S)
 
 
 def test_the_process_ends_with_its_node_and_skips_waiting_commands(tmp_path: Path) -> None:
@@ -275,7 +275,7 @@ def test_the_process_ends_with_its_node_and_skips_waiting_commands(tmp_path: Pat
     assert link is not None
     shard.tell(ColdFault("hang", 10_000, 1.0), write(2, 1), ColdClose(3, ("n1#1", 4)))
     link.close()
-    assert link.process.wait(PATIENCE_S) == 0
+    assert link.process.wait(WAIT_TIMEOUT_S) == 0
     assert not (tmp_path / "cold" / "clean").exists()
 
 

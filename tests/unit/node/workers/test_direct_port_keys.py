@@ -19,8 +19,8 @@ from tiercluster.cluster.protocol.framing import Ticket, joined
 from tiercluster.cluster.protocol.messages import Role, Welcome
 from tiercluster.node import backpressure
 from tiercluster.node.backpressure import (
-    LEAST_STEP_S,
     MAX_STRANGER_READS,
+    MIN_STEP_S,
     PORT_TURN_S,
     STRANGER_SHARE,
 )
@@ -183,14 +183,14 @@ def test_strangers_wait_once_their_time_is_spent_and_clients_do_not(stack: ExitS
     for _ in range(100):
         node.turn(after_s=0.0)
     accepted = len(node.port.tcp)
-    assert accepted <= 2 + PORT_TURN_S / LEAST_STEP_S
+    assert accepted <= 2 + PORT_TURN_S / MIN_STEP_S
     assert node.poller.wait(0) == {}  # the shard sleeps
     assert node.port.tcp.due > node.now
     assert direct.send([b"ping"])
     soon(lambda: node.turn(after_s=0.0) or direct.frames(waits=False))
     for _ in range(100):
         node.turn(after_s=0.001)
-    assert accepted < len(node.port.tcp) <= accepted + 1 + 0.1 * STRANGER_SHARE / LEAST_STEP_S
+    assert accepted < len(node.port.tcp) <= accepted + 1 + 0.1 * STRANGER_SHARE / MIN_STEP_S
 
 
 def test_a_stranger_that_trickles_its_handshake_is_hung_up_on(node: Node, stack: ExitStack) -> None:

@@ -58,7 +58,7 @@ class Seat:
 @pytest.fixture
 def etcd(monkeypatch: pytest.MonkeyPatch) -> FakeEtcd:
     monkeypatch.setattr(map_on_etcd, "BEAT_S", 0.02)
-    for name in ("PATIENCE_S", "BARRIER_S"):
+    for name in ("TIMEOUT_S", "BARRIER_S"):
         monkeypatch.setattr(f"tiercluster.tiermap.etcd.{name}", 0.1)
     return FakeEtcd()
 

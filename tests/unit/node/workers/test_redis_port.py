@@ -15,7 +15,7 @@ import pytest
 from tests.harness.direct_node import soon
 from tiercluster.cluster.net.sockets import new_context
 from tiercluster.node import backpressure
-from tiercluster.node.backpressure import LEAST_STEP_S, MAX_STRANGER_READS, PORT_TURN_S
+from tiercluster.node.backpressure import MAX_STRANGER_READS, MIN_STEP_S, PORT_TURN_S
 from tiercluster.node.security import RedisSecrets
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.certificate import new_certificate
@@ -104,7 +104,7 @@ def test_strangers_wait_once_their_time_is_spent_and_clients_do_not(port: Port) 
     for _ in range(50):
         port.connect()
         port.turn(after_s=0.0)
-    assert len(port.tcp) <= 2 + PORT_TURN_S / LEAST_STEP_S
+    assert len(port.tcp) <= 2 + PORT_TURN_S / MIN_STEP_S
     assert port.ask(client, b"PING", after_s=0.0) == b"+PONG"
 
 

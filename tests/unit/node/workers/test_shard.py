@@ -15,11 +15,11 @@ from tiercluster.node.messages import ShardReport, ShardStats, StopServing, UseM
 from tiercluster.node.workers.shard import ShardWorker, ThisProcess
 from tiercluster.tiermap import MapState, Member, TierMap
 
-PATIENCE_S = 120.0
+WAIT_TIMEOUT_S = 120.0
 
 
 def until(reports: queue.SimpleQueue[ShardReport], wanted: Callable[[ShardReport], bool]) -> None:
-    end = time.monotonic() + PATIENCE_S
+    end = time.monotonic() + WAIT_TIMEOUT_S
     while not wanted(reports.get(timeout=end - time.monotonic())):
         pass
 
@@ -34,7 +34,7 @@ def test_malformed_replies_of_a_peer_are_counted() -> None:
     with zmq.Context() as context, context.socket(zmq.ROUTER) as peer:
         peer.linger = 0
         peer.routing_id = b"n2"
-        peer.rcvtimeo = round(PATIENCE_S * 1000)
+        peer.rcvtimeo = round(WAIT_TIMEOUT_S * 1000)
         address = f"127.0.0.1:{peer.bind_to_random_port('tcp://127.0.0.1')}"
         members = (Member("n1", "127.0.0.1:1", incarnation="t#1"), Member("n2", address))
         worker.start()
@@ -44,7 +44,7 @@ def test_malformed_replies_of_a_peer_are_counted() -> None:
             peer.send_multipart([identity, b"nonsense"])
         until(reports, lambda report: bad_replies(report) == 3)
         worker.orders.tell(StopServing(0.0))
-        worker.join(PATIENCE_S)
+        worker.join(WAIT_TIMEOUT_S)
 
 
 def test_no_thread_runs_while_the_process_is_frozen() -> None:

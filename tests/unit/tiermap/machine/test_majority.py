@@ -52,7 +52,7 @@ def up(state: MapState) -> list[str]:
 
 
 @pytest.mark.parametrize(("size", "needed"), [(2, 1), (3, 2), (4, 2), (5, 3), (6, 3), (7, 4)])
-def test_half_of_the_observers_must_report(size: int, needed: int) -> None:
+def test_half_of_the_grantors_must_report(size: int, needed: int) -> None:
     state = cluster(size)
     for by in range(2, needed + 1):
         state = report(state, by, 1)
@@ -89,7 +89,7 @@ def test_the_reports_of_a_member_that_goes_down_are_forgotten() -> None:
     assert member.unreachable_by == ()
 
 
-def test_no_fewer_reports_will_do_when_observers_are_down() -> None:
+def test_no_fewer_reports_will_do_when_grantors_are_down() -> None:
     """One that does not know of that may still grant leases."""
     state = report(report(cluster(5), 2, 1, lost=True), 3, 1, lost=True)
     assert up(stop(state, 5)) == ["n1", "n2", "n3", "n4"]

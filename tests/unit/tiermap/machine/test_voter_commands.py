@@ -16,17 +16,17 @@ from tiercluster.tiermap import (
     Member,
     NodeState,
     OutcomeCode,
-    Overrule,
     RecoverVoters,
     RemoveNode,
     ReportUnreachable,
+    ResolveSplitBrain,
     Tier,
     TierMap,
     VoterChange,
     VoterReady,
     apply,
 )
-from tiercluster.tiermap.types import LEAP, MAX_RIVAL_VERSION
+from tiercluster.tiermap.types import FORCED_RECONFIGURATION_GAP, MAX_SPLIT_BRAIN_VERSION
 
 UP, DOWN = NodeState.UP, NodeState.DOWN
 
@@ -176,11 +176,13 @@ def test_half_of_the_voters_vote_out_a_member_although_most_members_are_dead(
 RECOVER = RecoverVoters(id="r", by="op", node="n4", raft="n4:2", known=7, survivors=("n1", "n4"))
 
 
-def test_a_recovery_leaves_one_voter_and_the_survivors_and_leaps_past_unseen_maps() -> None:
+def test_a_recovery_leaves_one_voter_and_the_survivors_and_skips_past_unseen_maps() -> None:
     after = apply(THREE, RECOVER).map
     assert after.raft_voters == (("n4", "n4:2"),)
     assert [m.id for m in after.members if m.state is UP] == ["n1", "n4"]
-    assert after.version == after.voters_since == after.ring_version == 7 + LEAP
+    assert (
+        after.version == after.voters_since == after.ring_version == 7 + FORCED_RECONFIGURATION_GAP
+    )
     assert [after.follows(replace(THREE.map, version=v)) for v in (6, 7, 8)] == [False, True, False]
 
 
@@ -197,11 +199,19 @@ def test_after_a_recovery_without_survivors_no_cold_tier_is_kept() -> None:
         (THREE, replace(RECOVER, raft="")),
         (THREE, replace(RECOVER, node="n9")),
         (ON_ETCD, replace(RECOVER, node="n1")),
-        (THREE, Overrule(id="o", by="n1", since=0, known=9)),
-        (apply(THREE, RECOVER), Overrule(id="o", by="n1", since=6 + LEAP, known=9)),
+        (THREE, ResolveSplitBrain(id="o", by="n1", since=0, known=9)),
         (
             apply(THREE, RECOVER),
-            Overrule(id="o", by="n1", since=7 + LEAP, known=MAX_RIVAL_VERSION + 1),
+            ResolveSplitBrain(id="o", by="n1", since=6 + FORCED_RECONFIGURATION_GAP, known=9),
+        ),
+        (
+            apply(THREE, RECOVER),
+            ResolveSplitBrain(
+                id="o",
+                by="n1",
+                since=7 + FORCED_RECONFIGURATION_GAP,
+                known=MAX_SPLIT_BRAIN_VERSION + 1,
+            ),
         ),
     ],
 )
@@ -217,25 +227,29 @@ def recovered(node: str, known: int, decisions: int) -> MapState:
 
 
 @pytest.mark.parametrize("known", [6, 7, 8])
-@pytest.mark.parametrize("ours", [0, 5, 3 * LEAP])
-@pytest.mark.parametrize("theirs", [0, 5, 3 * LEAP])
-def test_of_two_recoveries_exactly_one_leaps_past_the_other_and_keeps_no_cache(
+@pytest.mark.parametrize("ours", [0, 5, 3 * FORCED_RECONFIGURATION_GAP])
+@pytest.mark.parametrize("theirs", [0, 5, 3 * FORCED_RECONFIGURATION_GAP])
+def test_of_two_recoveries_exactly_one_skips_past_the_other_and_keeps_no_cache(
     known: int, ours: int, theirs: int
 ) -> None:
     one, other = recovered("n1", 7, ours), recovered("n2", known, theirs)
     winner, loser = (
-        (one, other) if one.map.history.must_overrule(other.map.history) else (other, one)
+        (one, other)
+        if one.map.history.must_resolve_split_brain(other.map.history)
+        else (other, one)
     )
     won, lost = winner.map.history, loser.map.history
-    assert (won.must_overrule(lost), lost.must_overrule(won)) == (True, False)
+    assert (won.must_resolve_split_brain(lost), lost.must_resolve_split_brain(won)) == (True, False)
     assert (won.gives_way_to(lost), lost.gives_way_to(won)) == (False, False)
 
-    after = apply(winner, Overrule(id="o", by="n1", since=won.recovered_in, known=lost.version)).map
+    after = apply(
+        winner, ResolveSplitBrain(id="o", by="n1", since=won.recovered_in, known=lost.version)
+    ).map
     assert (after.raft_voters, after.serving) == (winner.map.raft_voters, ())
     assert after.ring_version == after.voters_since > max(won.version, lost.version)
     for earlier in (won, lost, THREE.map.history):
         assert earlier.gives_way_to(after.history)
-        assert not after.history.must_overrule(earlier)
+        assert not after.history.must_resolve_split_brain(earlier)
 
 
 def test_a_first_voter_that_loses_its_vote_is_no_longer_counted_by_raft() -> None:

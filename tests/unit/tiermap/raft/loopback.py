@@ -23,7 +23,7 @@ from tiercluster.tiermap.raft import (
 )
 
 Commands = tuple[str, ...]
-PATIENCE_S = 120.0
+WAIT_TIMEOUT_S = 120.0
 
 APPLICATION: Application[Commands] = Application(
     initial=(),
@@ -47,7 +47,7 @@ class Ear:
             self.events.append(event)
             self._news.notify_all()
 
-    def wait(self, condition: Callable[[], Any], timeout_s: float = PATIENCE_S) -> None:
+    def wait(self, condition: Callable[[], Any], timeout_s: float = WAIT_TIMEOUT_S) -> None:
         assert self.comes_true(condition, timeout_s), f"only {self.events[-20:]}"
 
     def comes_true(self, condition: Callable[[], Any], timeout_s: float) -> bool:
@@ -118,7 +118,7 @@ class Loopback:
 
     def leader(self) -> str:
         """Wait for one that leads with a quorum."""
-        end = monotonic() + PATIENCE_S
+        end = monotonic() + WAIT_TIMEOUT_S
         first = next(iter(self.workers))
         while monotonic() < end:
             for name in self.workers:
@@ -143,7 +143,7 @@ class Loopback:
     def commit(self, name: str, command: str) -> None:
         """Proposed until it is applied here, as a coordinator does it."""
         ear = self.ears[name]
-        end = monotonic() + PATIENCE_S
+        end = monotonic() + WAIT_TIMEOUT_S
         while command not in ear.state:
             assert monotonic() < end, f"{command} was not applied at {name}"
             self.workers[name].propose(command.encode())

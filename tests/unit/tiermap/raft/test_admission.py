@@ -10,11 +10,11 @@ PEERS = frozenset({"b", "c"})
 
 
 def fresh(peers: frozenset[str] = PEERS) -> VoterAdmission:
-    return VoterAdmission(peers, admitted=False, now=0.0, patience_s=3.0)
+    return VoterAdmission(peers, admitted=False, now=0.0, timeout_s=3.0)
 
 
 def test_an_admitted_member_votes_at_once() -> None:
-    assert VoterAdmission(PEERS, admitted=True, now=0.0, patience_s=3.0).may_vote
+    assert VoterAdmission(PEERS, admitted=True, now=0.0, timeout_s=3.0).may_vote
 
 
 def test_a_member_without_peers_needs_nobody() -> None:
@@ -64,7 +64,7 @@ def test_in_a_later_group_a_member_votes_at_once_if_the_first_election_needs_it(
     answer: tuple[int, int] | None, votes: bool
 ) -> None:
     """No answer: that peer has gone on to the next group, so this one has decided something."""
-    member = VoterAdmission(PEERS, admitted=False, now=0.0, patience_s=3.0, least=11)
+    member = VoterAdmission(PEERS, admitted=False, now=0.0, timeout_s=3.0, least=11)
     member.on_answer("b", 1, 11)
     if answer is None:
         member.on_successor("c")

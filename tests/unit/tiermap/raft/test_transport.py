@@ -15,7 +15,7 @@ from tiercluster.cluster.net.sockets import CONNECT_TIMEOUT_MS
 from tiercluster.node.workers.raft_transport import ZmqWire
 from tiercluster.tiermap.raft import RaftSettings
 
-PATIENCE_S = 120.0
+WAIT_TIMEOUT_S = 120.0
 
 
 class Pair:
@@ -38,7 +38,7 @@ class Pair:
             wire.deliver = lambda _, data, node=node: self.heard[node].append(data)  # type: ignore[misc]
 
     def until(self, condition: Callable[[], bool]) -> None:
-        deadline = time.monotonic() + PATIENCE_S
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
         while not condition():
             assert time.monotonic() < deadline
             for wire in self.wires.values():
@@ -104,8 +104,8 @@ class Port:
         dealer.connect(f"tcp://{self._address}")
         return dealer
 
-    def until(self, condition: Callable[[], bool], patience_s: float = PATIENCE_S) -> bool:
-        deadline = time.monotonic() + patience_s
+    def until(self, condition: Callable[[], bool], timeout_s: float = WAIT_TIMEOUT_S) -> bool:
+        deadline = time.monotonic() + timeout_s
         while not condition() and time.monotonic() < deadline:
             self.wire.poll(0.01)
         return condition()

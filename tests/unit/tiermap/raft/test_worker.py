@@ -89,7 +89,7 @@ def test_a_minority_says_that_it_has_no_quorum_and_passes_no_barrier(make: MakeL
 
 
 def test_a_majority_begins_without_the_rest_which_joins_later(make: MakeLoopback) -> None:
-    three = make(3, bootstrap_patience_s=0.3)
+    three = make(3, bootstrap_timeout_s=0.3)
     three.start("n1", "n2")
     three.commit("n1", "without n3")
     three.start("n3")

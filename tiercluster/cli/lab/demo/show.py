@@ -182,10 +182,10 @@ def key_of(addresses: str, ref: TierRef) -> str:
 
 
 def _wait_for_record(
-    admin: Admin, seen: TierMap | None, done: Callable[[TierRecord], bool], patience_s: float
+    admin: Admin, seen: TierMap | None, done: Callable[[TierRecord], bool], timeout_s: float
 ) -> tuple[float, TierRecord] | None:
     """Wait until ``done`` accepts the tier's record; return the time and the record, or None."""
-    deadline = monotonic() + patience_s
+    deadline = monotonic() + timeout_s
     current = seen or admin.hello()
     while True:
         record = current.record(REF)

@@ -22,7 +22,7 @@ from .plan import ALL, SCENARIOS, FaultTarget, Plan, PlanRequest, make_plan
 from .report import COLUMNS, DayReport, Round, scene
 from .run import GameDay
 
-SHORTEST_S, LONGEST_S = 1.0, 60.0  # of a fault: long enough to be noticed, within a node's limit
+MIN_S, MAX_S = 1.0, 60.0  # of a fault: long enough to be noticed, within a node's limit
 
 
 @click.command()
@@ -44,7 +44,7 @@ SHORTEST_S, LONGEST_S = 1.0, 60.0  # of a fault: long enough to be noticed, with
 )
 @click.option(
     "--duration",
-    type=Seconds(SHORTEST_S, LONGEST_S),
+    type=Seconds(MIN_S, MAX_S),
     default=5.0,
     show_default=True,
     metavar="S",

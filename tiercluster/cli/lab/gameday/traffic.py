@@ -24,7 +24,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.tiermap import TierMap
-from tiercluster.values.keys import wire_key
+from tiercluster.values.keys import namespaced_key
 
 PACE_S = 0.01  # per client: a game day observes a cluster, it does not load it
 RETRY_S = 0.02  # after a write that failed
@@ -243,7 +243,7 @@ def keys_on(
     nodes = [m.id for m in tier_map.members if m.id in nodes and m.serves]
     for number in itertools.count():
         key = f"{prefix}{number}"
-        if not nodes or router.owner_of(wire_key(space, key.encode())) in nodes:
+        if not nodes or router.owner_of(namespaced_key(space, key.encode())) in nodes:
             yield key
 
 

@@ -13,13 +13,13 @@ const WORDS = {
   tier_recovering: "recovering",
   lacks_copies: "missing replicas",
   no_room: "missing replicas",
-  apart: "missing replicas",
+  out_of_sync: "missing replicas",
   draining: "draining",
   node_drained: "drained",
   tier_drained: "drained",
 };
 const MOST_WORDS = 5; // parts of the headline
-const ROLES = ["VOTER", "FOLLOWER"]; // their events say nothing about a node's health
+const ROLES = ["VOTER", "NON_VOTER"]; // their events say nothing about a node's health
 
 /** A tier's state for readers: DOWN with its node, unless an operator took it out. */
 export function effective(node, tier) {

@@ -8,10 +8,10 @@ import { MachineRow, indexed, isUp } from "./machines.js";
 import { NodeRow, head } from "./rows.js";
 
 const EACH_MS = 1000;
-const PATIENCE_MS = 4000;
+const TIMEOUT_MS = 4000;
 const FEW = 12; // decisions shown at first
 const RANGES = { "10 min": 600, "1 h": 3600, "1 day": 86400, all: Infinity };
-const LEAST_S = 60;
+const MIN_S = 60;
 const MANY = 8; // with more nodes, the healthy ones can be hidden, and machines begin closed
 
 const $ = (id) => document.getElementById(id);
@@ -24,7 +24,7 @@ const shown = { events: [], rows: new Map(), range: 3600, isAll: false, told: nu
 async function ask() {
   const since = shown.events.at(-1)?.version ?? 0;
   const answer = await fetch(`cluster.json?since=${since}`, {
-    signal: AbortSignal.timeout(PATIENCE_MS),
+    signal: AbortSignal.timeout(TIMEOUT_MS),
   });
   if (!answer.ok) throw new Error(`HTTP ${answer.status}`);
   const told = await answer.json();
@@ -67,7 +67,7 @@ function lose() {
 function show(told) {
   const to = told.time;
   const began = shown.events[0]?.time ?? to;
-  const from = Math.min(Math.max(began, to - shown.range), to - LEAST_S);
+  const from = Math.min(Math.max(began, to - shown.range), to - MIN_S);
   const address = told.nodes.find((n) => n.id === told.node)?.address ?? "";
   const view = { events: shown.events, from, to, address, index: indexed(told) };
   const items = told.machines.length ? told.machines : told.nodes;

@@ -4,7 +4,7 @@ import { command, h, put } from "./dom.js";
 import { count, duration, percent, size } from "./history.js";
 
 const EACH_MS = 5000;
-const PATIENCE_MS = 4000;
+const TIMEOUT_MS = 4000;
 const OLD_S = 60; // from here on, the age of the figures is shown
 
 const $ = (id) => document.getElementById(id);
@@ -12,7 +12,7 @@ const $ = (id) => document.getElementById(id);
 async function look() {
   if (!document.hidden) {
     try {
-      const answer = await fetch("usage.json", { signal: AbortSignal.timeout(PATIENCE_MS) });
+      const answer = await fetch("usage.json", { signal: AbortSignal.timeout(TIMEOUT_MS) });
       show(await answer.json());
     } catch {
       // The header says that the node does not answer.

@@ -13,7 +13,7 @@ from tiercluster.tiermap import NodeState, TierRef, TierState
 
 # While anything is broken, replicas may be incomplete for as long as it stays broken.
 OF_REPLICAS = frozenset(
-    {FindingKind.LACKS_COPIES, FindingKind.NO_ROOM, FindingKind.APART, FindingKind.MOVING}
+    {FindingKind.LACKS_COPIES, FindingKind.NO_ROOM, FindingKind.OUT_OF_SYNC, FindingKind.MOVING}
 )
 
 

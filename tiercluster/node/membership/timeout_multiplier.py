@@ -15,13 +15,13 @@ from __future__ import annotations
 from tiercluster.node.settings import DetectorSettings
 
 MANY = 8  # other members; with more, the work per peer alone keeps a host busy
-LONGEST = 8.0  # times the usual wait
-STEPS = (1.0, 1.5, 2.0, 3.0, 4.0, 6.0, LONGEST)  # few, so that the shard is rarely told
+MAX_MULTIPLIER = 8.0  # times the usual wait
+STEPS = (1.0, 1.5, 2.0, 3.0, 4.0, 6.0, MAX_MULTIPLIER)  # few, so that the shard is rarely told
 WORSE = 2.2  # times the longest recent silence: how long a member may be silent
 HALVED_S = 10.0  # half-life of the longest silence
 
 
-class Patience:
+class TimeoutMultiplier:
     """A factor for the times of ``settings``: 1 on a quiet host. One long silence means little,
     since a process may have been stopped once: each counts as at most twice the longest one before
     it."""
@@ -35,7 +35,7 @@ class Patience:
     def silence_ended(self, silence_s: float, now: float) -> None:
         """A member was heard again after ``silence_s``. One that no patience would have bridged was
         an outage, which counts once for all members that were behind it."""
-        if silence_s > LONGEST * self._usual_s:
+        if silence_s > MAX_MULTIPLIER * self._usual_s:
             self.stalled(silence_s, now)
         else:
             self._count(silence_s, now)
@@ -56,4 +56,4 @@ class Patience:
 
     def factor(self, now: float) -> float:
         needed = WORSE * self._longest_lately_s(now) / self._usual_s
-        return next((step for step in STEPS if step >= needed), LONGEST)
+        return next((step for step in STEPS if step >= needed), MAX_MULTIPLIER)

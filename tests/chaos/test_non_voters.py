@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.cluster import PATIENCE_S, ClusterUnderTest
+from tests.harness.cluster import WAIT_TIMEOUT_S, ClusterUnderTest
 from tests.harness.lab.clients import LIGHT, Clients
 from tests.harness.lab.verdict import judge
 
@@ -16,27 +16,27 @@ VALUES = {f"k{number}": number for number in range(2000)}
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fault", ["kill", "freeze", "stop"])
-@pytest.mark.parametrize("followers", [1, 4])
-def test_followers_lose_nothing_when_the_voter_they_follow_dies(
-    tmp_path: Path, fault: str, followers: int
+@pytest.mark.parametrize("non_voters", [1, 4])
+def test_non_voters_lose_nothing_when_the_voter_they_subscribe_to_dies(
+    tmp_path: Path, fault: str, non_voters: int
 ) -> None:
     """One follower misses the maps of the failover. Without four there is no majority for it."""
     with ClusterUnderTest(tmp_path) as cluster:
-        for number in range(followers):
+        for number in range(non_voters):
             cluster.join(f"n{4 + number}")
         assert cluster.order("status", "--wait").code == 0
-        with cluster.client("n2", timeout=PATIENCE_S) as cache:
+        with cluster.client("n2", timeout=WAIT_TIMEOUT_S) as cache:
             cache.set_many(VALUES)
             getattr(cluster, fault)("n1")
             began = time.monotonic()
             cache.set_many({f"later{number}": number for number in range(100)})
-            print(f"{fault}, {followers} followers: served after {time.monotonic() - began:.2f} s")
+            print(f"{fault}, {non_voters} followers: served after {time.monotonic() - began:.2f} s")
             assert len(cache.get_many(VALUES)) == len(VALUES)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("nodes", [16, 24])
-def test_many_nodes_on_one_host_settle_after_a_death_and_a_return(
+def test_many_nodes_on_one_host_become_stable_after_a_death_and_a_return(
     tmp_path: Path, nodes: int
 ) -> None:
     """On two cores their pings alone make the host busy."""

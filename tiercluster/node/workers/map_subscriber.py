@@ -1,7 +1,7 @@
 """The thread and the connection of a follower, in the place of a voter's Raft worker.
 
-`node/control/following.py` decides. It uses the client's connection but not its session, which
-follows any member that answers.
+`node/control/map_subscription.py` decides. It uses the client's connection but not its session,
+which follows any member that answers.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.codec import other_protocol
 from tiercluster.common.names import NAMES
 from tiercluster.errors import ProtocolError, Unauthorized
-from tiercluster.node.control.following import Follower, barrier_frame
+from tiercluster.node.control.map_subscription import MapSubscriber, barrier_frame
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.security import NodeKeys
 from tiercluster.tiermap import MapState
@@ -42,8 +42,8 @@ LOG_INTERVAL_S = 10.0  # between reports that a member does not know our key
 log = logging.getLogger(__name__)
 
 
-class MapFollower:
-    """A `MemberFeed`. The arguments are those of `Follower`."""
+class MapSubscriberWorker:
+    """A `MemberFeed`. The arguments are those of `MapSubscriber`."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class MapFollower:
     ) -> None:
         self._node = node
         self._deliver = deliver
-        self._follower = Follower(node, seed, first, state or MapState(), self, deliver)
+        self._subscriber = MapSubscriber(node, seed, first, state or MapState(), self, deliver)
         self._keys = keys.for_links if keys else None
         self._new_keys: deque[NodeKeys] = deque(maxlen=1)  # the newest
         self._client = os.urandom(CLIENT_ID_BYTES)
@@ -65,7 +65,7 @@ class MapFollower:
         self._cut_until = self._log_at = 0.0
         self._context = new_context()
         self._link: Link | None = None
-        self._thread = threading.Thread(target=self._run, name="follower", daemon=True)
+        self._thread = threading.Thread(target=self._run, name="subscriber", daemon=True)
 
     # --- from any thread --------------------------------------------------------------------------
 
@@ -111,18 +111,18 @@ class MapFollower:
                 self._link.use_keys(self._keys)
         if self._link is not None:
             self._check_link(self._link, now)
-            self._follower.replies_received(self._replies(self._link, now), now)
+            self._subscriber.replies_received(self._replies(self._link, now), now)
         for message in self._inbox.drain():
             if isinstance(message, str):
-                self._follower.suspected(message, now)
+                self._subscriber.suspected(message, now)
             else:
-                self._follower.propose(message, now)
-        self._follower.tick(now)
+                self._subscriber.propose(message, now)
+        self._subscriber.tick(now)
 
     def _check_link(self, link: Link, now: float) -> None:
         epoch = link.epoch
         link.read_monitor(now)
-        self._follower.link_checked(link.is_up, link.epoch != epoch, now)
+        self._subscriber.link_checked(link.is_up, link.epoch != epoch, now)
         if isinstance(link.refusal, Unauthorized) and now >= self._log_at:
             self._log_at = now + LOG_INTERVAL_S
             log.error(

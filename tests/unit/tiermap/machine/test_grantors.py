@@ -23,7 +23,7 @@ from tiercluster.tiermap import (
     TierRef,
     apply,
 )
-from tiercluster.tiermap.types import MAX_OBSERVERS
+from tiercluster.tiermap.types import MAX_GRANTORS
 
 
 def cluster(hosts: str) -> MapState:
@@ -68,7 +68,7 @@ def test_late_members_that_are_not_one_fault_go_only_as_far_as_the_guard_allows(
     assert down(state) == ["n003", "n004"]
 
 
-def test_the_report_of_a_member_that_is_no_observer_does_not_count() -> None:
+def test_the_report_of_a_member_that_is_no_grantor_does_not_count() -> None:
     state = report(cluster("abcd"), "n003", ["n000"])
     assert (state.outcomes[-1].code, state.map.version) == (OutcomeCode.STALE, 1)
 
@@ -105,8 +105,8 @@ def on_etcd(hosts: str, state: MapState | None = None, prefix: str = "n") -> Map
     ("hosts", "seats"),
     [
         ("abcd", [1, 1, 1, 1]),
-        ("abcdefgh", [1] * MAX_OBSERVERS),
-        ("a" * 8, [MAX_OBSERVERS]),
+        ("abcdefgh", [1] * MAX_GRANTORS),
+        ("a" * 8, [MAX_GRANTORS]),
         ("aaaabbbbcccc", [1, 2, 2]),
         ("aaaaaabc", [1, 1, 1]),
     ],
@@ -115,14 +115,14 @@ def test_on_etcd_a_few_members_observe_and_no_host_has_half_if_that_can_be_avoid
     hosts: str, seats: list[int]
 ) -> None:
     tier_map = on_etcd(hosts).map
-    by_host = Counter(m.host for m in tier_map.members if m.id in tier_map.observers)
+    by_host = Counter(m.host for m in tier_map.members if m.id in tier_map.grantors)
     assert sorted(by_host.values()) == seats
 
 
-def test_on_etcd_an_observer_keeps_its_seat_until_it_is_removed() -> None:
+def test_on_etcd_a_grantor_keeps_its_seat_until_it_is_removed() -> None:
     state = on_etcd("abcde")
-    observers = state.map.observers
+    grantors = state.map.grantors
     state = on_etcd("fg", state, prefix="a")
-    assert state.map.observers == observers
+    assert state.map.grantors == grantors
     state = apply(state, RemoveNode(id="x", by="op", node="n000", force=True))
-    assert state.map.observers == ("a000", *observers[1:])
+    assert state.map.grantors == ("a000", *grantors[1:])

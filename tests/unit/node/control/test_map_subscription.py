@@ -20,7 +20,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Subscribe,
 )
-from tiercluster.node.control.following import PROPOSAL_S, RENEW_S, SILENCE_S, Follower
+from tiercluster.node.control.map_subscription import PROPOSAL_S, RENEW_S, SILENCE_S, MapSubscriber
 from tiercluster.tiermap import (
     Barrier,
     Event,
@@ -52,7 +52,9 @@ class World:
         self.sent: list[tuple[int, Fields]] = []
         self.addresses: list[str | None] = []
         self.foreign: list[str] = []
-        self.follower = Follower("n1", seed, "", MapState(tier_map), self, self.delivered.append)
+        self.subscriber = MapSubscriber(
+            "n1", seed, "", MapState(tier_map), self, self.delivered.append
+        )
         self.now = self.connected_at = 100.0
         self.pass_by(0.0)
         self.now += 1.0
@@ -73,10 +75,10 @@ class World:
 
     def pass_by(self, seconds: float) -> None:
         self.now += seconds
-        self.follower.tick(self.now)
+        self.subscriber.tick(self.now)
 
     def receive(self, kind: Kind, fields: Result, rid: int = 0) -> None:
-        self.follower.replies_received([Reply(kind, rid, 0, 0, Status.OK, fields)], self.now)
+        self.subscriber.replies_received([Reply(kind, rid, 0, 0, Status.OK, fields)], self.now)
 
     def receive_map(self, tier_map: TierMap) -> None:
         self.receive(Kind.SUBSCRIBE, MapUpdate(0, encode_map(tier_map)))
@@ -93,7 +95,7 @@ class World:
     def propose(self, frame: bytes) -> int | None:
         """The request's id, if the proposal was sent."""
         self.sent.clear()
-        self.follower.propose(frame, self.now)
+        self.subscriber.propose(frame, self.now)
         return next((rid for rid, fields in self.sent if fields == Propose(frame)), None)
 
     def proposes(self) -> bool:
@@ -105,7 +107,7 @@ def world() -> World:
     return World()
 
 
-def test_a_follower_stays_with_a_voter_that_has_a_quorum(world: World) -> None:
+def test_a_subscriber_stays_with_a_voter_that_has_a_quorum(world: World) -> None:
     world.receive_map(NEWER)
     assert world.delivered == [Applied(MapState(NEWER))]
     world.receive_status(quorum=True, voting=True)
@@ -115,7 +117,7 @@ def test_a_follower_stays_with_a_voter_that_has_a_quorum(world: World) -> None:
 
 
 @pytest.mark.parametrize("hears_quorum", [False, True])
-def test_a_follower_leaves_a_member_without_a_first_hand_quorum(
+def test_a_subscriber_leaves_a_member_without_a_first_hand_quorum(
     world: World, hears_quorum: bool
 ) -> None:
     """One in a minority keeps its old map, and two that do not vote may follow each other."""
@@ -125,7 +127,7 @@ def test_a_follower_leaves_a_member_without_a_first_hand_quorum(
     assert not world.stays()
 
 
-def test_a_follower_leaves_a_member_of_another_cluster_and_believes_nothing_of_it(
+def test_a_subscriber_leaves_a_member_of_another_cluster_and_believes_nothing_of_it(
     world: World,
 ) -> None:
     world.receive_map(FOREIGN)
@@ -135,13 +137,13 @@ def test_a_follower_leaves_a_member_of_another_cluster_and_believes_nothing_of_i
     assert not world.stays()
 
 
-def test_a_follower_leaves_a_member_that_has_no_map(world: World) -> None:
+def test_a_subscriber_leaves_a_member_that_has_no_map(world: World) -> None:
     world.receive_map(TierMap())
     world.receive_status(quorum=True, voting=True)
     assert not world.stays()
 
 
-def test_a_follower_tries_every_address_of_its_seed() -> None:
+def test_a_subscriber_tries_every_address_of_its_seed() -> None:
     """The first of them may be this node itself, which has no map yet."""
     world = World(TierMap(), "cluster:7701")
     for _ in range(2):
@@ -191,7 +193,7 @@ def test_when_the_member_that_it_follows_is_silent_its_proposals_go_to_the_next(
     world.receive_map(OURS)
     world.receive_status(id="n2", quorum=True, voting=True)
     report = encode_command(ReportUnreachable(id="r1", by="n1", node="n2", incarnation="n2#1"))
-    world.follower.suspected("n2", world.now)
+    world.subscriber.suspected("n2", world.now)
     world.propose(report)
     world.pass_by(0.0)
     assert len(world.addresses) == 2
@@ -206,10 +208,10 @@ def test_only_a_gap_in_the_versions_renews_the_subscription_at_once(
     world: World, base: int, asks_again: bool
 ) -> None:
     world.receive_map(OURS)
-    world.follower.link_checked(True, True, world.now)
+    world.subscriber.link_checked(True, True, world.now)
     change = diff(replace(OURS, version=base), replace(OURS, version=base + 1))
     world.receive(Kind.MAP_PUSH, MapUpdate(base, encode_delta(change)))
-    world.follower.link_checked(True, False, world.now + RENEW_S / 2)
+    world.subscriber.link_checked(True, False, world.now + RENEW_S / 2)
     assert sum(isinstance(fields, Subscribe) for _, fields in world.sent) == 1 + asks_again
 
 
@@ -223,7 +225,7 @@ def test_a_proposal_is_not_repeated_while_the_member_has_it(world: World) -> Non
 
 
 @pytest.mark.parametrize("base", [0, OURS.version], ids=["map", "change"])
-def test_a_follower_is_superseded_when_most_voters_are_of_another_cluster(base: int) -> None:
+def test_a_subscriber_is_superseded_when_most_voters_are_of_another_cluster(base: int) -> None:
     voters = tuple(replace(member, raft="r:1") for member in MEMBERS)
     world = World(replace(OURS, members=voters))
     change = encode_delta(diff(replace(FOREIGN, version=base), FOREIGN))
@@ -248,7 +250,9 @@ def test_a_cluster_with_another_name_supersedes_nobody() -> None:
 
 def test_a_map_is_never_delivered_without_its_events(world: World) -> None:
     """A new voter begins its log with the first state that names it."""
-    known, new = (Event(version, 0.0, "n1", "follower", "voter", "", "op") for version in (50, 51))
+    known, new = (
+        Event(version, 0.0, "n1", "subscriber", "voter", "", "op") for version in (50, 51)
+    )
     events = encode_event(known), encode_event(new)
     world.receive(Kind.SUBSCRIBE, MapUpdate(0, encode_map(NEWER), events=events))
     states = [one.state for one in world.delivered if isinstance(one, Applied)]

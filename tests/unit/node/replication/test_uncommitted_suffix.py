@@ -74,16 +74,16 @@ def test_a_new_owner_sends_on_the_changes_that_only_it_got(changes: str) -> None
 
 
 @pytest.mark.parametrize("changes", CHANGES)
-def test_a_replica_that_is_ahead_of_the_new_owner_is_refilled(changes: str) -> None:
+def test_a_replica_that_is_ahead_of_the_new_owner_is_backfilled(changes: str) -> None:
     cluster, name = three()
     cluster.fill(cluster.keys_of("n1", "n2", "n3", count=2)[1:], 10)  # says that all is settled
     expected = entry(cluster, "n2", name)
     cluster.holds = lambda message: message.node == "n2"
     change(cluster, name, changes)
     dies(cluster, "n1")
-    cluster.settle()
+    cluster.run_until_stable()
     assert entry(cluster, "n2", name) == entry(cluster, "n3", name) == expected
-    assert not cluster["n3"].shard.sender.tail.pop_orphans({slot_of(name)})
+    assert not cluster["n3"].shard.sender.uncommitted.pop_divergent_writes({slot_of(name)})
 
 
 def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
@@ -92,7 +92,7 @@ def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
     cluster.holds = lambda message: message.node == "n2"
     change(cluster, name, "set")
     dies(cluster, "n1")
-    cluster.settle()
+    cluster.run_until_stable()
     assert entry(cluster, "n3", name) is None
 
 
@@ -110,15 +110,15 @@ def transact(cluster: Cluster, pair: list[bytes], first: str = "SET {} both") ->
     cluster.send("n1", *transaction(*commands))
 
 
-def dies_and_nobody_refills(cluster: Cluster) -> None:
+def dies_and_nobody_backfills(cluster: Cluster) -> None:
     cluster.held.clear()
-    cluster.holds = lambda message: message.node == "n1" or message.kind is Kind.FILL
+    cluster.holds = lambda message: message.node == "n1" or message.kind is Kind.BACKFILL
     cluster.change("n1", state=NodeState.DOWN)
 
 
 @pytest.mark.parametrize("goes_on", [False, True])
 @pytest.mark.parametrize("first", ["SET {} both", "DEL {}"])
-def test_a_refill_that_is_cut_short_leaves_no_half_of_a_transaction(
+def test_a_backfill_that_is_cut_short_leaves_no_half_of_a_transaction(
     first: str, goes_on: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(stream, "MESSAGE_OPS", 1)
@@ -128,11 +128,11 @@ def test_a_refill_that_is_cut_short_leaves_no_half_of_a_transaction(
     cluster.held.clear()
     cluster.holds = lambda message: pair[1] in getattr(message.fields, "keys", ())
     cluster.change("n1", state=NodeState.DOWN)
-    cluster.settle()
+    cluster.run_until_stable()
     assert entry(cluster, "n3", pair[0]) == (earlier[pair[0]], NEVER)
     if goes_on:
         cluster.release()
-        cluster.settle()
+        cluster.run_until_stable()
         assert cluster.lacking(earlier) == []
     else:
         dies(cluster, "n2")
@@ -148,7 +148,7 @@ def test_a_replica_keeps_a_transaction_beside_a_later_write_only_if_its_new_owne
     cluster, pair, _ = with_pair()
     cluster.holds = lambda message: message.node == lacks
     transact(cluster, pair, first)
-    dies_and_nobody_refills(cluster)
+    dies_and_nobody_backfills(cluster)
     change(cluster, pair[0], changes, at="n2")
     assert entry(cluster, "n3", pair[1]) == (b"both", NEVER)  # it may be the only copy
     dies(cluster, "n2")
@@ -162,8 +162,8 @@ def test_an_owner_that_is_new_to_a_slot_gets_the_last_transaction_from_its_repli
     transact(cluster, pair)
     shard = cluster["n2"].shard
     shard.replica_state.missed_writes("n1", cluster.now)
-    shard.store.set_floors(shard.replica_state.floors, shard.replica_state.era)
-    dies_and_nobody_refills(cluster)
+    shard.store.set_min_epochs(shard.replica_state.min_epochs, shard.replica_state.epoch)
+    dies_and_nobody_backfills(cluster)
     change(cluster, pair[0], "set", at="n2")
     assert cluster.ask("n2", Get(tuple(pair)))[2] == b"new" + b"both"
 
@@ -177,7 +177,7 @@ def test_a_new_owner_whose_tier_fails_adopts_no_half_of_a_transaction(is_transac
     else:
         for name in pair:
             change(cluster, name, "set")
-    dies_and_nobody_refills(cluster)
+    dies_and_nobody_backfills(cluster)
     cluster.fail("n2", Tier.HOT)
     assert cluster.answers[cluster.send("n2", Get((pair[0],)))][2] == (
         b"" if is_transaction else b"new"
@@ -194,7 +194,7 @@ def test_the_retry_of_an_exec_that_is_aborted_removes_its_first_attempt(is_new: 
     cluster.holds = lambda message: message.node == "n2"
     change(cluster, name, "set")
     cluster.held.clear()
-    cluster.holds = lambda message: message.kind is Kind.FILL
+    cluster.holds = lambda message: message.kind is Kind.BACKFILL
     cluster.change("n1", state=NodeState.DOWN)
     assert retry_of_exec(cluster, name) is Status.OK
     assert entry(cluster, "n3", name) == expected
@@ -239,7 +239,7 @@ def test_a_write_that_only_a_replica_had_stays_once_it_has_been_read(
     cluster.fill(cluster.keys_of("n1", "n2", "n3", count=2)[1:], 10)  # says that all is settled
     cluster.holds = lambda message: message.node == "n2"
     change(cluster, name, "set")
-    cluster.holds = lambda message: message.kind is Kind.FILL
+    cluster.holds = lambda message: message.kind is Kind.BACKFILL
     cluster.held.clear()
     cluster.change("n1", state=NodeState.DOWN)
     cluster.fail("n2", Tier.HOT)
@@ -247,7 +247,7 @@ def test_a_write_that_only_a_replica_had_stays_once_it_has_been_read(
     cluster.recover("n2", Tier.HOT, keep=True)
     assert cluster.get(name) == b"new"
     cluster.release()
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster.lacking({name: b"new"}) == []
 
 
@@ -265,58 +265,58 @@ def test_the_third_copy_helps_a_new_owner_that_has_lost_a_tier() -> None:
     cluster.fail("n2", Tier.HOT)
     cluster.recover("n2", Tier.HOT)
     dies(cluster, "n1")
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster.lacking(values) == []
 
 
 @pytest.mark.parametrize(("count", "replicas"), [(3, 2), (3, 3), (4, 3)])
-def test_a_new_owner_that_was_apart_takes_the_entries_of_a_replica(
+def test_a_new_owner_that_was_out_of_sync_takes_the_entries_of_a_replica(
     count: int, replicas: int
 ) -> None:
     cluster = Cluster(count, replicas)
-    cluster.change("n2", apart=("n1",))
+    cluster.change("n2", out_of_sync=("n1",))
     values = cluster.fill(map(key, range(100)), 100)
     dies(cluster, "n1")
     assert {name: cluster.get(name) for name in values} == values
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster.lacking(values) == []
 
 
 @pytest.mark.parametrize(("count", "replicas"), [(4, 2), (5, 2), (6, 3)])
-@pytest.mark.parametrize("lacking", [*product(("apart", "catching_up"), repeat=2)])
-def test_the_stand_in_of_two_replicas_hands_on_the_entries_of_a_dead_owner(
+@pytest.mark.parametrize("lacking", [*product(("out_of_sync", "catching_up"), repeat=2)])
+def test_the_temporary_replica_of_two_replicas_hands_on_the_entries_of_a_dead_owner(
     count: int, replicas: int, lacking: tuple[str, str]
 ) -> None:
     cluster = Cluster(count, replicas)
-    cluster.change("n2", apart=("n1",))
-    cluster.change("n3", apart=("n1",))
-    cluster.settle()
+    cluster.change("n2", out_of_sync=("n1",))
+    cluster.change("n3", out_of_sync=("n1",))
+    cluster.run_until_stable()
     names = [name for name in map(key, range(400)) if cluster.holders(name)[0] == "n1"]
     values = cluster.fill(names, 100)
     cluster.holds = lambda message: True
     for node, state in zip(("n2", "n3"), lacking, strict=True):
-        cluster.change(node, **{"apart": (), state: ("n1",)})
+        cluster.change(node, **{"out_of_sync": (), state: ("n1",)})
     dies(cluster, "n1")
-    cluster.settle()
+    cluster.run_until_stable()
     assert {name: cluster.get(name) for name in values} == values
     assert cluster.lacking(values) == []
 
 
-def test_a_stand_in_stays_while_the_first_of_two_replicas_has_not_caught_up() -> None:
+def test_a_temporary_replica_stays_while_the_first_of_two_replicas_has_not_caught_up() -> None:
     cluster = Cluster(4)
-    cluster.change("n2", apart=("n1",))
-    cluster.change("n3", apart=("n1",))
-    cluster.settle()
+    cluster.change("n2", out_of_sync=("n1",))
+    cluster.change("n3", out_of_sync=("n1",))
+    cluster.run_until_stable()
     values = cluster.fill(cluster.keys_of("n1", "n4", count=40), 100)
     cluster.holds = lambda message: message.node == "n2"
-    cluster.change("n2", apart=(), catching_up=("n1",))
-    cluster.change("n3", apart=(), catching_up=("n1",))
-    cluster.settle()
+    cluster.change("n2", out_of_sync=(), catching_up=("n1",))
+    cluster.change("n3", out_of_sync=(), catching_up=("n1",))
+    cluster.run_until_stable()
     assert "n3" not in cluster.incomplete
     cluster.holds = lambda message: True
     cluster.change("n3", catching_up=())
     dies(cluster, "n1")
-    cluster.settle()
+    cluster.run_until_stable()
     assert {name: cluster.get(name) for name in values} == values
 
 
@@ -325,24 +325,24 @@ def test_a_replica_that_catches_up_with_the_owner_of_other_slots_keeps_its_entri
     owner, successor, replica, *_, other = ring_of(cluster.map).preference(slot_of(name))
     cluster.change(other, state=NodeState.DOWN)
     cluster.change(replica, catching_up=(other,))
-    cluster.settle()
+    cluster.run_until_stable()
     values = cluster.fill([name], 100)
     cluster.holds = lambda message: True
-    cluster.change(successor, apart=(owner,))
+    cluster.change(successor, out_of_sync=(owner,))
     dies(cluster, owner)
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster.get(name) == values[name]
 
 
-def test_members_that_were_filling_count_the_loss_of_the_last_one_that_served() -> None:
+def test_members_that_were_backfilling_count_the_loss_of_the_last_one_that_served() -> None:
     cluster = Cluster(replicas=3)
     cluster.holds = lambda message: True
     for node in ("n1", "n2"):
         cluster.change(node, state=NodeState.DOWN)
     for node in ("n1", "n2"):
-        cluster.change(node, state=NodeState.UP, incarnation=f"{node}#2", filling=True)
+        cluster.change(node, state=NodeState.UP, incarnation=f"{node}#2", backfilling=True)
     one, two, three = cluster.map.members
-    serving = (replace(member, filling=False) for member in (one, two))
+    serving = (replace(member, backfilling=False) for member in (one, two))
     cluster.use((*serving, replace(three, state=NodeState.DOWN)), is_new_ring=True)
     assert cluster["n1"].counter("slots_lost") > 0
 
@@ -360,39 +360,39 @@ def test_a_new_owner_that_has_skipped_maps_takes_the_entries_of_a_replica() -> N
 
 def test_a_prefix_delete_that_is_sent_again_leaves_no_doubt_in_slots_that_have_left() -> None:
     cluster = Cluster(6, 3)
-    cluster.change("n2", apart=("n1",))
-    cluster.change("n4", apart=("n1",))
-    cluster.settle()
+    cluster.change("n2", out_of_sync=("n1",))
+    cluster.change("n4", out_of_sync=("n1",))
+    cluster.run_until_stable()
     cluster.holds = lambda message: message.kind is Kind.REPLICATE
     cluster.send("n1", DeletePrefix(key(""), 0))
-    cluster.change("n2", apart=())
-    cluster.change("n4", apart=())
+    cluster.change("n2", out_of_sync=())
+    cluster.change("n4", out_of_sync=())
     cluster.held.clear()
     cluster.holds = lambda message: message.node == "n3" and message.kind is Kind.REPLICATE
     cluster.tick(0.5)
     dies(cluster, "n1")
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster.incomplete == {}
 
 
-def test_only_slots_with_unsettled_changes_are_copied_again() -> None:
+def test_only_slots_with_unreplicated_changes_are_copied_again() -> None:
     cluster = Cluster(replicas=3)
     cluster.fill(map(key, range(200)), 100)
     dies(cluster, "n1")
-    cluster.settle()
-    assert sum(node.counter("filled_entries") for node in cluster.nodes.values()) <= 3
+    cluster.run_until_stable()
+    assert sum(node.counter("backfilled_entries") for node in cluster.nodes.values()) <= 3
 
 
-def test_no_tail_is_kept_with_two_copies() -> None:
+def test_no_uncommitted_suffix_is_kept_with_two_copies() -> None:
     cluster = Cluster()
     cluster.fill(map(key, range(20)), 100)
-    assert not any(node.shard.sender.tail for node in cluster.nodes.values())
+    assert not any(node.shard.sender.uncommitted for node in cluster.nodes.values())
 
 
-def test_writes_are_shed_while_a_replicas_tail_is_too_long(
+def test_writes_are_shed_while_a_replicas_uncommitted_suffix_is_too_long(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(sender, "MOST_UNSETTLED_BYTES", 5000)
+    monkeypatch.setattr(sender, "MAX_UNREPLICATED_BYTES", 5000)
     cluster, name = three()
     owner, slots = cluster["n1"].shard.sender, [slot_of(name)]
     cluster.holds = lambda message: message.node == "n3" and message.kind is Kind.REPLICATE
@@ -412,5 +412,5 @@ def test_a_replica_that_may_only_have_too_much_keeps_a_slot_from_counting_as_los
     cluster["n2"].shard.store.lose((slot_of(name),), "unreadable")
     dies(cluster, "n1")
     assert cluster.incomplete == {"n2": 1, "n3": 1}
-    cluster.settle()
+    cluster.run_until_stable()
     assert cluster["n2"].counter("slots_lost") == 0

@@ -8,7 +8,7 @@ followers that follow each other learn nothing.
       ^                                                                             |
       +---------- no quorum for SILENCE_S, disconnected, or suspected by this node -+
 
-Pure; `node/workers/map_follower.py` has the thread and the connection.
+Pure; `node/workers/map_subscriber.py` has the thread and the connection.
 """
 
 from __future__ import annotations
@@ -94,11 +94,11 @@ class _Proposal(NamedTuple):
 
 
 def barrier_frame(node: str, token: str) -> bytes:
-    """Proposed through a `Follower`, it ends in BarrierDone(token)."""
+    """Proposed through a `MapSubscriber`, it ends in BarrierDone(token)."""
     return encode_command(Barrier(id=f"{OWN_BARRIER}{token}", by=node))
 
 
-class Follower:
+class MapSubscriber:
     """``seed``: members' addresses with commas between, empty if ``state`` names members to follow.
     ``first``: one to try before them."""
 
@@ -114,7 +114,7 @@ class Follower:
         self._seed, self._first = seed, (first,) if first and first != seed else ()
         self._link = link
         self._deliver = deliver
-        self._followed = FollowedMap(state, deliver)
+        self._subscribed = SubscribedMap(state, deliver)
         self._upstream = Upstream(node)
         self._address: str | None = None  # of the member that is followed
         self._is_ours = False  # whether that member is of our own cluster
@@ -128,7 +128,7 @@ class Follower:
         if not is_up:
             self._upstream.disconnected()
         if is_new or now - self._renewed_at > RENEW_S:
-            known = self._followed.map
+            known = self._subscribed.map
             subscribe = Subscribe(known.version, True, known.digest if self._is_ours else "")
             query = StatusQuery(brief=True)
             if self._send(Kind.SUBSCRIBE, subscribe) and self._send(Kind.STATUS, query):
@@ -137,7 +137,7 @@ class Follower:
     def tick(self, now: float) -> None:
         """Turn to the next member, and give up proposals, when it is time."""
         if now > self._upstream.leave_at:
-            self._follow_next(now)
+            self._subscribe_to_next(now)
         for rid in [rid for rid, proposal in self._proposals.items() if proposal.until < now]:
             self._failed(self._proposals.pop(rid))
 
@@ -145,12 +145,12 @@ class Follower:
         """That member does not answer this node's pings."""
         self._upstream.suspected(node, now)
 
-    def _follow_next(self, now: float) -> None:
+    def _subscribe_to_next(self, now: float) -> None:
         if self._address is not None:
             self._deliver(LeaderStatus(None, False, False, 0))
-        self._address = self._upstream.choose(self._followed.map, self._seeds(), now)
+        self._address = self._upstream.choose(self._subscribed.map, self._seeds(), now)
         self._link.connect(self._address)
-        self._renewed_at, self._is_ours = -math.inf, not self._followed.map.members
+        self._renewed_at, self._is_ours = -math.inf, not self._subscribed.map.members
 
     def _seeds(self) -> tuple[str, ...]:
         """The seeds' addresses: one name may resolve to all members, including this node."""
@@ -191,10 +191,10 @@ class Follower:
 
     def _decided(self, proposal: _Proposal, code: OutcomeCode, reason: str, version: int) -> None:
         if proposal.barrier:
-            self._followed.barrier_decided(proposal.barrier, version)
+            self._subscribed.barrier_decided(proposal.barrier, version)
         else:
-            self._followed.decided(Outcome(proposal.command_id, code, reason, version))
-        self._followed.catch_up()
+            self._subscribed.decided(Outcome(proposal.command_id, code, reason, version))
+        self._subscribed.catch_up()
 
     def _refused(self, proposal: _Proposal, reply: Reply) -> None:
         if proposal.barrier or reply.status not in _OUTCOMES:
@@ -202,7 +202,7 @@ class Follower:
             return
         code, text = _OUTCOMES[reply.status], getattr(reply.fields, "text", "")
         outcome = Outcome(proposal.command_id, code, text, reply.map_version)
-        self._followed.remember(outcomes=(outcome,))
+        self._subscribed.remember(outcomes=(outcome,))
 
     # --- replies of the member --------------------------------------------------------------------
 
@@ -226,25 +226,25 @@ class Follower:
 
     def _map_received(self, update: MapUpdate) -> None:
         assert self._address is not None
-        known, was_ours = self._followed.map, self._is_ours
+        known, was_ours = self._subscribed.map, self._is_ours
         sent = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
         if are_strangers(sent.founded, known.founded):
             self._found_foreign(self._address, has_our_name=sent.cluster == known.cluster)
             return
         self._foreign.discard(self._address)
         try:
-            new = self._followed.updated(update)
+            new = self._subscribed.updated(update)
         except ValueError:
             if update.base > known.version and was_ours:
                 self._renewed_at = -math.inf  # a gap: request the missing versions at once
             return
         self._is_ours = not known.members or _is_of_current_voters(new, known)
         if self._is_ours and new.version > known.version:
-            self._followed.use_map(new, map(decode_event, update.events))
+            self._subscribed.use_map(new, map(decode_event, update.events))
         if self._is_ours and not was_ours:  # resend proposals left unanswered
             for rid in list(self._proposals):
                 self._send_proposal(self._proposals.pop(rid))
-        self._followed.catch_up()
+        self._subscribed.catch_up()
 
     def _found_foreign(self, address: str, has_our_name: bool) -> None:
         """If most of our voters have founded our cluster anew, tell the node."""
@@ -252,7 +252,7 @@ class Follower:
         if address not in self._foreign:
             self._link.report_foreign(address)
         self._foreign.add(address)
-        voters = self._followed.map.voters
+        voters = self._subscribed.map.voters
         gone = tuple(m.id for m in voters if m.address in self._foreign)
         if has_our_name and 2 * len(gone) > len(voters):
             self._deliver(Superseded(gone))
@@ -277,7 +277,7 @@ def _is_of_current_voters(new: TierMap, known: TierMap) -> bool:
     return is_current and new.identity == known.identity
 
 
-class FollowedMap:
+class SubscribedMap:
     """The map, its events, and the outcomes of this node's proposals. ``deliver`` gets each new
     state, and each barrier that is done."""
 
@@ -352,7 +352,7 @@ class Upstream:
         self._member = ""  # its id, if known
         self._tried: set[str] = set()  # addresses, in this round
         self._rounds = 0
-        self._has_followed = self._is_confirmed = False
+        self._has_subscribed = self._is_confirmed = False
         self.leave_at = self._suspected_at = -math.inf
 
     def choose(self, tier_map: TierMap, seeds: Sequence[str], now: float) -> str | None:
@@ -361,7 +361,7 @@ class Upstream:
         seed may be another name of the member that has just failed."""
         others = sorted((m for m in tier_map.present if m.id != self._node), key=self._rank)
         voters = [m.address for m in others if m.votes]
-        addresses = [*voters, *seeds] if self._has_followed else [*seeds, *voters]
+        addresses = [*voters, *seeds] if self._has_subscribed else [*seeds, *voters]
         if rest := sorted(m.address for m in others if not m.votes):
             addresses.append(rest[self._rounds % len(rest)])
         if not addresses:
@@ -384,7 +384,7 @@ class Upstream:
     def confirmed(self, member: str, now: float) -> None:
         """The member says that it votes and has a quorum."""
         self._member, self._tried = member, set()
-        self._has_followed = self._is_confirmed = True
+        self._has_subscribed = self._is_confirmed = True
         self.leave_at = now + SILENCE_S
 
     def disconnected(self) -> None:

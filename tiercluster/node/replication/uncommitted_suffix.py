@@ -46,8 +46,8 @@ class _Part:
 Change = tuple[str, tuple[Op, ...], Clear | None]  # from an incarnation; "": it is an orphan
 
 
-class Tail:
-    """Its size is limited by the owners (`sender.MOST_UNSETTLED_BYTES`)."""
+class UncommittedSuffix:
+    """Its size is limited by the owners (`sender.MAX_UNREPLICATED_BYTES`)."""
 
     def __init__(self) -> None:
         # Changes by key, answers by slot. No part: an orphan.
@@ -79,7 +79,7 @@ class Tail:
             return self._ops[op.key][0]._replace(expires=op.expires)
         return op._replace(value=b"") if op.kind == _ANSWER else op
 
-    def settle(self, source: str, position: int) -> None:
+    def mark_replicated(self, source: str, position: int) -> None:
         """All holders have what this owner had sent at ``position``."""
         parts = self._parts[source]
         while parts and parts[0].position <= position:
@@ -102,7 +102,7 @@ class Tail:
         keys = [key for key, (op, _) in self._ops.items() if op.slot in slots]
         return clears, [self._ops.pop(key)[0] for key in keys]
 
-    def orphan(self, source_of: Callable[[int], str]) -> set[int]:
+    def mark_divergent(self, source_of: Callable[[int], str]) -> set[int]:
         """Make orphans of the changes whose slots have another owner now. Return those slots."""
         doubtful: set[int] = set()
         for key, (op, part) in self._ops.items():
@@ -132,14 +132,14 @@ class Tail:
         clears: list[Change] = [(part.source, (), part.clear) for part in parts if part.clear]
         return clears + [(of.source if of else "", (op,), None) for op, of in self._ops.values()]
 
-    def is_orphan(self, key: bytes | int) -> bool:
+    def is_divergent(self, key: bytes | int) -> bool:
         return key in self._ops and self._ops[key][1] is None
 
     def slots_in_doubt(self, slots: Iterable[int]) -> set[int]:
         """Those of these slots whose orphans may be of one transaction, and all torn ones."""
-        marked = set(filter(self.is_orphan, slots))
-        orphans = (op for op, part in self._ops.values() if not part) if marked else ()
-        counts = Counter(op.slot for op in orphans if op.kind != _ANSWER)
+        marked = set(filter(self.is_divergent, slots))
+        divergent_writes = (op for op, part in self._ops.values() if not part) if marked else ()
+        counts = Counter(op.slot for op in divergent_writes if op.kind != _ANSWER)
         return {slot for slot in marked if counts[slot] > 1} | self._torn.keys()
 
     def tear(self, source: str, ops: Iterable[Op]) -> None:
@@ -154,10 +154,10 @@ class Tail:
     def _has(self, op: Op) -> bool:
         return op.kind == _PUT and op.key in self._ops and self._ops[op.key][0][:4] == op[:4]
 
-    def slots_of_orphans(self) -> set[int]:
+    def slots_of_divergent_writes(self) -> set[int]:
         return {op.slot for op, part in self._ops.values() if not part}
 
-    def pop_orphans(self, slots: Container[int]) -> list[Op]:
+    def pop_divergent_writes(self, slots: Container[int]) -> list[Op]:
         """Remove and return the orphans in these slots."""
         self._torn = {slot: source for slot, source in self._torn.items() if slot not in slots}
         keys = [key for key, (op, part) in self._ops.items() if not part and op.slot in slots]

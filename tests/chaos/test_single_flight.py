@@ -22,7 +22,7 @@ from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import TierclusterError
 
 LEASE_S = 3.0  # of makers and locks here
-MAKING_S = 0.7
+LOAD_S = 0.7
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +69,7 @@ class Contenders(Crew):
     def _make(self, client: Client, name: str) -> None:
         def make() -> float:
             began = time.monotonic()
-            time.sleep(MAKING_S)
+            time.sleep(LOAD_S)
             self.spans.append(Span(f"make {name}", began, time.monotonic()))
             return began
 
@@ -80,7 +80,7 @@ class Contenders(Crew):
         if not lock.acquire():
             return
         began, fence = time.monotonic(), lock.fence
-        time.sleep(MAKING_S / 2)
+        time.sleep(LOAD_S / 2)
         ended = time.monotonic()
         self.spans.append(Span(f"lock {name}", began, ended, fence))
         lock.release()
@@ -101,14 +101,14 @@ def lock_keys(client: Client, node: str, count: int) -> list[str]:
     while len(names) < count:
         lease = LockState(api_of(client), f"l{number}", 1.0)
         router = runner_of(client)(fetch_map())
-        if router.owner_of(lease.wire) == node:
+        if router.owner_of(lease.encoded_key) == node:
             names.append(f"l{number}")
         number += 1
     return names
 
 
 @pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.slow)])
-def test_there_is_one_maker_and_one_holder_while_owners_are_killed(
+def test_there_is_one_loader_and_one_holder_while_owners_are_killed(
     tmp_path: Path, kills: int
 ) -> None:
     waits = list[float]()
@@ -184,7 +184,7 @@ def test_a_holder_keeps_its_locks_through_the_crash_of_its_only_seed(tmp_path: P
         cluster.client("n1") as first,
         cluster.client() as second,
     ):
-        cluster.settled()
+        cluster.wait_until_stable()
         locks = [first.lock(name, ttl=600) for name in names]
         assert all(lock.acquire() for lock in locks)
         cluster.kill("n1")

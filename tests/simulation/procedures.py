@@ -9,7 +9,7 @@ from tiercluster.calls.api import Api, Swallowed
 from tiercluster.calls.scans import KeyScan, delete_prefix
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Script, Step
+from tiercluster.cluster.session.steps import Procedure, Step
 from tiercluster.errors import TierclusterError
 from tiercluster.values.keys import Space
 
@@ -26,8 +26,8 @@ def clear(
     parts = [Call(client.name, "delete", key, number=1) for key in keys]
     call = Call(client.name, "clear", space.starting_with(prefix), parts=parts)
     checkers.call_began(call, STEP_S)
-    script = delete_prefix(_api(space), prefix)
-    _Steps(client, call, script, lambda outcome, _: checkers.ended(call, outcome)).go_on(None)
+    procedure = delete_prefix(_api(space), prefix)
+    _Steps(client, call, procedure, lambda outcome, _: checkers.ended(call, outcome)).go_on(None)
 
 
 def scan(
@@ -38,7 +38,7 @@ def scan(
     call = Call(client.name, "scan", space.starting_with(prefix), parts=parts)
 
     def ended(outcome: str, listed: list[str] | None) -> None:
-        checkers.scan_ended(call, outcome, set(space.wires(listed or ())))
+        checkers.scan_ended(call, outcome, set(space.encode_keys(listed or ())))
 
     checkers.call_began(call, STEP_S)
     _Steps(client, call, _scanned(_api(space), prefix), ended).go_on(None)
@@ -48,7 +48,7 @@ def _api(space: Space) -> Api:
     return Api(make_options("sim:1", "", None, "cbor", STEP_S, "raise", 0), space, Swallowed())
 
 
-def _scanned(api: Api, prefix: str) -> Script[list[str]]:
+def _scanned(api: Api, prefix: str) -> Procedure[list[str]]:
     """As `Client.scan` does it."""
     scanning, listed = KeyScan(api, prefix, None, None), []
     while not scanning.is_done:
@@ -60,13 +60,17 @@ class _Steps:
     """``ended`` takes the outcome and the script's result."""
 
     def __init__(
-        self, client: SimClient, call: Call, script: Script[Any], ended: Callable[[str, Any], None]
+        self,
+        client: SimClient,
+        call: Call,
+        procedure: Procedure[Any],
+        ended: Callable[[str, Any], None],
     ) -> None:
-        self._client, self._call, self._script, self._ended = client, call, script, ended
+        self._client, self._call, self._procedure, self._ended = client, call, procedure, ended
 
     def go_on(self, error: TierclusterError | None) -> None:
         try:
-            step = self._script.send(None) if error is None else self._script.throw(error)
+            step = self._procedure.send(None) if error is None else self._procedure.throw(error)
         except StopIteration as end:
             self._ended("ok", end.value)
         except TierclusterError:

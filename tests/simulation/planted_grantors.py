@@ -16,7 +16,7 @@ def _first_members(original: Any) -> Any:
     return lambda members: {m.id for m in sorted(members, key=lambda m: m.machine)[:3]}
 
 
-OBSERVER_BUGS: dict[str, Bug] = {
+GRANTOR_BUGS: dict[str, Bug] = {
     "an observer confirms before the members have the map": Bug(
         set_to(Grants, "_is_awaited", lambda self, process, now: False), 1, only(OWNER), lags=0.3
     ),
@@ -34,6 +34,6 @@ OBSERVER_BUGS: dict[str, Bug] = {
         has_domains=True,
     ),
     "observers that share a domain": Bug(
-        wrapped(machine, "_chosen_observers", _first_members), 6, only(OUTLIVED), has_domains=True
+        wrapped(machine, "_chosen_grantors", _first_members), 6, only(OUTLIVED), has_domains=True
     ),
 }

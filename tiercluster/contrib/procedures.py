@@ -12,33 +12,36 @@ from tiercluster.calls.api import NOT_CACHED, Api
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import GetOp
-from tiercluster.cluster.session.steps import Make, Pause, Script
+from tiercluster.cluster.session.steps import Compute, Pause, Procedure
 from tiercluster.errors import CannotWrite, SerializationError, TierclusterError, Unavailable
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import NO_NOTES, TTL, Large, Notes, checked_tags, seal
+from tiercluster.values.serialization import NO_METADATA, TTL, Large, Metadata, checked_tags, seal
 
 T = TypeVar("T")
 P = ParamSpec("P")
 MAX_TRIES = 50
-LONGEST_PAUSE_S = 0.05
+MAX_PAUSE_S = 0.05
 
 
 def run(
-    client: Client, script: Callable[Concatenate[Api, P], Script[T]], *args: P.args, **kw: P.kwargs
+    client: Client,
+    procedure: Callable[Concatenate[Api, P], Procedure[T]],
+    *args: P.args,
+    **kw: P.kwargs,
 ) -> T:
     """Run a script in this thread. Only its `Api.or_miss` parts follow ``on_error``."""
-    result: T = runner_of(client)(script(api_of(client), *args, **kw))
+    result: T = runner_of(client)(procedure(api_of(client), *args, **kw))
     return result
 
 
 async def run_async(
     client: AsyncClient,
-    script: Callable[Concatenate[Api, P], Script[T]],
+    procedure: Callable[Concatenate[Api, P], Procedure[T]],
     *args: P.args,
     **kw: P.kwargs,
 ) -> T:
     """As `run`, in this task."""
-    result: T = await runner_of(client)(script(api_of(client), *args, **kw))
+    result: T = await runner_of(client)(procedure(api_of(client), *args, **kw))
     return result
 
 
@@ -57,7 +60,7 @@ class Draft:
         self.value, self.ttl_s, self.is_changed = value, ttl_s, True
 
 
-def update(api: Api, key: str, change: Callable[[Draft], T]) -> Script[T]:
+def update(api: Api, key: str, change: Callable[[Draft], T]) -> Procedure[T]:
     """Change a value atomically, by compare-and-set, and return the result of ``change``.
 
     Unavailable after `MAX_TRIES` conflicts."""
@@ -70,11 +73,11 @@ def update(api: Api, key: str, change: Callable[[Draft], T]) -> Script[T]:
         mode, version = (Mode.ADD, 0) if item is None else (Mode.CAS, item.version)
         if (yield from api.store_once(mode, key, draft.value, draft.ttl_s, version)):
             return result
-        yield Pause(random.random() * min(0.001 * 2**attempt, LONGEST_PAUSE_S))
+        yield Pause(random.random() * min(0.001 * 2**attempt, MAX_PAUSE_S))
     raise Unavailable(f"{key!r} was modified concurrently in each of {MAX_TRIES} attempts")
 
 
-def move(api: Api, old: str, new: str) -> Script[bool]:
+def move(api: Api, old: str, new: str) -> Procedure[bool]:
     """Move a value to another key, with its TTL and its tags; False if it is absent."""
     whole = yield from api.or_miss(_whole(api, old), None)
     if whole is None:
@@ -85,35 +88,39 @@ def move(api: Api, old: str, new: str) -> Script[bool]:
     return True
 
 
-def _whole(api: Api, key: str) -> Script[tuple[Any, TTL, Notes] | None]:
-    read = GetOp((api.space.wire(key),), meta=True)
-    notes = yield from api.fetch(read)
+def _whole(api: Api, key: str) -> Procedure[tuple[Any, TTL, Metadata] | None]:
+    read = GetOp((api.space.encode_key(key),), meta=True)
+    metadata = yield from api.fetch(read)
     found = read.found(0)
-    return found and (read.value(api.values, None), found.ttl, notes.get(0, NO_NOTES))
+    return found and (read.value(api.values, None), found.ttl, metadata.get(0, NO_METADATA))
 
 
 # --- storing without overwriting ------------------------------------------------------------------
 
 
-def add(api: Api, key: str, value: Any, ttl: TTL, tags: Iterable[Key] = ()) -> Script[bool]:
+def add(api: Api, key: str, value: Any, ttl: TTL, tags: Iterable[Key] = ()) -> Procedure[bool]:
     """`Client.add`, which also takes the place of a value that this client cannot decode.
     Otherwise each read would miss, and each `add` fail, until that value expires."""
-    wire = api.space.wire(key)
-    data, flags = yield from api.encode_with_tags(wire, value, tags)
-    return (yield from _add(api, wire, data, flags, ttl))
+    encoded_key = api.space.encode_key(key)
+    data, flags = yield from api.encode_with_tags(encoded_key, value, tags)
+    return (yield from _add(api, encoded_key, data, flags, ttl))
 
 
-def _add(api: Api, wire: bytes, data: bytes | Large, flags: int, ttl: TTL) -> Script[bool]:
-    if (yield from api.store_encoded_once(Mode.ADD, wire, data, flags, ttl)):
+def _add(
+    api: Api, encoded_key: bytes, data: bytes | Large, flags: int, ttl: TTL
+) -> Procedure[bool]:
+    if (yield from api.store_encoded_once(Mode.ADD, encoded_key, data, flags, ttl)):
         return True
-    if not (broken := (yield from _undecodable_version(api, wire))):
+    if not (broken := (yield from _undecodable_version(api, encoded_key))):
         return False
-    return bool((yield from api.store_encoded_once(Mode.CAS, wire, data, flags, ttl, broken)))
+    return bool(
+        (yield from api.store_encoded_once(Mode.CAS, encoded_key, data, flags, ttl, broken))
+    )
 
 
-def _undecodable_version(api: Api, wire: bytes) -> Script[int]:
+def _undecodable_version(api: Api, encoded_key: bytes) -> Procedure[int]:
     """The version of an entry that cannot be decoded; 0 for any other."""
-    read = GetOp((wire,), meta=True)
+    read = GetOp((encoded_key,), meta=True)
     yield from api.fetch(read)
     try:
         read.value(api.values, None)
@@ -122,19 +129,21 @@ def _undecodable_version(api: Api, wire: bytes) -> Script[int]:
     return 0
 
 
-def get_or_add(api: Api, key: str, make: Any, ttl: TTL, tags: Iterable[Key]) -> Script[Any]:
+def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) -> Procedure[Any]:
     """As `get_or_set`, but a value that was stored while ours was made stays, and is returned."""
-    wire, tags = api.space.wire(key), checked_tags(tags)
-    if (found := (yield from api.cached(wire))) is not None:
+    encoded_key, tags = api.space.encode_key(key), checked_tags(tags)
+    if (found := (yield from api.cached(encoded_key))) is not None:
         return found.value
     # Read the tags first, so that an invalidation during the computation affects the value.
-    notes = yield from api.best_effort(api.tags.notes(tags), None)
-    value = (yield Make(make)) if callable(make) else make
+    metadata = yield from api.best_effort(api.tags.metadata(tags), None)
+    value = (yield Compute(compute)) if callable(compute) else compute
     try:
-        if notes is not None and not (
-            yield from _add(api, wire, *seal(*api.values.encode(value, wire), notes), ttl)
+        if metadata is not None and not (
+            yield from _add(
+                api, encoded_key, *seal(*api.values.encode(value, encoded_key), metadata), ttl
+            )
         ):
-            found = yield from api.cached(wire)
+            found = yield from api.cached(encoded_key)
     except CannotWrite:
         raise
     except TierclusterError as error:

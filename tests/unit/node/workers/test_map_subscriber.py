@@ -14,8 +14,8 @@ from tests.harness.cluster import wait_until
 from tiercluster.cluster.protocol.codec import decode_request, encode_reply
 from tiercluster.cluster.protocol.messages import Kind, MapUpdate, Propose, Reply, Status
 from tiercluster.common.codec import PROTOCOL
-from tiercluster.node.control import following
-from tiercluster.node.workers.map_follower import MapFollower
+from tiercluster.node.control import map_subscription
+from tiercluster.node.workers.map_subscriber import MapSubscriberWorker
 from tiercluster.tiermap import Member, TierMap, encode_map
 from tiercluster.tiermap.raft import BarrierDone
 
@@ -28,8 +28,8 @@ class World:
         member.linger, member.rcvtimeo = 0, 120_000
         address = f"127.0.0.1:{member.bind_to_random_port('tcp://127.0.0.1')}"
         self.delivered: list[Any] = []
-        self.follower = MapFollower("n1", address, self.delivered.append)
-        self.follower.start()
+        self.subscriber = MapSubscriberWorker("n1", address, self.delivered.append)
+        self.subscriber.start()
         self._identity, *frames = member.recv_multipart()
         assert decode_request(frames).kind is Kind.SUBSCRIBE
 
@@ -44,12 +44,12 @@ class World:
 
 @pytest.fixture
 def world(monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    monkeypatch.setattr(following, "SILENCE_S", math.inf)  # a busy machine takes its time
-    monkeypatch.setattr(following, "PROPOSAL_S", 0.0)
+    monkeypatch.setattr(map_subscription, "SILENCE_S", math.inf)  # a busy machine takes its time
+    monkeypatch.setattr(map_subscription, "PROPOSAL_S", 0.0)
     with zmq.Context() as context, context.socket(zmq.ROUTER) as member:
         world = World(member)
         yield world
-        world.follower.stop(120)
+        world.subscriber.stop(120)
 
 
 def test_a_member_of_another_version_is_named_and_not_believed(
@@ -61,22 +61,22 @@ def test_a_member_of_another_version_is_named_and_not_believed(
     assert world.delivered == []
 
 
-def test_a_follower_that_is_cut_off_receives_and_sends_nothing(
+def test_a_subscriber_that_is_cut_off_receives_and_sends_nothing(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
-    world.follower.cut_off(math.inf)
+    world.subscriber.cut_off(math.inf)
     world.send_map(1)
     world.send_another_protocol()
     wait_until(lambda: caplog.text, "the map before it was read")
-    world.follower.barrier("t")
+    world.subscriber.barrier("t")
     wait_until(lambda: world.delivered, "the barrier is given up")
     assert world.delivered == [BarrierDone("t", ok=False)]
-    world.follower.cut_off(0.0)
+    world.subscriber.cut_off(0.0)
     world.send_map(2)
     wait_until(lambda: len(world.delivered) > 1, "the map is delivered")
     # Requests arrive in order, so the first barrier would come before this one.
-    world.follower.barrier("later")
+    world.subscriber.barrier("later")
     while (request := decode_request(world.member.recv_multipart()[1:])).kind is not Kind.PROPOSE:
         pass
-    assert request.fields == Propose(following.barrier_frame("n1", "later"))
+    assert request.fields == Propose(map_subscription.barrier_frame("n1", "later"))
     assert world.delivered[1].state.map.version == 2
