@@ -1,1 +1,1 @@
-"""The public calls as scripts of requests, the same for threads and asyncio."""
+"""The public calls as procedures (generators without I/O), shared by threads and asyncio."""

@@ -1,4 +1,4 @@
-"""The calls on keys and tags, as scripts (`steps`) that yield operations and build the result."""
+"""The calls on keys and tags, as procedures that yield operations and build the result."""
 
 from __future__ import annotations
 
@@ -126,8 +126,8 @@ class Api:
         return GetOp(encoded_keys) if self.near is None else self.near.new_read(encoded_keys)
 
     def fetch(self, operation: GetOp) -> Procedure[dict[int, Metadata]]:
-        """Perform a read, treating values with an invalidated tag as absent. Returns the notes of
-        the values that have any, by index. Large values are read whole."""
+        """Perform a read, treating values with an invalidated tag as absent. Returns the metadata
+        of the values that have any, by index. Large values are downloaded in full."""
         sealed: dict[int, bytes] = {}
         try:
             yield operation
@@ -155,7 +155,7 @@ class Api:
     def _restore(
         self, read: GetOp, sealed: Mapping[int, bytes], tries: int = READ_TRIES
     ) -> Procedure[dict[int, Metadata]]:
-        """Put back those values from `_take_sealed` that are valid, and return their notes."""
+        """Put back those values from `_take_sealed` that are valid, and return their metadata."""
         valid = yield from self.tags.valid(sealed, read.until)
         metadata = {index: one.metadata for index, one in valid.items() if one.flags != MANIFEST}
         for index in metadata:
@@ -168,7 +168,7 @@ class Api:
         return metadata
 
     def _download(self, read: GetOp, index: int, data: bytes) -> Procedure[bool]:
-        """Put the value of this manifest in its place; False if a chunk is gone."""
+        """Replace a manifest in ``read`` by its large value; False if a chunk is gone."""
         try:
             manifest = read_manifest(data)
         except SerializationError:  # it is raised on decoding, and spoils no other value
@@ -187,8 +187,9 @@ class Api:
     def _read_again(
         self, read: GetOp, index: int, sealed: bytes, tries: int
     ) -> Procedure[dict[int, Metadata]]:
-        """A missing chunk is a miss only if its manifest is still there. Otherwise a key that is
-        overwritten while it is read would seem absent, though it has always had a value."""
+        """Read a key again after a chunk of its value was missing. That is a miss only if the same
+        manifest is still there. Otherwise a key that is overwritten while it is read would seem
+        absent, though it has always had a value."""
         again = GetOp((read.keys[index],), read.meta)
         again.is_transfer = True
         yield again
@@ -330,7 +331,8 @@ class Api:
     def _metadata_to_overwrite(
         self, keys: Sequence[Key], tags: Iterable[Key]
     ) -> Procedure[Metadata | None]:
-        """`Tags.metadata`. As at a node, a value that cannot be stored ends the old one."""
+        """Fetch the tokens of the tags for a write. If the tokens cannot be stored, delete the keys
+        and return None, so that no stale value survives the failed write."""
         encoded_keys = self.space.encode_keys(keys)
         try:
             metadata = yield from self.tags.metadata(tags)
@@ -344,7 +346,8 @@ class Api:
     def put(
         self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata, *, is_fill: bool = False
     ) -> Procedure[bool]:
-        """``is_fill``: it follows a miss, so no old value remains if it fails."""
+        """Store a value. ``is_fill``: the write follows a miss, so a failure leaves no old value to
+        invalidate."""
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
         if metadata is not NO_METADATA:
@@ -379,7 +382,7 @@ class Api:
         try:
             try:
                 return bool((yield from transfer.store(encoded_key, value, timeout, commit)))
-            except NotKept as error:  # as at a node: a value that cannot be stored ends the old one
+            except NotKept as error:  # delete the old value, as a node does when it cannot store
                 self.swallowed.note(error, "the value was not stored")
                 yield DeleteOp((encoded_key,))
                 return False
@@ -541,8 +544,9 @@ class Api:
     def store_large_once(
         self, mode: Mode, encoded_key: bytes, value: Large, ttl_s: float | None, expected: int = 0
     ) -> Procedure[int]:
-        """`store_once` for a large value. It is not sent if an entry is in its way already.
-        An ADD takes the place of an entry that reads as absent, as in `add_entry`."""
+        """`store_once` for a large value. Nothing is uploaded if the present entry already fails
+        the condition. An ADD takes the place of an entry that reads as absent, as in
+        `add_entry`."""
         read = GetOp((encoded_key,), meta=True)
         read.is_transfer = True
         is_there = (yield from self.head(read)) is not None
@@ -629,7 +633,7 @@ class Api:
         return self.or_recompute(self.lookup(encoded_key))
 
     def fill(self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata) -> Procedure[bool]:
-        """Cache a value that was made; True if it is cached."""
+        """Cache a value that was computed after a miss; True if it was stored."""
         put = self.put(key, value, ttl, metadata, is_fill=True)
         return self.best_effort(put, False)
 
@@ -706,7 +710,7 @@ class Tags:
         self._prefix = space.tags().prefix
 
     def metadata(self, tags: Iterable[Key]) -> Procedure[Metadata | None]:
-        """The notes to store with an entry that has these tags; call this before computing the
+        """The metadata to store with an entry that has these tags; call this before computing the
         value. None if no tier can store the tokens, or the tags keep being invalidated."""
         return with_one_timeout(self._metadata(tags))
 
@@ -776,8 +780,8 @@ def _opened(sealed: bytes) -> Envelope:
 
 class Swallowed:
     """Counts the errors hidden from the caller, and logs the first of each kind in a burst. Shared
-    by all threads of a client; only failing calls use it. ``unconfirmed``: the invalidations among
-    them."""
+    by all threads of a client; only failing calls use it. ``unconfirmed``: the invalidations that
+    are pending because of such errors."""
 
     def __init__(self, unconfirmed: Unconfirmed | None = None) -> None:
         self.unconfirmed = unconfirmed or Unconfirmed()

@@ -1,5 +1,5 @@
-"""A value as a binary file: the scripts of `open`, for both clients. Neither kind of file holds
-more than a window of chunks."""
+"""A value as a binary file: the procedures behind `open`, for both clients. Neither kind of file
+holds more than a window of chunks."""
 
 from __future__ import annotations
 
@@ -30,13 +30,14 @@ from tiercluster.values.serialization import (
 
 from .api import NO_ROOM, Api
 
-MAX_PAUSE_S = 3600.0  # between two writes to a file; so long its chunks outlast its process
+MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's chunks stay this long
 SPOILED = "an earlier write to this file failed: open it again"
 ADRIFT = "an earlier read of this file failed, and bytes may have been skipped: seek first"
 
 
 class NotBytes(SerializationError):
-    """``encoded``: the data and the flags of a small value, which has been read all the same."""
+    """The value to open is not bytes. ``encoded``: the data and flags of a small value, which has
+    been read all the same."""
 
     encoded: tuple[bytes, int] | None = None
 
@@ -109,7 +110,7 @@ class Reading:
             return memoryview(b"")
         number, offset = divmod(self.position, self._chunk_bytes)
         if self._download is not None:
-            # A read that fails or is cancelled has moved on, and what it had gathered is lost.
+            # A failed or cancelled read has advanced the position, and has lost the bytes it read.
             if self._is_adrift:
                 raise Unavailable(ADRIFT)
             self._is_adrift = True
@@ -122,7 +123,8 @@ class Reading:
         return some
 
     def _fetch(self, download: Download, number: int, size: int) -> Procedure[None]:
-        """Fetch what is asked for. While the reader goes straight on, fetch ever more."""
+        """Fetch the requested chunks, and read further ahead for as long as reads are
+        sequential."""
         is_straight_on = number == self._first + len(self._chunks)
         needed = (self.position + size - 1) // self._chunk_bytes + 1 - number
         count = max(needed, 2 * len(self._chunks) * is_straight_on)

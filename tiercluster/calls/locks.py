@@ -1,4 +1,4 @@
-"""A lock that expires: scripts for both clients.
+"""A lock that expires: the procedures for both clients.
 
 It expires after its TTL, so a holder that dies blocks nobody for longer. A holder that stalls may
 have lost the lock: the guarded resource should check `fence`, which grows with each acquisition and

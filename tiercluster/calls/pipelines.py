@@ -263,8 +263,8 @@ def _write_of(calls: Sequence[Call]) -> StoreOp | TouchOp | DeleteOp:
 def _failure_of(
     api: Api, procedure: Procedure[Any], always: bool = False
 ) -> Procedure[Failed | None]:
-    """Run a script. Returns the failure to report for its unanswered calls, or None if it succeeded
-    or the failure counts as a miss. With ``always`` it never counts as a miss."""
+    """Run a procedure. Returns the failure to report for its unanswered calls, or None if it
+    succeeded or the failure counts as a miss. With ``always`` it never counts as a miss."""
     try:
         yield from procedure
     except TierclusterError as error:

@@ -63,7 +63,7 @@ class KeyScan:
         return [self._api.space.text(encoded_key) for encoded_key in encoded_keys]
 
     def encoded_keys(self, *, to_delete: bool = False) -> Procedure[list[bytes]]:
-        """Like `page`, as wire keys. ``to_delete``: also those that only a replica still has."""
+        """Like `page`, as encoded keys. ``to_delete``: also those that only a replica still has."""
         router = self._router or (yield from fetch_map())
         first, cursor = next(iter(self._cursors.items()))
         node = router.owner(first)
@@ -99,9 +99,11 @@ class KeyScan:
 
 
 def _ask_owner(router: Router, operation: NodeOp) -> Procedure[Router]:
-    """Carry out a request about all slots of a member, and return the newest map. Only if that has
-    the owners of ``router`` is there an answer, and about the slots that ``router`` gives it: a
-    member refuses a request whose map has other owners than its own."""
+    """Send a member a request about all of its slots, and return the newest map.
+
+    A member refuses a request whose map has other owners than its own. So the operation has an
+    answer only if the returned map has the same owners as ``router``, and the answer then covers
+    the slots that ``router`` assigns to the member."""
     operation.ring_version = router.tier_map.ring_version
     try:
         yield operation
@@ -195,7 +197,8 @@ def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Procedur
         )
 
     def delete() -> Procedure[int]:
-        """A retry goes on from ``reached``, perhaps beside another that has stood still."""
+        """Delete from ``reached`` on. A retry resumes there, even if an earlier run has only
+        stalled and is still active."""
         nonlocal reached
         deleted, scan = 0, reached.branch()
         while not scan.is_done:

@@ -1,7 +1,7 @@
 """Invalidations that failed without an error for their caller, remembered until they are confirmed.
 
-    owed --claimed by a write of the key, or by the thread--> deleting --confirmed--> forgotten
-      ^-------------------------- no answer ------------------+
+    pending --claimed by a write of the key, or by the thread--> deleting --confirmed--> forgotten
+       ^--------------------------- no answer -------------------+
 
 Meanwhile this client reads the keys as misses, and writes them only after that delete. The reasons
 are in docs/decisions/0031-unconfirmed-invalidations.md.
@@ -42,9 +42,13 @@ PAUSE_S = 0.002  # between checks whether another caller's delete has ended
 
 
 class Sweep(NamedTuple):
-    """The delete of a prefix or a pattern. ``covers``: whether it concerns a wire key;
-    ``procedure`` does it, or goes on with it; ``began``: keys that were stored since then may be
-    passed over."""
+    """A pending delete of a prefix or a pattern.
+
+    Attributes:
+        covers: Whether the delete applies to an encoded key.
+        procedure: Carries out the delete, or resumes it.
+        began: Keys that were stored since this time may be skipped.
+    """
 
     covers: Callable[[bytes], bool]
     procedure: Callable[[], Procedure[object]]
@@ -53,8 +57,13 @@ class Sweep(NamedTuple):
 
 @dataclass(slots=True)
 class _PendingInvalidation:
-    """``version``: the only one to delete; ``noted``: how often it was; ``claimed_until``: the
-    deadline of the delete that is under way, in monotonic seconds."""
+    """A delete that the cluster has not confirmed yet.
+
+    Attributes:
+        version: The only version to delete; None for any.
+        noted: How many failed calls have asked for this delete.
+        claimed_until: The deadline of the attempt that is under way, in monotonic seconds.
+    """
 
     version: int | None
     noted: int = 0
@@ -62,24 +71,26 @@ class _PendingInvalidation:
 
 
 class Unconfirmed:
-    """Shared by all threads of a client. ``pending`` is empty while the cluster is healthy, and
-    then no call comes here. Without ``remembers`` it stays empty: the callers get the errors."""
+    """The pending invalidations of a client, shared by all its threads.
+
+    ``pending`` is empty while the cluster is healthy, and calls then skip `guarded`. Without
+    ``remembers`` it stays empty, because the callers get the errors."""
 
     def __init__(self, near: NearCache | None = None, *, remembers: bool = False) -> None:
-        self.pending: dict[
-            Hashable, _PendingInvalidation
-        ] = {}  # by wire key, or by the name of a sweep
+        # By encoded key, or by the name of a sweep.
+        self.pending: dict[Hashable, _PendingInvalidation] = {}
         self.is_closed = False
         self._sweeps: dict[Hashable, Sweep] = {}
         self._near, self._remembers = near, remembers
 
     def retry_soon(self) -> None:
-        """See to it that `retry_all` is run until nothing is owed. Left to the shell."""
+        """Have `retry_all` run until nothing is pending. `DeleteRetrier` implements this."""
 
     # --- failures -------------------------------------------------------------------------------
 
     def invalidating(self, write: StoreOp | DeleteOp | TouchOp) -> Procedure[None]:
-        """Carry out a write. If it fails, owe a delete of each value that it should have ended."""
+        """Carry out a write. If it fails, record a pending delete of each value that it should have
+        replaced or removed."""
         try:
             yield write
         except TierclusterError as error:
@@ -91,7 +102,7 @@ class Unconfirmed:
     def add_pending(
         self, error: TierclusterError, keys: Sequence[bytes], version: int | None = None
     ) -> None:
-        """A call that would have ended the values of these keys has failed. NotRemembered if there
+        """Record pending deletes for the keys of a failed write or delete. NotRemembered if there
         is no room for them all."""
         if not self._remembers or not keys or isinstance(error, NEVER_A_MISS):
             return
@@ -130,12 +141,13 @@ class Unconfirmed:
         invalidation.noted += 1
 
     def _hide_near(self, keys: Sequence[bytes] | None) -> None:
-        """After the debt is noted: a read that began before it may be about to keep a copy."""
+        """Drop the keys from the near cache, and start the retries. Call this after recording the
+        invalidation: a read that began earlier may be about to keep a copy."""
         if self._near is not None:
             self._near.forget(keys)
         self.retry_soon()
 
-    # --- calls while something is owed ----------------------------------------------------------
+    # --- calls while invalidations are pending ----------------------------------------------------
 
     def hides(self, key: bytes) -> bool:
         """Whether the key reads as a miss."""
@@ -147,8 +159,8 @@ class Unconfirmed:
         operation.until = min(operation.until, monotonic() + timeout)
         # What to hide is decided before the operation is sent. Otherwise:
         # 1. The owner answers our read with the old value.
-        # 2. The thread's delete is confirmed, and the debt is forgotten.
-        # 3. The answer arrives here. Nothing is owed, so the old value would be returned.
+        # 2. The thread's delete is confirmed, and is no longer pending.
+        # 3. The answer arrives here. Nothing is pending, so the old value would be returned.
         hidden = [index for index, key in enumerate(operation.keys) if self.hides(key)]
         if hidden and operation.is_write:
             yield from self._flush_pending(
@@ -162,9 +174,10 @@ class Unconfirmed:
                     operation.hide(index)
 
     def _flush_pending(self, keys: Sequence[bytes], until: float) -> Procedure[None]:
-        """Do the deletes that are owed for these keys, or wait for those who are doing them."""
+        """Carry out the pending deletes of these keys, or wait for the callers that are doing
+        so."""
         # Only one caller deletes a key at a time (`_claimed`). Otherwise:
-        # 1. The thread sends the delete that is owed, and it is delayed.
+        # 1. The thread sends the pending delete, and it is delayed.
         # 2. A caller that wants to write the key sends that delete too, and it is confirmed.
         # 3. The caller's write is applied and acknowledged.
         # 4. The thread's delete arrives, and removes the new value.
@@ -218,9 +231,12 @@ class Unconfirmed:
 
     @contextmanager
     def _claimed(self, names: Iterable[N], until: float) -> Iterator[dict[N, int]]:
-        """The debts that nobody else is settling, with how often each was noted. A claim also ends
-        by itself, because its holder may be left behind by a fork. That of a holder that is
-        cancelled ends only so: its delete may be on its way, and could arrive after a write."""
+        """Claim the pending invalidations that no other caller is carrying out, and yield them with
+        their ``noted`` counts.
+
+        A claim expires at ``until``, because its holder may not exist in the child of a fork. The
+        claim of a cancelled holder is left to expire: its delete may be in flight, and could arrive
+        after a later write."""
         with fork_lock():
             now, found = monotonic(), ((name, self.pending.get(name)) for name in names)
             free = {
@@ -239,7 +255,8 @@ class Unconfirmed:
         _unclaim(free.values(), until)
 
     def _confirm(self, claims: dict[N, int]) -> None:
-        """A debt that was noted again stays: that call may have begun after our delete was done."""
+        """Forget the invalidations whose deletes were confirmed. One that was recorded again stays
+        pending, because that failed call may have begun after our delete was applied."""
         with fork_lock():
             for name, noted in claims.items():
                 if name in self.pending and self.pending[name].noted == noted:
@@ -256,7 +273,7 @@ def _unclaim(pending: Iterable[_PendingInvalidation], until: float) -> None:
 
 
 def _not_ended(write: StoreOp | DeleteOp | TouchOp) -> list[bytes]:
-    """The keys whose old values a write that failed may have left, though it was to end them."""
+    """The keys whose old values may have survived a failed write, delete or expiry."""
     if isinstance(write, StoreOp):
         left = [write.is_set and not version for version in write.versions]
     elif isinstance(write, DeleteOp):

@@ -1,4 +1,4 @@
-"""The asyncio client: runs the same scripts as `client`, in the running event loop."""
+"""The asyncio client: runs the same procedures as `client`, in the running event loop."""
 
 from __future__ import annotations
 
@@ -340,7 +340,7 @@ class AsyncClient(Handle[Loops]):
                 _log.info("following events: %s: %s", type(error).__name__, error)
                 await asyncio.sleep(EVENTS_AGAIN_S)
 
-    # --- running scripts ------------------------------------------------------------------------
+    # --- running procedures ---------------------------------------------------------------------
 
     async def _run_or_miss(self, procedure: Procedure[T], fallback: T) -> T:
         return await self._run(self._api.or_miss(procedure, fallback))
@@ -391,7 +391,7 @@ async def _deliver(callback: Callable[[Event], object], event: Event) -> None:
 
 
 class AsyncRunProcedure(Protocol):
-    """Runs a script in the running event loop."""
+    """Runs a procedure in the running event loop."""
 
     def __call__(self, procedure: Procedure[T], /) -> Coroutine[Any, Any, T]: ...
 

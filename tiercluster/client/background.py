@@ -164,7 +164,7 @@ def _carry_out(pool: Pool, step: Step) -> None:
 class DeleteRetrier(Unconfirmed):
     """The thread that retries a client's unconfirmed invalidations.
 
-    It has connections of its own, and both exist only while something is owed. So it
+    It has connections of its own, and both exist only while an invalidation is pending. So it
     works for a client that makes no more calls, and for one whose event loop stands still."""
 
     def __init__(self, options: Options, background: Background, near: NearCache | None) -> None:
@@ -210,7 +210,7 @@ class DeleteRetrier(Unconfirmed):
         self._ends_at = min(self._ends_at, monotonic() + LAST_S)
 
     def close(self) -> Procedure[None]:
-        """`stop_soon`, and wait until nothing is owed or the time is up."""
+        """`stop_soon`, and wait until nothing is pending or the time is up."""
         self.stop_soon()
         while self._is_due():
             self.retry_soon()

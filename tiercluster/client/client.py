@@ -1,4 +1,4 @@
-"""The blocking client: runs the scripts of `calls` on the sessions of a pool."""
+"""The blocking client: runs the procedures of `calls` on the sessions of a pool."""
 
 from __future__ import annotations
 
@@ -641,7 +641,7 @@ class Client(Handle[Pool]):
         """Return the counters of this client, including those of its `namespaced` clients."""
         return self._stats()
 
-    # --- running scripts ------------------------------------------------------------------------
+    # --- running procedures ---------------------------------------------------------------------
 
     def _run_or_miss(self, procedure: Procedure[T], fallback: T) -> T:
         try:
@@ -674,7 +674,7 @@ class Client(Handle[Pool]):
 
 
 class RunProcedure(Protocol):
-    """Runs a script, blocking."""
+    """Runs a procedure, blocking."""
 
     def __call__(self, procedure: Procedure[T], /) -> T: ...
 

@@ -145,7 +145,8 @@ class Handle(StandsFor, Generic[C]):
         return f"{type(self).__name__}({nodes!r}, namespace={self.namespace!r})"
 
     def _stands_for(self) -> object:
-        """In the key of a cached function that takes a client, or closes over one."""
+        """What represents this client in the key of a cached function that takes it as an argument,
+        or closes over it."""
         return set(self._options.seeds), self.namespace
 
     @property
@@ -218,7 +219,8 @@ def api_of(client: Handle[Any]) -> Api:
 
 
 def runner_of(client: Handle[Any]) -> Callable[[Procedure[Any]], Any]:
-    """What runs a script on this client. That of an `AsyncClient` returns a coroutine."""
+    """The function that runs a procedure on this client. For an `AsyncClient` it returns a
+    coroutine."""
     return client._run
 
 

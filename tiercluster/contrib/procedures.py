@@ -1,4 +1,4 @@
-"""Calls that frameworks need and the clients lack, as scripts that run in threads and asyncio."""
+"""Calls that frameworks need and the clients lack, as procedures for threads and asyncio."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def run(
     *args: P.args,
     **kw: P.kwargs,
 ) -> T:
-    """Run a script in this thread. Only its `Api.or_miss` parts follow ``on_error``."""
+    """Run a procedure in this thread. Only its `Api.or_miss` parts follow ``on_error``."""
     result: T = runner_of(client)(procedure(api_of(client), *args, **kw))
     return result
 

@@ -29,7 +29,9 @@ _LEASE_BYTES = len(PREFIX) + 2 * ID_BYTES
 
 
 class Manifest(NamedTuple):
-    """``flags``: the encoding of the value; ``chunk_bytes``: how much of it each chunk holds."""
+    """What a large value's key holds in place of the value: enough to find all chunks.
+
+    ``flags``: the encoding of the value; ``chunk_bytes``: how much of it each chunk holds."""
 
     flags: int
     size_bytes: int
@@ -42,7 +44,7 @@ class Manifest(NamedTuple):
 
     @property
     def numbers(self) -> range:
-        """Those of its chunks."""
+        """The numbers of the value's chunks."""
         return range(-(-self.size_bytes // self.chunk_bytes))
 
     def size_of(self, number: int) -> int:
@@ -64,7 +66,8 @@ def read_manifest(data: bytes) -> Manifest:
 
 
 def lease_key(id: bytes) -> bytes:
-    """In hexadecimal, because braces would put all chunks into one slot."""
+    """The key of the writer's lease. The id is in hexadecimal, because raw bytes could contain a
+    hash tag in braces, which would put all chunks into one slot."""
     return PREFIX + id.hex().encode()
 
 

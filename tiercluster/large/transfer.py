@@ -4,8 +4,8 @@
     read:  the manifest --> are its chunks all there? --> chunks
 
 The manifest is an ordinary entry, so whatever holds for a key holds for the whole value. No client
-ever deletes a chunk: nodes remove those that have neither a lease nor a manifest. The forms are in
-`protocol.chunks`.
+ever deletes a chunk: nodes remove those that have neither a lease nor a manifest. `chunks.py`
+describes the formats.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class NotKept(Unavailable):
 
 
 class ChunkGone(Unavailable):
-    """A chunk is missing: its value has ended."""
+    """A chunk is missing: its value was overwritten, deleted or lost."""
 
 
 # --- moving chunks --------------------------------------------------------------------------------
@@ -128,11 +128,12 @@ class _Pace:
         self.window = MIN_WINDOW
 
     def begin(self) -> None:
-        """An earlier call's time without progress does not count."""
+        """Restart the timeout: an earlier call's time without progress does not count."""
         self._until = inf
 
     def move(self, chunks: _Window) -> Procedure[None]:
-        """Try it once. Those that are not ``done`` afterwards are to be tried again."""
+        """Transfer a window of chunks, and adapt the window's size to the time that took. The
+        caller retries the chunks that are not ``done`` afterwards."""
         began = monotonic()
         chunks.until = until = min(self._until, began + self._timeout)
         try:
@@ -200,7 +201,7 @@ class Upload:
         return b"".join([one[len(self._head) :] for one in chunks]) if is_whole else None
 
     def expect(self, size_bytes: int) -> Procedure[None]:
-        """Make sure that the cluster could hold so much."""
+        """Take the lease, and check that the cluster's disks could hold this many bytes."""
         return self._or_abandon(self._expect(size_bytes))
 
     def add(self, data: Buffer) -> Procedure[None]:
@@ -257,7 +258,7 @@ class Upload:
         self._open, self._count = bytearray(self._head), self._count + 1
 
     def _send(self, least: int) -> Procedure[None]:
-        """Send windows until fewer than so many chunks wait."""
+        """Send windows until fewer than ``least`` chunks are unsent."""
         while len(self._unsent) >= least:
             yield from self._expect(self.size_bytes)
             yield from self._renew_if_due()
@@ -320,7 +321,8 @@ class _Disks:
             )
 
     def _room(self, silent: int) -> float:
-        """``silent`` members count like the largest of the others."""
+        """The largest value that fits, in bytes. ``silent`` members, whose disk size is unknown,
+        are assumed to match the largest known disk."""
         total = sum(self._sizes) + silent * max(self._sizes, default=0)
         return total * DISK_SHARE / self._copies
 
@@ -338,8 +340,9 @@ class Download:
         self._kept_at = monotonic()
 
     def keep(self) -> Procedure[None]:
-        """Remind the nodes that the value is being read, if that is due. A slow reader fetches too
-        seldom for that, and from too few of them."""
+        """Remind the nodes that the value is being read, if that is due. A slow reader's own
+        fetches are too rare, and reach too few nodes, to keep the chunks of an overwritten
+        value."""
         if monotonic() < self._kept_at + KEEP_S:
             return
         lease, numbers = self.manifest.lease, self.manifest.numbers[:MAX_REQUEST_KEYS]
@@ -362,7 +365,8 @@ class Download:
         return [found[number] for number in numbers]
 
     def _content(self, number: int, chunk: bytes | None) -> memoryview:
-        """The head names the key, so a manifest that was copied to another key reads nothing."""
+        """The payload of a chunk, or `ChunkGone`. Its head names the key, so a manifest that was
+        copied to another key reads nothing."""
         size_bytes = len(self._head) + self.manifest.size_of(number)
         if chunk is None or len(chunk) != size_bytes or not chunk.startswith(self._head):
             raise ChunkGone("the value was overwritten, deleted or lost while it was being read")
@@ -379,8 +383,8 @@ class Download:
 
 
 def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:
-    """Neither takes memory before it is written to, so a manifest that lies costs nothing. And
-    CPython's BytesIO hands its own bytes over, without a copy."""
+    """A buffer for a download. Neither kind uses memory before it is written to, so a manifest with
+    a false size costs nothing. CPython's BytesIO hands its bytes over without a copy."""
     try:
         if is_writable:
             return mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)

@@ -246,6 +246,6 @@ class Cluster(Nodes):
             while problems := pending_at(admin, running, faults):
                 crashed = [f"{node} has exited" for node in running if not self.is_alive(node)]
                 if crashed or monotonic() > deadline:
-                    problem = f"the cluster did not settle: {'; '.join(crashed or problems)}"
+                    problem = f"the cluster is not stable: {'; '.join(crashed or problems)}"
                     raise failure(problem, [self.processes[node] for node in running])
                 time.sleep(POLL_S)

@@ -23,7 +23,7 @@ TAGS_MARK = b"\0tags:"
 RATES_MARK = b"\0rate:"
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 
-# The wire prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.
+# The encoded prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.
 DATABASE_MARK = b"redis-db"
 DATABASES = tuple(namespaced_key(DATABASE_MARK + b"%d" % n if n else b"", b"") for n in range(16))
 SCRIPTS = namespaced_key(b"redis-scripts", b"")  # of the sources from SCRIPT LOAD, by their digests
@@ -73,12 +73,13 @@ def encode_namespace(namespace: str) -> bytes:
 
 
 def is_internal(encoded_key: bytes) -> bool:
-    """Whether a wire key is one of the cache's own: a lock, a tag, a rate limit or a chunk."""
+    """Whether an encoded key is one of the cache's own: a lock, a tag, a rate limit or a chunk."""
     return encoded_key[0] > 0 and encoded_key[1] == 0
 
 
 def namespace_of(encoded_key: bytes) -> bytes:
-    """The namespace of a wire key; for a lock, a tag or a rate limit, the one that it is for."""
+    """The namespace of an encoded key; for a lock, a tag or a rate limit, the one that it is
+    for."""
     name = encoded_key[1 : 1 + encoded_key[0]]
     is_companion = name.startswith((LOCKS_MARK, TAGS_MARK, RATES_MARK))
     return name.partition(b":")[2] if is_companion else name
@@ -127,7 +128,7 @@ class Space:
         return self.prefix + encode_prefix(prefix)
 
     def text(self, encoded_key: bytes) -> str:
-        """The user's key for a wire key of this namespace."""
+        """The user's key for an encoded key of this namespace."""
         return decode_text(encoded_key[len(self.prefix) :])
 
     def locks(self) -> Space:

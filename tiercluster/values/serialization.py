@@ -489,7 +489,7 @@ def tag_ids(tags: Iterable[Key]) -> tuple[bytes, ...]:
 
 
 def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | Large, int]:
-    """An entry with these notes. They may make its value `Large`."""
+    """An entry with this metadata, which may make its value `Large`."""
     if isinstance(data, Large):
         return data._replace(metadata=metadata), flags
     if metadata == NO_METADATA:

@@ -119,7 +119,8 @@ class LocalHandle(Handle[Any]):
         return f"{type(self).__name__}({parent!r}, namespace={self.namespace!r})"
 
     def _stands_for(self) -> object:
-        """Not the address, which is another one next time."""
+        """What represents this client in the key of a cached function. The node's address is left
+        out, because it changes with each start."""
         return str(self._node.directory.parent), self.namespace
 
     def _join_for(self, operation: Operation) -> Procedure[None]:

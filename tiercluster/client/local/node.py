@@ -311,14 +311,15 @@ def _warn_of_sizes(parent: Path, pid: int, sizes: str) -> None:
 
 
 def sleep(step: Step) -> None:
-    """Carries out the steps of the scripts here."""
+    """Carry out a step of this module's procedures, which only ever pause."""
     assert isinstance(step, Pause)
     time.sleep(step.seconds)
 
 
 @atexit.register
 def _see_nodes_out() -> None:
-    """For clients without a linger that were never closed, also those that are collected by now."""
+    """At exit, wait for the nodes of clients with ``linger=0`` that were never closed, including
+    clients that have been garbage collected."""
     for node in list(_joined):
         if node.directory.parent in _without_linger:
             node.leave()

@@ -214,7 +214,7 @@ class NearCache:
         )
 
     def sample(self, count: int) -> list[tuple[bytes, int, str]]:
-        """Some of the copies that may be served now: wire keys, versions, nodes."""
+        """Some of the copies that may be served now: encoded keys, versions, nodes."""
         copies: list[tuple[bytes, int, str]] = []
         self._locked(lambda own: copies.extend(own.copies.copies(monotonic())))
         return random.sample(copies, min(count, len(copies)))

@@ -73,8 +73,9 @@ _CLOSED = {errno.EPIPE, errno.ECONNRESET}  # by the other side
 
 
 class Link:
-    """``epoch`` counts the connections; ``failed_at``: when the last attempt to connect failed, 0
-    after a success; ``refusal``: why the member cannot be used, judging by its answers."""
+    """The connection to one member. ``epoch`` counts the connections; ``failed_at``: when the last
+    attempt to connect failed, 0 after a success; ``refusal``: why the member cannot be used,
+    judging by its answers."""
 
     __slots__ = (
         "_direct_at",
@@ -159,7 +160,7 @@ class Link:
 
     @property
     def is_searching(self) -> bool:
-        """Whether the name is being watched up and has never resolved before."""
+        """Whether the name is being looked up and has never resolved before."""
         return not self.endpoint and NAMES.is_resolving(self.address)
 
     @property

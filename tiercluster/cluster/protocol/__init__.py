@@ -1,1 +1,1 @@
-"""What clients and nodes must agree on: messages, keys, values and routing. No sockets."""
+"""What clients and nodes must agree on: messages, their encoding, and routing. No sockets."""

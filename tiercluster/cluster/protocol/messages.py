@@ -35,9 +35,7 @@ MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it wri
 MAX_KEPT_ANSWER_BYTES = 1024  # of a transaction; the retry of one with a longer answer is "unknown"
 CLIENT_ID_BYTES = 8
 PRIOR_S = 8.0  # a call that began longer ago names no `prior` request
-IDEMPOTENCY_KEY_BYTES = (
-    20  # names a write in a Replicate: client, request id, ms for which its answer is kept
-)
+IDEMPOTENCY_KEY_BYTES = 20  # in a Replicate: client, request id, ms for which the answer is kept
 MISS = -1  # in place of a value's size
 LEFT_OUT = -2
 UNSTORED = -1  # in place of the version of a conditional write
@@ -74,8 +72,8 @@ _LAST_OP_KIND = max(OpKind)
 class Pressure:
     """What a node cannot take now. A replica reports these bits with each confirmation."""
 
-    NO_ROOM = 1  # no refill: its disk is out, and its memory is full
-    BUSY = 2  # a refill must wait for its disk
+    NO_ROOM = 1  # no backfill: its disk is out, and its memory is full
+    BUSY = 2  # a backfill must wait for its disk
     BEHIND = 4  # so must the answers to writes
     FULL = 8  # writes must be refused
     MARKS = 16  # prefix deletes must be refused
@@ -85,7 +83,7 @@ class Pressure:
 class Status(IntEnum):
     OK = 0
     STALE_MAP = 1  # not applied; fields: MapUpdate
-    RETRY = 2  # not applied: no lease, settling, or not ready; try again in a moment
+    RETRY = 2  # not applied: no lease, lease handoff, or not ready; try again in a moment
     SHED = 3  # not applied: a bounded queue is full
     DEADLINE = 4  # not applied: came too late
     BAD_REQUEST = 5  # fields: Refusal, as for all below
@@ -549,9 +547,9 @@ class Inspect(Fields):
 
 @message
 class Scan(Fields):
-    """A page of the keys with this wire prefix, which begins with a namespace. ``cursor`` is the
+    """A page of the keys with this encoded prefix, which begins with a namespace. ``cursor`` is the
     same on all nodes: ``slot << 24 | hash``. ``to_delete``: also list keys that were evicted here,
-    if a replica still has them, and recall the near copies of all keys with the prefix."""
+    if a replica still has them, and invalidate the near copies of all keys with the prefix."""
 
     prefix: Prefix
     cursor: int
@@ -595,9 +593,9 @@ class Hello(Fields):
 @message
 class Subscribe(Fields):
     """Push map changes to this connection from ``version`` on; renewed every few seconds.
-    ``replay``, for a follower: first push each change since then, if the member still has them,
-    and send every map with its events. ``digest``: of that version. If the member has the same map,
-    it answers with a `MapUpdate` without data."""
+    ``replay``, for a node that subscribes: first push each change since then, if the member still
+    has them, and send every map with its events. ``digest``: of that version. If the member has the
+    same map, it answers with a `MapUpdate` without data."""
 
     version: int
     replay: bool = False
@@ -613,8 +611,8 @@ class Propose(Fields):
 
 @message
 class StatusQuery(Fields):
-    """Answered with a `node_status.NodeStatus` in a Report. ``brief``: only with what a follower
-    of the map asks for every second: ``id``, ``leader`` and ``quorum``."""
+    """Answered with a `node_status.NodeStatus` in a Report. ``brief``: only with what a map
+    subscriber asks for every second: ``id``, ``leader`` and ``quorum``."""
 
     brief: bool = False
 
@@ -669,11 +667,12 @@ class Probe(Fields):
 
 @message
 class Ping(Fields):
-    """``sent_ms``: on the sender's clock, returned in the Pong; ``map_version``: of the map that
-    the sender's shard has applied; ``fully_synced``: the sender has all entries that this map
-    assigns to it; ``awaits``: it is no observer, or cannot confirm yet that slots may settle under
-    this map; ``hands_over``: it was asked to stop, and waits until the others are whole;
-    ``lacking``: how many of its slots are incomplete; ``asks``: it wants a ping in return."""
+    """A heartbeat. ``sent_ms``: on the sender's clock, returned in the Pong; ``map_version``: of
+    the map that the sender's shard has applied; ``fully_synced``: the sender has all entries that
+    this map assigns to it; ``awaits``: the sender is no grantor, or cannot yet confirm the lease
+    handoff for this map; ``hands_over``: it was asked to stop, and waits until the others are fully
+    synced; ``lacking``: how many of its slots are incomplete; ``asks``: it wants a ping in
+    return."""
 
     node: str
     incarnation: str
@@ -755,15 +754,15 @@ class Replicate(Fields):
     """Message ``seq``, from 1, in the stream of an owner's writes to a replica. The incarnations of
     both nodes (``incarnation``, ``to``) and ``epoch`` identify the stream. ``kinds`` (OpKind),
     ``keys``, ``versions``, ``sizes`` (of the values in the body), ``flags`` and ``ttls`` have one
-    element per op; ``names`` has 20 bytes per op (client, request id, ms left) or is empty. After
-    these ops, entries with ``prefix`` up to ``cleared_version`` are gone from the ``cleared``
-    slots, and the ``backfilled`` slots have been sent completely, as asked for with ``ticket``.
-    ``kept``: versions of an `Offer` that are current after these ops, with their ``kept_ttls``.
-    ``kept_spans`` has four numbers for each run of them: slot, first and last word, and count.
-    ``resync``: the receiver must discard its entries from this owner.
-    ``sent_ms``: the time of sending on the receiver's clock, from which ``ttls`` count; 0 if
-    unknown. ``position``: how many bytes the owner has queued for more than one replica so far;
-    all replicas have those up to ``replicated``."""
+    element per op; ``idempotency_keys`` has 20 bytes per op (client, request id, ms left) or is
+    empty. After these ops, entries with ``prefix`` up to ``cleared_version`` are gone from the
+    ``cleared`` slots, and the ``backfilled`` slots have been sent completely, as asked for with
+    ``ticket``. ``kept``: versions of an `Offer` that are current after these ops, with their
+    ``kept_ttls``. ``kept_spans`` has four numbers for each run of them: slot, first and last word,
+    and count. ``resync``: the receiver must discard its entries from this owner. ``sent_ms``: the
+    time of sending on the receiver's clock, from which ``ttls`` count; 0 if unknown. ``position``:
+    how many bytes the owner has queued for more than one replica so far; all replicas have those up
+    to ``replicated``."""
 
     node: str
     incarnation: str
@@ -799,7 +798,7 @@ class Replicate(Fields):
         if count and (max(self.kinds) > _LAST_OP_KIND or min(self.versions) < 0):
             raise WireError("a replicate with an unknown kind or invalid version")
         if len(self.idempotency_keys) not in (0, count * IDEMPOTENCY_KEY_BYTES):
-            raise WireError("a replicate whose names do not match")
+            raise WireError("a replicate whose idempotency keys do not match")
         if self.kept or self.kept_spans or self.kept_ttls:
             counts, is_whole = self.kept_spans[3::4], len(self.kept_spans) % 4 == 0
             if not (is_whole and _add_up(counts, len(self.kept))):

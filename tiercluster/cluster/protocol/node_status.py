@@ -45,7 +45,8 @@ class TierReport:
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
     """``quorum`` is first-hand: this node's own replica is in touch with a majority, or the node
-    itself reaches etcd. ``hears_quorum`` is also true while it follows a member that says so."""
+    itself reaches etcd. ``hears_quorum`` is also true while it subscribes to the map at a member
+    that reports a quorum."""
 
     id: str = ""
     pid: int = 0

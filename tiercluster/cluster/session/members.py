@@ -321,7 +321,8 @@ class Members:
 
     def ask_others_for_map(self, refusing: Link, now: float) -> None:
         """Ask the other members for the map, in turn. One that refuses calls, or is in a minority,
-        may be cut off, as may the one that we follow: then neither hears who has its keys now."""
+        may be cut off, as may the member that we subscribe to: then neither learns of its keys' new
+        owners."""
         if now < self._elsewhere_at:
             return
         self._elsewhere_at, self._elsewhere_turn = now + ELSEWHERE_S, self._elsewhere_turn + 1

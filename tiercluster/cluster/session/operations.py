@@ -1,6 +1,6 @@
 """The operations: the requests of one call, and its results.
 
-An operation knows its wire keys, builds the request for any part of them (`build_request`) and
+An operation knows its encoded keys, builds the request for any part of them (`build_request`) and
 reads the reply for that part (`read_reply`). `Attempt` decides which node gets which part, and
 when.
 """
@@ -332,7 +332,8 @@ class LockOp(Operation):
     """Takes, extends or renews locks, each with its CLAIM and TTL. ``answers``: the version of each
     lock, 0 if it is not ours, None if no answer came; ``sends``: how many requests were made.
 
-    It is no write: its holder is named, so it may be sent to one owner after the other."""
+    It does not count as a write: each request identifies the holder, so it may be sent to one owner
+    after the other."""
 
     kind = Kind.STORE
     is_write = False

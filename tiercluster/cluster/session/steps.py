@@ -1,6 +1,6 @@
-"""The steps of a script: an operation to carry out, a pause, or a function to call.
+"""The steps of a procedure: an operation to carry out, a pause, or a function to call.
 
-A script is a generator: it yields steps and returns the result. It does no I/O, so `Client` and
+A procedure is a generator: it yields steps and returns the result. It does no I/O, so `Client` and
 `AsyncClient` run the same ones.
 
 `with_deadline`, `run` and `run_async` are the same loop around ``yield``, a call and ``await``. A
@@ -29,8 +29,8 @@ class Pause:
 
 @dataclass(frozen=True, slots=True)
 class Compute:
-    """Call the function and send its result to the script. AsyncClient awaits it if necessary. Both
-    happen within ``context``."""
+    """Call the function and send its result to the procedure. AsyncClient awaits it if necessary.
+    Both happen within ``context``."""
 
     function: Callable[[], Any]
     context: Callable[[], AbstractContextManager[None]] = nullcontext
@@ -48,17 +48,17 @@ Procedure = Generator[Step, Any, T]
 
 
 def with_one_timeout(procedure: Procedure[T]) -> Procedure[T]:
-    """Run a script whose operations share the client's timeout, which starts with the first.
+    """Run a procedure whose operations share the client's timeout, which starts with the first.
 
-    The timeout limits the wait for the cluster, not the application's own work. So the script must
-    encode values before its first operation, and decode them after its last."""
+    The timeout limits the wait for the cluster, not the application's own work. So the procedure
+    must encode values before its first operation, and decode them after its last."""
     return with_deadline(None, procedure)
 
 
 def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
-    """Run a script with one deadline (monotonic seconds) for all its operations; None: that of the
-    first. It ends where a large value begins to move, which may take as long as it makes
-    progress."""
+    """Run a procedure with one deadline (monotonic seconds) for all its operations; None: that of
+    the first. The deadline is lifted once the transfer of a large value begins, which may go on for
+    as long as it makes progress."""
     try:
         step = next(procedure)
         while True:
@@ -87,7 +87,7 @@ def run(
     carry_out: Callable[[S], Any],
     interruption: BaseException | None = None,
 ) -> T:
-    """Run a script in this thread. ``interruption``: an exception that a signal handler raised
+    """Run a procedure in this thread. ``interruption``: an exception that a signal handler raised
     between two of its steps."""
     try:
         step = next(procedure) if interruption is None else procedure.throw(interruption)
@@ -108,8 +108,8 @@ def run(
 
 
 async def run_async(procedure: Generator[S, Any, T], carry_out: Callable[[S], Awaitable[Any]]) -> T:
-    """Run a script in this task. Once cancelled it raises CancelledError, however the script's
-    cleaning up ends."""
+    """Run a procedure in this task. Once cancelled it raises CancelledError, however the
+    procedure's cleanup ends."""
     cancelled = None
     try:
         step = next(procedure)
