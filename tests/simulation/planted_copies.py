@@ -49,8 +49,8 @@ def _from_anybody(original: Any) -> Any:
 
 
 def _same_epoch(original: Any) -> Any:
-    def begin(self: ReplicaState, slot: int, is_complete: bool) -> None:
-        original(self, slot, is_complete)
+    def begin(self: ReplicaState, slot: int, event: Any) -> None:
+        original(self, slot, event)
         self.min_epochs[slot] = 0
 
     return begin

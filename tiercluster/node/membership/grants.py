@@ -15,6 +15,7 @@ import math
 from dataclasses import dataclass
 
 from tiercluster.common.addresses import is_name
+from tiercluster.node.invariants import require
 from tiercluster.node.map_view import MapView
 from tiercluster.node.settings import DetectorSettings
 from tiercluster.tiermap import STOPPED, Member, NodeState
@@ -172,6 +173,10 @@ class Grants:
         """True once, when nobody is awaited any more."""
         is_due = self.is_grantor and not self.confirms and not self._awaited
         self.confirms |= is_due
+        require(
+            not self.confirms or (self.is_grantor and not self._awaited),
+            "only a grantor that awaits nobody confirms a map",
+        )
         return is_due
 
     @property

@@ -32,6 +32,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.common.addresses import split
 from tiercluster.node.effects import Outbox, ToControl, ToPeer
+from tiercluster.node.invariants import require
 from tiercluster.node.latency import Pace
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import (
@@ -363,6 +364,7 @@ class Heartbeats:
         may_grant = self.may_grant and self._grants.is_grantor
         if not may_grant or member.state is not NodeState.UP or member.id in self.withheld:
             return 0.0
+        require(self._timeout_multiplier <= MAX_MULTIPLIER, "no grant exceeds the maximum lease")
         lease_s = self._settings.detector.lease_s * self._timeout_multiplier
         self._grants.granted(member, now + lease_s)
         return lease_s

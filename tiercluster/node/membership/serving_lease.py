@@ -12,7 +12,10 @@ import math
 from collections.abc import Iterable
 from enum import StrEnum
 
+from tiercluster.node.invariants import require
 from tiercluster.node.settings import DetectorSettings
+
+from .timeout_multiplier import MAX_MULTIPLIER
 
 RELINK_S = 1.0  # to reconnect; takes 0.05 to 0.3 s on a quiet machine
 
@@ -98,6 +101,10 @@ class ServingLease:
         """Take an answer to the ping sent at ``sent_at``, which grants ``lease_s`` seconds from
         then. ``trusted`` False: this node has itself reported the peer, so its grant does not
         count."""
+        # `Grants` waits only this long for leases that it does not know. The caller has clamped
+        # both of the peer's numbers.
+        latest = now + MAX_MULTIPLIER * self._settings.lease_s
+        require(sent_at + lease_s <= latest, "no lease is held for longer than the maximum")
         self._answered[node] = now
         self._newest_seen = max(self._newest_seen, version)
         if not lease_s or not trusted or version < self._joined_at.get(node, 0):

@@ -1,17 +1,25 @@
-"""Which slots this node serves now. A gained slot settles first.
+"""Which slots this node may serve now. A gained slot waits until its last owner has stopped.
 
-    not mine --the map names me--> settling --half of the observers confirm---> served
-        ^-----------------the map names another (at once)-------------------------+
+    NOT_MINE --ASSIGNED--> HANDOFF --CONFIRMED--> SERVED
+       ^                    |   ^                  |  |
+       |                    |   '--GRANTORS_BACK---'  |
+       '-----UNASSIGNED-----'-------------------------'
 
-A pure core. It is the second rule in docs/protocol.md that keeps a key's owner unique at any time.
-An observer confirms a map when no earlier owner serves any more on its grant (`grants`).
-`replication.replica_state` decides which older entries a new owner may serve.
+A node stops serving a slot as soon as it applies a map that names another owner. But nodes apply a
+map at different times, so the new owner first waits for the *lease handoff*: half of the grantors
+must confirm that no previous owner still serves on a lease from them (`grants`). This is the second
+rule in docs/protocol.md, and keeps invariant I1: at most one node answers for a slot at any
+instant.
+
+`TRANSITIONS` has every change of state. Which of a slot's entries the owner may serve is decided by
+`replication.replica_state`. A pure core.
 """
 
 from __future__ import annotations
 
 import math
-from enum import IntEnum
+from collections.abc import Mapping
+from enum import IntEnum, StrEnum, auto
 
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of, serving_nodes
 from tiercluster.tiermap import Member, NodeState, TierMap
@@ -19,12 +27,46 @@ from tiercluster.tiermap.types import half_of
 
 
 class SlotState(IntEnum):
-    NOT_MINE = 0
-    HANDOFF = 1
-    SERVED = 2
+    """What the gate does with a request for a slot."""
+
+    NOT_MINE = 0  # refuses it with the newer map
+    HANDOFF = 1  # asks the client to retry: the previous owner may still be serving
+    SERVED = 2  # lets it pass, if the node has its serving lease
 
 
-_HANDOFF, _SERVED = bytes((SlotState.HANDOFF,)), bytes((SlotState.SERVED,))
+class SlotEvent(StrEnum):
+    """What changes the state of a slot."""
+
+    ASSIGNED = auto()  # a new ring names this node as the owner
+    UNASSIGNED = auto()  # it names another, or this node's incarnation no longer serves
+    CONFIRMED = auto()  # enough grantors have confirmed the map
+    GRANTORS_BACK = auto()  # half of the grantors are UP again, after a time with fewer
+
+
+# Maps and peers cause these events, so each is legal in every state.
+TRANSITIONS: Mapping[SlotEvent, Mapping[SlotState, SlotState]] = {
+    SlotEvent.ASSIGNED: {
+        SlotState.NOT_MINE: SlotState.HANDOFF,
+        SlotState.HANDOFF: SlotState.HANDOFF,
+        SlotState.SERVED: SlotState.SERVED,
+    },
+    SlotEvent.UNASSIGNED: dict.fromkeys(SlotState, SlotState.NOT_MINE),
+    SlotEvent.CONFIRMED: {
+        SlotState.NOT_MINE: SlotState.NOT_MINE,
+        SlotState.HANDOFF: SlotState.SERVED,
+        SlotState.SERVED: SlotState.SERVED,
+    },
+    SlotEvent.GRANTORS_BACK: {
+        SlotState.NOT_MINE: SlotState.NOT_MINE,
+        SlotState.HANDOFF: SlotState.HANDOFF,
+        SlotState.SERVED: SlotState.HANDOFF,
+    },
+}
+# The same table in the form that `bytearray.translate` takes: by event, indexed by state.
+_NEXT = {
+    event: bytes.maketrans(bytes(row.keys()), bytes(row.values()))
+    for event, row in TRANSITIONS.items()
+}
 
 
 class SlotOwnership:
@@ -56,8 +98,11 @@ class SlotOwnership:
     def ring_version(self) -> int:
         return self._map.ring_version
 
+    def _move_all(self, event: SlotEvent) -> None:
+        self.slots = self.slots.translate(_NEXT[event])
+
     def _drop_all(self) -> None:
-        self.slots = bytearray(SLOTS)
+        self._move_all(SlotEvent.UNASSIGNED)
         self._required = 0
 
     def is_mine(self, slot: int) -> bool:
@@ -112,7 +157,7 @@ class SlotOwnership:
         self._grantors_up = [m for m in new.members if m.id in ids and m.state is NodeState.UP]
         # What has settled on the word of too few was good only for a minority.
         if were_few and not self._are_few and SlotState.SERVED in self.slots:
-            self.slots = self.slots.replace(_SERVED, _HANDOFF)
+            self._move_all(SlotEvent.GRANTORS_BACK)
             self._required = new.version
         if self._required and ids != before:
             self._required = new.version
@@ -124,11 +169,11 @@ class SlotOwnership:
 
     def _assign(self, new: TierMap) -> None:
         node, slots, gained, ring_version = self._node, self.slots, self.gained, new.ring_version
+        assigned, unassigned = _NEXT[SlotEvent.ASSIGNED], _NEXT[SlotEvent.UNASSIGNED]
         for slot, owner in enumerate(ring_of(new).owners(serving_nodes(new))):
-            if owner != node:
-                slots[slot] = SlotState.NOT_MINE
-            elif slots[slot] == SlotState.NOT_MINE:
-                slots[slot] = SlotState.HANDOFF
+            was = slots[slot]
+            slots[slot] = (assigned if owner == node else unassigned)[was]
+            if slots[slot] != was and slots[slot] == SlotState.HANDOFF:
                 gained[slot] = ring_version
                 self.newest_gain = ring_version
                 self._required = max(self._required, ring_version)
@@ -167,7 +212,7 @@ class SlotOwnership:
         is_waiting = self._required or self._awaited
         if is_waiting and sum(map(self._has_confirmed, self._grantors_up)) >= needed:
             self._required, self._awaited, self.agreed_at = 0, 0, now
-            self.slots = self.slots.replace(_HANDOFF, _SERVED)
+            self._move_all(SlotEvent.CONFIRMED)
 
     def _has_confirmed(self, member: Member) -> bool:
         incarnation, version = self._confirmed.get(member.id, ("", 0))

@@ -53,6 +53,7 @@ from tiercluster.node.entries.store import NOBODYS, EntryStore
 from tiercluster.node.entries.sweep import Purge
 from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.entries.verbs import integer_of
+from tiercluster.node.invariants import InvariantError, require
 from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.contact import Contact
 from tiercluster.node.tiers.blocks import Record
@@ -239,6 +240,7 @@ class ReplicationReceiver:
     def _apply(self, message: Replicate, body: bytes, now: float) -> None:
         source = self._sources.get(message.node)
         if source is None or source.epoch != message.epoch:
+            require(source is None or source.epoch < message.epoch, "stream epochs only rise")
             source = self._sources[message.node] = _Source(message.incarnation, message.epoch)
             if message.resync:
                 self._replica_state.missed_writes(message.node, now)
@@ -247,6 +249,8 @@ class ReplicationReceiver:
                 )
                 self.use_min_epochs()
                 self._request_at, self.is_asking = 0.0, True
+        if message.seq != source.applied + 1:  # `replicate` has refused or skipped any other
+            raise InvariantError("a stream is applied in order, each message once")
         source.applied = message.seq
         self._messages += 1
         self._replica_state.dedup_window.message_from(message.node, now)

@@ -1,23 +1,26 @@
-"""Which slots this node keeps entries of, since when, and whether it has all of them.
+"""Which slots this node keeps entries of, as owner or replica, and which entries it may trust.
 
-    not kept --the map names me, as owner or replica--> incomplete --refilled--> complete
-        ^---------------the map names others, or writes were missed-----------------+
+An owner answers a write only when all replicas have it. So a node that has kept a slot without a
+gap has no entry older than the newest acknowledged write, and may serve its entries as soon as it
+becomes the owner. Entries from before a gap may be stale. The process counts its gaps in *epochs*:
+each entry carries the epoch in which it was stored, and is invisible if that is below its slot's
+*minimum epoch*. This is the last of the three rules in docs/protocol.md, and keeps invariant I3.
 
-An owner answers a write only when all replicas have it. So entries kept without a gap are never
-older than the newest acknowledged write, and this node may serve them as soon as it becomes the
-owner. Entries from before a gap are worthless. Gaps are counted in *eras* of this process: each
-entry carries the era in which it was stored. Each slot has a floor, the era since which it has been
-kept without a gap, and entries below the floor are invisible.
+This node's copy of each slot is in one `CopyState`. `TRANSITIONS` has every change; the main ones:
 
-Two replicas of a lost owner may differ by the writes that were on their way to both. One of them
-owns the slot now and sends the other what it may lack (`uncommitted_suffix`). Both keep their
-entries, but what the other remembers of earlier writes no longer says what it holds.
+    NEVER_KEPT --RESUMED_UNSAVED--> UNSAVED --RELEASED--> NEVER_KEPT
+        |                              |
+        '------GAINED, RESUMED---------'--> KEPT --RELEASED--> DROPPED
+                                             ^ ^--GAINED, RESUMED--'
+                                             | DIVERGED
+    any state --GAINED_UNREPLICATED--> KEPT_FROM_EMPTY --RELEASED--> DROPPED
 
-For the retry of a write (`shard.retries`) it also knows whether this node would have seen that
-write: `DeduplicationWindow` says so for a SET. For an INCR, ADD or CAS, `is_new` does, or
-`DeduplicationWindow.is_sure`.
+Gaining a slot, or missing writes of it, hides the entries that this process stored in it before.
+Every event but RELEASED also ends what the node can conclude from the writes that it has seen,
+which `shard.retries` needs to know: see `DeduplicationWindow` and `ReplicaState.is_new`.
 
-A pure core, and the last of the three rules in docs/protocol.md.
+Whether a kept slot has *all* its entries is a separate question, because a failed tier changes the
+answer too. `Completeness` tracks that, and the events here report to it. A pure core.
 """
 
 from __future__ import annotations
@@ -25,15 +28,87 @@ from __future__ import annotations
 import math
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping, Sequence
+from enum import StrEnum, auto
 
 from tiercluster.cluster.protocol.messages import PRIOR_S
 from tiercluster.cluster.protocol.routing import SLOTS, Choices, holders, ring_of
 from tiercluster.node.entries.store import NOBODYS, Completeness
+from tiercluster.node.invariants import InvariantError, require
 from tiercluster.node.tiers.entry import DIVERGENT
 from tiercluster.tiermap import NodeState, TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
 WATCH_S = 1.0  # of the writes, before a member that fills takes over: a client's default timeout
+
+
+class CopyState(StrEnum):
+    """What this process has of a slot."""
+
+    # Nothing that it has stored itself. Any entries come from the disk of an earlier process, and
+    # `maintenance.restart` decides about those. So gaining the slot hides nothing.
+    NEVER_KEPT = auto()
+    # Like NEVER_KEPT, but the map that was saved with the disk names this node as a holder.
+    UNSAVED = auto()
+    # The node is the owner or a replica, and has missed no write since the minimum epoch.
+    KEPT = auto()
+    # Like KEPT, in a cluster without replicas. The slot began empty here, so it holds no write that
+    # this node has not seen, and the retry of an unknown write is safe to apply.
+    KEPT_FROM_EMPTY = auto()
+    # The node kept the slot earlier. The tiers may still hold stale entries, which stay hidden.
+    DROPPED = auto()
+
+
+class CopyEvent(StrEnum):
+    """What changes a copy. A slot is also gained, anew, after skipped maps that hide a gap."""
+
+    GAINED = auto()  # other holders may have entries, so a backfill is needed
+    GAINED_EMPTY = auto()  # as the owner, and no other holder has entries
+    GAINED_UNREPLICATED = auto()  # the same, in a cluster without replicas
+    WRITES_MISSED = auto()  # the owner may have writes that no stream will bring here
+    OWNER_REPLACED = auto()  # by another replica, whose last writes may differ from ours
+    DIVERGED = auto()  # a divergent write was found here, or adopted from a replica
+    RESUMED = auto()  # an earlier incarnation kept the slot, and its entries are valid
+    RESUMED_UNSAVED = auto()  # an earlier incarnation kept the slot, but left no valid entries
+    RELEASED = auto()  # the map names other holders, or this node holds nothing any more
+
+
+_KEPT_STATES = CopyState.UNSAVED, CopyState.KEPT, CopyState.KEPT_FROM_EMPTY
+_WITHOUT_OWN_ENTRIES = CopyState.NEVER_KEPT, CopyState.UNSAVED
+
+# A missing pair is a bug: those events are derived from the table of holders, for kept slots only.
+TRANSITIONS: Mapping[CopyEvent, Mapping[CopyState, CopyState]] = {
+    CopyEvent.GAINED: dict.fromkeys(CopyState, CopyState.KEPT),
+    CopyEvent.GAINED_EMPTY: dict.fromkeys(CopyState, CopyState.KEPT),
+    CopyEvent.GAINED_UNREPLICATED: dict.fromkeys(CopyState, CopyState.KEPT_FROM_EMPTY),
+    CopyEvent.WRITES_MISSED: dict.fromkeys(_KEPT_STATES, CopyState.KEPT),
+    CopyEvent.OWNER_REPLACED: {
+        CopyState.UNSAVED: CopyState.UNSAVED,
+        CopyState.KEPT: CopyState.KEPT,
+        CopyState.KEPT_FROM_EMPTY: CopyState.KEPT,
+    },
+    # A peer's message can name any slot, so this event is legal in every state.
+    CopyEvent.DIVERGED: {
+        **{state: state for state in CopyState},
+        CopyState.KEPT_FROM_EMPTY: CopyState.KEPT,
+    },
+    CopyEvent.RESUMED: dict.fromkeys(CopyState, CopyState.KEPT),
+    CopyEvent.RESUMED_UNSAVED: {
+        **dict.fromkeys(CopyState, CopyState.KEPT),
+        **dict.fromkeys(_WITHOUT_OWN_ENTRIES, CopyState.UNSAVED),
+    },
+    CopyEvent.RELEASED: {
+        **dict.fromkeys(CopyState, CopyState.DROPPED),
+        **dict.fromkeys(_WITHOUT_OWN_ENTRIES, CopyState.NEVER_KEPT),
+    },
+}
+
+
+def next_state(state: CopyState, event: CopyEvent) -> CopyState:
+    """Look up `TRANSITIONS`; `InvariantError` if the event is illegal in this state."""
+    try:
+        return TRANSITIONS[event][state]
+    except KeyError:
+        raise InvariantError(f"no event {event.name} for a slot that is {state.name}") from None
 
 
 class ReplicaState:
@@ -51,10 +126,7 @@ class ReplicaState:
         self.table: Choices = ((),) * SLOTS
         self.since_version = 0  # of the map that last changed the table
         self.min_epochs = [NOBODYS] * SLOTS
-        # A slot that this process has never kept has no floor: its entries can only come from a
-        # clean stop of its last owner, this node.
-        self._had = bytearray(SLOTS)
-        self._began_empty = bytearray(SLOTS)  # as its owner, in a cluster without replicas
+        self.states = [CopyState.NEVER_KEPT] * SLOTS
         self.epoch = 1
         self._completeness = completeness or Completeness()
         self.since = [0] * SLOTS
@@ -137,8 +209,8 @@ class ReplicaState:
         for slot, kept_by in enumerate(self.table):
             if self._node in kept_by:
                 self.min_epochs[slot] = saved.get(slot, 0)
-                self._had[slot] |= slot in saved
-                self._forget_writes(slot)
+                event = CopyEvent.RESUMED if slot in saved else CopyEvent.RESUMED_UNSAVED
+                self._forget_writes(slot, event)
         held = {slot for slot, min_epoch in enumerate(self.min_epochs) if min_epoch != NOBODYS}
         self._completeness.lose(held - (saved.keys() - incomplete))
 
@@ -179,67 +251,93 @@ class ReplicaState:
             return False
         self.incarnation, self._signature = "", None
         self.table = ((),) * SLOTS
+        self.states = [next_state(state, CopyEvent.RELEASED) for state in self.states]
         self.min_epochs = [NOBODYS] * SLOTS
         self._completeness.complete(range(SLOTS))
         return True
 
     def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
-        """Start and stop keeping slots. ``has_gap``: this node has skipped maps, under which
-        it may not have held the slots that it replicates."""
+        """Give each slot the event that follows from its old and new holders. ``has_gap``: this
+        node has skipped maps, under which it may not have held the slots that it replicates."""
         if self.table is before and not has_gap:
             return
-        node, min_epochs, epoch = self._node, self.min_epochs, self.epoch + 1
-        has_skipped = not self._map.follows(old)
+        epoch, has_skipped = self.epoch + 1, not self._map.follows(old)
         for slot, kept_by in enumerate(self.table):
             if kept_by == before[slot] and not has_gap:
                 continue
-            if node not in kept_by:
-                if min_epochs[slot] != NOBODYS:
-                    min_epochs[slot] = NOBODYS
-                    self._completeness.complete((slot,))
-                continue
-            was, is_owner = before[slot], kept_by[0] == node
-            # A replica must begin anew after skipped maps, even if the table looks the same:
-            # 1. We replicate a slot of A, and fall behind with the map.
-            # 2. A puts us apart, acknowledges writes without us, and takes us back.
-            # 3. A snapshot brings us the last map only, in which nothing seems to have changed.
-            # An owner can ignore them: nobody else served before this node had confirmed the map
-            # that says so. An incomplete slot stays so with a new owner.
-            stayed = [holder for holder in kept_by if holder in was]
-            is_void = has_gap and not (is_owner and was[:1] == (node,))
-            # A new owner's tail is good only for a change that both have seen.
-            is_void |= has_skipped and kept_by[0] not in (node, *was[:1])
-            if node not in was or is_void:
+            if self._node not in kept_by:
+                self._release(slot)
+            elif event := self._event_for(slot, before[slot], has_gap, has_skipped, old):
                 self.epoch = epoch
-                others_may_have = bool(was and kept_by[1:] if has_skipped else stayed)
-                self._begin(slot, is_complete=is_owner and not others_may_have)
-            elif kept_by[0] not in was and node != _source(stayed, slot, was[0], old):
-                # The new owner was apart from the old one. It has no tail that would make the
-                # replicas equal, so it takes its entries from only one of them.
-                self.epoch = epoch
-                self._begin(slot, is_complete=False)
-            elif _may_differ(node, was, kept_by[0]):
-                self.epoch = epoch
-                self._forget_writes(slot)
+                if event is CopyEvent.OWNER_REPLACED:
+                    self._forget_writes(slot, event)
+                else:
+                    self._begin(slot, event)
 
-    def _forget_writes(self, slot: int) -> None:
-        self.since[slot], self._began_empty[slot] = self.epoch, False
+    def _event_for(
+        self, slot: int, was: tuple[str, ...], has_gap: bool, has_skipped: bool, old: TierMap
+    ) -> CopyEvent | None:
+        """What the new map means for a slot that this node keeps in it; None if the copy stays as
+        it is. ``was``: the slot's holders in the ``old`` map, the owner first."""
+        node, kept_by = self._node, self.table[slot]
+        owner = kept_by[0]
+        # A replica must begin anew after skipped maps, even if the table looks the same:
+        # 1. We replicate a slot of A, and fall behind with the map.
+        # 2. A marks us out of sync, acknowledges writes without us, and takes us back.
+        # 3. A snapshot brings us the last map only, in which nothing seems to have changed.
+        # An owner can ignore skipped maps: no other node can have served the slot before the owner
+        # had confirmed the map that moved it.
+        is_void = has_gap and not (owner == node and was[:1] == (node,))
+        # A new owner's uncommitted suffix covers only a change of owner that both nodes have seen.
+        is_void |= has_skipped and owner not in (node, *was[:1])
+        stayed = [holder for holder in kept_by if holder in was]
+        if node not in was or is_void:
+            others_may_have = bool(was and kept_by[1:] if has_skipped else stayed)
+            if owner != node or others_may_have:
+                return CopyEvent.GAINED
+            is_replicated = self._map.copies != 1
+            return CopyEvent.GAINED_EMPTY if is_replicated else CopyEvent.GAINED_UNREPLICATED
+        if owner not in was and node != _source(stayed, slot, was[0], old):
+            # The new owner was no replica of the old one. It has no uncommitted suffix that would
+            # make the replicas equal, so it takes its entries from only one of them.
+            return CopyEvent.WRITES_MISSED
+        return CopyEvent.OWNER_REPLACED if _may_differ(node, was, owner) else None
+
+    # --- transitions ----------------------------------------------------------------------------
+
+    def _release(self, slot: int) -> None:
+        """Stop keeping the slot: hide all its entries, and want no backfill for it."""
+        if self.states[slot] in _KEPT_STATES:
+            self.states[slot] = next_state(self.states[slot], CopyEvent.RELEASED)
+            self.min_epochs[slot] = NOBODYS
+            self._completeness.complete((slot,))
+
+    def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
+        """Make the transition, and date it with the epoch that the caller has just begun."""
+        # In an epoch that the slot has been in before, old entries would pass for new ones.
+        require(self.since[slot] < self.epoch, "each event of a slot has a higher epoch")
+        self.states[slot], self.since[slot] = next_state(self.states[slot], event), self.epoch
+
+    def _forget_writes(self, slot: int, event: CopyEvent) -> None:
+        """Keep the slot's entries, but no longer decide retries by the writes seen so far."""
+        self._enter_epoch(slot, event)
         self.dedup_window.begin(slot)
 
-    def _begin(self, slot: int, is_complete: bool) -> None:
-        self._forget_writes(slot)
-        # What this node still has of the slot must not come back:
+    def _begin(self, slot: int, event: CopyEvent) -> None:
+        """Start the copy from scratch, after a GAINED event or WRITES_MISSED."""
+        # The entries that this node still has of the slot must not come back:
         # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
         # 2. The key is deleted, and nobody tells us.
-        # 3. We keep the slot again. A refill sends what exists, so it would not undo the old entry.
-        self.min_epochs[slot] = self.epoch if self._had[slot] else 0
-        self._had[slot] = True
-        self._began_empty[slot] = is_complete and self._map.copies == 1
-        if is_complete:
+        # 3. We keep the slot again. A backfill sends only what exists, so the old entry survives.
+        self.min_epochs[slot] = 0 if self.states[slot] in _WITHOUT_OWN_ENTRIES else self.epoch
+        self._forget_writes(slot, event)
+        if event in (CopyEvent.GAINED_EMPTY, CopyEvent.GAINED_UNREPLICATED):
             self._completeness.complete((slot,))
         else:
             self._completeness.lose((slot,))
             self._completeness.never_complete.add(slot)
+
+    # --- what the node knows of earlier writes --------------------------------------------------
 
     def was_never_complete(self, slot: int) -> bool:
         """Whether this node has lacked entries of the slot ever since it began to keep it."""
@@ -262,7 +360,7 @@ class ReplicaState:
     def began_empty(self, slots: Sequence[int]) -> bool:
         """Whether this node began these slots empty, as there were no replicas, and has seen every
         write in them since."""
-        return all(self._began_empty[slot] for slot in slots)
+        return all(self.states[slot] is CopyState.KEPT_FROM_EMPTY for slot in slots)
 
     # --- the writes of the owners ---------------------------------------------------------------
 
@@ -276,14 +374,14 @@ class ReplicaState:
         self.epoch += 1
         self.note_time(now)
         for slot in slots:
-            self._forget_writes(slot)
+            self._forget_writes(slot, CopyEvent.DIVERGED)
             self._completeness.lose((slot,), DIVERGENT)
 
     def adopted(self, slot: int, now: float) -> None:
         """This node has taken over an earlier owner's write in this slot, without its name. One
         reply may bring a thousand, so this goes through neither all slots nor all eras."""
         self.epoch += 1
-        self.since[slot], self._began_empty[slot] = self.epoch, False
+        self._enter_epoch(slot, CopyEvent.DIVERGED)
         self.dedup_window.since[slot] = max(self.dedup_window.since[slot], now)
         self.note_time(now)
 
@@ -293,7 +391,7 @@ class ReplicaState:
         self.note_time(now)
         for slot, kept_by in enumerate(self.table):
             if kept_by and kept_by[0] == owner and self._node in kept_by[1:]:
-                self._begin(slot, is_complete=False)
+                self._begin(slot, CopyEvent.WRITES_MISSED)
 
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:

@@ -27,6 +27,7 @@ from tiercluster.cluster.protocol.routing import Choices, slots_of
 from tiercluster.node.changes import NO_IDEMPOTENCY_KEY, Batch
 from tiercluster.node.effects import Answer, Origin, Outbox, ToPeer
 from tiercluster.node.entries.store import ReplicaEntries
+from tiercluster.node.invariants import require
 from tiercluster.node.membership.contact import Contact
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import NodeState, Tier, TierMap
@@ -138,6 +139,20 @@ class ReplicationSender:
         self._forget_moved()
         for node in self._pressure.keys() - self._streams.keys():
             self._set_pressure(node, 0)
+        self._check_invariants()
+
+    def _check_invariants(self) -> None:
+        """A replica without a stream would silently miss writes (I4), and an answer that waits for
+        no message would wait forever."""
+        require(
+            sorted([*self._streams, *self._suspended]) == sorted(self.owned.peers),
+            "each replica either has a stream or is suspended",
+        )
+        is_waiting = self._answers.has_dirty or len(self._answers) > 0
+        require(
+            not is_waiting or any(stream.unconfirmed for stream in self._streams.values()),
+            "keys and answers wait only for unconfirmed messages",
+        )
 
     def send_uncommitted(self) -> None:
         """Send what the replicas may lack in the slots that this node has taken over."""
@@ -171,6 +186,7 @@ class ReplicationSender:
             self.uncommitted.add(self._incarnation, 0, ops, clear)
 
     def _begin(self, node: str, to: str, now: float) -> None:
+        require(node not in self._streams, "a stream ends before the next one to its peer begins")
         self._set_pressure(node, 0)
         self._epoch += 1
         self._streams[node] = Stream(node, to, self._epoch, now, node in self._gapped)

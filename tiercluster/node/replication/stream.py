@@ -19,6 +19,7 @@ from tiercluster.cluster.protocol.messages import Replicate
 from tiercluster.node.changes import NO_IDEMPOTENCY_KEY
 from tiercluster.node.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.entries.store import ReplicaEntries
+from tiercluster.node.invariants import InvariantError
 from tiercluster.node.tiers.entry import NEVER
 
 MESSAGE_OPS = 1000
@@ -334,6 +335,10 @@ class Stream:
             self.size -= message.size
             self.ops -= len(message.ops)
             popped.append(message)
+        if popped and popped[-1].seq + len(self.unconfirmed) != self.seq:
+            raise InvariantError("a stream's messages are numbered without gaps")
+        if not self.unconfirmed and (self.size or self.ops):
+            raise InvariantError("an empty stream counts no bytes and no changes")
         return popped
 
 
@@ -421,6 +426,8 @@ class HeldAnswers:
         """Count a confirmation for each of these answers, and release those that need no more."""
         for held in answers:
             held.waits -= 1
+            if held.waits < 0:
+                raise InvariantError("each message counts once for an answer that waits for it")
             if not held.waits and held in self._held:
                 del self._held[held]
                 self._outbox.append(Release(held.origin, held.answer, True))

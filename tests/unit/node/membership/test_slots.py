@@ -1,9 +1,9 @@
-"""Ownership in time: settling, floors, and what a node keeps through other nodes' changes."""
+"""Ownership in time: the lease handoff, and what a node keeps through other nodes' changes."""
 
 from dataclasses import replace
 
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.membership.slots import SlotOwnership, SlotState
+from tiercluster.node.membership.slots import TRANSITIONS, SlotEvent, SlotOwnership, SlotState
 from tiercluster.tiermap import AdminState, Member, NodeState, TierMap
 
 
@@ -200,3 +200,19 @@ def test_a_member_that_backfills_learns_from_the_grantors_when_the_owners_are_ag
     assert ownership.agreed_at == float("inf")
     ownership.confirm("n3", "n3#0", 3, 1.2)
     assert ownership.agreed_at == 1.2
+
+
+def test_the_table_has_every_event_in_every_state_and_only_these_changes():
+    changes = {
+        (state.name, event.name, TRANSITIONS[event][state].name)
+        for event in SlotEvent
+        for state in SlotState
+        if TRANSITIONS[event][state] is not state
+    }
+    assert changes == {
+        ("NOT_MINE", "ASSIGNED", "HANDOFF"),
+        ("HANDOFF", "CONFIRMED", "SERVED"),
+        ("SERVED", "GRANTORS_BACK", "HANDOFF"),
+        ("HANDOFF", "UNASSIGNED", "NOT_MINE"),
+        ("SERVED", "UNASSIGNED", "NOT_MINE"),
+    }

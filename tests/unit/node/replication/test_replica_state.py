@@ -1,4 +1,4 @@
-"""Eras: the slots that a node has kept without a gap, and those that it must not trust."""
+"""Epochs: the slots that a node has kept without a gap, and those that it must not trust."""
 
 from __future__ import annotations
 
@@ -9,11 +9,15 @@ import pytest
 from tests.unit.node.maps import down, map_of
 from tiercluster.cluster.protocol.routing import SLOTS, ring_of
 from tiercluster.node.entries.store import NOBODYS, Completeness
+from tiercluster.node.invariants import InvariantError
 from tiercluster.node.replication.replica_state import (
     NEW_S,
     WATCH_S,
+    CopyEvent,
+    CopyState,
     DeduplicationWindow,
     ReplicaState,
+    next_state,
 )
 from tiercluster.tiermap import Member, TierMap
 
@@ -312,3 +316,43 @@ def test_a_new_owner_without_entries_relies_on_a_replica_outside_the_lost_host()
     assert slots
     assert all(keeps(state, slot) for slot in slots)
     assert [state.since[slot] for slot in slots] == since
+
+
+# --- the table of transitions ---------------------------------------------------------------------
+
+NEW, UNSAVED, KEPT, EMPTY, DROPPED = CopyState
+AFTER = {  # the columns are the states, in the order above; None: illegal
+    CopyEvent.GAINED: (KEPT, KEPT, KEPT, KEPT, KEPT),
+    CopyEvent.GAINED_EMPTY: (KEPT, KEPT, KEPT, KEPT, KEPT),
+    CopyEvent.GAINED_UNREPLICATED: (EMPTY, EMPTY, EMPTY, EMPTY, EMPTY),
+    CopyEvent.WRITES_MISSED: (None, KEPT, KEPT, KEPT, None),
+    CopyEvent.OWNER_REPLACED: (None, UNSAVED, KEPT, KEPT, None),
+    CopyEvent.DIVERGED: (NEW, UNSAVED, KEPT, KEPT, DROPPED),
+    CopyEvent.RESUMED: (KEPT, KEPT, KEPT, KEPT, KEPT),
+    CopyEvent.RESUMED_UNSAVED: (UNSAVED, UNSAVED, KEPT, KEPT, KEPT),
+    CopyEvent.RELEASED: (NEW, NEW, DROPPED, DROPPED, DROPPED),
+}
+
+
+@pytest.mark.parametrize("event", CopyEvent)
+def test_each_event_leads_from_each_state_to_one_state_or_is_illegal(event: CopyEvent) -> None:
+    for state, after in zip(CopyState, AFTER[event], strict=True):
+        if after is None:
+            with pytest.raises(InvariantError):
+                next_state(state, event)
+        else:
+            assert next_state(state, event) is after
+
+
+def test_a_slot_is_kept_while_the_map_names_this_node_and_dropped_afterwards() -> None:
+    replica_state = state_after(map_of(1, *ALL))
+    assert replica_state.states == [KEPT if "n3" in who else NEW for who in replica_state.table]
+    replica_state.use_map(TierMap())
+    assert set(replica_state.states) == {NEW, DROPPED}
+
+
+def test_an_epoch_that_falls_is_noticed() -> None:
+    replica_state = state_after(map_of(1, *ALL))
+    replica_state.epoch -= 1
+    with pytest.raises(InvariantError, match="higher epoch"):
+        replica_state.missed_writes("n1", 0.0)

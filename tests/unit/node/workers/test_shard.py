@@ -6,12 +6,21 @@ import queue
 import threading
 import time
 from collections.abc import Callable
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import zmq
 
 from tests.unit.node.shard_world import settings
-from tiercluster.node.messages import ShardReport, ShardStats, StopServing, UseMap
+from tiercluster.node.invariants import InvariantError
+from tiercluster.node.membership.slots import SlotOwnership
+from tiercluster.node.messages import (
+    ShardReport,
+    ShardStats,
+    ShardStopped,
+    StopServing,
+    StoreClosed,
+    UseMap,
+)
 from tiercluster.node.workers.shard import ShardWorker, ThisProcess
 from tiercluster.tiermap import MapState, Member, TierMap
 
@@ -64,3 +73,14 @@ def test_no_thread_runs_while_the_process_is_frozen() -> None:
     thread.join()
     assert ended - began >= 0.2
     assert not [at for at in beats if began + 0.01 < at < began + 0.19]
+
+
+def test_a_broken_invariant_ends_the_shard_without_a_clean_close() -> None:
+    reports: list[ShardReport] = []
+    worker = ShardWorker(settings(), "t", reports.append)
+    with patch.object(SlotOwnership, "use_map", side_effect=InvariantError("epochs rise")):
+        worker.start()
+        worker.orders.tell(UseMap(MapState(TierMap("c", 1, 1))))
+        worker.join(WAIT_TIMEOUT_S)
+    assert reports[-1] == ShardStopped("InvariantError: epochs rise")
+    assert not any(isinstance(report, StoreClosed) for report in reports)

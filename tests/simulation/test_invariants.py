@@ -1,0 +1,19 @@
+"""The cores' own assertions are in force in a simulated world."""
+
+from __future__ import annotations
+
+from unittest.mock import patch
+
+import pytest
+
+from tiercluster.node.invariants import InvariantError
+from tiercluster.node.replication.replica_state import TRANSITIONS, CopyEvent
+
+from .plan import plan_of
+from .world import World
+
+
+def test_a_broken_invariant_fails_the_world() -> None:
+    illegal: dict[CopyEvent, object] = {event: {} for event in CopyEvent if "GAINED" in event.name}
+    with patch.dict(TRANSITIONS, illegal), pytest.raises(InvariantError, match="NEVER_KEPT"):
+        World(0, plan=plan_of(0)).run()
