@@ -1,34 +1,39 @@
-"""Each member's last answer to a ping: its time, map and clock. Times are monotonic seconds."""
+"""What this node has last heard from each other member. Times are monotonic seconds.
+
+`heartbeats` feeds in the pings and pongs. Replication reads from them which replicas are
+unreachable, and what time it is on a replica's clock.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Collection, Iterable
 
-CATCHING_UP = 8.0  # times the usual patience with a replica
+CATCHING_UP = 8.0  # times the usual timeout, for a replica whose map may differ from ours
 _NO_MAP = 0, -math.inf
 
 
 class Contact:
-    """For each other member that is UP: its last pong, its clock, and whether it is whole.
+    """For each other member that is UP: its last pong, its map version and its clock.
 
-    Only a member that is *watched* can be silent. A ping begins that, and an answer ends it unless
-    this node goes on depending on the member."""
+    Most members are pinged rarely, so only a *watched* member can count as silent. A ping starts
+    the watch. The answer ends it, unless this node still depends on that member.
+    """
 
     def __init__(self) -> None:
-        self._heard: dict[str, float] = {}  # by member that is watched
-        self._asked: set[str] = set()  # those that owe an answer
+        self._heard: dict[str, float] = {}  # by watched member: when its silence began
+        self._asked: set[str] = set()  # members whose answer to a ping is outstanding
         self._incarnations: dict[str, str] = {}
         self._maps: dict[str, tuple[int, float]] = {}  # by member: its version, and since when
         self._offsets: dict[str, float] = {}  # by member: its clock minus ours
         self._version, self._version_at = _NO_MAP  # of this node
-        self.fully_synced_in: dict[
-            str, int
-        ] = {}  # by member: the map under which it lacks nothing, or 0
-        self.handing_over: set[str] = set()  # members that wait for that, to stop
+        # By member: the map version under which it has reported itself fully synced, or 0.
+        self.fully_synced_in: dict[str, int] = {}
+        self.handing_over: set[str] = set()  # members that stop once all are fully synced
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
-        """Take the members that are UP in this map. A new incarnation has not been pinged yet."""
+        """Take the other members that are UP in a new map. What is known of a member's earlier
+        incarnation is dropped, and the new one is watched until it answers."""
         if version != self._version:
             self._version, self._version_at = version, now
         known, self._incarnations = self._incarnations, incarnations
@@ -42,7 +47,7 @@ class Contact:
         self.handing_over = {n for n in self.handing_over if known.get(n) == incarnations.get(n)}
 
     def ping_received(self, node: str, fully_synced_in: int, hands_over: bool) -> None:
-        """Take what a member's ping says of its copies."""
+        """Record whether a member is fully synced, and whether it waits to hand over its slots."""
         self.fully_synced_in[node] = fully_synced_in
         if hands_over:
             self.handing_over.add(node)
@@ -60,12 +65,13 @@ class Contact:
                 self._asked.add(node)
 
     def watched(self, needed: Collection[str]) -> list[str]:
-        """The members to ping: those ``needed``, and those that owe an answer."""
+        """Return the members to ping: those ``needed``, and those whose answer is outstanding. Stop
+        watching all others."""
         self._heard = {n: at for n, at in self._heard.items() if n in needed or n in self._asked}
         return list(dict.fromkeys([*needed, *self._heard]))
 
     def pong_received(self, node: str, now: float, map_version: int = 0) -> None:
-        """The member has answered."""
+        """Reset a watched member's silence, and note when its map version last rose."""
         if node in self._heard:
             self._heard[node] = now
             self._asked.discard(node)
@@ -75,8 +81,9 @@ class Contact:
     def note_clock(
         self, node: str, incarnation: str, clock: float, asked_at: float, now: float
     ) -> None:
-        """The member's clock showed ``clock`` between ``asked_at`` and ``now`` (Cristian, 1989).
-        The estimate moves only as far as these bounds force it, so quick answers prevail."""
+        """Update the estimate of a member's clock, which showed ``clock`` at some time between
+        ``asked_at`` and ``now`` (Cristian, 1989). The estimate moves only as far as these bounds
+        force it to, so a slow answer does not spoil what a quick one has shown."""
         if self._incarnations.get(node) == incarnation:
             least, most = clock - now, clock - asked_at
             self._offsets[node] = min(max(self._offsets.get(node, most), least), most)
@@ -87,9 +94,12 @@ class Contact:
         return 0 if offset is None else max(math.ceil((now + offset) * 1000), 0)
 
     def is_overdue(self, node: str, sent_at: float, now: float, after_s: float) -> bool:
-        """Whether the member should have confirmed a message sent at ``sent_at``. It cannot while
-        its map differs from ours, and replacing it would create another map that more members lag
-        behind. So it gets more time while either map is changing, or ours is older."""
+        """Whether a replica should have confirmed a message sent at ``sent_at`` by now.
+
+        A replica refuses messages while its map differs from ours. Marking it out of sync for that
+        would create yet another map for members to lag behind. So it gets more time while either
+        node's map has changed recently, or ours is the older one.
+        """
         version, version_at = self._maps.get(node, _NO_MAP)
         is_catching_up = (
             now - max(version_at, self._version_at) < after_s or version > self._version
@@ -97,9 +107,9 @@ class Contact:
         return now - sent_at > after_s * (CATCHING_UP if is_catching_up else 1.0)
 
     def stalled(self, now: float) -> None:
-        """This process was paused: the silence of the others says nothing yet."""
+        """Restart all silence timers: this process was paused, so it could not hear anybody."""
         self._heard = dict.fromkeys(self._heard, now)
 
     def silent(self, now: float, after_s: float) -> set[str]:
-        """The members that have not answered for ``after_s``."""
+        """The watched members that have not answered for ``after_s``."""
         return {node for node, at in self._heard.items() if now - at > after_s}

@@ -1,10 +1,12 @@
-"""An observer's record of the leases that it has granted, and its word that slots may settle. Pure.
+"""A grantor's record of its leases, from which it decides when a new owner may serve. Pure.
 
-    CONFIRMS --a new ring, other observers, a new incarnation--> AWAITS
-       ^--each member has applied that map, or is out and has no lease from us--+
+    confirms --a new ring, other grantors, or a new incarnation of this node--> awaits
+       ^--each member has applied that map, or is out and has no lease from us----'
 
-A lease needs a majority of the observers, and a slot settles on the word of half of them
-(`slots`). So one observer has done both, and no earlier owner serves any more.
+To *confirm* a map is to promise that no node serves under an earlier ring on this grantor's lease.
+A lease needs a majority of the grantors, and a lease handoff needs the confirmation of half of them
+(`slots`). So at least one grantor is in both groups, and the previous owner has stopped before the
+new one begins.
 
 Times are monotonic seconds.
 """
@@ -31,6 +33,8 @@ _Process = tuple[str, str]  # a member's id, and the token of its process
 
 @dataclass(slots=True)
 class _Holder:
+    """A process that may hold a lease from this grantor."""
+
     address: str
     version: int = 0  # of the newest map that it has applied
     granted_until: float = -math.inf
@@ -38,8 +42,11 @@ class _Holder:
 
 
 class Grants:
-    """``is_grantor``: this process is UP, and one of the map's observers. ``confirms``: no node
-    serves under an earlier ring than that of our map, as far as it would need our grant."""
+    """Tracks who may still serve under an earlier ring, and confirms the map once nobody can.
+
+    - ``is_grantor``: this process is UP, and one of the map's grantors.
+    - ``confirms``: no node that needs our grant serves under an earlier ring than that of our map.
+    """
 
     def __init__(self, settings: DetectorSettings, view: MapView, now: float) -> None:
         self._view = view
@@ -47,13 +54,15 @@ class Grants:
         self._holders: dict[_Process, _Holder] = {}
         self._awaited: set[_Process] = set()
         self._ousted: list[tuple[Member, float]] = []  # and until when a lease may run
-        self._incarnation = ""  # the last one with which this process was an observer
-        self._changed_at = now  # when this process began, or saw the observers change
-        self._began_in = self._required = 0  # versions
+        self._incarnation = ""  # the last one with which this process was a grantor
+        self._changed_at = now  # when this process began, or saw the grantors change
+        self._began_in = 0  # the map version at the last `_begin`
+        self._required = 0  # the map version that the awaited processes must apply
         self.is_grantor = self.confirms = False
 
     def use_map(self, now: float) -> None:
-        """Take the view's new map."""
+        """Take the view's new map. If it changes the ring or the grantors, withdraw the
+        confirmation and await every process that may hold a lease."""
         view = self._view
         if view.has_new_grantors:
             self._changed_at = now
@@ -81,11 +90,13 @@ class Grants:
         self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
 
     def _note_ousted(self, now: float) -> None:
-        """Remember the processes that were removed or replaced while they were UP."""
-        # No vote has ended their leases, which may not rest on our grant:
+        """Remember the processes that were removed or replaced while they were UP, so that a later
+        `_begin` still waits for their leases."""
+        # No vote has ended their leases, which may rest on the grants of others:
         # 1. A is cut off from the map, has the grants of B and C, and is removed by force.
-        # 2. We owe A nothing, and confirm. One of three observers is too few for A's successor.
-        # 3. C loses its seat. One of two is enough, and the successor would serve beside A.
+        # 2. A has no grant of ours, so we confirm. One of three grantors is too few for A's
+        #    successor.
+        # 3. C ceases to be a grantor. One of two is enough, and the successor would serve beside A.
         self._ousted = [(member, until) for member, until in self._ousted if now < until]
         for was in self._view.previous.up:
             member = self._view.members.get(was.id)
@@ -96,11 +107,13 @@ class Grants:
         return self._holders.setdefault((member.id, member.process), _Holder(member.address))
 
     def _begin(self, now: float) -> None:
+        """Start granting, in a new incarnation or with other grantors: assume that each process
+        holds the longest possible lease, until it is heard to have this map."""
         # Until a member has applied this map, it may hold a lease of which we know nothing:
         # 1. On a busy host our last process grants A three seconds, and is restarted.
         # 2. A is cut off. We do not hear it, and would report it after half a second.
         # 3. A is voted out, and its successor serves while A still counts on that grant.
-        # The same holds for the grants of earlier observers. And on etcd a node that is alone needs
+        # The same holds for the grants of earlier grantors. And on etcd a node that is alone needs
         # no grants, until it notices that it is cut off from the map that brings us in.
         view, until = self._view, self._changed_at + self._longest_s
         for member in self._may_serve():
@@ -110,7 +123,8 @@ class Grants:
         self._incarnation, self._began_in = view.incarnation, view.version
 
     def _may_serve(self) -> list[Member]:
-        """The members that are UP, or were until now, and those whose lease no vote has ended."""
+        """The members that may hold a lease unknown to us: those that are UP, were UP in the
+        previous map, or were removed without a vote."""
         view = self._view
         is_recovery = view.map.recovered_in != view.previous.recovered_in  # which ends no lease
         members = view.map.members + (() if is_recovery else view.previous.members)
@@ -128,7 +142,8 @@ class Grants:
         return member is not None and member.state is NodeState.UP and member.process == process[1]
 
     def _has_ended(self, process: _Process, holder: _Holder, now: float) -> bool:
-        """Whether a process that is not UP surely serves no more on our account."""
+        """Whether a process that is no longer UP has surely stopped serving on our grant: its lease
+        has run out, it has stopped by itself, or a successor has its port."""
         member = self._view.members.get(process[0])
         if now >= max(holder.granted_until, holder.doubted_until):
             return True
@@ -136,22 +151,26 @@ class Grants:
             return False
         if member.process == process[1]:
             return member.state is NodeState.DOWN and member.reason == STOPPED
-        # Its port was free for the next process. But a name may now point to another machine.
+        # The next process could bind the port, so this one has exited. That does not follow for a
+        # host name, which may now point to another machine.
         return member.address == holder.address and not is_name(holder.address)
 
     def _is_awaited(self, process: _Process, now: float) -> bool:
+        """Whether this process keeps us from confirming: it may still serve under an earlier
+        ring."""
         holder = self._holders.get(process)
         # A map newer than ours does not count: it may have given the member its slots back.
         if holder is None or self._required <= holder.version <= self._view.version:
             return False
-        # A member that is UP must confirm even if its lease is over:
+        # A member that is UP must report the map even if its lease is over:
         # 1. Map 6 moves a slot from A to B, and A is late. B serves, and acknowledges a write.
         # 2. B dies, and map 9 gives the slot back to A.
         # 3. A gets map 9 by a snapshot. It was and is the owner, so it serves its old value.
         return self._is_up(process) or not self._has_ended(process, holder, now)
 
     def heard(self, node: str, incarnation: str, version: int, now: float) -> None:
-        """That process has applied the map of ``version``."""
+        """Record that a process has applied the map of ``version``, which may end the wait for
+        it."""
         process = node, process_of(incarnation)
         if (holder := self._holders.get(process)) is None:
             return
@@ -162,6 +181,8 @@ class Grants:
             self._awaited.remove(process)
 
     def granted(self, member: Member, until: float) -> None:
+        """Record a grant. If the member is removed, we confirm no map until the grant has run
+        out."""
         holder = self._holder(member)
         holder.granted_until = max(holder.granted_until, until + DRIFT_S)
 
@@ -170,7 +191,8 @@ class Grants:
         self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
 
     def begins_to_confirm(self) -> bool:
-        """True once, when nobody is awaited any more."""
+        """Confirm the map if nobody is awaited any more. True only at that change, so that the
+        caller tells the other members once."""
         is_due = self.is_grantor and not self.confirms and not self._awaited
         self.confirms |= is_due
         require(
@@ -181,7 +203,7 @@ class Grants:
 
     @property
     def awaited(self) -> list[str]:
-        """The members that are UP, and have yet to confirm."""
+        """The members that are UP and have not reported the required map. They need pings."""
         return sorted(process[0] for process in self._awaited if self._is_up(process))
 
     def is_doubted(self, node: str, now: float) -> bool:

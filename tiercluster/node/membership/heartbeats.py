@@ -1,14 +1,14 @@
 """The pings that members exchange, and everything that travels with them. Pure.
 
-    A --Ping(its map, its clock)--> B       if B is an observer, its failure detector hears A
+    A --Ping(its map, its clock)--> B       if B is a grantor, its failure detector hears A
     A <--Pong(its map, a grant)---- B       A's serving lease grows, and A has contact with B
 
-A member pings the observers, and those that it waits for. All others it pings in turn, a few at a
-time, so that its cost does not grow with the cluster (decision 0042).
+A member regularly pings the grantors, and the members that it is waiting for. It pings all others
+in turn, a few at a time, so that its cost does not grow with the cluster (decision 0042).
 
-An observer's messages confirm a map, which lets a new owner's slots settle (`grants`, `slots`).
-`Heartbeats` sends and answers them. `Pulse` says when the next heartbeat is, and `Renewals` whose
-grants are due at it. Times are monotonic seconds.
+A grantor's pings and pongs also confirm a map, which completes a new owner's lease handoff
+(`grants`, `slots`). `Heartbeats` sends and answers the messages, `Pulse` says when the next
+heartbeat is, and `Renewals` says whom to ping then. Times are monotonic seconds.
 """
 
 from __future__ import annotations
@@ -63,19 +63,25 @@ from .serving_lease import ServingLease, grants_needed
 from .slots import SlotOwnership
 from .timeout_multiplier import MANY, MAX_MULTIPLIER
 
-MAX_ASKED = 16  # members at one heartbeat, by a node that waits for all to be whole
+MAX_ASKED = 16  # members at one heartbeat, by a node that waits for all to be fully synced
 MAX_CALLED = 16  # missing members at one heartbeat; more take turns
 IN_TURN_S = 1.0  # between two pings to members that nothing waits for: their clocks drift
 COMPARED = 8  # members that get our latencies
-QUIET_S = 5.0
+QUIET_S = 5.0  # without data requests; then the heartbeats slow down
 ROUNDED_S = 0.001  # leases travel as whole milliseconds
 LATE_S = 0.05  # a heartbeat this late means a busy host, which ends the quiet pace
 
 
 class Heartbeats:
-    """Pings the observers and, as one of them, grants leases. The messages update the lease, the
-    slot ownership and the control worker. ``withheld``: members that get no grant; if ``may_grant``
-    is False, none does. ``has_news``: `send_news` is due."""
+    """Sends and answers pings, and passes what they say to the lease, the slot ownership and the
+    control worker. On a grantor, it also grants leases.
+
+    - ``withheld``: members that get no grant, because the failure detector suspects them.
+    - ``may_grant``: False until this node has joined and caught up with the map.
+    - ``has_news``: `send_news` is due at the end of this turn.
+    - ``is_leaving``: this node has stopped serving, and is about to exit.
+    - ``hands_over``: this node wants to stop, as soon as the others are fully synced.
+    """
 
     def __init__(
         self,
@@ -97,24 +103,23 @@ class Heartbeats:
         self._view = view
         self._grants = Grants(settings.detector, view, now)
         self._renewals = Renewals(settings.detector)
-        self._grantors: list[str] = []  # the others that are UP
-        self._out_of_sync: list[str] = []  # from this node
+        self._grantors: list[str] = []  # the other grantors that are UP
+        self._out_of_sync: list[str] = []  # members that are out of sync with this node
         self._neighbours: list[str] = []  # all others that are UP, the nearest first
         self._out: list[str] = []  # the others that are not UP, but may come back
-        self._called = 0  # of those, so far
+        self._called = 0  # rotates through the missing members, if they are too many
         self._before_move: set[str] = set()  # incarnations from before this node changed address
         self._is_waiting_for_all = self._tells_all = self.has_news = False
         self._in_turn_at = now + IN_TURN_S
         self._timeout_multiplier = 1.0
-        self._timeout_multiplier_of: dict[
-            str, float
-        ] = {}  # by observer, as its last grant showed it
+        self._timeout_multiplier_of: dict[str, float] = {}  # by grantor, from its last grant
         self.withheld: frozenset[str] = frozenset()
         self.may_grant = False
         self.is_leaving = self.hands_over = False
 
     def update_members(self, now: float) -> None:
-        """Take the view's new map; call this before the slot ownership does."""
+        """Take the view's new map: whom to ping, and whose grants the lease needs. See
+        `ShardCore._use_map` for the order of the calls."""
         view, new, node = self._view, self._view.map, self._settings.id
         before = {m.id: m.incarnation for m in view.previous.members}
         joined = [m for m in new.members if before.get(m.id) != m.incarnation]
@@ -122,7 +127,7 @@ class Heartbeats:
         self._out_of_sync = [one for one in view.others_up if node in view.members[one].out_of_sync]
         self._out = [m.id for m in new.members if m.id != node and _is_missed(m, new)]
         if view.me is not None and view.me.address != self._settings.address:
-            # The whole cluster may have moved, and another may have its old addresses by right.
+            # The whole cluster may have moved, and another cluster may now use its old addresses.
             self._before_move = {m.incarnation for m in new.members}
         self._neighbours = neighbours(node, view.others_up)
         self._is_waiting_for_all = self._waits_for_all()
@@ -139,14 +144,15 @@ class Heartbeats:
         self.has_news |= any(member.id in self._grantors for member in joined)
 
     def _needed(self) -> int:
-        """How many grants the lease needs."""
+        """How many other grantors must grant this node's lease."""
         view = self._view
         if self._settings.joins_through and not view.map.voters:
             return len(view.grantors) + 1  # none of the voters has joined yet
         return grants_needed(len(view.grantors), self._settings.id in view.grantors)
 
     def _waits_for_all(self) -> bool:
-        """Whether the map gives this node planned work that ends when all others are whole."""
+        """Whether this node leads planned work that ends when all other members are fully synced: a
+        drain of one of its tiers, or the move to a new ring."""
         me, tier_map = self._view.me, self._view.map
         if me is None or not me.serves:
             return False
@@ -154,19 +160,20 @@ class Heartbeats:
         return is_draining or (bool(tier_map.old_ring) and tier_map.serving[0] is me)
 
     def set_timeout_multiplier(self, factor: float) -> None:
-        """Set the patience with silent members and late answers. Only observers hear enough pings
-        to know how busy the hosts are, so the others take theirs, too."""
+        """Set the factor by which timeouts and our grants are lengthened on a busy host. Only
+        grantors hear enough pings to measure it, so other nodes also take the grantors' factors."""
         self._timeout_multiplier = factor
         lent = () if self._grants.is_grantor else self._timeout_multiplier_of.values()
         self._lease.timeout_multiplier = max([factor, *lent])
 
     def reportable(self, now: float) -> frozenset[str]:
-        """The members that get no grant, and hold no lease that the control worker does not know
-        of."""
+        """The suspected members that may be reported as unreachable. One that may hold a lease
+        unknown to the control worker is left out, or it could be voted out while it serves."""
         return frozenset(node for node in self.withheld if not self._grants.is_doubted(node, now))
 
     def _confirm(self, now: float) -> None:
-        """As an observer, let slots settle if nobody is awaited: ours at once, others' by pings."""
+        """As a grantor, confirm the map if no previous owner can still serve: to our own slot
+        ownership at once, and to the other members with the next pings."""
         if self._grants.begins_to_confirm():
             self._tells_all = self.has_news = True
         if self._grants.confirms:
@@ -183,15 +190,16 @@ class Heartbeats:
         self._ping(self._view.others_up, now, is_fully_synced)
 
     def send_news(self, now: float, is_fully_synced: bool) -> None:
-        """Tell the observers of a map that they wait for, or everybody that we confirm it."""
+        """Ping between heartbeats, to shorten a lease handoff: tell the grantors that we have
+        applied the map, or tell all members that we confirm it."""
         self._ping(
             self._view.others_up if self._tells_all else self._grantors, now, is_fully_synced
         )
         self.has_news = self._tells_all = False
 
     def ping_due(self, now: float, next_beat: float, is_fully_synced: bool) -> None:
-        """Ping the observers whose grants are due for renewal, whoever keeps this node waiting, and
-        the members whose turn it is."""
+        """Send the pings of one heartbeat: to the grantors whose grants need renewal, to the
+        members that this node is waiting for, and to those whose turn it is."""
         self._grants.tick(now)
         self._confirm(now)
         timeout_multiplier = self._lease.timeout_multiplier
@@ -210,25 +218,25 @@ class Heartbeats:
 
     @property
     def _asks(self) -> bool:
-        """Whether this node needs to know if all others are whole. One that fills does, as it
-        serves then even if it has no room."""
+        """Whether this node needs to know if all others are fully synced. A backfilling member
+        does: once they are, it may serve even if it has no room for all its entries."""
         me = self._view.me
         return self.hands_over or self._is_waiting_for_all or (me is not None and me.is_backfilling)
 
     def _in_turn(self, now: float) -> tuple[int, bool]:
-        """How many members to ping in turn now, and whether their own pings are wanted. An observer
-        gets those anyway."""
+        """How many members to ping in turn now, and whether to ask them to ping back. A grantor
+        need not ask, because all members ping it anyway."""
         if self._asks and not self._grants.is_grantor:
             return MAX_ASKED if self.hands_over or self._is_waiting_for_all else 1, True
-        # Without a lease our observers may be outdated, and any other member may know that.
+        # Without a lease our list of grantors may be outdated, and any other member may know that.
         if now >= min(self._in_turn_at, self._lease.held_until):
             self._in_turn_at = now + IN_TURN_S
             return 1, False
         return 0, False
 
     def _least_known(self, count: int, asks: bool) -> list[str]:
-        """The members that were pinged the longest ago. If this node ``asks``, those come first
-        that have not said that they are whole."""
+        """The ``count`` members that were pinged the longest ago. If this node ``asks``, members
+        that have not reported themselves fully synced come first."""
         fully_synced_in, version = self._sender.contact.fully_synced_in, self._view.version
         pinged_at = self._renewals.pinged_at
 
@@ -239,12 +247,13 @@ class Heartbeats:
         return nsmallest(count, others, key=rank)
 
     def _call_the_missing(self, now: float) -> None:
-        """Tell whoever listens at the address of a missing member which cluster expects it there. A
-        node with an empty directory, an older copy, or a log that a recovery has given up can run
-        a cluster of its own, and would never ask (`control/identity.py`).
+        """Tell whoever listens at the address of a missing member which cluster expects it there.
 
-        The observers call the members that are out or silent. A node without a lease calls the
-        observers, because there may be none left to do the calling."""
+        A node with an empty directory, an older copy, or a log that a recovery has abandoned can
+        run a cluster of its own, and would never contact us (`control/identity.py`). The grantors
+        call the members that are out or silent. A node without a lease calls the grantors, because
+        there may be none left to do the calling.
+        """
         missing = [*self._out, *sorted(self.withheld)] if self._grants.is_grantor else []
         if now >= self._lease.held_until:
             missing += (node for node in self._view.grantors if node != self._settings.id)
@@ -256,12 +265,16 @@ class Heartbeats:
             self._send_info(node, now)
 
     def _send_info(self, node: str, now: float) -> None:
+        """Send `info` to a member's address. No particular node is expected there if the member was
+        removed, or if its address dates from before this node moved."""
         if member := self._view.members.get(node):
             is_gone = member.state is NodeState.LEFT or member.incarnation in self._before_move
             info = self.info(now, expects="" if is_gone else node)
             self._outbox.append(ToPeer(node, Kind.PEER_CLUSTER, info, b"", 0))
 
     def info(self, now: float, expects: str = "") -> ClusterInfo:
+        """Describe our cluster and the history of its map, for the receiver to compare with its
+        own."""
         mine, is_member = self._view.map, bool(self._view.incarnation)
         return ClusterInfo(
             self._settings.address,
@@ -279,6 +292,8 @@ class Heartbeats:
     def _ping(
         self, nodes: list[str], now: float, is_fully_synced: bool, asks: bool = False
     ) -> None:
+        """Ping these members. A process that has not joined yet has no incarnation, and sends
+        nothing."""
         me = self._ownership.incarnation
         if not me:
             return
@@ -325,12 +340,15 @@ class Heartbeats:
     # --- incoming -------------------------------------------------------------------------------
 
     def answer_ping(self, ping: Ping, now: float) -> Pong:
+        """Answer a ping, with a lease if its sender may have one, and report it to the failure
+        detector. An incarnation that our map does not show gets no lease, and is not reported."""
         member = self._view.members.get(ping.node)
         is_known = member is not None and member.incarnation == ping.incarnation
         lease_s = self._grant(member, now) if member is not None and is_known else 0.0
         self._heard(ping, now)
-        # Only a node that hears everybody may believe it:
-        # 1. B's ping in turn says that it is whole. Then B loses entries, under the same map.
+        # Only a node that hears from all members regularly may rely on `fully_synced`:
+        # 1. A rare ping of B says that it is fully synced. Then B loses entries, under the same
+        #    map.
         # 2. A minute later we are asked to stop, and would hand over before B is heard again.
         is_fully_synced = ping.fully_synced and (self._grants.is_grantor or self._asks)
         if is_known:
@@ -360,7 +378,7 @@ class Heartbeats:
         )
 
     def _grant(self, member: Member, now: float) -> float:
-        """The length of the lease that the member gets now; 0 for none."""
+        """Grant the member a lease if it may have one. Return its length in seconds, 0 for none."""
         may_grant = self.may_grant and self._grants.is_grantor
         if not may_grant or member.state is not NodeState.UP or member.id in self.withheld:
             return 0.0
@@ -370,13 +388,16 @@ class Heartbeats:
         return lease_s
 
     def _heard(self, message: Ping | Pong, now: float) -> None:
-        """Both say which map their sender has applied, and whether it confirms that."""
+        """Take what pings and pongs both say: which map the sender has applied, and whether it
+        confirms that map as a grantor."""
         self._grants.heard(message.node, message.incarnation, message.map_version, now)
         self._confirm(now)
         if not message.awaits and message.node in self._view.members:
             self._ownership.confirm(message.node, message.incarnation, message.map_version, now)
 
     def pong_received(self, node: str, pong: Pong, clock_ms: int, now: float) -> None:
+        """Take the answer to a ping: extend the lease, record the contact, and resume replication
+        to the sender if that was suspended. A pong from another cluster is ignored."""
         if are_strangers(pong.founded, self._view.map.founded):
             return
         if pong.map_version >= self._view.version + FORCED_RECONFIGURATION_GAP:
@@ -388,7 +409,7 @@ class Heartbeats:
         sent_at = min(pong.sent_ms / 1000, now)  # a time in the future would extend the lease
         # No member grants a longer lease than this.
         lease_s = min(pong.lease_ms / 1000, MAX_MULTIPLIER * self._settings.detector.lease_s)
-        # The others grant nothing. They are pinged as rarely as if they were as patient as we are.
+        # A member that is no grantor grants nothing. Ping it as if it granted our usual lease.
         usual_s = self._settings.detector.lease_s * self._lease.timeout_multiplier
         self._renewals.granted(node, lease_s if node in self._grantors else usual_s)
         self._lease.pong(node, sent_at, lease_s, pong.map_version, now, trusted)
@@ -402,15 +423,15 @@ class Heartbeats:
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def _announce_recovery(self, node: str, now: float) -> None:
-        """Voters that were given up may come back with their log, and elect a leader in it. They
-        may never ask us, so we tell them."""
+        """Tell a member whose map differs from ours that the voters were recovered. Abandoned
+        voters may come back with their old log, elect a leader in it, and never contact us."""
         if self._view.me is not None and self._view.me.votes:
             self._send_info(node, now)
 
     def info_received(self, other: ClusterInfo, member: str = "") -> None:
-        """Tell control if the other node belongs to another cluster, if one of the two histories
-        has to give way, or if its map is newer. ``member``: whose link the answer came on; empty
-        for a request."""
+        """Compare another node's `info` with ours. Tell the control worker if there is a split
+        brain, if the node belongs to another cluster, or if its map is newer. ``member``: the
+        member on whose link this answer came; empty for a request."""
         ours = self._view.map
         mine, theirs = ours.history, History(other.recovered_in, other.recovery, other.version)
         is_stranger = are_strangers(other.founded, ours.founded)
@@ -436,29 +457,33 @@ class Heartbeats:
 
 
 def _is_missed(member: Member, tier_map: TierMap) -> bool:
-    """A removed member counts only after a recovery, because it may be one of the lost voters."""
+    """Whether to keep calling the address of a member that is not UP. A removed member is called
+    only after a recovery, because it may be one of the lost voters."""
     is_removed = member.state is NodeState.LEFT
     return member.state is NodeState.DOWN or (is_removed and tier_map.recovered_in > 0)
 
 
 def neighbours(node: str, others: list[str]) -> list[str]:
-    """The others in the order in which they follow ``node`` on a circle of hashes. So each member
-    is among the first few of as many, and those are not the shards of its own machine."""
+    """Sort the other members by how closely they follow ``node`` on a circle of hashes. Every
+    member is then among the first few of equally many others, and the shards of one machine are not
+    all each other's neighbours, as they would be by name."""
     start = crc32(node.encode())
     return sorted(others, key=lambda other: (crc32(other.encode()) - start) % 2**32)
 
 
 def _rarest(settings: DetectorSettings) -> int:
-    """Every second heartbeat is enough for a ping if a lease survives one late ping."""
+    """The most heartbeats between two renewals: 2 if a lease then still survives one late ping."""
     return 2 if 4 * settings.heartbeat_s <= settings.lease_s else 1
 
 
 class Pulse:
-    """When this node's heartbeats are: half as often while nobody asks it for data.
+    """The schedule of this node's heartbeats, which are half as frequent on an idle node.
 
-        HURRIED --neither for QUIET_S--> QUIET --a data request, or a late heartbeat--> HURRIED
+        hurried --neither for QUIET_S--> quiet --a data request, or a late heartbeat--> hurried
 
-    ``due``: the next heartbeat; ``hurried_at``: the last data request or late heartbeat."""
+    - ``due``: the time of the next heartbeat.
+    - ``hurried_at``: the time of the last data request or late heartbeat.
+    """
 
     def __init__(self, settings: DetectorSettings, now: float) -> None:
         self._usual_s = settings.heartbeat_s
@@ -475,17 +500,20 @@ class Pulse:
         self.due = now + self._interval_s
 
     def join(self, now: float) -> None:
-        """Another member pings: ping now too if our heartbeat is due soon. Members that ping at the
-        same time wake up once for all messages of the others. Only while quiet: on a busy host they
-        never fall into step, and would all ping twice as often."""
+        """Bring the next heartbeat forward if it is due soon, because another member has just
+        pinged. Idle members thus fall into step, and wake up once for all messages. Busy ones never
+        would, and would only ping twice as often, so this applies at the quiet pace only."""
         if self._interval_s > self._usual_s and now > self.due - self._interval_s / 2:
             self.due = now
 
 
 class Renewals:
-    """Chooses which of the watched members to ping at each heartbeat. A lease four times the usual
-    length is renewed a quarter as often, so the pings back off on a busy host. In a large cluster
-    each observer is pinged at most every second heartbeat, as it answers all members."""
+    """Chooses which of the watched members to ping at each heartbeat.
+
+    A lease four times the usual length is renewed a quarter as often, so the pings back off on a
+    busy host. In a large cluster each grantor is pinged at most every second heartbeat, because it
+    has to answer all members.
+    """
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._settings = settings
@@ -506,15 +534,20 @@ class Renewals:
     def due(
         self, nodes: list[str], timeout_multiplier: float, next_beat: float, is_large: bool
     ) -> list[str]:
-        """The members that cannot wait for the next heartbeat. Our own ``timeout_multiplier`` also
-        caps the interval, because we expect answers that often. Gaps between pings count as
-        silences, so they must stay well below the timeout, or patience would never fall again."""
+        """The members whose ping cannot wait until ``next_beat``.
+
+        Our own ``timeout_multiplier`` caps the interval, because we expect answers that often. The
+        receiver counts the gaps between pings as silences, so they must stay well below its
+        timeout, or its multiplier would never fall again.
+        """
         quarter = self._settings.down_after_s / 4 / self._settings.heartbeat_s
         most = int(timeout_multiplier * min(1.0, quarter))
         least = _rarest(self._settings) if is_large else 1
         return [node for node in nodes if next_beat > self._due_at(node, least, most)]
 
     def _due_at(self, node: str, least: int, most: int) -> float:
+        """When the member needs its next ping: after as many heartbeats as its last grant is longer
+        than usual, within the given bounds."""
         factor = self._factors.get(node, 0)
         heartbeats = max(least, min(factor, most))
         if not factor or heartbeats == 1:

@@ -1,8 +1,9 @@
-"""Whether this node may answer at all: the lease that the observers grant with every ping.
+"""Whether this node may answer at all: the lease that the grantors renew with every ping.
 
     HELD --no grants for lease_s--> WAITING --silence for quorum_grace_s--> MINORITY
       ^-------------grants--------------+  ^-------------an answer-------------+
 
+A node that is cut off stops serving when its lease ends, before the others give its slots away.
 A pure core, the first of the three rules in docs/protocol.md. Times are monotonic seconds.
 """
 
@@ -22,23 +23,24 @@ RELINK_S = 1.0  # to reconnect; takes 0.05 to 0.3 s on a quiet machine
 
 class LeaseState(StrEnum):
     HELD = "held"
-    WAITING = "waiting"  # answer RETRY
-    MINORITY = "minority"  # quorum lost: as on_quorum_loss says
+    WAITING = "waiting"  # the lease has lapsed, perhaps briefly: requests get RETRY
+    MINORITY = "minority"  # too few grantors answer: `on_quorum_loss` decides
 
 
 def grants_needed(grantors: int, is_grantor: bool) -> int:
-    """How many other observers must have granted: a majority of all, UP or not, together with this
-    node if it is one. Half of them vote a member out, and let its slots settle elsewhere."""
+    """How many other grantors must grant a lease: a majority of all grantors, UP or not, counting
+    this node if it is one. The majority overlaps any half that could vote this node out, or confirm
+    the handoff of its slots."""
     return grantors // 2 + 1 - is_grantor
 
 
 class ServingLease:
-    """The lease of one node: updated by the observers' answers, checked before every batch of
-    requests.
+    """This node's permission to serve. The grantors' pongs extend it, and the gate compares
+    ``held_until`` with the time of each request.
 
-    If the map is on etcd, any node that reaches etcd can change it, and with it the observers. A
-    node cut off from etcd may have an outdated map, so it needs grants from all observers that are
-    UP: they prove that none has helped to remove it.
+    If the map is on etcd, any node that reaches etcd can change the map, and with it the grantors.
+    A node that is cut off from etcd may have an outdated map, so it needs grants from all grantors
+    that are UP: they prove that none has helped to remove it.
     """
 
     def __init__(self, settings: DetectorSettings) -> None:
@@ -47,11 +49,11 @@ class ServingLease:
         self._needed = 1
         self._is_on_etcd = self.has_quorum = False
         self._version = 0
-        self._granted: dict[str, float] = {}  # by node: until when
+        self._granted: dict[str, float] = {}  # by grantor: when its grant ends
         self._early: dict[str, tuple[int, float]] = {}  # grants under maps not applied here yet
         self._joined_at: dict[str, int] = {}  # by node: grants under older maps are void
-        self._answered: dict[str, float] = {}
-        self._newest_seen = 0
+        self._answered: dict[str, float] = {}  # by node: its last pong, with or without a grant
+        self._newest_seen = 0  # the highest map version in any pong
         self._waiting_since = -math.inf
         self._pinged_at = math.inf  # nobody has been asked yet
         self.timeout_multiplier = 1.0  # how many times longer than usual an answer may take
@@ -60,8 +62,8 @@ class ServingLease:
     def use_map(
         self, version: int, others: Iterable[str], needed: int, now: float, is_on_etcd: bool = False
     ) -> None:
-        """Take a new map. ``others``: the other observers that are UP in it; ``needed``: see
-        `grants_needed`."""
+        """Take a new map, and count the grants that were waiting for it. ``others``: the other
+        grantors that are UP; ``needed``: see `grants_needed`."""
         self._needed, self._is_on_etcd = needed, is_on_etcd
         # A member that just came UP counts only once it has granted: this node may apply the map
         # late, after a pause in which the newcomer has already helped to vote it out.
@@ -77,8 +79,8 @@ class ServingLease:
         self._recompute()
 
     def joined(self, node: str, version: int) -> None:
-        """The member began a new incarnation in the map of ``version``; call this before
-        `use_map`."""
+        """Void the earlier grants of a member that began a new incarnation in the map of
+        ``version``. Call this before `use_map`."""
         # Its earlier grants are void:
         # 1. On a busy host B grants us a lease of three seconds, and restarts.
         # 2. The new process knows nothing of that grant. It does not hear us for half a second,
@@ -90,7 +92,8 @@ class ServingLease:
             del self._early[node]
 
     def use_quorum(self, has_quorum: bool) -> None:
-        """``has_quorum``: this node receives every new map."""
+        """Record whether this node receives every new map. On etcd, that decides how many grants
+        the lease needs."""
         self.has_quorum = has_quorum
         if self._is_on_etcd:
             self._recompute()
@@ -110,7 +113,7 @@ class ServingLease:
         if not lease_s or not trusted or version < self._joined_at.get(node, 0):
             return
         # Whose grants are enough depends on the map, so a grant waits for its map:
-        # 1. Our map has three observers, in which B's grant is enough.
+        # 1. Our map has three grantors, in which B's grant is enough.
         # 2. B's map has five. There the other three can vote us out without B.
         # 3. If we counted B's grant under our map, we would serve beside our successor.
         if version > self._version:
@@ -126,14 +129,15 @@ class ServingLease:
         self.held_until = self._enough_since(self._granted)
 
     def _enough_since(self, times: dict[str, float]) -> float:
-        """The latest time that enough of the other observers have reached."""
+        """The latest time that enough of the other grantors have reached in ``times``. For the ends
+        of their grants, that is the end of the lease."""
         needs_all = self._is_on_etcd and not self.has_quorum
         needed = max(self._needed, 1, len(self._others)) if needs_all else self._needed
         return _newest(times, self._others, needed)
 
     def pinged(self, now: float) -> None:
-        """Record that the due pings were sent. If they were late, the peers' silence since the
-        previous round does not count."""
+        """Record that the due pings were sent. If this node was late with them, the peers' silence
+        so far is its own fault, and must not make it conclude that it is in a minority."""
         if now - self._pinged_at > self._settings.stall_s:
             self._waiting_since = max(now, self._waiting_since)
         self._pinged_at = now
@@ -148,7 +152,8 @@ class ServingLease:
         self._waiting_since = now + RELINK_S
 
     def state(self, now: float) -> LeaseState:
-        """HELD, WAITING or MINORITY at ``now``."""
+        """The state at ``now``. A node without a lease is WAITING as long as anything but a lost
+        quorum could explain that, because in a MINORITY it may be set to serve without one."""
         if now < self.held_until:
             return LeaseState.HELD
         grace_s = self._settings.quorum_grace_s * self.timeout_multiplier

@@ -70,28 +70,36 @@ _NEXT = {
 
 
 class SlotOwnership:
-    """The slots of one process of one node. Each join or rejoin of the process ``token`` is an
-    incarnation ``token#n``, and a new one starts with no slots."""
+    """The state of each slot at one process of one node. Each time that the process ``token``
+    joins, it gets an incarnation ``token#n``, which starts with no slots.
+
+    - ``slots``: a `SlotState` for each slot, as bytes, because the gate reads them for every
+      request.
+    - ``gained``: by slot, the ring version at which this node last gained it. The gate refuses
+      requests that were routed by an older map.
+    - ``agreed_at``: since when only the owners in this map can serve; infinite until the grantors
+      have confirmed that.
+    """
 
     def __init__(self, node: str, token: str) -> None:
         self._node = node
         self._token = token
         self.incarnation = ""
         self._map = TierMap()
-        self._confirmed: dict[str, tuple[str, int]] = {}
+        self._confirmed: dict[str, tuple[str, int]] = {}  # by grantor: incarnation, map version
         self._ahead: dict[str, tuple[str, int]] = {}  # confirmed maps that are newer than ours
-        self._required = 0  # the version that the observers must confirm
-        self._awaited = 0  # the same for `agreed_at`, even if no slot settles
-        self.agreed_at = math.inf  # since when only the owners in this map can serve
+        self._required = 0  # the map version that the grantors must confirm; 0: no handoff
+        self._awaited = 0  # the same for `agreed_at`, even if this node gains no slot
+        self.agreed_at = math.inf
         self._grantors: tuple[str, ...] = ()
         self._grantors_up: list[Member] = []
-        self.slots = bytearray(SLOTS)  # SlotState
-        self.gained = [0] * SLOTS  # the ring version at which each slot became mine
+        self.slots = bytearray(SLOTS)
+        self.gained = [0] * SLOTS
         self.newest_gain = 0
 
     @property
     def is_handoff_complete(self) -> bool:
-        """Whether every slot of this node is served."""
+        """Whether no slot is in HANDOFF."""
         return self._required == 0
 
     @property
@@ -106,11 +114,12 @@ class SlotOwnership:
         self._required = 0
 
     def is_mine(self, slot: int) -> bool:
-        """Whether the map names this node as the owner, served or settling."""
+        """Whether the map names this node as the owner, even if the handoff is not complete."""
         return self.slots[slot] != SlotState.NOT_MINE
 
     def use_map(self, new: TierMap, now: float) -> bool:
-        """Take a newer map; True if the slots of this node may have changed."""
+        """Take a newer map: release the slots that it gives to others, and begin the handoff of
+        those that it gives to this node. True if the slots or the incarnation may have changed."""
         old, self._map = self._map, new
         self._catch_up_with_peers()
         self._use_grantors(new)
@@ -137,8 +146,9 @@ class SlotOwnership:
         return True
 
     def _joined_without_serving(self, me: Member | None) -> bool:
-        """Whether this process has a new incarnation that left the ring unchanged, because none of
-        its tiers is readable. It still takes part, and pings under its new name."""
+        """Adopt a new incarnation of this process that has left the ring unchanged, as when none of
+        its tiers is readable. It owns nothing, but must ping under the new incarnation. True if
+        there was one."""
         if me is None or not self._is_ours(me):
             return False
         if me.incarnation == self.incarnation:
@@ -152,10 +162,13 @@ class SlotOwnership:
         return me.process == self._token
 
     def _use_grantors(self, new: TierMap) -> None:
+        """Take the map's grantors. If they are different ones, a handoff in progress needs their
+        confirmation of this very map."""
         before, were_few = self._grantors, self._are_few
         self._grantors = ids = new.grantors
         self._grantors_up = [m for m in new.members if m.id in ids and m.state is NodeState.UP]
-        # What has settled on the word of too few was good only for a minority.
+        # A handoff that fewer than half of the grantors have confirmed was good only for serving in
+        # a minority, so it must be repeated.
         if were_few and not self._are_few and SlotState.SERVED in self.slots:
             self._move_all(SlotEvent.GRANTORS_BACK)
             self._required = new.version
@@ -164,10 +177,11 @@ class SlotOwnership:
 
     @property
     def _are_few(self) -> bool:
-        """Whether fewer than half of the observers are UP. No node gets a lease by such a map."""
+        """Whether fewer than half of the grantors are UP. No node gets a lease under such a map."""
         return len(self._grantors_up) < half_of(len(self._grantors))
 
     def _assign(self, new: TierMap) -> None:
+        """Apply a new ring to every slot, and raise the map version that the handoff waits for."""
         node, slots, gained, ring_version = self._node, self.slots, self.gained, new.ring_version
         assigned, unassigned = _NEXT[SlotEvent.ASSIGNED], _NEXT[SlotEvent.UNASSIGNED]
         for slot, owner in enumerate(ring_of(new).owners(serving_nodes(new))):
@@ -178,15 +192,16 @@ class SlotOwnership:
                 self.newest_gain = ring_version
                 self._required = max(self._required, ring_version)
         if self._required:
-            # Slots that are still settling wait for this ring, too:
+            # Slots that are still in HANDOFF wait for this ring, too:
             # 1. Map 5 gives us a slot of A. Map 6 gives it back to A, and map 7 to us again.
             # 2. We get 5 and then, by a snapshot, 7. A has applied 6, and serves the slot.
             # 3. A confirms 6. That would do for map 5, and we would serve beside A.
             self._required = max(self._required, ring_version)
 
     def confirm(self, node: str, incarnation: str, version: int, now: float) -> None:
-        """The observer ``node`` confirms the map of ``version``. A map newer than ours counts only
-        once we have applied it too: it may return our settling slots to their last owner."""
+        """Record that the grantor ``node`` confirms the map of ``version``, which may complete the
+        handoff. A map newer than ours counts only once we have applied it too, because it may
+        return the slots in HANDOFF to their previous owner."""
         known = self._confirmed.get(node)
         if known is not None and known[0] == incarnation and known[1] >= version:
             return
@@ -197,17 +212,20 @@ class SlotOwnership:
         self._complete_handoff(now)
 
     def _catch_up_with_peers(self) -> None:
+        """Count the confirmations that arrived before the map that they confirm."""
         for node, (incarnation, version) in list(self._ahead.items()):
             if version <= self._map.version:
                 del self._ahead[node]
                 self._confirmed[node] = (incarnation, version)
 
     def _complete_handoff(self, now: float) -> None:
+        """Serve the slots in HANDOFF if half of the grantors have confirmed the map. If fewer are
+        UP, all of those are enough, so that ``on_quorum_loss = "serve"`` can work."""
         # Nodes apply a map at different times:
         # 1. A map moves a slot from A to us. We apply it at once, and A a moment later.
         # 2. A client with the new map writes a key here, and is answered.
         # 3. A client with the old map reads that key at A, which has a lease and the old value.
-        # A stops when it applies the map, or when its lease ends. The observers know of both.
+        # A stops when it applies the map, or when its lease ends. The grantors know of both.
         needed = min(half_of(len(self._grantors)), len(self._grantors_up))
         is_waiting = self._required or self._awaited
         if is_waiting and sum(map(self._has_confirmed, self._grantors_up)) >= needed:

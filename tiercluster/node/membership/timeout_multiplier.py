@@ -6,7 +6,7 @@ recent silence that ended. Lifeguard (Dadgar, Phillips and Currey 2018) does thi
 late itself, accrual detectors (Hayashibara and others 2004) for late peers; this node cannot tell
 the two apart.
 
-A serving lease grows with this patience (`heartbeats`), so on a busy host no member stops
+A serving lease grows by the same multiplier (`heartbeats`), so on a busy host no member stops
 serving because of a late answer.
 """
 
@@ -22,9 +22,11 @@ HALVED_S = 10.0  # half-life of the longest silence
 
 
 class TimeoutMultiplier:
-    """A factor for the times of ``settings``: 1 on a quiet host. One long silence means little,
-    since a process may have been stopped once: each counts as at most twice the longest one before
-    it."""
+    """The factor by which the timeouts in ``settings`` are lengthened; 1 on a quiet host.
+
+    One long silence means little, since a process may have been stopped once. So each silence
+    counts as at most twice the longest recent one.
+    """
 
     def __init__(self, settings: DetectorSettings) -> None:
         self._usual_s = settings.down_after_s
@@ -33,8 +35,8 @@ class TimeoutMultiplier:
         self._stalled_until = float("-inf")
 
     def silence_ended(self, silence_s: float, now: float) -> None:
-        """A member was heard again after ``silence_s``. One that no patience would have bridged was
-        an outage, which counts once for all members that were behind it."""
+        """Record that a member was heard again after ``silence_s``. A silence longer than the
+        maximum timeout was an outage, and counts once however many members it cut off."""
         if silence_s > MAX_MULTIPLIER * self._usual_s:
             self.stalled(silence_s, now)
         else:
@@ -55,5 +57,6 @@ class TimeoutMultiplier:
         return float(self._longest_s * 0.5 ** ((now - self._at) / HALVED_S))
 
     def factor(self, now: float) -> float:
+        """The smallest step at which the timeout is safely above the longest recent silence."""
         needed = WORSE * self._longest_lately_s(now) / self._usual_s
         return next((step for step in STEPS if step >= needed), MAX_MULTIPLIER)

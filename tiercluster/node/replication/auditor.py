@@ -27,8 +27,8 @@ KEYS = 64  # checked per period
 
 
 class Auditor:
-    """Counts the replicas of keys that were ``checked`` and that were ``stale``; ``stale`` must be
-    0."""
+    """Checks in production that this node's replicas are not stale (invariant I4). ``checked``
+    counts the entries compared, and ``stale`` those older than the owner's, which must be none."""
 
     def __init__(
         self, view: MapView, store: EntryStore, replica_state: ReplicaState, peers: PeerRequests
@@ -42,6 +42,7 @@ class Auditor:
         self.checked = self.stale = 0
 
     def tick(self, now: float) -> None:
+        """Audit a few more entries, once in each PERIOD_S."""
         if now < self._due:
             return
         self._due = now + PERIOD_S
@@ -51,7 +52,8 @@ class Auditor:
             self._audit(owner, entries, now)
 
     def _next_entries(self, now: float) -> dict[str, list[Entry]]:
-        """Some replicated entries from the next slots that have any, by owner."""
+        """Up to KEYS visible entries in hot, from the next replicated slot that has any, by
+        owner."""
         owner_of, directory = self._replica_state.owner_of, self._store.directory
         found: defaultdict[str, list[Entry]] = defaultdict(list)
         count = 0
@@ -69,6 +71,8 @@ class Auditor:
         return found
 
     def _audit(self, owner: str, entries: list[Entry], now: float) -> None:
+        """Ask the owner for its versions of these entries. The answer counts only if both nodes had
+        the same map throughout, because otherwise this node may have ceased to be a replica."""
         if not owner:
             return
         under = self._view.version
@@ -83,6 +87,8 @@ class Auditor:
         self._peers.send(owner, Kind.PEEK, Peek(keys), b"", finish, now)
 
     def _compare(self, asked: list[Entry], versions: tuple[int, ...], now: float) -> None:
+        """Count the entries that are older than the owner's. One that has changed or become
+        invisible since the question proves nothing."""
         for entry, owners in zip(asked, versions, strict=False):
             slot = slot_of(entry.key)
             if self._store.directory.get(entry.key, slot) != entry:

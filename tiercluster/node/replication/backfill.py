@@ -1,11 +1,11 @@
-"""Makes slots complete, whatever made them incomplete (`Completeness`). The owner does it.
+"""Backfill: a slot's owner copies entries to a holder that lacks them (`Completeness`).
 
     for a replica that asks:  what it has (`check`) --> a page of the other keys --> into its stream
     for itself:               a page of the replicas' keys --> those that it lacks --> stored
 
 Keys and entries are looked up as for a client, so an owner that is incomplete itself passes on what
-its other replicas have. Writes made meanwhile reach a replica through the stream. The pace is the
-receiver's: a page waits until the earlier ones are confirmed, and its disk has taken them.
+its other replicas have. Writes made meanwhile reach a replica through the same stream. The receiver
+sets the pace: a page waits while too much is unconfirmed, or the receiver's disk is busy.
 """
 
 from __future__ import annotations
@@ -34,14 +34,20 @@ MAX_AHEAD_BYTES = 4 * 2**20  # unconfirmed in the stream, so that writes do not 
 OUTAGE_S = 30.0  # a tier that is out may have the only copies, and is waited for this long
 PAUSE_S = 0.05  # after a page that could not be read
 
-_SELF = ""  # in place of a node
+_SELF = ""  # the node of the job in which the owner backfills itself
 
 
 @dataclass(slots=True, eq=False)
 class _BackfillJob:
-    """The refill of one node. ``tickets``: by slot that is still to come. ``page``: the slots of
-    the page at work, which ends at ``position``; ``keys`` are left of it. ``check``: of this page,
-    and perhaps of the next ones."""
+    """The progress of one node's backfill, which goes through the slots page by page.
+
+    - ``tickets``: the slots still to do, each with the ticket of its request.
+    - ``page``: the slots of the current page, which ends at ``position``.
+    - ``keys``: the keys of that page that are still to be copied.
+    - ``seen``: records that the listing has read from disk, so that the lookup need not read them
+      again.
+    - ``check``: what the replica already has of this page, and perhaps of the next ones.
+    """
 
     node: str
     epoch: int  # of the stream
@@ -56,7 +62,8 @@ class _BackfillJob:
 
 
 class Backfill:
-    """``entries`` and ``bytes`` count what was copied, in either direction."""
+    """Runs the backfills of the slots that this node owns, at most one for each node. ``entries``
+    and ``bytes`` count what was copied, in either direction."""
 
     def __init__(
         self,
@@ -81,12 +88,13 @@ class Backfill:
         self.entries = self.bytes = 0
 
     def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
-        """Refill these slots of a node. Those that have been begun keep their older ticket."""
+        """Add these slots to a node's backfill. Slots that are partly sent keep their older
+        ticket."""
         epoch = self._sender.epoch(node)
         job = self._jobs.get(node)
         if job is None or job.epoch != epoch:
             job = self._jobs[node] = _BackfillJob(node, epoch)
-        # A ticket says which losses a refill makes up for:
+        # A ticket says which losses a backfill makes up for:
         # 1. A node asks for a slot, and gets the first half of its entries.
         # 2. It loses a tier, with some of them, and asks again with a newer ticket.
         # 3. The second half arrives. With the newer ticket the slot would count as complete.
@@ -95,7 +103,8 @@ class Backfill:
         self._sender.note_room(node)
 
     def stop(self) -> None:
-        """Slots have other holders now, who will ask for what they lack."""
+        """Abandon all backfills, as when the holders have changed. Those who still lack entries
+        will ask again."""
         self._jobs.clear()
 
     @property
@@ -107,18 +116,21 @@ class Backfill:
         return any(self._is_due(job, now) for job in self._jobs.values())
 
     def gives_up(self, now: float) -> bool:
-        """Whether a refill has waited long enough for the tiers of this node that are out."""
+        """Whether to go on without the entries in this node's failed tiers, because backfills have
+        waited long enough for those tiers."""
         return now > self._no_outage_at + OUTAGE_S
 
     def _pressure(self, job: _BackfillJob) -> int:
         return self._sender.pressure_of(job.node) if job.node else self._tiering.pressure
 
     def _is_due(self, job: _BackfillJob, now: float) -> bool:
+        """Whether the job may take a step: its last one has ended, and the receiver keeps up."""
         is_waiting = job.is_busy or now < job.due or self._pressure(job) & Pressure.BUSY
         return not is_waiting and self._sender.backlog(job.node) < MAX_AHEAD_BYTES
 
     def tick(self, now: float) -> None:
-        """Take one step of each refill."""
+        """Take one step of each backfill. Drop those that are done, whose stream has ended, or
+        whose receiver has no room."""
         live = self._store.tier_health.live
         if not any(self._store.count(place) for place, one in enumerate(live) if one == NOT_LIVE):
             self._no_outage_at = now
@@ -133,6 +145,7 @@ class Backfill:
                 (self._fetch if job.keys else self._list)(job, now)
 
     def _begin_own(self, now: float) -> None:
+        """Start to fetch from the replicas what this node lacks in the slots that it owns."""
         owned = [
             slot for slot in self._completeness.incomplete if self._store.directory.owned[slot]
         ]
@@ -144,6 +157,9 @@ class Backfill:
             self.begin(_SELF, tuple(due), self._completeness.ticket)
 
     def _list(self, job: _BackfillJob, now: float) -> None:
+        """Take the next step towards a page of keys. For this node, ask the replicas for theirs.
+        For a replica, ask what it has, compare that with our disk, and then list the remaining
+        keys."""
         if not any(slot >= job.position >> WORD_BITS for slot in job.tickets):
             job.position, job.check = 0, None
         job.page = sorted(slot for slot in job.tickets if slot >= job.position >> WORD_BITS)
@@ -161,9 +177,11 @@ class Backfill:
             self._walk.keys(listing, partial(self._listed, job, listing.fetched), now)
 
     def _offered(self, job: _BackfillJob, check: Check | None, now: float) -> None:
+        """Keep the replica's offer; without one, ask again after a pause."""
         job.check, job.is_busy, job.due = check, False, now if check else now + PAUSE_S
 
     def _compared(self, job: _BackfillJob, check: Check, same: list[Same], now: float) -> None:
+        """Tell the replica to keep the entries that are current, unless the job was abandoned."""
         job.is_busy = False
         if self._jobs.get(job.node) is job:
             self._checks.vouch(check, same)
@@ -171,6 +189,7 @@ class Backfill:
     def _listed(
         self, job: _BackfillJob, seen: Fetched, page: tuple[list[bytes], int] | None, now: float
     ) -> None:
+        """Start to copy a page of keys; if it could not be listed, try again after a pause."""
         if page is None or self._jobs.get(job.node) is not job:
             job.is_busy, job.due = False, now + PAUSE_S
             return
@@ -181,6 +200,7 @@ class Backfill:
         self._fetch(job, now)
 
     def _fetch(self, job: _BackfillJob, now: float) -> None:
+        """Look up a portion of the page's remaining keys, in our tiers or at the replicas."""
         if not job.node:
             job.keys = [(key, slot) for key, slot in job.keys if self._lacks(key, slot, now)]
         act, seen, job.seen = partial(self._deliver, job), job.seen, {}
@@ -189,18 +209,21 @@ class Backfill:
         self._lookup.run(query, now)
 
     def _lacks(self, key: bytes, slot: int, now: float) -> bool:
+        """Whether this node has no readable entry of the key."""
         place = self._store.place_of(key, slot, now)
         return place == GONE or not self._store.tier_health.tiers[place].is_readable
 
     def _deliver(self, job: _BackfillJob, outcomes: list[Outcome], now: float) -> None:
+        """Copy the entries that the lookup has found, except those that the replica already has.
+        Keys whose outcome is unknown stay for the next step."""
         job.is_busy = False
         if self._jobs.get(job.node) is not job:
             return
-        # A tier may go out between the listing of a page and its lookup:
-        # 1. The page has x, which is on our disk. Then the disk goes out, and no replica has x.
-        # 2. If x counted as absent, as it does for a client, the slot would be filled without it.
+        # A tier may fail between the listing of a page and its lookup:
+        # 1. The page has x, which is on our disk. Then the disk fails, and no replica has x.
+        # 2. If x counted as absent, as it does for a client, the slot would be complete without it.
         # 3. The disk returns, and we hand the slot over to a node that lacks x.
-        # So the refill begins anew. Its listing waits for the tier, or gives x up.
+        # So the backfill begins anew. Its listing waits for the tier, or gives x up.
         if OUT in outcomes:
             del self._jobs[job.node]
             return
@@ -229,6 +252,8 @@ class Backfill:
             self._tiering.place_copy(found.record(key), slot, found.expires, now)
 
     def _end_page(self, job: _BackfillJob) -> None:
+        """Mark the slots that end within this page as complete, here or through the replica's
+        stream."""
         done = tuple(slot for slot in job.page if slot + 1 << WORD_BITS <= job.position)
         job.page = job.page[len(done) :]
         if job.check and job.position >= job.check.end:

@@ -1,11 +1,11 @@
-"""The check: a refill sends no value that the replica still has on its disk.
+"""The check, which keeps a backfill from sending values that the replica still has on disk.
 
     owner                                         replica
       |--which versions are on your disk, here?----->|   a page, unchecked entries included
       |<--these--------------------------------------|
       |--in the stream: keep these, until then------>|   they are visible from now on
       |--in the stream: all other entries----------->|
-      |--in the stream: the slot is filled---------->|   what is still unchecked goes
+      |--in the stream: the slot is complete-------->|   what is still unchecked goes
 
 Within a slot a version names one write, and so one key and one value: a slot has one owner in each
 ring, who counts its writes from the ring's version. So "keep" says what a put of that value would
@@ -45,9 +45,13 @@ Same = tuple[int, int, float]  # slot, version and expiry of an entry that both 
 
 @dataclass(slots=True, eq=False)
 class Check:
-    """One page of ``slots``, between two positions. ``offered``: the versions that ``node`` has, by
-    slot. The owner's disk has been compared with them up to ``position``; ``kept`` are the
-    addresses there of the entries that need not be sent."""
+    """The comparison of one page of a replica's disk with the owner's.
+
+    - ``first``, ``end``: the positions in ``slots`` between which the page lies.
+    - ``offered``: by slot, the versions that the replica ``node`` has.
+    - ``position``: how far the owner's disk has been compared with the offer.
+    - ``kept``: the addresses, on the owner's disk, of the entries that need not be sent.
+    """
 
     node: str
     slots: frozenset[int]
@@ -62,7 +66,8 @@ class Check:
 
 
 class Checks:
-    """Both sides. ``kept`` counts the entries that owners did not have to send to this node."""
+    """The owner's and the replica's side of a check. ``kept`` counts the entries that owners did
+    not have to send to this node."""
 
     def __init__(
         self,
@@ -92,15 +97,16 @@ class Checks:
         then: Callable[[Check | None, float], None],
         now: float,
     ) -> None:
-        """Ask a replica what it has from this position on. ``then`` gets None without an answer."""
+        """Ask a replica which versions it has on disk, from position ``first`` on. ``then`` gets
+        None if no offer comes."""
 
         def finish(reply: Reply | None, now: float) -> None:
             offer = reply.fields if reply else None
             if not isinstance(offer, Offer):
                 then(None, now)
                 return
-            # A change that some replica may lack travels as such, so that it gets into the
-            # `uncommitted_suffix`.
+            # An unconfirmed change is sent even if this replica has it, so that it enters the
+            # replica's uncommitted suffix.
             unconfirmed = self._sender.unconfirmed_versions() if offer.versions else set()
             versions, runs = iter(offer.versions), zip(offer.slots, offer.counts, strict=False)
             offered = {slot: set(islice(versions, max(n, 0))) - unconfirmed for slot, n in runs}
@@ -112,8 +118,8 @@ class Checks:
             then(None, now)
 
     def compare(self, check: Check, then: Callable[[list[Same], float], None], now: float) -> None:
-        """Compare some more of the disk with the offer. ``then`` gets what is the same at that
-        moment. Whatever is not found in this way, the refill looks up by its key."""
+        """Compare the next part of our disk with the offer. ``then`` gets the entries that both
+        nodes have at that moment. The backfill looks up all others by their keys."""
         slots = sorted(check.offered)
 
         def known(end: int, now: float) -> None:
@@ -148,14 +154,15 @@ class Checks:
         may_answer: Callable[[Sequence[int], int], bool],
         now: float,
     ) -> Answer | None:
-        """Answer `ask`. ``may_answer`` takes slots and the version of the asker's map."""
+        """Answer `ask` with a page of the versions on our disk, once it has been read.
+        ``may_answer`` is `ReplicationReceiver.may_answer`."""
         asked = request.fields
         assert isinstance(asked, ReplicaVersions)
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
         if not may_answer(slots, request.map_version):
             return NOT_NOW
-        # Only a put ends an orphan (`uncommitted_suffix`). One that was kept would be forgotten as
-        # left over.
+        # Offer nothing in slots with divergent writes. Only a put clears that mark, so an entry
+        # that was merely kept would be removed at the end of the backfill.
         slots = sorted(set(slots) - self._sender.uncommitted.slots_of_divergent_writes())
         first = asked.slot << WORD_BITS | asked.word
 
@@ -173,11 +180,12 @@ class Checks:
         return None
 
     def keep(self, keep: Keep) -> None:
-        """Make the entries visible for which the owner vouches."""
+        """Make the entries visible that the owner has declared current. If any is gone by now, the
+        slot needs another backfill."""
         count = self._versions.confirm(*keep)
         self.kept += count
         # 1. We offer x. Then the disk evicts it, or fails.
         # 2. The owner tells us to keep x, and does not send it.
-        # 3. The refill ends. Unless this counts as a later loss, the slot is complete without x.
+        # 3. The backfill ends. Unless this counts as a later loss, the slot is complete without x.
         if count < len(keep.expiries):
             self._store.completeness.lose((keep.slot,))

@@ -1,15 +1,15 @@
-"""The receiving side of replication: this node's replicas of keys that others own.
+"""The receiving side of replication: this node's copies of slots that others own.
 
-An owner's messages are applied in order, each once (`sender`), and only if our map is at least as
-new as the sender's and shows it as the owner. The changes go into the directory like this node's
-own entries, but clients cannot read them until this node owns the slot.
+An owner's messages are applied in order, each once (`sender`), and only if both nodes' maps agree
+on the holders. The changes are stored like this node's own entries, but clients cannot read them
+until this node owns the slot.
 
-For the slots that are incomplete here, it asks their owners for a `backfill`; not for those in
-which it only stands in for a member that restarts (`TemporaryReplicas`). Entries from before a gap
-wait for that refill, which may `check` them:
+The receiver also asks the owners for a `backfill` of incomplete slots, except where this node only
+replaces a restarting member (`TemporaryReplicas`). Packed entries from before a gap stay
+*unchecked* until that backfill, which may `check` them:
 
     unchecked --the owner says that it is current--> visible
-        '--its slot is filled, or is not to be held, or nothing comes for UNCHECKED_S--> removed
+        '--its slot is complete, or is not to be held, or nothing comes for UNCHECKED_S--> removed
 """
 
 from __future__ import annotations
@@ -66,11 +66,11 @@ from .replica_state import ReplicaState
 from .stream import Clear, Op, keeps_in
 from .uncommitted_suffix import UncommittedSuffix
 
-REQUEST_AGAIN_S = 1.0  # for slots that have not been filled
+REQUEST_AGAIN_S = 1.0  # for slots that are still incomplete
 REQUEST_SOON_S = 0.1  # while no messages arrive
 RESTART_S = 90.0  # for so long a member is expected after a clean stop
-BACKFILLED_S = 900.0  # and for so long if it is back, and fills
-UNCHECKED_S = 900.0  # without a step of any refill; then unchecked entries are given up
+BACKFILLED_S = 900.0  # and for so long if it is back, and backfilling
+UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
 _PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
 _BEHIND = "this node has not applied that map yet"
@@ -84,7 +84,7 @@ _STALE_BACKFILL = Status.REFUSED, Refusal(_OTHER_INCARNATION), b""
 
 @dataclass(slots=True)
 class _Source:
-    """The stream of one owner."""
+    """How far one owner's stream has been applied: ``applied`` is the last sequence number."""
 
     incarnation: str
     epoch: int
@@ -92,8 +92,11 @@ class _Source:
 
 
 class ReplicationReceiver:
-    """Applies the changes that owners send, and asks them for what is missing. ``is_asking``: a
-    refill was due at the last tick; ``is_put_off``: some slots wait for a restart instead."""
+    """Applies the changes that owners send, and asks them for what is missing.
+
+    - ``is_asking``: a backfill was due at the last tick, so the shard should keep ticking.
+    - ``is_put_off``: some incomplete slots wait for a restarting member instead.
+    """
 
     def __init__(
         self,
@@ -119,20 +122,19 @@ class ReplicationReceiver:
         self._contact = contact
         self._uncommitted = uncommitted
         self._checks = checks
-        self._checks_due = math.inf
-        self._min_epochs = list(
-            replica_state.min_epochs
-        )  # when the tail was last compared with them
+        self._checks_due = math.inf  # when unchecked entries are given up
+        self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
         self._temporary_replicas = TemporaryReplicas(node)
         self._view = view
         self._sources: dict[str, _Source] = {}
         self._request_at = 0.0
         self.is_asking = self.is_put_off = False
-        self._messages_then = 0
+        self._messages_then = 0  # `_messages` at the last request for a backfill
         self._messages = self._applied_ops = self._refused = 0
 
     def use_map(self, now: float) -> None:
-        """Forget the streams of owners that the newest map shows as gone or restarted."""
+        """Forget the streams of owners that are gone or have restarted, and let the next tick ask
+        for backfills at once."""
         known = {m.id: m.incarnation for m in self._view.map.members if m.state is NodeState.UP}
         for node, source in list(self._sources.items()):
             if known.get(node) != source.incarnation:
@@ -141,7 +143,8 @@ class ReplicationReceiver:
         self._request_at, self.is_asking = 0.0, True
 
     def use_min_epochs(self) -> None:
-        """Forget the tail of slots whose entries have become invisible."""
+        """Drop the uncommitted suffix of slots whose minimum epoch has changed. Their entries are
+        now invisible, and must not be sent on if this node becomes the owner."""
         before, self._min_epochs = self._min_epochs, list(self._replica_state.min_epochs)
         if self._uncommitted:
             self._uncommitted.pop(
@@ -149,21 +152,25 @@ class ReplicationReceiver:
             )
 
     def forget_torn(self) -> None:
-        """Give up the orphans of transactions that an owner, who has gone, has partly replaced."""
-        # 1. A transaction writes x and y. It reaches us but not the other replica, who takes over.
-        # 2. It writes x, or its refill brings us the earlier x. It dies before its y arrives.
-        # 3. We take over, and would answer with its x and the y of the transaction.
+        """Remove the divergent writes of torn slots whose owner has gone, so that half of a
+        transaction is never served (`uncommitted_suffix`)."""
+        # 1. A transaction writes x and y. It reaches us but not the other replica B, which takes
+        #    over.
+        # 2. B writes x, or its backfill brings us the earlier x. B dies before its y arrives.
+        # 3. We take over, and would answer with B's x and the transaction's y.
         if slots := self._uncommitted.slots_left_torn(self._source_of_slot()):
-            # They have replaced acknowledged entries, so the slots now lack something.
+            # The divergent writes replaced acknowledged entries, which the slots now lack.
             self._store.completeness.lose(slots & self._uncommitted.slots_of_divergent_writes())
             self._forget_divergent_writes(slots)
 
     def _source_of_slot(self) -> Callable[[int], str]:
+        """A function that gives the incarnation of a slot's current owner; "" for none."""
         sources = {member.id: member.incarnation for member in self._view.map.members}
         return lambda slot: sources.get(self._replica_state.owner_of(slot), "")
 
     def use_owners(self, now: float) -> None:
-        """Have the slots refilled in which this node may be ahead of a new owner."""
+        """Mark the uncommitted changes of previous owners as divergent, and request a backfill of
+        their slots: the new owners may lack those changes."""
         state = self._replica_state
         slots = self._uncommitted.mark_divergent(self._source_of_slot())
         if slots:
@@ -171,14 +178,14 @@ class ReplicationReceiver:
             self._store.set_min_epochs(state.min_epochs, state.epoch)
 
     def release_unchecked(self, now: float) -> None:
-        """Give up the unchecked entries for which no check will come."""
+        """Give up the unchecked entries for which no check will come, to free their space."""
         packed, min_epochs, me = self._store.packed, self._store.directory.min_epochs, self._view.me
         if not packed.unchecked or self._store.is_sealed:
             self._checks_due = math.inf
             return
         self._checks_due = min(self._checks_due, now + UNCHECKED_S)
         is_late = now > self._checks_due
-        # A member that fills may get more slots, or get them back.
+        # A backfilling member may get more slots, or get them back.
         is_expected = me is not None and me.is_backfilling and not self._view.is_of_predecessor
         others = {slot for slot in packed.unchecked if min_epochs[slot] == NOBODYS}
         if is_late or not is_expected:
@@ -188,7 +195,8 @@ class ReplicationReceiver:
     # --- messages from owners -------------------------------------------------------------------
 
     def replicate(self, request: Request, now: float, is_closing: bool = False) -> Answer:
-        """Apply one message of a stream, if it is the next one, and confirm what we have."""
+        """Apply a message if it is the next one of its stream. The answer says how far the stream
+        is applied, and why the message was refused if it was. A duplicate is only confirmed."""
         message = request.fields
         assert isinstance(message, Replicate)
         mine = self._replica_state.incarnation
@@ -212,13 +220,15 @@ class ReplicationReceiver:
         return OK, Confirmed(mine, message.epoch, applied, why, self._tiering.pressure), b""
 
     def may_answer(self, slots: Sequence[int], version: int) -> bool:
-        """Whether this node replicates these slots, and their holders are the same in its map and
-        in that of this version."""
+        """Whether this node may answer an owner's question about these slots: it replicates them,
+        and their holders are the same in its map and in the owner's map of ``version``."""
         state = self._replica_state
         is_kept = all(self._node in state.table[slot][1:] for slot in slots)
         return is_kept and state.since_version <= version <= self._view.version
 
     def _refusal(self, message: Replicate, version: int, mine: str) -> str:
+        """Why the message must not be applied; "" if it may be. ``version``: of the sender's map.
+        ``mine``: this node's incarnation."""
         if version > self._view.version:
             return _BEHIND
         sender = self._view.map.member(message.node)
@@ -238,6 +248,9 @@ class ReplicationReceiver:
         return _OLD_MAP if version < self._replica_state.since_version else ""
 
     def _apply(self, message: Replicate, body: bytes, now: float) -> None:
+        """Apply an accepted message in one step. Its parts come in the order in which the owner
+        queued them: changes of keys, entries to keep, a prefix delete, and the end of a
+        backfill."""
         source = self._sources.get(message.node)
         if source is None or source.epoch != message.epoch:
             require(source is None or source.epoch < message.epoch, "stream epochs only rise")
@@ -254,9 +267,8 @@ class ReplicationReceiver:
         source.applied = message.seq
         self._messages += 1
         self._replica_state.dedup_window.message_from(message.node, now)
-        if message.idempotency_keys != bytes(
-            len(message.idempotency_keys)
-        ):  # those of a refill are NO_IDEMPOTENCY_KEY
+        # Only a client's write has an idempotency key; those of a backfill are all zeros.
+        if message.idempotency_keys != bytes(len(message.idempotency_keys)):
             self._replica_state.dedup_window.written_at = now
         sent_at = min(message.sent_ms / 1000 or now, now)  # a delay must not lengthen a TTL
         columns, clear = self._apply_ops(message, body, sent_at, now), None
@@ -283,16 +295,22 @@ class ReplicationReceiver:
         self._tiering.make_room(now)
 
     def _add_to_uncommitted(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
+        """Remember the message's changes until the owner says that all replicas have them, and
+        forget the earlier ones of which this message says so."""
         if self._store.completeness.incomplete:
             self._uncommitted.tear(message.incarnation, ops)
         self._uncommitted.add(message.incarnation, message.position, ops, clear)
         self._uncommitted.mark_replicated(message.incarnation, message.replicated)
 
     def _forget_divergent_writes(self, slots: set[int]) -> None:
+        """Remove the entries in these slots that are still divergent: the owner has not replaced
+        them."""
         for op in self._uncommitted.pop_divergent_writes(slots):
             self._store.forget(op.key, op.slot)
 
     def _apply_ops(self, message: Replicate, body: bytes, sent_at: float, now: float) -> Batch:
+        """Store a message's changes, and record their idempotency keys so that this node recognizes
+        retries if it becomes the owner. Return the changes as columns."""
         tiering, slots, values = (
             self._tiering,
             slots_of(message.keys),
@@ -336,6 +354,8 @@ class ReplicationReceiver:
     def _remember_write(
         self, idempotency_key: bytes, slot: int, kind: int, version: int, flags: int, value: bytes
     ) -> None:
+        """Rebuild the owner's answer from a replicated change, and save it for the write's
+        retry."""
         client, rid, left_s, is_incr = read_idempotency_key(idempotency_key)
         if kind == _ANSWER:
             answer = (OK, Transacted(), value) if value else NOT_KEPT
@@ -382,13 +402,14 @@ class ReplicationReceiver:
 
     @property
     def waits_for_room(self) -> bool:
-        """Whether slots are incomplete, and this node has all of them that it can take."""
+        """Whether slots are incomplete only because this node has no room for the rest."""
         state = self._store.completeness
         is_full = bool(self._tiering.pressure & Pressure.NO_ROOM)
         return bool(state.incomplete) and (is_full or not state.backfillable)
 
     def start_backfill(self, request: Request) -> Answer:
-        """Start a refill for a replica that asks for slots owned by this node."""
+        """As the owner, start the backfill that a replica asks for. Slots that this node does not
+        own, or that the sender does not hold, are ignored."""
         message = request.fields
         assert isinstance(message, StartBackfill)
         me, sender = self._view.me, self._view.map.member(message.node)
@@ -420,10 +441,11 @@ class ReplicationReceiver:
 class TemporaryReplicas:
     """The slots that a node replicates only until a member is back from a planned restart.
 
-    Copying them would move that member's whole share onto the others' disks, for a minute, and
-    might evict what they hold. So they stay incomplete while it is expected, unless other planned
-    work waits for complete copies. A slot that comes to this node later has lost a copy elsewhere,
-    and is filled."""
+    Backfilling them would copy that member's whole share onto the others' disks, for a minute, and
+    might evict what those hold. So the slots stay incomplete while the member is expected back,
+    unless other planned work waits for complete copies. A slot that comes to this node after the
+    stop has lost a copy for another reason, and is backfilled.
+    """
 
     def __init__(self, node: str) -> None:
         self._node = node
@@ -431,6 +453,7 @@ class TemporaryReplicas:
         self._held: set[int] = set()  # ever since the last of those stops
 
     def use_map(self, tier_map: TierMap, now: float) -> None:
+        """Note when each member stopped, and which slots this node has held since the last stop."""
         before = self._stopped_at
         self._stopped_at = {
             m.id: before.get(m.id, now)
@@ -442,7 +465,8 @@ class TemporaryReplicas:
             self._held = held if self._stopped_at.keys() - before.keys() else held & self._held
 
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
-        """``leaving``: the members that wait to hand over their keys."""
+        """The slots whose backfill is postponed now. ``leaving``: the members that wait to hand
+        over their slots, which they can do only when the others are fully synced."""
         expected = {
             m.id
             for m in tier_map.members
@@ -459,14 +483,16 @@ class TemporaryReplicas:
 
 
 def _is_expected(member: Member, away_s: float) -> bool:
-    """A member that cannot be filled serves only once its stand-ins are complete
-    (`control/replica_health`), so they must not wait for it in turn."""
+    """Whether a stopped member is likely to take its slots back soon. One that cannot be backfilled
+    serves only once its temporary replicas are complete (`control/replica_health`), so they must
+    not wait for it in turn."""
     if not member.is_backfilling:
         return away_s < RESTART_S
     return not member.out_of_sync and member.tier(Tier.COLD).is_usable and away_s < BACKFILLED_S
 
 
 def _has_stopped(member: Member) -> bool:
+    """Whether the member has made a planned stop with its data, and so is expected back."""
     if not member.has_usable:
         return False  # it was drained
     if member.state is NodeState.UP:

@@ -1,14 +1,15 @@
 """An owner's questions to its replicas about entries that it lacks, and a replica's answers.
 
-A replica has every acknowledged change of a key, deletes included. So what it says is the newest
+A replica has every acknowledged change of a key, deletes included. So its answer is the newest
 value, unless a change was on its way when the owner asked, or has been made since. The sender
 removes such a key from the answers (`ReplicationSender.watch`), and the owner asks again.
 
-A replica may also have an orphan (`uncommitted_suffix`): an earlier owner's write that this owner
-never saw. To pass it on to a reader would let the older value return with the owner's disk, or from
-another replica. So the replica marks it, with the place ORPHAN, and the owner writes it as its own.
-One that may be a part of a transaction counts as a miss, because the owner has earlier values of
-the other keys. Not so for an owner that is new to the slot, which must get everything that way.
+A replica may also have a divergent write (`uncommitted_suffix`): an earlier owner's write that this
+owner never saw. If the owner merely passed it on to a reader, the older value could return later,
+from the owner's disk or from another replica. So the replica marks it DIVERGENT, and the owner
+writes it as its own. One that may be part of a transaction is marked PARTIAL and counts as a miss,
+because the owner has earlier values of the other keys. An owner that is new to the slot has no such
+values, and adopts those writes too.
 """
 
 from __future__ import annotations
@@ -57,7 +58,8 @@ _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"
 
 
 class ReplicaReads:
-    """The owner's side. A replica that answers no ping for ``silent_s`` counts as failed."""
+    """The owner's side: fetches entries and lists of keys from the replicas of incomplete slots. A
+    replica that answers no ping for ``silent_s`` counts as failed."""
 
     def __init__(
         self,
@@ -76,9 +78,13 @@ class ReplicaReads:
         self.is_new = state.is_new
 
     def exist(self, slot: int) -> bool:
+        """Whether the slot has a replica that can be asked."""
         return bool(self._sender.replicas_of(slot))
 
     def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
+        """Ask all replicas of these keys, and collect the outcomes in ``query.from_replicas``.
+        ``then`` is called when all have answered or timed out. False if there is no replica to
+        ask."""
         entries, by_node = query.from_replicas, defaultdict[str, list[bytes]](list)
         for key, slot in keys:
             for node in self._sender.replicas_of(slot):
@@ -116,7 +122,7 @@ class ReplicaReads:
         # An answer is only as new as the question:
         # 1. We lack a key, and ask the replica, which sends its value.
         # 2. Meanwhile a client deletes the key here.
-        # 3. The value arrives. A refill would store it, and the key would be back.
+        # 3. The value arrives. A backfill would store it, and the key would be back.
         self._sender.watch(entries, [key for _, asked in batches for key in asked])
         for node, asked in batches:
             fields = ReplicaGet(tuple(asked), query.heads, query.is_backfill)
@@ -127,19 +133,23 @@ class ReplicaReads:
         return bool(batches)
 
     def _adopt(self, key: bytes, divergent_write: Found, now: float) -> None:
-        """This is a change, so the key leaves the answers and is looked up again."""
+        """Store and replicate a replica's divergent write as our own. Like any change, this removes
+        the key from the pending answers, so it is looked up again."""
         slot = slot_of(key)
         self._tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
         self._sender.put(slot, key, *divergent_write[:4])
         # From now on this node cannot tell whether a write in doubt was applied:
         # 1. The last owner applies an INCR, sends it to the other replica only, and dies.
         # 2. We cannot read our own copy of the counter, and adopt that replica's.
-        # 3. The retry of the INCR finds its name unknown here, and would count again.
+        # 3. The retry of the INCR finds its idempotency key unknown here, and would count again.
         self._state.adopted(slot, now)
 
     def keys(
         self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float
     ) -> None:
+        """List one page of the replicas' keys in these slots, from position ``first``, for a scan
+        or a backfill. ``then`` gets the keys and the next position, or None if the page must be
+        retried."""
         by_node = defaultdict[str, list[int]](list)
         for slot in slots:
             for node in self._sender.replicas_of(slot):
@@ -153,7 +163,7 @@ class ReplicaReads:
         # A scan would be as wrong, if such writes are acknowledged at once.
         changed = self._sender.unconfirmed_keys(set(slots), now)
         late = {key: exists for key, exists in changed.items() if key.startswith(prefix)}
-        cleared = self._sender.unconfirmed_clears() if prefix else ()  # a refill has no prefix
+        cleared = self._sender.unconfirmed_clears() if prefix else ()  # a backfill has no prefix
 
         def finish(reply: Reply | None, now: float) -> None:
             fields = reply.fields if reply else None
@@ -176,7 +186,8 @@ class ReplicaReads:
 
 
 def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
-    """The replica's entries; empty if this is no answer. Their TTLs count from the question."""
+    """Decode a replica's entries; empty if the reply is missing or malformed. Their TTLs count from
+    the time of the question, so that a delay cannot lengthen them."""
     values = reply.fields if reply else None
     if reply is None or not isinstance(values, Values):
         return []
@@ -197,6 +208,8 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
 def _joined(
     pages: list[ReplicaPage | None], late: dict[bytes, bool], first: int
 ) -> tuple[list[bytes], int] | None:
+    """Merge the replicas' pages, and correct them by the unconfirmed changes in ``late``. The next
+    page starts where the shortest one ends. None if any replica gave no page."""
     given = [page for page in pages if page is not None]
     if len(given) < len(pages):
         return None
@@ -207,8 +220,8 @@ def _joined(
 
 
 class ReplicaAnswers:
-    """The replica's side. ``may_answer`` takes slots and the version of the asker's map;
-    ``gives_up`` is that of `Backfill`."""
+    """The replica's side. ``may_answer`` is that of `ReplicationReceiver`, and ``gives_up`` that of
+    `Backfill`."""
 
     def __init__(
         self,
@@ -229,6 +242,8 @@ class ReplicaAnswers:
         self._gives_up = gives_up
 
     def get(self, request: Request, origin: Origin, now: float) -> Answer | None:
+        """Answer an owner's request for entries, marking the divergent ones; None if the answer
+        waits for the disk. The holders are checked again after such a wait."""
         asked = request.fields
         assert isinstance(asked, ReplicaGet)
         slots, count = slots_of(asked.keys), len(asked.keys)
@@ -257,6 +272,8 @@ class ReplicaAnswers:
         return self._lookup.run(query, now)
 
     def keys(self, request: Request, origin: Origin, now: float) -> Answer | None:
+        """Answer an owner's request for a page of keys. The page also names the slots in which this
+        node lacks entries for good, so that the owner can count a loss."""
         asked = request.fields
         assert isinstance(asked, ReplicaKeys)
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
@@ -273,6 +290,6 @@ class ReplicaAnswers:
         if not self._may_answer(slots, request.map_version):
             return _NO_REPLICA
         listing = Listing(asked.prefix, slots, asked.slot << WORD_BITS | asked.word)
-        listing.gives_up = bool(asked.prefix) or self._gives_up(now)  # only a refill has no prefix
+        listing.gives_up = bool(asked.prefix) or self._gives_up(now)  # a backfill has no prefix
         self._walk.keys(listing, listed, now)
         return None

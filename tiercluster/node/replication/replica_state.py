@@ -38,7 +38,7 @@ from tiercluster.node.tiers.entry import DIVERGENT
 from tiercluster.tiermap import NodeState, TierMap
 
 NEW_S = PRIOR_S + 2.0  # older calls are no longer retried
-WATCH_S = 1.0  # of the writes, before a member that fills takes over: a client's default timeout
+WATCH_S = 1.0  # a backfilling member watches writes this long: a client's default timeout
 
 
 class CopyState(StrEnum):
@@ -112,10 +112,17 @@ def next_state(state: CopyState, event: CopyEvent) -> CopyState:
 
 
 class ReplicaState:
-    """The slots that one process of ``node`` keeps. ``table`` has the owner and the replicas of
-    each slot, ``min_epochs`` are eras, and ``epoch`` is the current one. ``since``: by slot, the
-    era since which this node holds exactly what the writes that it saw have left. ``slots_lost``:
-    how often the last node that may have had all entries of a slot has gone."""
+    """The copies of slots that one process of ``node`` keeps.
+
+    - ``table``: by slot, its holders: the owner, and then the replicas.
+    - ``states``: by slot, its `CopyState`.
+    - ``epoch``: the current epoch, which only rises.
+    - ``min_epochs``: by slot, the epoch below which entries are invisible; NOBODYS if it is not
+      kept.
+    - ``since``: by slot, the epoch of its last event other than RELEASED. A write that was seen in
+      an earlier epoch may no longer be in the copy.
+    - ``slots_lost``: how often the last node that may have had all entries of a slot has gone.
+    """
 
     def __init__(self, node: str, token: str, completeness: Completeness | None = None) -> None:
         self._node = node
@@ -130,7 +137,7 @@ class ReplicaState:
         self.epoch = 1
         self._completeness = completeness or Completeness()
         self.since = [0] * SLOTS
-        self._began = OrderedDict[int, float]()  # when the newest eras began
+        self._began = OrderedDict[int, float]()  # when the newest epochs began
         self._noted = 0
         self.dedup_window = DeduplicationWindow(node)
         self.slots_lost = 0
@@ -147,8 +154,7 @@ class ReplicaState:
 
     @property
     def kept(self) -> int:
-        """The number of slots that this node owns or replicates, including those still being
-        filled."""
+        """The number of slots that this node owns or replicates, complete or not."""
         return SLOTS - self.min_epochs.count(NOBODYS)
 
     def owner_of(self, slot: int) -> str:
@@ -157,7 +163,7 @@ class ReplicaState:
         return kept_by[0] if kept_by else ""
 
     def wanted(self, now: float = math.inf) -> dict[str, list[int]]:
-        """The incomplete slots that other nodes own, by owner."""
+        """The incomplete slots for which to ask another node for a backfill now, by owner."""
         by_owner: dict[str, list[int]] = {}
         for slot in self._completeness.due(now):
             by_owner.setdefault(self.owner_of(slot), []).append(slot)
@@ -167,8 +173,8 @@ class ReplicaState:
     # --- the map --------------------------------------------------------------------------------
 
     def use_map(self, new: TierMap) -> bool:
-        """Take a newer map; True if the slots kept here, or their other replicas, may have
-        changed."""
+        """Take a newer map: start and stop keeping slots, and hide the entries that a gap may have
+        made stale. True if the table of holders may have changed."""
         old, self._map = self._map, new
         me = new.member(self._node)
         if me is None or not (me.serves or me.is_backfilling) or me.process != self._token:
@@ -186,12 +192,12 @@ class ReplicaState:
             return False
         self._signature, self.since_version = signature, new.version
         before, self.table = self.table, holders(new)
-        # Members that were filling together with this node cannot be counted on for what it lacks.
+        # Members that were backfilling together with this node may lack the same entries.
         was_backfilling = any(m.is_backfilling and m.id == self._node for m in old.members)
         sources = {m.incarnation for m in old.members if not (was_backfilling and m.is_backfilling)}
         lost = self._lost_slots(before, sources, has_gap, old.copies)
         if is_new and me.serves and new.copies > 1 and new.founded not in ("", me.incarnation):
-            # Nobody was left to fill this node.
+            # The node serves at once, so no member was left to backfill it.
             lost = [slot for slot, kept_by in enumerate(self.table) if kept_by[0] == self._node]
         self._compare(before, has_gap, old)
         self.count_lost(lost)
@@ -200,8 +206,12 @@ class ReplicaState:
     def resume(
         self, held_under: TierMap, saved: Mapping[int, int], incomplete: Iterable[int]
     ) -> None:
-        """Go on from the last map of an earlier incarnation. ``saved``: those of its slots that
-        this one has, with their floors. The map must name this incarnation; call `use_map` next."""
+        """Take over the slots of an earlier incarnation after a clean stop, so that its entries
+        stay visible. Call `use_map` next.
+
+        ``held_under`` is that incarnation's last map, changed to name this incarnation. ``saved``
+        has the slots whose entries are still valid, with their minimum epochs.
+        """
         me = held_under.member(self._node)
         assert me is not None
         self._map, self.incarnation, self._signature = held_under, me.incarnation, None
@@ -215,23 +225,29 @@ class ReplicaState:
         self._completeness.lose(held - (saved.keys() - incomplete))
 
     def count_lost(self, slots: Iterable[int]) -> None:
-        """The last other node that may have had all entries of these slots has gone."""
+        """Count these slots in ``slots_lost``, for the operator: no other node can supply the
+        entries that they lack."""
         self.slots_lost += self._completeness.write_off(slots)
 
     def lacked_by_all(self, slots: Iterable[int]) -> None:
-        """All replicas of these slots have said that they lack entries for good."""
-        # The map cannot tell whether a holder that is left has all entries:
-        # 1. A restarts. B stands in for it, and copies nothing. A is back, and begins to fill.
-        # 2. The owner dies. Each of the two lacks entries, and counts on the other.
-        # 3. B's refill makes the slot complete with what they have, and nobody would be told.
+        """Count a loss for those of these slots that lack entries here too. All their replicas have
+        reported that they lack entries for good."""
+        # The map cannot tell whether a remaining holder has all entries:
+        # 1. A restarts. B is its temporary replica, and copies nothing. A returns, and backfills.
+        # 2. The owner dies. A and B both lack entries, and each counts on the other.
+        # 3. B's backfill completes the slot with what the two have, and the loss would go
+        #    unreported.
         self.count_lost(filter(self._completeness.lacks_for_good, slots))
 
     def _lost_slots(
         self, before: Choices, incarnations: set[str], has_gap: bool, copies: int
     ) -> list[int]:
-        """The slots that this node lacks entries of, and whose other holders have all gone with
-        theirs. Only the owner counts a slot that it did not hold, and nobody the only copy that the
-        settings allow."""
+        """The slots that have lost entries with this map: this node lacks some, and no other holder
+        has stayed. ``incarnations``: those that may have had the entries.
+
+        A slot that is new to this node is counted only if the node owns it. With ``replicas = 1``,
+        losing the only copy is expected and not counted.
+        """
         lost = []
         stayed = {m.id for m in self._map.members if m.incarnation in incarnations}
         for slot, was in enumerate(before):
@@ -247,6 +263,8 @@ class ReplicaState:
         return lost
 
     def _drop_all(self) -> bool:
+        """Release every slot, because this process holds nothing in the map. False if it held
+        nothing before either."""
         if not self.incarnation:
             return False
         self.incarnation, self._signature = "", None
@@ -344,7 +362,8 @@ class ReplicaState:
         return slot in self._completeness.never_complete
 
     def note_time(self, now: float) -> None:
-        """Note when a new era began (monotonic seconds); call this after a change."""
+        """Record when the current epoch and table began, for decisions about retries. Call this
+        after either has changed."""
         self.dedup_window.use_table(self.table, now)
         if self.epoch > self._noted:
             self._noted = self.epoch
@@ -353,24 +372,25 @@ class ReplicaState:
                 self._began.popitem(last=False)
 
     def is_new(self, slots: Sequence[int], now: float) -> bool:
-        """Whether any of these slots was gained so recently that an earlier write, unknown to this
-        node, may still be retried."""
+        """Whether any of these slots has had an event so recently that a client may still retry a
+        write from before it, of which this node knows nothing."""
         return any(now - self._began.get(self.since[slot], -math.inf) < NEW_S for slot in slots)
 
     def began_empty(self, slots: Sequence[int]) -> bool:
-        """Whether this node began these slots empty, as there were no replicas, and has seen every
-        write in them since."""
+        """Whether all these slots are KEPT_FROM_EMPTY, so that they hold no write unknown here."""
         return all(self.states[slot] is CopyState.KEPT_FROM_EMPTY for slot in slots)
 
     # --- the writes of the owners ---------------------------------------------------------------
 
     def backfilled(self, owner: str, slots: tuple[int, ...], ticket: int | None = None) -> None:
-        """The owner has sent all its entries in these slots, as asked for with this ticket."""
+        """Mark slots as complete, because their owner has sent all its entries. Slots of other
+        owners are ignored, and so are those with a loss after ``ticket``."""
         its = [slot for slot in slots if 0 <= slot < SLOTS and self.owner_of(slot) == owner]
         self._completeness.complete(its, ticket)
 
     def doubt(self, slots: Iterable[int], now: float) -> None:
-        """This node may have changes in these slots that their new owners lack."""
+        """Request a backfill for slots with divergent writes, which their new owners may lack. The
+        entries stay visible until the backfill replaces or removes them."""
         self.epoch += 1
         self.note_time(now)
         for slot in slots:
@@ -378,15 +398,17 @@ class ReplicaState:
             self._completeness.lose((slot,), DIVERGENT)
 
     def adopted(self, slot: int, now: float) -> None:
-        """This node has taken over an earlier owner's write in this slot, without its name. One
-        reply may bring a thousand, so this goes through neither all slots nor all eras."""
+        """Record that this node has taken a divergent write from a replica, without its idempotency
+        key, and so cannot recognize its retry. One reply may bring a thousand such writes, so this
+        must not loop over all slots or epochs."""
         self.epoch += 1
         self._enter_epoch(slot, CopyEvent.DIVERGED)
         self.dedup_window.since[slot] = max(self.dedup_window.since[slot], now)
         self.note_time(now)
 
     def missed_writes(self, owner: str, now: float) -> None:
-        """Some writes of this owner have not reached this node: start again with its slots."""
+        """Start our copies of this owner's slots from scratch: it has acknowledged writes without
+        this node."""
         self.epoch += 1
         self.note_time(now)
         for slot, kept_by in enumerate(self.table):
@@ -395,9 +417,12 @@ class ReplicaState:
 
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
-    """The first of a lost owner's replicas that was not catching up with it, or with an owner
-    before it; else the first of all. Those in the owner's domain come last: they may be dead, too,
-    and not voted out yet."""
+    """Choose the replica of a lost owner whose copy the new owner will take.
+
+    Replicas that were out of sync or catching up, with that owner or with one before it on the
+    slot's list, come last. Among the rest, those outside the owner's failure domain come first: the
+    others may be dead too, and not voted out yet.
+    """
     order = ring_of(old).preference(slot)
     owners = set(order[: order.index(owner) + 1])
     behind = {m.id for m in old.members if not owners.isdisjoint(m.out_of_sync + m.catching_up)}
@@ -414,7 +439,8 @@ def _may_differ(node: str, was: tuple[str, ...], owner: str) -> bool:
 
 
 def _signature(tier_map: TierMap) -> object:
-    """Everything that the table depends on."""
+    """Everything in the map that the table of holders depends on. Most maps change none of it, and
+    need no pass over the slots."""
     members = tuple(
         (
             m.id,
@@ -433,37 +459,41 @@ def _signature(tier_map: TierMap) -> object:
 
 
 class DeduplicationWindow:
-    """Since when this node has seen every visible write of a slot, with its name.
+    """For each slot, since when this node has seen every visible write with its idempotency key.
 
-    ``since``: monotonic seconds, by slot. A write first sent after that either reached this node or
-    was never visible to any client.
+    ``since`` has that time, in monotonic seconds. A write first sent later either reached this node
+    or was never visible to any client, so an unknown retry of it is safe to apply.
 
     A new replica counts from the owner's first message, not from the map: the owner may apply that
-    map later, and its earlier writes arrive without names. Only the last change of owner is
-    covered: an owner that regains a slot may expose writes that it never replicated.
+    map later, and its earlier writes arrive by backfill, without idempotency keys. Only the last
+    change of owner is covered, because an owner that regains a slot may expose writes that it never
+    replicated.
     """
 
     def __init__(self, node: str) -> None:
         self._node = node
         self.since = [math.inf] * SLOTS
         self._table: Choices = ((),) * SLOTS
-        self._moved_at = [-math.inf] * SLOTS
+        self._moved_at = [-math.inf] * SLOTS  # when each slot last changed owner
         self._heard: set[str] = set()  # owners whose next message would change nothing
-        self._sole_since = [math.inf] * SLOTS  # nobody but its owner can have served it
-        self._sure_since = [math.inf] * SLOTS  # that, and ``since``, under its last owner
+        self._sole_since = [math.inf] * SLOTS  # since when only the present owner can serve
+        # Since when only the previous owner could serve, and this node had its stream.
+        self._sure_since = [math.inf] * SLOTS
         self._is_agreed = False  # no slot has changed owner since `owners_agreed`
         self.written_at = -math.inf  # when a client's write last came in a stream
 
     def ready_at(self, agreed_at: float) -> float:
-        """When a member that fills knows of all writes that may be under way."""
-        # With few entries, a refill is quicker than a slow call:
+        """When a backfilling member may take over its slots without failing retries: after
+        ``agreed_at``, and, if clients are writing, once it has watched their writes for WATCH_S."""
+        # With few entries, a backfill is quicker than a slow call:
         # 1. The owner applies a SET, whose answer waits for a replica on a busy host.
-        # 2. We begin to fill, get the value without its name, and take the slot over.
+        # 2. We backfill, get the value without its idempotency key, and take the slot over.
         # 3. The owner answers MOVED. We cannot tell whether the retry was applied, so it fails.
         return max(agreed_at, min(agreed_at, self.written_at) + WATCH_S)
 
     def owners_agreed(self, now: float) -> None:
-        """All members have applied the owners of the table, and no earlier one has a lease."""
+        """Record that only the table's owners can serve from now on: each previous owner has
+        applied the map or lost its lease."""
         if not self._is_agreed:
             self._is_agreed = True
             self._sole_since = [min(since, now) for since in self._sole_since]
@@ -474,11 +504,13 @@ class DeduplicationWindow:
         return all(began > max(self._sure_since[slot], self.since[slot]) for slot in slots)
 
     def begin(self, slot: int) -> None:
-        """Reset a slot that this node starts keeping from scratch."""
+        """Close the slot's window. The next message from its owner opens a new one."""
         self.since[slot] = math.inf
         self._heard.clear()
 
     def use_table(self, table: Choices, now: float) -> None:
+        """Take the current holders. Where the owner has changed, the window starts no earlier than
+        the change before this one. Slots that this node owns need no message to open theirs."""
         if table is not self._table:
             for slot, (was, kept_by) in enumerate(zip(self._table, table, strict=True)):
                 if was[:1] != kept_by[:1]:
@@ -491,7 +523,8 @@ class DeduplicationWindow:
         self.message_from(self._node, now)
 
     def message_from(self, owner: str, now: float) -> None:
-        """A message from this owner was accepted, so it uses the same table."""
+        """Open the closed windows of this owner's slots. Its message was accepted, so it uses the
+        same table, and sends us every write from now on."""
         if owner in self._heard:
             return
         self._heard.add(owner)

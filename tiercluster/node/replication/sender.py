@@ -5,9 +5,9 @@ message n + 1 only after n, so at any time it has exactly what this node had at 
 An answer about a key waits until every stream has confirmed what was queued for
 that key. That includes reads: a value that was read must not be lost with this node.
 
-A peer that confirms nothing does not block answers forever: the map will show it DOWN, or apart
-from this node. In a minority the map cannot change, so this node stops replicating to that peer
-(`suspend`). When it resumes, the peer discards its copies of our entries
+A peer that confirms nothing does not block answers forever: the map will show it DOWN, or out of
+sync with this node. In a minority the map cannot change, so this node stops replicating to that
+peer (`suspend`). When replication resumes, the peer discards its copies of our entries
 (`ReplicaState.missed_writes`).
 
 A pure core. Times are monotonic seconds.
@@ -36,20 +36,22 @@ from .stream import OP_BYTES, HeldAnswers, Keep, Message, Op, Stream, cost_of, k
 from .uncommitted_suffix import Change, UncommittedSuffix
 
 POLL_S = 0.005  # between two empty messages to a peer under pressure
-MAX_UNREPLICATED_BYTES = (
-    64 * 2**20
-)  # that a replica may have and another lack; then writes are shed
+# How much one replica may have and another lack. Above it, writes are shed.
+MAX_UNREPLICATED_BYTES = 64 * 2**20
 
 _PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
 _slot_of = attrgetter("slot")
-# About slots that are not ours.
+# An owner's questions to this node as its replica. Our own streams do not concern their answers.
 _OF_OWNERS = frozenset((Kind.REPLICA_GET, Kind.REPLICA_KEYS, Kind.REPLICA_VERSIONS))
 _op = partial(tuple.__new__, Op)  # half the time of a named tuple's own constructor
 
 
 class OwnedSlots:
-    """The slots that ``node`` owns in ``table``, which has the owner and replicas of every slot.
-    ``replicas``: by owned slot. ``peers``: the nodes that replicate any."""
+    """The part of the table of holders that concerns ``node`` as an owner.
+
+    - ``replicas``: by owned slot, its replicas.
+    - ``peers``: the nodes that replicate any owned slot. Each needs a stream.
+    """
 
     def __init__(self, node: str, table: Choices = ()) -> None:
         self.table = table
@@ -66,9 +68,13 @@ class OwnedSlots:
 
 
 class ReplicationSender:
-    """All streams of this node, whose id is ``node``. ``waits`` False acknowledges writes without
-    waiting. ``is_suspended``: this node, in a minority, answers without some replica.
-    ``uncommitted_suffix``: the unsettled changes of slots that it replicates."""
+    """Sends this node's changes to its replicas, and holds answers until they have them (I4).
+
+    - ``waits``: False acknowledges writes without waiting for the replicas.
+    - ``is_suspended``: this node is in a minority, and answers without some replica.
+    - ``is_pressed``: some replica has reported that it is behind with storing entries.
+    - ``uncommitted``: the changes that this node has, and another holder of their slot may lack.
+    """
 
     def __init__(self, node: str, outbox: Outbox, waits: bool = True) -> None:
         self._node = node
@@ -79,7 +85,7 @@ class ReplicationSender:
         self.owned = OwnedSlots(node)
         self._streams: dict[str, Stream] = {}
         self._suspended: dict[str, str] = {}  # replicas without a stream, and their incarnations
-        self._epoch = 0
+        self._epoch = 0  # of the newest stream; a receiver refuses messages of older ones
         self.uncommitted = UncommittedSuffix()
         self._position = 0  # bytes queued in slots with more than one replica
         self._replicated = 0  # of those, the ones before every unconfirmed message
@@ -96,7 +102,8 @@ class ReplicationSender:
     # --- the map --------------------------------------------------------------------------------
 
     def use_map(self, tier_map: TierMap, incarnation: str, table: Choices, now: float) -> None:
-        """Take a new map. ``table``: the owner and replicas of each slot; ``incarnation``: that of
+        """Take a new map: give up the answers about keys that have moved, and end and begin streams
+        so that each replica has one. ``table``: the holders of each slot; ``incarnation``: that of
         this node, "" for none."""
         self.now = now
         if incarnation != self._incarnation:
@@ -155,7 +162,8 @@ class ReplicationSender:
         )
 
     def send_uncommitted(self) -> None:
-        """Send what the replicas may lack in the slots that this node has taken over."""
+        """Send the uncommitted suffix of the slots that this node has taken over. The other
+        replicas of the previous owner may lack those changes."""
         clears, ops = self.uncommitted.pop(self.owned.replicas)
         for clear in clears:
             self.clear(*clear)
@@ -165,20 +173,23 @@ class ReplicationSender:
                     self._queue(op)
 
     def unreplicated(self) -> tuple[list[Change], frozenset[str]]:
-        """For the next process: the changes that another holder may lack, and the replicas that
-        have missed writes without knowing it."""
+        """What a clean stop must save for the next incarnation: the changes that another holder may
+        lack, and the replicas that have missed writes without knowing it."""
         self._keep_unconfirmed(set(self.owned.replicas))
         return self.uncommitted.changes(), frozenset(self._gapped)
 
     def inherit(self, incarnation: str, changes: Iterable[Change], gapped: Iterable[str]) -> None:
-        """Take over what was `unreplicated`, before this incarnation has a stream."""
+        """Take over what the previous incarnation's `unreplicated` returned, before any stream
+        begins."""
         self._incarnation, self._gapped = incarnation, set(gapped)
         for source, ops, clear in changes:
-            # Its owner sends it again at position 0, and says 1 or more once all have confirmed.
+            # Position 1: the owner sends the change again at position 0, and reports 1 or more once
+            # all replicas have confirmed it.
             self.uncommitted.add(source, 1, ops, clear)
 
     def _keep_unconfirmed(self, lost: set[int]) -> None:
-        """The new owner may lack these changes, and this node may own their slots again."""
+        """Move the unconfirmed changes of slots that this node no longer owns to the uncommitted
+        suffix. The new owner may lack them, and this node may own the slots again."""
         for message in self._unconfirmed():
             ops, clear = [op for op in message.ops if op.slot in lost], message.clear
             if clear:
@@ -186,6 +197,8 @@ class ReplicationSender:
             self.uncommitted.add(self._incarnation, 0, ops, clear)
 
     def _begin(self, node: str, to: str, now: float) -> None:
+        """Start a stream to incarnation ``to`` of a replica. If the replica has missed writes, the
+        stream tells it so first."""
         require(node not in self._streams, "a stream ends before the next one to its peer begins")
         self._set_pressure(node, 0)
         self._epoch += 1
@@ -203,8 +216,9 @@ class ReplicationSender:
             self._answers.hold_all_for(gap.held)
 
     def _end(self, node: str) -> None:
-        """Stop replicating to the node. What it has not confirmed counts as confirmed: it is gone,
-        is another incarnation, no longer replicates our slots, or will be told of the gap."""
+        """End the stream to a node, and stop waiting for its confirmations. That is safe because
+        the node is gone, has restarted, no longer replicates our slots, or will be told of the
+        gap."""
         self._suspended.pop(node, None)
         if stream := self._streams.pop(node, None):
             self._mark_replicated(stream.abandon())
@@ -237,11 +251,17 @@ class ReplicationSender:
         return [node for node in others if node not in self._gapped] if self._gapped else others
 
     def can_keep(self, slot: int, needs_disk: bool) -> bool:
+        """Whether a replica of the slot can hold an entry; ``needs_disk``: one that fits only on
+        disk."""
         return any(not needs_disk or node in self._with_disk for node in self.replicas_of(slot))
 
     def watch(self, entries: ReplicaEntries, keys: Sequence[bytes]) -> None:
-        """Enter the keys whose changes all replicas have confirmed, and remove each again as soon
-        as it changes, until `unwatch`."""
+        """Prepare to ask the replicas for these keys, so that an outdated answer can be recognized.
+
+        A key is put into ``entries`` only if it has no unconfirmed change, and is removed as soon
+        as it changes, until `unwatch`. A replica's answer is valid for the keys that are still
+        there.
+        """
         cleared = self.unconfirmed_clears()
         for key in keys:
             if not self._answers.is_dirty((key,)) and not key.startswith(cleared):
@@ -253,7 +273,7 @@ class ReplicationSender:
         self._answers.watches.pop(id(entries), None)
 
     def _strike(self, prefix: bytes) -> None:
-        """Remove the keys with this prefix from every `watch`."""
+        """Remove the keys with this prefix from every `watch`: answers for them may be outdated."""
         for entries in self._answers.watches.values():
             for key in [key for key in entries if key.startswith(prefix)]:
                 del entries[key]
@@ -289,10 +309,11 @@ class ReplicationSender:
         return self._pressure.get(node, 0)
 
     def note_room(self, node: str) -> None:
-        """The node has asked for entries, so it has room again."""
+        """Clear the node's NO_ROOM flag. It has asked for a backfill, so it has room again."""
         self._set_pressure(node, self.pressure_of(node) & ~Pressure.NO_ROOM)
 
     def _set_pressure(self, node: str, flags: int) -> None:
+        """Record the `Pressure` flags that a replica has reported; 0 forgets the replica."""
         self._pressure[node] = flags
         self._pressure = {node: flags for node, flags in self._pressure.items() if flags}
         behind = Pressure.BEHIND | Pressure.CHUNKS_BEHIND
@@ -309,6 +330,8 @@ class ReplicationSender:
         return self._position - self._replicated > most and self._has_several(slots)
 
     def _has_several(self, slots: Sequence[int]) -> bool:
+        """Whether any of these slots has several replicas, which can then differ from each
+        other."""
         return any(len(self.owned.replicas.get(slot, ())) > 1 for slot in slots)
 
     # --- changes --------------------------------------------------------------------------------
@@ -358,13 +381,15 @@ class ReplicationSender:
         self._queue(_op((_TOUCH, slot, key, version, 0, expires, b"", NO_IDEMPOTENCY_KEY)))
 
     def answered(self, slot: int, key: bytes, idempotency_key: bytes, body: bytes) -> None:
-        """Tell the replicas the answer to a transaction on this key; b"": it is not to be kept."""
+        """Replicate the answer to a transaction on this key, for its retry at the next owner. An
+        empty ``body`` says that the answer is not kept."""
         self._queue(_op((_ANSWER, slot, key, 0, 0, NEVER, body, idempotency_key)))
 
     @contextmanager
     def together(self, slot: int) -> Iterator[None]:
-        """The changes that are queued meanwhile reach each replica of the slot in one message. It
-        applies them in one step, so it never takes over with a part of them."""
+        """Put the changes that are queued within this context into one message to each replica of
+        the slot. A replica applies a message in one step, so it never takes over with a part of
+        them."""
         replicas = self.owned.replicas.get(slot, ())
         streams = [self._streams[node] for node in replicas if node in self._streams]
         for stream in streams:
@@ -402,14 +427,15 @@ class ReplicationSender:
         expires: float,
         value: bytes,
     ) -> None:
-        """Send an existing entry to one node, as part of a refill."""
+        """Send an existing entry to one replica, as part of its backfill."""
         if node in self._streams and self.owned.is_kept_by(node, slot):
             self._queue(
                 Op(_PUT, slot, key, version, flags, expires, value, NO_IDEMPOTENCY_KEY), (node,)
             )
 
     def keep(self, node: str, keeps: Sequence[Keep]) -> None:
-        """Tell one node, as part of a refill, which of the entries that it has are current."""
+        """Tell one replica, as part of its backfill, which of the entries on its disk are
+        current."""
         good = [keep for keep in keeps if self.owned.is_kept_by(node, keep.slot)]
         if good and (stream := self._streams.get(node)):
             stream.keep(good, self.now)
@@ -424,7 +450,8 @@ class ReplicationSender:
             message.backfilled += good  # after the ops of the message
 
     def backlog(self, node: str) -> int:
-        """Unconfirmed or unsettled bytes; -1 if there is no stream to the node."""
+        """The bytes that this node, or the slowest of several replicas, has yet to confirm; -1 if
+        there is no stream to the node. A backfill pauses while this is high."""
         stream = self._streams.get(node)
         if stream is None:
             return -1
@@ -438,8 +465,9 @@ class ReplicationSender:
     # --- answers --------------------------------------------------------------------------------
 
     def must_wait(self, origin: Origin) -> bool:
-        """Whether the answer to this request must wait. That holds for a PEEK even with ``waits``
-        False: replicas use it to check that they are up to date."""
+        """Whether the answer to this request could show a change that a replica may lack. A PEEK
+        waits even with ``waits`` False, because replicas use it to check that they are up to
+        date."""
         if not self._waits and origin.kind is not Kind.PEEK:
             return False
         if origin.kind in _OF_OWNERS:
@@ -493,7 +521,8 @@ class ReplicationSender:
             stream.not_sent(seq, now)
 
     def confirmed(self, node: str, reply: Confirmed, now: float) -> None:
-        """A peer has reported how far it has applied the stream."""
+        """Take a replica's report of how far it has applied the stream, and release the answers
+        that waited for that. A report about an earlier stream is ignored."""
         stream = self._streams.get(node)
         if stream is None or (reply.incarnation, reply.epoch) != (stream.to, stream.epoch):
             return
@@ -506,7 +535,8 @@ class ReplicationSender:
             self._mark_replicated(messages)
 
     def _mark_replicated(self, messages: list[Message]) -> None:
-        """Settle messages that the peer has confirmed, or no longer needs."""
+        """Stop waiting for messages that the peer has confirmed or no longer needs, and advance the
+        position up to which all replicas have everything."""
         for message in messages:
             self._answers.confirmed(map(key_of, message.ops))
             self._answers.count_confirmation(message.held)
@@ -527,13 +557,15 @@ class ReplicationSender:
     # --- peers that do not answer ---------------------------------------------------------------
 
     def stalled(self, now: float) -> None:
-        """This process was paused: the silence of the others says nothing yet."""
+        """Restart the timers for silent replicas: this process was paused, so it could not hear
+        them."""
         self.contact.stalled(now)
         for stream in self._streams.values():
             stream.waiting_since = now
 
     def awaited(self, since: float) -> list[str]:
-        """The replicas that have confirmed nothing new since then, or were given up."""
+        """The replicas to keep pinging: those that have confirmed nothing new since ``since``, and
+        the suspended ones."""
         late = [s.node for s in self._streams.values() if s.is_sending and s.waiting_since < since]
         return [*late, *self._suspended]
 
@@ -548,8 +580,8 @@ class ReplicationSender:
         return frozenset(self.contact.silent(now, after_s) | behind)
 
     def suspend(self, nodes: Iterable[str]) -> None:
-        """In a minority: answer without these replicas, whose copies are invalid from now on. The
-        others go on, as any of them may be the next owner."""
+        """In a minority, stop replicating to these nodes, whose copies are invalid from now on. The
+        streams to other replicas go on, because any of those may be the next owner."""
         for node in sorted(self._streams.keys() & nodes):
             to = self._streams[node].to
             self._strike(b"")

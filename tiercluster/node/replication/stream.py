@@ -53,8 +53,8 @@ class Op(NamedTuple):
 
 
 class Keep(NamedTuple):
-    """Entries among these words of a slot that the replica has already: their expiries, in
-    monotonic seconds, by version."""
+    """An owner's statement that entries on a replica's disk are current (`check`). ``words``: the
+    range of the slot's index that they lie in. ``expiries``: by version, in monotonic seconds."""
 
     slot: int
     words: range
@@ -62,7 +62,7 @@ class Keep(NamedTuple):
 
 
 def keeps_in(message: Replicate, sent_at: float) -> Iterator[Keep]:
-    """``sent_at``: the time from which the message's TTLs count."""
+    """Decode a message's `Keep`s. ``sent_at``: the time from which its TTLs count."""
     expiries = [NEVER if ttl is None else sent_at + ttl for ttl in message.kept_ttls]
     entries, end = list(zip(message.kept, expiries, strict=True)), 0
     for at in range(0, len(message.kept_spans), 4):
@@ -77,15 +77,20 @@ key_of, _value_of = attrgetter("key"), attrgetter("value")
 
 
 def cost_of(ops: Sequence[Op]) -> int:
-    """The bytes that these changes count for."""
+    """The size of these changes, as counted against the limits of messages and streams."""
     return (
         sum(map(len, map(key_of, ops))) + sum(map(len, map(_value_of, ops))) + OP_BYTES * len(ops)
     )
 
 
 class Message:
-    """One message; ``held`` are the answers that wait for its confirmation. ``position``: that of
-    its stream when it was opened."""
+    """A batch of changes that a replica applies in one step, kept until it is confirmed.
+
+    - ``held``: the answers that wait for its confirmation.
+    - ``position``: the stream's position when the message was opened.
+    - ``backfilled``: the slots whose backfill ends with this message.
+    - ``sent_at``: 0 while it is still to be sent, for the first time or again.
+    """
 
     __slots__ = (
         "clear",
@@ -106,21 +111,27 @@ class Message:
         self.clear: Clear | None = None
         self.keeps: Sequence[Keep] = ()
         self.backfilled: tuple[int, ...] = ()
-        self.ticket = 0  # the lowest of the filled slots
+        self.ticket = 0  # the lowest ticket of the backfilled slots
         self.held: list[HeldAnswer] = []
         self.size = 0
         self.sent_at = 0.0
 
     @property
     def is_closed(self) -> bool:
+        """Whether further changes need a new message. A replica applies a clear or a keep after the
+        message's changes, so a later change in the same message would overtake it."""
         is_full = len(self.ops) >= MESSAGE_OPS or self.size >= MESSAGE_BYTES
-        return is_full or self.clear is not None or bool(self.keeps)  # these come after its ops
+        return is_full or self.clear is not None or bool(self.keeps)
 
 
 class Stream:
-    """A stream to one incarnation of one peer. ``resync``: the peer lacks writes that were
-    acknowledged. ``position``: the sender's, as of its last flush. ``is_pinned``: the open message
-    takes more than usual."""
+    """The queue of unconfirmed messages to the incarnation ``to`` of one replica.
+
+    - ``resync``: the replica has missed acknowledged writes, and must discard its copies.
+    - ``seq``: the number of the newest message.
+    - ``position``: the sender's count of queued bytes, as of its last flush.
+    - ``is_pinned``: the open message may exceed the usual limits, to keep a transaction together.
+    """
 
     __slots__ = (
         "resync",
@@ -168,7 +179,7 @@ class Stream:
     # --- queueing -------------------------------------------------------------------------------
 
     def message(self, now: float) -> Message:
-        """The open message, to which changes are added."""
+        """The message to add changes to. A new one is opened if the last is full or was flushed."""
         if not self.unconfirmed:
             self.waiting_since = now
         if self.open is None or (self.open.is_closed and not self._stays_open(self.open)):
@@ -201,7 +212,7 @@ class Stream:
         self.ops += len(ops)
 
     def keep(self, keeps: Sequence[Keep], now: float) -> None:
-        """Queue the word that these entries are current."""
+        """Queue the statement that these entries on the replica's disk are current."""
         message, cost = self.message(now), KEPT_BYTES * sum([len(one.expiries) for one in keeps])
         message.keeps = keeps
         message.size += cost
@@ -226,14 +237,15 @@ class Stream:
     # --- sending --------------------------------------------------------------------------------
 
     def to_send(self, now: float) -> list[Message]:
-        """The messages queued since the last call, as far as the window allows."""
+        """Close the open message, and return the unsent messages that the window allows."""
         self.open = None
         if now < self.paused_until:
             return []
         return [m for m in islice(self.unconfirmed, WINDOW) if not m.sent_at]
 
     def to_send_again(self, now: float) -> list[Message]:
-        """The messages that have been unconfirmed for too long."""
+        """The oldest messages, if they were refused or have been unconfirmed for too long. The
+        timeout doubles with each resend, up to eight times RESEND_S."""
         if not self.unconfirmed or now < self.paused_until:
             return []
         first = self.unconfirmed[0]
@@ -295,6 +307,7 @@ class Stream:
         return fields, values[0] if len(values) == 1 else b"".join(values)
 
     def sent(self, message: Message, now: float) -> None:
+        """Record that a message has left. The replica's time to confirm starts only now."""
         if message is self.unconfirmed[0] and not message.sent_at:
             self.waiting_since = now
         message.sent_at = now
@@ -327,6 +340,8 @@ class Stream:
         return self._pop_up_to(self.seq)
 
     def _pop_up_to(self, seq: int) -> list[Message]:
+        """Remove and return the messages up to ``seq``, which may be any number that a peer
+        sent."""
         popped: list[Message] = []
         while self.unconfirmed and self.unconfirmed[0].seq <= seq:
             message = self.unconfirmed.popleft()
@@ -345,7 +360,7 @@ class Stream:
 def _kept(
     keeps: Sequence[Keep], now: float
 ) -> tuple[tuple[int, ...], tuple[float | None, ...], tuple[int, ...]]:
-    """The opposite of `keeps_in`."""
+    """Encode `Keep`s for the wire; `keeps_in` decodes them."""
     versions = tuple([version for keep in keeps for version in keep.expiries])
     expiries = tuple([expires for keep in keeps for expires in keep.expiries.values()])
     spans = [(slot, words[0], words[-1], len(its)) for slot, words, its in keeps]
@@ -353,6 +368,7 @@ def _kept(
 
 
 def _ttls(expiries: tuple[float, ...], now: float) -> tuple[float | None, ...]:
+    """Turn expiry times into remaining seconds, because the replica has another clock."""
     if expiries.count(NEVER) == len(expiries):
         return (None,) * len(expiries)
     return tuple([None if expires == NEVER else expires - now for expires in expiries])
@@ -375,7 +391,7 @@ class HeldAnswers:
         self._dirty: dict[bytes, int] = {}  # by key: how many changes are unconfirmed
         self._held: dict[HeldAnswer, None] = {}  # in order
         self._outbox = outbox
-        # By id(). A key that changes is removed from each.
+        # The `ReplicationSender.watch`es, by id(). A key that changes is removed from each.
         self.watches: dict[int, ReplicaEntries] = {}
 
     def __len__(self) -> int:
@@ -406,7 +422,8 @@ class HeldAnswers:
                 dirty[key] = left
 
     def hold(self, origin: Origin, answer: Answer, waited: list[list[HeldAnswer]]) -> None:
-        """Hold the answer until each of these lists has been settled."""
+        """Hold the answer until some messages are confirmed; ``waited`` has their ``held``
+        lists."""
         if not waited:
             self._outbox.append(Release(origin, answer, True))
             return
@@ -417,7 +434,7 @@ class HeldAnswers:
         self._held[held] = None
 
     def hold_all_for(self, waiting: list[HeldAnswer]) -> None:
-        """Hold every answer that is held now until this list has been settled, too."""
+        """Make every held answer wait for one more message, whose ``held`` list is ``waiting``."""
         for held in self._held:
             waiting.append(held)
             held.waits += 1

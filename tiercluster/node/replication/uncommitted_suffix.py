@@ -1,23 +1,25 @@
-"""The changes that this node has, and that another holder of their slot may lack.
+"""The uncommitted suffix: changes that this node has, and another holder of their slot may lack.
 
-An owner sends to each replica by itself. When it goes, two replicas may differ by its last changes:
+An owner sends to each replica separately. When it dies, two replicas may differ by its last
+changes:
 
-    1. A sends w to B and C. It reaches only B, and A dies.
+    1. A sends the write w to B and C. It reaches only B, and A dies.
     2. B owns the key now, and answers a read, or the retry of the write, with w.
     3. B dies, and C answers with the value before w.
 
-So a replica remembers a change until the owner says that all have it. A new owner first sends what
-it remembers, and its answers about those keys wait as they do for any write. It is Raft's rule for
-a new leader's uncommitted entries, with only the last change of each key.
+So a replica remembers a change until the owner says that all replicas have it. A new owner first
+sends what it remembers, and its answers about those keys wait as they do for any write. This is
+Raft's rule for a new leader's uncommitted entries, with only the last change of each key.
 
-If w has reached only C, nobody was told of it. But C is no longer what its owner was: it counts
-such *orphans* as a loss, the refill overwrites them, and it forgets the keys that are left over.
-If B cannot read its own copy until then, and gets an orphan from C, it writes it (`replica_reads`).
+If w has reached only C, no client was told of it, but C differs from its new owner B. Such a change
+is a *divergent write*. C requests a backfill, which overwrites these keys, and then removes those
+that the backfill did not bring. If B cannot read its own copy meanwhile, and gets a divergent write
+from C, it adopts that write as its own (`replica_reads`).
 
-The orphans of a transaction must not be served beside what B has. Once B changes their slot it is
-*torn*, and if B goes before the refill has ended, C forgets them together. Not sooner: B may be new
-to the slot, and C may have the only copy. A slot is marked by the last answer to a transaction in
-it, which is settled, sent on and orphaned like any change.
+The divergent writes of a transaction must not be served mixed with B's values. Once B changes their
+slot, the slot is *torn*, and if B goes before the backfill has ended, C removes them all. C must
+not do so sooner: B may be new to the slot, and C may have the only copy. To know which slots may
+hold a transaction, the suffix keeps each slot's last answer to one, and treats it like a change.
 """
 
 from __future__ import annotations
@@ -35,7 +37,8 @@ _PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
 
 @dataclass(slots=True, eq=False)
 class _Part:
-    """What one message brought. ``source``: the incarnation of the owner that sent it."""
+    """The changes of one message. ``source``: the incarnation of the owner that sent it.
+    ``position``: they are on all replicas once that owner reports this position as replicated."""
 
     source: str
     position: int
@@ -43,14 +46,15 @@ class _Part:
     clear: Clear | None = None
 
 
-Change = tuple[str, tuple[Op, ...], Clear | None]  # from an incarnation; "": it is an orphan
+Change = tuple[str, tuple[Op, ...], Clear | None]  # from an incarnation; "": it is divergent
 
 
 class UncommittedSuffix:
-    """Its size is limited by the owners (`sender.MAX_UNREPLICATED_BYTES`)."""
+    """The last uncommitted change of each key, and the uncommitted prefix deletes. The owners limit
+    its size (`sender.MAX_UNREPLICATED_BYTES`)."""
 
     def __init__(self) -> None:
-        # Changes by key, answers by slot. No part: an orphan.
+        # Changes by key, answers by slot. A change without a part is divergent.
         self._ops: dict[bytes | int, tuple[Op, _Part | None]] = {}
         self._parts = defaultdict[str, deque[_Part]](deque)  # by source, oldest first
         self._torn: dict[int, str] = {}  # by slot: the source that has changed it
@@ -59,7 +63,8 @@ class UncommittedSuffix:
         return bool(self._ops or self._parts)
 
     def add(self, source: str, position: int, ops: Iterable[Op], clear: Clear | None) -> None:
-        """Remember a message, which is settled once its source says so of ``position``."""
+        """Remember a message's changes, until `mark_replicated` reaches ``position``. A prefix
+        delete turns the remembered changes that it covers into deletes."""
         part = _Part(source, position, clear=clear)
         self._parts[source].append(part)
         for op in ops:
@@ -74,13 +79,14 @@ class UncommittedSuffix:
                     self._ops[key] = op._replace(kind=_DROP, flags=0, value=b""), its
 
     def _after(self, op: Op) -> Op:
-        """The one change that does the same as the key's earlier one followed by this."""
+        """Merge a change with the key's remembered one. A touch must not displace the value that it
+        applies to, and an answer is kept without its body."""
         if op.kind == _TOUCH and op.key in self._ops:
             return self._ops[op.key][0]._replace(expires=op.expires)
         return op._replace(value=b"") if op.kind == _ANSWER else op
 
     def mark_replicated(self, source: str, position: int) -> None:
-        """All holders have what this owner had sent at ``position``."""
+        """Forget what this owner had sent up to ``position``: all holders have it."""
         parts = self._parts[source]
         while parts and parts[0].position <= position:
             part = parts.popleft()
@@ -103,7 +109,8 @@ class UncommittedSuffix:
         return clears, [self._ops.pop(key)[0] for key in keys]
 
     def mark_divergent(self, source_of: Callable[[int], str]) -> set[int]:
-        """Make orphans of the changes whose slots have another owner now. Return those slots."""
+        """Mark the changes as divergent whose sender no longer owns their slot, and return those
+        slots. ``source_of`` gives the incarnation of a slot's owner."""
         doubtful: set[int] = set()
         for key, (op, part) in self._ops.items():
             if part and part.source != source_of(op.slot):
@@ -122,12 +129,13 @@ class UncommittedSuffix:
         return doubtful
 
     def _has_any(self, part: _Part) -> bool:
+        """Whether the part still has a prefix delete, or the last change of any key."""
         if part.clear and part.clear[1]:
             return True
         return any(key in self._ops and self._ops[key][1] is part for key in part.keys)
 
     def changes(self) -> list[Change]:
-        """The arguments of `add` that make this tail again."""
+        """The contents, in a form from which `add` rebuilds them after a restart."""
         parts = (part for parts in self._parts.values() for part in parts)
         clears: list[Change] = [(part.source, (), part.clear) for part in parts if part.clear]
         return clears + [(of.source if of else "", (op,), None) for op, of in self._ops.values()]
@@ -136,14 +144,16 @@ class UncommittedSuffix:
         return key in self._ops and self._ops[key][1] is None
 
     def slots_in_doubt(self, slots: Iterable[int]) -> set[int]:
-        """Those of these slots whose orphans may be of one transaction, and all torn ones."""
+        """The slots whose divergent writes must not be adopted one by one: those of ``slots`` in
+        which several may belong to one transaction, and all torn slots."""
         marked = set(filter(self.is_divergent, slots))
         divergent_writes = (op for op, part in self._ops.values() if not part) if marked else ()
         counts = Counter(op.slot for op in divergent_writes if op.kind != _ANSWER)
         return {slot for slot in marked if counts[slot] > 1} | self._torn.keys()
 
     def tear(self, source: str, ops: Iterable[Op]) -> None:
-        """Note the slots in doubt in which a new owner's changes do more than repeat ours."""
+        """Mark the slots in doubt as torn that these changes of a new owner alter. A change that
+        only repeats one of ours does not count."""
         slots = {op.slot for op in ops if not self._has(op)}
         self._torn |= dict.fromkeys(slots & self.slots_in_doubt(slots), source)
 
@@ -152,13 +162,14 @@ class UncommittedSuffix:
         return {slot for slot, source in self._torn.items() if source != source_of(slot)}
 
     def _has(self, op: Op) -> bool:
+        """Whether this is a put of the very version that is remembered for its key."""
         return op.kind == _PUT and op.key in self._ops and self._ops[op.key][0][:4] == op[:4]
 
     def slots_of_divergent_writes(self) -> set[int]:
         return {op.slot for op, part in self._ops.values() if not part}
 
     def pop_divergent_writes(self, slots: Container[int]) -> list[Op]:
-        """Remove and return the orphans in these slots."""
+        """Remove and return the divergent writes in these slots, which are then no longer torn."""
         self._torn = {slot: source for slot, source in self._torn.items() if slot not in slots}
         keys = [key for key, (op, part) in self._ops.items() if not part and op.slot in slots]
         return [op for op, _ in map(self._ops.pop, keys) if op.kind != _ANSWER]

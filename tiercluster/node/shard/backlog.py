@@ -32,8 +32,12 @@ _OF_CLIENTS = DATA | {Kind.WATCH_GET}
 
 
 class Backlog:
-    """``serve`` gets the id of a connection, its request, and the time from ``clock``.
-    ``is_clogged``: whether a connection has too many unread answers; ``shed`` refuses a read."""
+    """The queues of deferred requests: ``waiting`` has bulk requests, and ``held`` the reads of
+    connections that are clogged with unread answers.
+
+    ``serve`` gets the id of a connection, its request, and the time from ``clock``. ``shed``
+    refuses a read for which there is no room.
+    """
 
     def __init__(
         self,

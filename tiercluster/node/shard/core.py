@@ -134,7 +134,8 @@ class ShardCore:
         return self._drain(now)
 
     def _drain(self, now: float) -> list[Effect]:
-        """Empty the outbox. The reads from disk and the recalls of one step are sent in batches."""
+        """Empty the outbox. The disk reads and the invalidations of one step are sent in
+        batches."""
         engine, outbox = self.engine, self._outbox
         if engine.cold_queue.waiting:
             engine.cold_queue.flush(now)
@@ -150,8 +151,9 @@ class ShardCore:
         return effects
 
     def _send_invalidations_first(self, now: float) -> None:
-        """A near cache hears of a change before its writer is answered, and before a lease whose
-        number covers that recall."""
+        """Put invalidations before all other messages of this step. A near cache must hear of a
+        change before its writer is answered, and before a near lease that covers the
+        invalidation."""
         later = self._outbox.copy()
         self._outbox.clear()
         for identity, news in self.engine.invalidations.pop_invalidations():
@@ -170,7 +172,8 @@ class ShardCore:
             self.engine.locks.table.held_up(now - gap_s, now)
 
     def _end_turn(self, now: float, turn: events.TurnEnded) -> None:
-        """Answers may let background work continue; requests alone leave little to do."""
+        """Run the timers if they are due, flush the turn's writes, and schedule the next turn.
+        Answers from the disk or from peers let background work continue at once."""
         self.has_work = False
         is_due = now >= self.due or (turn.is_answered and self._is_working)
         if is_due and not turn.is_long:
@@ -216,6 +219,7 @@ class ShardCore:
         self._flush(now)
 
     def _count_caps(self) -> None:
+        """Copy into the reported counters how often a limit has been reached."""
         near = self.engine.invalidations
         self.reports.counters |= Counter(
             writes_forgotten=self._requests.retries.forgotten,
@@ -225,13 +229,15 @@ class ShardCore:
         )
 
     def _flush(self, now: float) -> None:
-        """Send the writes of this turn to the replicas, one message to each. If the ring changed,
-        confirm it to the observers; one ping covers all maps of the turn."""
+        """Send the writes of this turn to the replicas, one message to each. If the ring has
+        changed, tell the grantors; one ping covers all maps of the turn."""
         if self._heartbeats.has_news:
             self._heartbeats.send_news(now, self._is_fully_synced(now))
         self._sender.flush(now)
 
     def _check_replication(self, now: float) -> None:
+        """Resume replication when the lease is back. In a minority that is set to serve, suspend it
+        to the unreachable replicas, or every answer would wait for them."""
         state = self._lease.state(now)
         if state is LeaseState.HELD and self._sender.is_suspended:
             self._requests.resume_replication(now)
@@ -385,6 +391,8 @@ class ShardCore:
                 self._is_dismissed = True
 
     def _stop(self, grace_s: float, now: float) -> None:
+        """Stop serving, hand the locks to the other members, and begin to save the entries to
+        disk."""
         self._heartbeats.is_leaving = not self.view.map.is_stopped  # else nobody takes over
         self.engine.seal()
         self._update_gate()  # shuts it, so no lock is granted after the report
@@ -394,24 +402,41 @@ class ShardCore:
         self._heartbeats.ping_all(now, self._is_fully_synced(now))
 
     def _use_map(self, state: MapState, now: float) -> None:
-        """Tiers, members, slots; then everything that follows from a change of slots."""
+        """Apply a new map to every part of the shard.
+
+        No request is handled between these calls, and nothing is sent until the step ends. The
+        order matters because each part reads what the ones before it have computed; the comments
+        say what.
+        """
         old, new = self.view.map, state.map
         me = new.member(self._settings.id)
         is_resumed = old.is_stopped and not new.is_stopped
         if is_resumed and self.engine.store.is_sealed and not self.engine.shutdown.is_begun:
             self.engine.shutdown.unseal()
-        # A disk counts for the slots that its node owned to the end, and nobody else can serve them
-        # until this node confirms a newer map, or is out. So a sealed store confirms none.
+        # A sealed store takes no map in which this node serves. Its disk stays valid for the slots
+        # that it owned to the end only because no other node can serve them until this node has
+        # applied a newer map, or is out.
         if self.engine.store.is_sealed and me is not None and me.serves and not new.is_stopped:
             return
+        # 1. Seal before anything changes: the seal records the slots of the old map.
         if me is not None and me.incarnation == self._ownership.incarnation:
             self._seal_if_over(me, new)
+        # 2. Effects are carried out in order, so links to new members come before messages to them.
         self._outbox.append(LinkPeers(new))
+        # 3. Advance the view, which all later steps read, and update the tiers.
         self.engine.use_map(state, now)
+        # 4. Update the lease and the grants. If this node is a grantor and confirms the map at
+        #    once, step 5 counts that, and a single node serves without a pause.
         self._heartbeats.update_members(now)
+        # 5. Release and gain slots. This also sets the incarnation, which steps 6 to 9 need.
         changed = self._ownership.use_map(new, now)
+        # 6. Restore the previous incarnation's slots before step 7 compares the old holders with
+        #    the new. Otherwise those slots would count as newly gained, and as incomplete.
         self.engine.startup.adopt_or_wipe(self._ownership, now)
+        # 7. Update the copies, the visibility of entries, and the replication streams.
         self.engine.use_ownership(self._ownership.incarnation, changed, now)
+        # 8. Near caches and watches rely on this node seeing every write of their keys, which a
+        #    change of slots ends. Locks of lost slots are reported to their new owners.
         if changed:
             self.engine.invalidations.drop_all()
             self.engine.verbs.watches.forget_all()
@@ -419,17 +444,19 @@ class ShardCore:
                 self._heartbeats.broadcast(Kind.LOCKS_REPORT, self.engine.locks.table.report(now))
         for node, report in self.engine.locks.table.to_pass_on():
             self._outbox.append(ToPeer(node, Kind.LOCKS_REPORT, report, b"", 0))
+        # 9. Open or shut the gate by the seal and the incarnation, and push the map to the clients.
         self._update_gate()
         if new.version != old.version:
             self._subscribers.push_change(now)
 
     def _seal_if_over(self, me: Member, new: TierMap) -> None:
-        """Seal the store before a map takes its slots, if this node stops or seems to have."""
+        """Seal the store if this map takes the node's slots because it is stopping. Its entries are
+        then saved for the next incarnation, instead of being hidden like those of any lost slot."""
         is_awaited = me.disk_of == self.engine.replica_state.incarnation != ""
-        # A hand-over is final only if the map knows of the stop:
+        # A handover is final only if the map knows of the stop:
         # 1. This node is drained, and gets a signal. Its NodeStopping is delayed.
-        # 2. It is restored, and begins to fill. A sealed store holds no slots, so it seems whole.
-        # 3. It owns keys that it never serves, and confirms no map, so it cannot hand over.
+        # 2. It is restored, and backfills. A sealed store holds no slots, so it seems fully synced.
+        # 3. It owns keys that it never serves, and applies no map, so it cannot hand over.
         is_out = self._heartbeats.hands_over and me.state is not NodeState.UP
         has_left = is_out or (me.stopping and me.handed_over)
         if has_left or (new.is_stopped and (me.stopping or is_awaited)):
@@ -445,8 +472,8 @@ class ShardCore:
         )
 
     def _is_fully_synced(self, now: float) -> bool:
-        """A member that fills asks for its keys only when no call would notice the move.
-        Until then their present owners serve them."""
+        """Whether to report this node as fully synced. A backfilling member gets its slots on that
+        report, so it also waits until it has seen writes for long enough to deduplicate retries."""
         dedup_window, agreed_at = self.engine.replica_state.dedup_window, self._ownership.agreed_at
         is_backfilling = self.view.me is not None and self.view.me.is_backfilling
         return self.engine.is_fully_synced and (
@@ -468,10 +495,11 @@ class ShardCore:
             return False, "waiting for heartbeats from its peers"
         return (
             True,
-            f"lease {state.value}{'' if self._ownership.is_handoff_complete else ', settling'}",
+            f"lease {state.value}{'' if self._ownership.is_handoff_complete else ', in handoff'}",
         )
 
     def _is_alone(self, now: float) -> bool:
+        """Whether this node would serve, but is in a minority."""
         return self._gate.open and self._lease.state(now) is LeaseState.MINORITY
 
     def _serving_report(self, now: float) -> ServingChanged:

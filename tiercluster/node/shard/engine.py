@@ -180,6 +180,8 @@ class ShardEngine:
                 tier_map.ring_version, replica_state.min_epochs, replica_state.epoch, owned
             )
         self.sender.use_map(tier_map, incarnation, replica_state.table, now)
+        # The uncommitted suffix: first drop what is hidden or torn, then send what is left in the
+        # slots that are now ours. What remains of previous owners after that is divergent.
         self.receiver.use_min_epochs()
         self.receiver.forget_torn()
         self.sender.send_uncommitted()
@@ -190,13 +192,14 @@ class ShardEngine:
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
 
     def held_up(self, seconds: float) -> None:
-        """Extend each wait whose end gives up entries: the shard did not run for so long."""
+        """Extend the timeouts after which entries are given up, because the shard was paused."""
         self.startup.held_up(seconds)
         self.shutdown.held_up(seconds)
         self._drains.held_up(seconds)
 
     def suspend(self, nodes: frozenset[str]) -> None:
-        """In a minority: go on without these replicas, and without what only they have."""
+        """In a minority, go on without these replicas. Incomplete slots that have no other replica
+        count as lost."""
         replicas_of = self.sender.replicas_of
         lacking = list(filter(replicas_of, self.store.completeness.incomplete))
         self.sender.suspend(nodes)
@@ -250,7 +253,7 @@ class ShardEngine:
         return _ACK
 
     def cold_answer(self, answer: ColdAnswer, now: float) -> None:
-        """The disk has room for more work, so what waited for it goes on."""
+        """Take an answer of the cold process, and continue the work that waited for the disk."""
         self.cold_queue.receive(answer, now)
         self._second_chance.tick(now)
         if self.tiering.held_writers or not isinstance(answer, ColdBlocks):  # a read frees nothing

@@ -70,8 +70,8 @@ class ShardShell(Protocol):
 
 
 class ShardLoop:
-    """``step`` gives ``core`` an event, and carries out the effects. Each event gets its own
-    reading of ``clock``, as a turn may be long."""
+    """Runs the turns of the shard's thread. ``step`` gives ``core`` an event, and carries out the
+    effects. Each event gets its own reading of ``clock``, as a turn may be long."""
 
     def __init__(
         self,
@@ -104,8 +104,8 @@ class ShardLoop:
         return min(pause_s, UNREAD_POLL_S) if self._backlog.held else pause_s
 
     def turn(self, has_messages: bool, peers: Sequence[Receive], clients: Receive | None) -> None:
-        """The arguments say where something has arrived: from the other workers, on the links to
-        peers, on the client port."""
+        """Run one turn. The arguments say where something has arrived: from the other workers, on
+        the links to peers, on the client port."""
         core, backlog, now = self._core, self._backlog, self._clock()
         # Without `_is_behind` no backlog would form:
         # 1. Twenty connections each send a script that runs for long. Then a ping arrives.

@@ -198,7 +198,7 @@ class Requests:
         elif isinstance(earlier.fields, Refusal):
             self._turn_down(origin, request, earlier.status, earlier.fields.text, now)
         else:
-            # Other replicas of the lost owner may lack the write until they confirm our tail.
+            # Other replicas of the lost owner may lack the write until they confirm our resend.
             self.retries.answers.begin(request.client, request.rid, deadline, now)
             origin.deadline, origin.client = deadline, request.client
             self._answer(origin, (earlier.status, earlier.fields, earlier.body), now)
@@ -256,7 +256,8 @@ class Requests:
     # --- answers ----------------------------------------------------------------------------------
 
     def resume_replication(self, now: float) -> bool:
-        """End a minority, in which answers did not wait for the replicas; False if it lasts."""
+        """Resume the streams that were suspended in a minority; False if the lease is not back
+        yet."""
         if now >= self._lease.held_until:
             return False
         self._sender.resume(now)
@@ -280,7 +281,7 @@ class Requests:
             self._finish(origin, status, fields, body, now)
 
     def complete(self, effect: InnerEffect, now: float) -> None:
-        """Go on with a request that has waited, or remember a write of another owner."""
+        """Resume a deferred request, or record a replicated write for deduplication."""
         epoch = self._engine.replica_state.epoch
         match effect:
             case Release(origin, answer, True):
@@ -326,6 +327,8 @@ class Requests:
         return not is_ours or self._gate.has_gained(slots, origin.under)
 
     def _refuse_moved(self, origin: Origin, fields: Result, now: float) -> None:
+        """Answer MOVED. For a store, remember the versions that it gave its keys, to decide its
+        retry."""
         if origin.client and isinstance(fields, Stored):
             rid, left_s = origin.prior or origin.rid, origin.deadline - now
             stayed = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
@@ -340,6 +343,8 @@ class Requests:
     def _finish(
         self, origin: Origin, status: Status, fields: Result, body: bytes, now: float
     ) -> None:
+        """Send the final answer. That of a write is saved, and also sent to a retry that is
+        waiting."""
         if origin.client:
             is_one_slot = len(origin.keys) == 1 or (origin.kind is Kind.TRANSACT and origin.keys)
             slot = slot_of(origin.keys[0]) if is_one_slot else -1

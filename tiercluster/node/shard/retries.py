@@ -2,7 +2,7 @@
 
 A retry at the same node has the same id, and gets the answer that `RequestDedup` has saved. A retry
 after a change of owner has a new id, and names the earlier request as its ``prior``. The earlier
-owner's writes have come here with their names, and `Retries` decides by those.
+owner's writes were replicated here with their idempotency keys, and `Retries` decides by those.
 
 A SET is decided key by key, because a batch may have been split among other owners meanwhile:
 
@@ -55,14 +55,14 @@ KEY_BYTES = 8  # so many bytes of an answer's body count as a key
 LONG_S = 10.0  # writes with a later deadline are kept separately
 MAX_SET_KEYS = 1_000_000  # 16 MB
 RUN_KEYS = 40  # the memory overhead of a run, in keys
-NO_EPOCH = -1  # below every floor: the key's next owner may not have got the write
+NO_EPOCH = -1  # below every epoch: the key's next owner may not have got the write
 CLOCK_SLACK_S = 0.5  # a client's estimate of this clock may give a retry a later deadline
 
 
 @dataclass(slots=True)
 class SavedAnswer:
-    """An answer to remember. ``slot``: the slot of a write of one key, else -1; ``epoch``: the era
-    of this process when the answer was recorded."""
+    """The answer to a write, kept for its retry. ``slot``: the slot of a write of one key, else -1;
+    ``epoch``: the storage epoch in which the answer was recorded."""
 
     status: Status
     fields: Result
@@ -214,8 +214,9 @@ class _Run(NamedTuple):
 
 
 class Retries:
-    """``answers``: of the recent writes. For SETs of which those are not the whole story (batches
-    of other owners, retries, and SETs whose keys moved) it also remembers the keys."""
+    """Decides the retries of writes, by the tables above. ``answers`` has the answers to recent
+    writes. The keys and versions of a SET are remembered as well if no single answer covers it:
+    when it came from another owner, or its keys have moved."""
 
     def __init__(self, engine: ShardEngine) -> None:
         self._engine = engine
@@ -271,9 +272,9 @@ class Retries:
         """For a write with a ``prior`` that is no SET: the answer to repeat, or UNKNOWN_OUTCOME.
         None if the write is to be applied."""
         known = self.answers.answer(request.client, request.prior)
-        # An answer is true of an era, as an entry is:
+        # A saved answer is valid only within its epoch, like an entry:
         # 1. We are one of two replicas, and get a write that the other lacks. The owner dies.
-        # 2. The other owns the key, and refills us with the value before that write.
+        # 2. The other owns the key, and backfills us with the value before that write.
         # 3. We become the owner, and the retry comes. We remember a write that we no longer have.
         is_kept = known is not None and (
             known.slot < 0 or self._state.since[known.slot] <= known.epoch
@@ -286,13 +287,13 @@ class Retries:
         # A refusal by this process says nothing about other nodes. Any other saved answer means
         # that the write was here, and that its key has moved since.
         has_moved = known is not None and known.status is not Status.RETRY
-        # The time of the first attempt, by which a SET is decided, would not do here:
-        # 1. We are apart from the owner, which is removed by force. The map makes us the owner.
+        # The time of the first attempt, by which a SET is decided, is not always enough here:
+        # 1. We are out of sync with the owner, which is removed by force. We become the owner.
         # 2. It and its replica R lag behind that map. It applies an INCR, and sends it to R.
-        # 3. We fetch the counter from R, without the name. Then the retry comes: first sent after
-        #    we became the owner, and never seen here. It would count twice.
-        # It does where we were the replica of the only node that could apply it. Otherwise every
-        # return of a member would fail the INCRs that are under way.
+        # 3. We fetch the counter from R, without the idempotency key. Then the retry comes: first
+        #    sent after we became the owner, and never seen here. It would count twice.
+        # That time is enough if we were the replica of the only node that could apply the write.
+        # Without this exception, every return of a member would fail the INCRs under way.
         is_sure = self._state.dedup_window.is_sure(slots, request.began_ms / 1000)
         is_sure |= self._state.began_empty(slots)
         return _TOO_NEW if has_moved or (self._state.is_new(slots, now) and not is_sure) else None
@@ -323,6 +324,9 @@ class Retries:
     def _earlier_version(
         self, key: bytes, slot: int, epochs: dict[int, int], began: float, now: float
     ) -> int | None:
+        """Decide one key of a retried SET: the version that it was stored with, 0 to store it now,
+        or None if unknown. ``epochs``: the epoch of each version that an earlier attempt gave the
+        key."""
         if not epochs:
             # A SET is not harmless twice:
             # 1. The last owner stores x = 1, a client reads it, and the writer's answer is lost.
@@ -339,7 +343,7 @@ class Retries:
             return None
         if entry.version not in epochs:
             return 0 if entry.version < min(epochs) else None
-        # It came back with the slot, so a replica may never have got it.
+        # The entry came back with the slot, so a replica may lack it: replicate it again.
         self._engine.sender.put(slot, key, entry.version, entry.flags, entry.expires, entry.value)
         return entry.version
 

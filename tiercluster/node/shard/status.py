@@ -78,6 +78,6 @@ class StatusReports:
         return encode_status(status)
 
     def brief(self) -> Result:
-        """Answer a follower's STATUS."""
+        """Answer the brief STATUS that a map subscriber asks for."""
         consensus = self.leader_status
         return encode_brief_status(self._settings.id, consensus.leader, consensus.is_first_hand)

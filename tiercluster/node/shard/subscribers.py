@@ -26,7 +26,8 @@ REPLAYED_CHANGES = 64  # for one request; they must fit into the connection's se
 
 
 class Subscribers:
-    """``refused`` counts the subscriptions beyond the limit."""
+    """Pushes each new map to the subscribed connections, of clients and of other members.
+    ``refused`` counts the subscriptions beyond the limit."""
 
     def __init__(self, view: MapView, replies: Replies, limit: int = LIMIT) -> None:
         self._view = view
@@ -39,9 +40,12 @@ class Subscribers:
         self.refused = 0
 
     def subscribe(self, origin: Origin, request: Request, is_alone: bool, now: float) -> None:
-        """Send the map to this connection, and every change from now on. A follower first gets the
-        changes that it has missed: a node that skips a map must drop its replicas. If they are too
-        many, the answer is the newest change, which shows the follower that it must ask again."""
+        """Send the map to this connection, and every change from now on.
+
+        A member first gets the changes that it has missed, because a node that skips a map may have
+        to drop its replicas. If they are too many, the answer is the newest change, which shows the
+        member that it must ask again.
+        """
         args = request.fields
         assert isinstance(args, Subscribe)
         missed = self._changes_since(args.version) if args.replay else []
@@ -65,8 +69,8 @@ class Subscribers:
         if not 0 < version < self._view.version:
             return []
         missed = list(dropwhile(lambda change: change.base != version, self._changes))
-        # A map of a rival history has a version of ours, but no change fits it. Its node would ask
-        # again for ever, so it must get the whole map.
+        # After a split brain, a map of the competing history may have one of our versions, but none
+        # of our changes fits it. Its node would ask again forever, so it must get the whole map.
         may_be_split_brain = version < self._view.map.recovered_in
         return [] if may_be_split_brain and len(missed) > REPLAYED_CHANGES else missed
 

@@ -1,4 +1,4 @@
-"""An observer confirms a map only when no earlier owner can serve on its grant."""
+"""A grantor confirms a map only when no earlier owner can serve on its grant."""
 
 from __future__ import annotations
 

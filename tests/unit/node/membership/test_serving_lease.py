@@ -16,7 +16,7 @@ LEASE_S = SETTINGS.lease_s
 
 
 def use(lease: ServingLease, version: int, others: tuple[str, ...], now: float) -> None:
-    """A map in which this node and ``others`` are the observers."""
+    """A map in which this node and ``others`` are the grantors."""
     lease.use_map(version, others, grants_needed(len(others) + 1, True), now)
 
 

@@ -262,12 +262,12 @@ def test_a_disk_that_fails_for_a_moment_during_its_drain_loses_nothing() -> None
     assert {name: cluster.get(name) for name in values} == values
 
 
-@pytest.mark.parametrize("how", ["it stays out", "a refill gives it up", "it comes back empty"])
+@pytest.mark.parametrize("how", ["it stays out", "a backfill gives it up", "it comes back empty"])
 def test_the_drain_of_a_dead_disk_ends_and_says_what_was_lost(how: str) -> None:
     cluster, values = draining_the_only_copies_while_they_are_out()
     if how == "it comes back empty":
         cluster.set_tier("n2", Tier.COLD, health=Health.UP, generation=9)
-    elif how == "a refill gives it up":
+    elif how == "a backfill gives it up":
         cluster.recover("n1", Tier.COLD)
     cluster.tick(OUTAGE_S / 10, 10)
     assert left_behind(cluster, "n2") == {len(values)}
@@ -311,7 +311,7 @@ def test_memory_that_was_out_when_its_drain_began_is_moved_once_it_is_back(tier:
     cluster, values = backfilled()
     cluster.fail("n2", Tier.COLD)
     cluster.set_tier("n1", tier, admin=AdminState.DRAINING, health=Health.DOWN)
-    cluster.holds = lambda message: True  # no refill takes the entries elsewhere
+    cluster.holds = lambda message: True  # no backfill takes the entries elsewhere
     cluster.tick()
     cluster.set_tier("n1", tier, health=Health.UP)
     cluster.release()

@@ -245,7 +245,7 @@ def test_a_slot_that_becomes_complete_while_its_page_is_read_is_listed_whole() -
     rid = cluster.send("n1", Scan(b"\0", 0, 1000))
     cluster.release()
     cluster.tick()
-    cluster["n1"].shard.store.completeness.complete(range(SLOTS))  # as that refill ends
+    cluster["n1"].shard.store.completeness.complete(range(SLOTS))  # as that backfill ends
     cluster["n1"].holds_cold = False
     cluster.run()
     page = cluster.answers[rid][1]

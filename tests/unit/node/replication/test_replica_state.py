@@ -54,7 +54,7 @@ def slots_where(replica_state: ReplicaState, *kept_by: str) -> list[int]:
 
 
 def hidden(replica_state: ReplicaState, slots: list[int], born: int) -> set[int]:
-    """The slots in which entries of that era are invisible."""
+    """The slots in which entries of that epoch are invisible."""
     return {s for s in slots if born < replica_state.min_epochs[s]}
 
 
@@ -143,7 +143,7 @@ def test_two_replicas_of_a_lost_owner_may_differ() -> None:
 
 
 def test_an_owner_that_becomes_a_replica_keeps_its_entries() -> None:
-    """n3 fills, serves, and owns what n4 had: n4 was the owner and knows no less."""
+    """n3 backfills, serves, and owns what n4 had: n4 was the owner and knows no less."""
     backfilling = replace(N3, backfilling=True)
     replica_state = state_after(map_of(1, N1, N2, backfilling, N4), node="n4")
     owned = [s for s in range(SLOTS) if replica_state.owner_of(s) == "n4"]
@@ -301,7 +301,7 @@ def test_a_member_watches_the_writes_before_it_takes_over_unless_there_are_none(
 
 
 def test_a_new_owner_without_entries_relies_on_a_replica_outside_the_lost_host() -> None:
-    """n1 and n3 die together, and n1 is voted out first. Its successor, n2, was apart from it."""
+    """n1 and n3 die together, and n1 is voted out first. Its successor, n2, was out of sync."""
     one, three = (replace(m, host="a") for m in (N1, N3))
     two, four = replace(N2, host="b", out_of_sync=("n1",)), replace(N4, host="b")
     before = map_of(1, one, two, three, four)

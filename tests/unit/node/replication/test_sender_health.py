@@ -1,4 +1,4 @@
-"""Streams of writes, and the facts for the map: silent peers, filled peers, pending writes."""
+"""Streams of writes, and the facts for the map: silent peers, synced peers, pending writes."""
 
 from __future__ import annotations
 

@@ -76,7 +76,7 @@ def test_a_new_owner_sends_on_the_changes_that_only_it_got(changes: str) -> None
 @pytest.mark.parametrize("changes", CHANGES)
 def test_a_replica_that_is_ahead_of_the_new_owner_is_backfilled(changes: str) -> None:
     cluster, name = three()
-    cluster.fill(cluster.keys_of("n1", "n2", "n3", count=2)[1:], 10)  # says that all is settled
+    cluster.fill(cluster.keys_of("n1", "n2", "n3", count=2)[1:], 10)  # says that all is replicated
     expected = entry(cluster, "n2", name)
     cluster.holds = lambda message: message.node == "n2"
     change(cluster, name, changes)
@@ -97,7 +97,7 @@ def test_a_key_that_the_new_owner_never_got_is_forgotten() -> None:
 
 
 def with_pair() -> tuple[Cluster, list[bytes], dict[bytes, bytes]]:
-    """Two keys of one slot, in the order of a refill, and their settled values."""
+    """Two keys of one slot, in the order of a backfill, and their replicated values."""
     cluster = Cluster(replicas=3)
     tags = ([key(f"{{{tag}}}{end}") for end in "ab"] for tag in range(100))
     pair = next(pair for pair in tags if cluster.holders(pair[0]) == ("n1", "n2", "n3"))
@@ -236,7 +236,7 @@ def test_a_write_that_only_a_replica_had_stays_once_it_has_been_read(
     read: type[Get | Peek],
 ) -> None:
     cluster, name = three()
-    cluster.fill(cluster.keys_of("n1", "n2", "n3", count=2)[1:], 10)  # says that all is settled
+    cluster.fill(cluster.keys_of("n1", "n2", "n3", count=2)[1:], 10)  # says that all is replicated
     cluster.holds = lambda message: message.node == "n2"
     change(cluster, name, "set")
     cluster.holds = lambda message: message.kind is Kind.BACKFILL

@@ -334,7 +334,7 @@ def test_a_retry_is_unknown_once_a_read_has_adopted_a_divergent_write(counts: bo
 
 
 def test_thousands_of_divergent_writes_are_adopted_without_stalling_the_shard() -> None:
-    """The yardstick is the time for as many values that are no orphans."""
+    """The yardstick is the time for as many values that are not divergent."""
     table = holders(map_of(1, N1, N2, N3, replicas=3))
     names = (key(f"o{number}") for number in range(40_000))
     divergent_writes = [name for name in names if table[slot_of(name)][:2] == ("n3", "n1")]

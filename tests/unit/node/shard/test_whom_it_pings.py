@@ -1,4 +1,4 @@
-"""Whom a member without a vote pings: the observers, and others only while it waits for them."""
+"""Whom a member without a vote pings: the grantors, and others only while it waits for them."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ VOTERS = ("v1", "v2", "v3")
 
 
 class NonVoter(CoreWorld):
-    """n1 among three voters and so many other followers. All but ``silent`` answer its pings."""
+    """n1 among three voters and so many other non-voters. All but ``silent`` answer its pings."""
 
     def __init__(self, non_voters: int) -> None:
         self.pings: list[tuple[str, Ping]] = []
