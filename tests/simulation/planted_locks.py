@@ -36,6 +36,6 @@ LOCK_BUGS = {
         has_locks=True,
     ),
     "a failed call leaves its lock": Bug(
-        wrapped(Hold, "needs_care", _forgets), 1, only(FREE), has_locks=True
+        wrapped(Hold, "needs_upkeep", _forgets), 1, only(FREE), has_locks=True
     ),
 }

@@ -1,15 +1,19 @@
-"""The locks that a client holds, and the work that they need between its calls.
+"""The client's side of cluster-wide locks: acquiring, renewing and releasing them.
 
-    asked for --granted--> held --released, or the asking failed--> given up --the owner has said
-                           |  ^                                                 that it is gone-->
-                           renewed, while it would last longer than LOCK_GRACE_S
+`Client.lock` and single flight both use a `Hold` for each attempt to get a lock. Between the
+caller's own calls, a background thread (`LockKeeper` in `client/background.py`) runs rounds of
+`Holds.tend`, which renew held locks and retry releases. `node/locks.py` is the other side.
 
-An owner keeps a lock for its whole TTL, renewed or not. Renewals are for the owner that follows a
-crash: it grants nothing for LOCK_GRACE_S, and takes back the locks that their holders renew.
-Only the renewals of a `RollingHold` move the end of its lock.
+    requested --granted--> held --release, or give_up--> given up --release confirmed--> forgotten
+        '--refused, or no answer---------------------------^
 
-A hold has a random number, by which it can be released even if its grant was never seen. Requests
-with that number may be repeated.
+A lock's owner (the node that owns its slot) keeps it for its whole TTL, renewed or not. Renewals
+matter if that node crashes: the next owner grants no lock for LOCK_GRACE_S, and in that time
+restores the locks that their holders renew. So a lock is renewed only while it would outlast that
+grace period. Only the renewals of a `RollingHold` also prolong the lock.
+
+Each hold has a random holder id. With it, requests can safely be repeated, and a lock can be
+released even if the answer that granted it was lost.
 """
 
 from __future__ import annotations
@@ -28,58 +32,72 @@ from tiercluster.common.threads import process
 from tiercluster.errors import NotRemembered, TierclusterError
 
 RENEW_S = 1.0  # between two rounds; a lock is renewed once its last confirmation is this old
-ROUND_S = 2.0  # for the answers of one round
-STALLS = 10  # how often a round may have to wait for the interpreter
-MAX_SLACK_S = 60.0  # by which that prolongs a round, and the rolling locks that it renews
-PARTING_S = 0.25  # that a cancelled call, or a closing client, spends on giving locks back
-MIN_S = 0.001  # to renew for: a lock that has just ended here may be being extended
-MAX_GIVEN_UP = 10_000  # waiting for their owner; further ones are left to expire
-EXTEND_TRIES = 3  # each further one follows a change of owner, or an extension of unknown outcome
+ROUND_S = 2.0  # the timeout for the requests of one round
+STALLS_PER_ROUND = 10  # how often a round may have to wait for the GIL; see `Holds.tend`
+MAX_SLACK_S = 60.0  # the most that such waits add to a round, and to the rolling locks it renews
+QUICK_RELEASE_S = 0.25  # the timeout for a release by a cancelled call or a closing client
+MIN_RENEWAL_S = 0.001  # not 0, which would release an expired lock that is just being extended
+MAX_GIVEN_UP = 10_000  # locks waiting to be released; further ones are left to expire
+EXTEND_TRIES = 3  # a retry is needed after a change of owner, or an extension of unknown outcome
 
 
 class Hold:
-    """One attempt to get a lock, and the lock if it was granted. Times are monotonic seconds.
+    """One attempt to get a lock, and the state of that lock if it was granted.
 
-    ``sure_until``: no other client can have the lock before then, whatever fails. ``is_lost``:
-    another may have had it. The caller's thread and the one that runs `Holds.tend` share a hold."""
+    The caller's thread and the background thread share a hold. Times are monotonic seconds.
+
+    Attributes:
+        is_wanted: The caller has neither released the lock nor given it up.
+        is_lost: The owner has answered that the lock is not ours, so another client may have had
+            it.
+        confirmed_at: When the last request that the owner confirmed was sent.
+        safe_until: No other client can get the lock before this time, even if the owner crashes.
+    """
 
     def __init__(self, holds: Holds, encoded_key: bytes) -> None:
         self._holds, self.encoded_key = holds, encoded_key
-        self._number = randbits(62) + 1
-        self._term = 0, -inf  # fence and end: one value, so that a renewal reads both or neither
-        self.sure_until = self.confirmed_at = -inf
+        self._holder_id = randbits(62) + 1
+        self._fence_and_end = 0, -inf  # one value, so that no thread sees half an update
+        self.safe_until = self.confirmed_at = -inf
         self.is_wanted, self.is_lost = True, False
-        self._is_refused = False  # even after it was lost: renewals are in vain
-        self._was_held = False  # when it was given up
-        self._lands_by = -inf  # until then, a request that takes the lock may still be applied
-        self._gone_by = -inf  # by then it has expired, whichever requests were applied
-        self._freed_at = -inf  # when the last release that was answered was sent
+        self._is_refused = False  # the owner would not restore the lost lock: stop renewing
+        self._was_held = False  # the lock was still ours when it was released or given up
+        self._in_flight_until = -inf  # a request that takes the lock may be applied until then
+        self._expired_by = -inf  # the lock has expired by then, whichever requests were applied
+        self._released_at = -inf  # when the last answered release was sent
 
     @property
     def fence(self) -> int:
-        """0 unless the lock is held."""
-        return self._term[0] if self.is_wanted and not self.is_lost else 0
+        """The fencing token, which is the lock's version at its owner; 0 unless it is held."""
+        return self._fence_and_end[0] if self.is_wanted and not self.is_lost else 0
 
     @property
     def ends(self) -> float:
-        return self._term[1]
+        """When the lock expires. The TTL is counted from the request, so this errs early."""
+        return self._fence_and_end[1]
 
     @property
-    def was_freed(self) -> bool:
-        """Whether a release was answered. A request that is late may still undo it."""
-        return self._freed_at > -inf
+    def was_released(self) -> bool:
+        """Whether the owner has answered a release. A delayed request may still retake the lock."""
+        return self._released_at > -inf
 
-    def needs_care(self, now: float) -> bool:
+    def needs_upkeep(self, now: float) -> bool:
+        """Whether the background thread still has to renew or release this lock.
+
+        A held lock needs renewals while it lasts beyond ``safe_until``. A lock that was given up
+        needs releasing until it has surely expired, or until the owner has answered a release that
+        no delayed request can undo."""
         if self.is_wanted:
-            return not self._is_refused and max(now, self.sure_until) < self.ends
-        return self._freed_at <= self._lands_by and now < self._gone_by
+            return not self._is_refused and max(now, self.safe_until) < self.ends
+        return self._released_at <= self._in_flight_until and now < self._expired_by
 
     # --- calls ----------------------------------------------------------------------------------
 
     def acquire(self, ttl: float) -> Procedure[int]:
-        """Ask once. Returns the fence; 0: another client has the lock."""
+        """Ask for the lock once. Returns the fence, or 0 if it was not granted. After any outcome
+        but a grant, the hold is given up."""
         try:
-            return (yield from self._grant(Mode.ADD, ttl))
+            return (yield from self._request_lock(Mode.ADD, ttl))
         except BaseException as error:
             yield from self._release_if_cancelled(error)
             raise
@@ -88,22 +106,26 @@ class Hold:
                 self.give_up()  # an owner that died before it answered may have granted it
 
     def extend(self, ttl: float) -> Procedure[bool]:
-        """Whether the lock was still ours, and lasts ``ttl`` from the request now."""
+        """Make the lock last ``ttl`` seconds from now; False if it is no longer ours.
+
+        An extension is a compare-and-set on the fence. It also fails if the lock is ours under a
+        fence that we do not know yet, so a renewal fetches the current fence for another try."""
         for _ in range(EXTEND_TRIES):
             if not self.fence:
                 break
-            if (yield from self._grant(Mode.CAS, ttl)):
+            if (yield from self._request_lock(Mode.CAS, ttl)):
                 return monotonic() < self.ends and not self.is_lost
             if (now := monotonic()) >= self.ends:
                 break
-            until = min(now + ROUND_S, self.sure_until if now < self.sure_until else inf)
+            until = min(now + ROUND_S, self.safe_until if now < self.safe_until else inf)
             [fence] = yield from renew([self], until)
-            self._term = fence, self.ends
+            self._fence_and_end = fence, self.ends
         return False
 
     def release(self) -> Procedure[bool]:
-        """Whether the lock was ours to the end. If this raises, it is released later."""
-        self._want_no_more()
+        """Release the lock, and return whether it was ours until now. If this raises, the
+        background thread retries the release."""
+        self._mark_unwanted()
         try:
             yield from renew([self], inf)
         except BaseException as error:
@@ -114,97 +136,117 @@ class Hold:
         return self._was_held and not self.is_lost
 
     def give_up(self) -> None:
-        """Leave it to `Holds` to release the lock, if there may be one."""
-        self._want_no_more()
+        """Stop using the lock, without any I/O. The background thread releases it if it may have
+        been granted."""
+        self._mark_unwanted()
         self._holds.note(self)
 
     def let_expire(self) -> None:
-        """Keep the lock until the end that it has now."""
+        """Stop prolonging the lock, but do not release it. Only a `RollingHold` has anything to
+        stop."""
 
-    def _want_no_more(self) -> None:
+    def _mark_unwanted(self) -> None:
         if self.is_wanted:
-            self._was_held, self.is_wanted = monotonic() < self.sure_until, False
+            self._was_held, self.is_wanted = monotonic() < self.safe_until, False
 
     def _release_if_cancelled(self, error: BaseException) -> Procedure[None]:
-        """A call that is cancelled releases at once, because its process may be about to end."""
-        self._want_no_more()
-        if not isinstance(error, TierclusterError | GeneratorExit) and self.needs_care(monotonic()):
+        """After a cancellation or an interrupt, try briefly to release the lock right away: the
+        process may exit before the background thread can. After a cluster error the release is left
+        to that thread, and after GeneratorExit no more I/O is possible."""
+        self._mark_unwanted()
+        if not isinstance(error, TierclusterError | GeneratorExit) and self.needs_upkeep(
+            monotonic()
+        ):
             with suppress(TierclusterError):
-                yield from renew([self], monotonic() + PARTING_S)
+                yield from renew([self], monotonic() + QUICK_RELEASE_S)
 
-    def _grant(self, mode: Mode, ttl: float) -> Procedure[int]:
-        began, fence = monotonic(), self._term[0]
+    def _request_lock(self, mode: Mode, ttl: float) -> Procedure[int]:
+        """Send one request to take (ADD) or extend (CAS) the lock. Returns the new fence, or 0.
+
+        A request that was not answered may still be applied. This records until when, so that
+        `needs_upkeep` keeps releasing the lock for long enough."""
+        began, fence = monotonic(), self._fence_and_end[0]
         asked = LockOp(
-            mode, [self.encoded_key], [CLAIM.pack(self._number, fence, False)], [ttl], fence
+            mode, [self.encoded_key], [CLAIM.pack(self._holder_id, fence, False)], [ttl], fence
         )
         # An extension that shortens the lock may be applied without our knowledge.
-        self._term = fence, min(self.ends, began + ttl)
-        self.sure_until = min(self.sure_until, self.ends)
+        self._fence_and_end = fence, min(self.ends, began + ttl)
+        self.safe_until = min(self.safe_until, self.ends)
         may_go_out = False
         try:
             yield asked
         except BaseException as error:
-            # The thread of a shared session may be about to send what its caller has just given up.
+            # The caller was cancelled, but a shared session's thread may still send the request.
             may_go_out = not isinstance(error, TierclusterError) and asked.until < inf
             raise
         finally:
             is_unknown = may_go_out or asked.sends > (asked.answers[0] is not None)
             if is_unknown:
-                self._lands_by = max(self._lands_by, asked.until)
+                self._in_flight_until = max(self._in_flight_until, asked.until)
             if is_unknown or asked.answers[0]:
-                self._gone_by = max(self._gone_by, asked.until + ttl)
+                self._expired_by = max(self._expired_by, asked.until + ttl)
         if fence := asked.answers[0] or 0:
-            self._term = fence, began + ttl
+            self._fence_and_end = fence, began + ttl
             self._confirmed(began, began + ttl)
             self._holds.note(self)
         return fence
 
     def _confirmed(self, at: float, ends: float) -> None:
+        """Record that the owner has confirmed a request sent ``at``. Even if the owner crashes now,
+        its successor grants nothing for LOCK_GRACE_S."""
         self.confirmed_at = at
-        self.sure_until = min(at + LOCK_GRACE_S, ends, self.ends)
+        self.safe_until = min(at + LOCK_GRACE_S, ends, self.ends)
 
-    # --- its part of a renewal ------------------------------------------------------------------
+    # --- this hold's part in `renew` --------------------------------------------------------------
 
-    def claim(self, now: float, until: float) -> tuple[bytes, float]:
-        """What to send, and the seconds that are left; 0 releases the lock.
+    def prepare_renewal(self, now: float, until: float) -> tuple[bytes, float]:
+        """Return this lock's value and TTL for a renewal with the deadline ``until``, and record
+        that the request is in flight. A TTL of 0 releases the lock.
 
-        A lock that is lost is put back all the same, because its holder works on until it learns
-        that."""
-        fence = self._term[0]
+        The owner is asked to restore even a lost lock, because the caller goes on working until it
+        notices the loss."""
+        fence = self._fence_and_end[0]
         if not self.is_wanted:
-            return CLAIM.pack(self._number, fence, False), 0.0
+            return CLAIM.pack(self._holder_id, fence, False), 0.0
         ends = self._renewed_end(until)
-        self._lands_by = max(self._lands_by, until)
-        self._gone_by = max(self._gone_by, until + ends - now)
-        # After ``sure_until`` we only ask whether the lock is still there. Otherwise:
+        self._in_flight_until = max(self._in_flight_until, until)
+        self._expired_by = max(self._expired_by, until + ends - now)
+        # After ``safe_until`` we only ask whether the lock is still there. Otherwise:
         # 1. Its owner crashes, and we are silent for longer than LOCK_GRACE_S.
         # 2. The next owner grants it to another client, and crashes too.
         # 3. The third owner knows neither grant, and takes our lock back.
         # We would never learn that another client has had it meanwhile.
-        may_put_back = self.is_lost or until <= self.sure_until
-        return CLAIM.pack(self._number, fence, may_put_back), max(ends - now, MIN_S)
+        may_put_back = self.is_lost or until <= self.safe_until
+        return CLAIM.pack(self._holder_id, fence, may_put_back), max(ends - now, MIN_RENEWAL_S)
 
     def _renewed_end(self, until: float) -> float:
+        """When the lock is to expire after a renewal with the deadline ``until``."""
         return self.ends
 
     def note_answer(self, fence: int | None, at: float, left_s: float) -> None:
-        """The answer to the `claim` made ``at``; None: there was none."""
+        """Record the owner's answer to a renewal that was sent ``at`` with the TTL ``left_s`` (0
+        for a release). ``fence`` is 0 if the lock was not ours, and None if no answer came."""
         if fence is not None and not left_s:
-            self._freed_at = max(self._freed_at, at)
+            self._released_at = max(self._released_at, at)
             self._was_held |= fence != 0
         elif fence:
             self._confirmed(at, at + left_s)
-        elif fence is not None and self.is_wanted:  # else the release has overtaken it
+        elif fence is not None and self.is_wanted:  # if unwanted, our own release came first
             self._is_refused, self.is_lost = self.is_lost, True
 
 
 class RollingHold(Hold):
-    """A hold for work of unknown length: each renewal makes the lock last its TTL again, for up to
-    ``longest_s`` in all. So it ends one TTL after its process has died. Its user must end it on
-    every path, at least with `give_up`.
+    """A hold for work of unknown length, such as a cached function with ``lock=True``.
 
-    ``relies_on``: the wire keys of entries without which the work is in vain; the list may grow.
-    ``has_lapsed``: the lock was lost at some time, even if it is ours again."""
+    Each renewal restarts the lock's TTL, for up to ``longest_s`` in all. So the lock lasts as long
+    as the work, but expires one TTL after its process has died. The caller must end the hold on
+    every path, at least with `give_up`, or it keeps being renewed.
+
+    Attributes:
+        relies_on: The encoded keys of entries that must not be evicted during the work. The caller
+            may add to the list.
+        has_lapsed: The lock was lost at some time, even if it has been regained.
+    """
 
     def __init__(
         self, holds: Holds, encoded_key: bytes, longest_s: float, relies_on: Sequence[bytes]
@@ -217,33 +259,34 @@ class RollingHold(Hold):
         self._ttl = ttl
         return super().acquire(ttl)
 
-    def needs_care(self, now: float) -> bool:
-        return now < self._rolls_until if self.is_wanted else super().needs_care(now)
+    def needs_upkeep(self, now: float) -> bool:
+        return now < self._rolls_until if self.is_wanted else super().needs_upkeep(now)
 
     def let_expire(self) -> None:
         self._rolls_until = -inf
 
     def regain(self, until: float) -> Procedure[None]:
-        """Take a lost lock again if it is free: the work goes on, and nobody need begin it anew.
-        ``until``: that of the round which has found it lost, so that a release outlasts this."""
+        """Take a lost lock again if it is free, so that no other caller starts the work that is
+        still running here. ``until`` is the deadline of the round that found the lock lost; a
+        concurrent release is repeated until then, so it also covers this request."""
         if self.is_wanted and self.is_lost:
             self.has_lapsed = True
-            if (yield from with_deadline(until, self._grant(Mode.ADD, self._ttl))):
+            if (yield from with_deadline(until, self._request_lock(Mode.ADD, self._ttl))):
                 self.is_lost = False
 
     def _renewed_end(self, until: float) -> float:
-        return until - ROUND_S + self._ttl  # with the slack of this round: the next may need it
+        return until - ROUND_S + self._ttl  # includes this round's slack, for the next round
 
     def _confirmed(self, at: float, ends: float) -> None:
-        self._term = self._term[0], ends
+        self._fence_and_end = self._fence_and_end[0], ends
         super()._confirmed(at, ends)
 
 
 def renew(holds: Sequence[Hold], until: float) -> Procedure[list[int]]:
-    """Renew those that are wanted and release the others, with one message for each owner. Returns
-    the fence that each has there, or 0."""
+    """Renew the locks that are wanted and release the others, with one message to each owner.
+    Returns each lock's fence at its owner, or 0 if it is not ours."""
     now = monotonic()
-    claims, ttls = zip(*(hold.claim(now, until) for hold in holds), strict=True)
+    claims, ttls = zip(*(hold.prepare_renewal(now, until) for hold in holds), strict=True)
     asked = LockOp(Mode.REPLACE, [hold.encoded_key for hold in holds], claims, ttls)
     asked.until = until
     try:
@@ -254,9 +297,9 @@ def renew(holds: Sequence[Hold], until: float) -> Procedure[list[int]]:
     return [fence or 0 for fence in asked.answers]
 
 
-def _roll(holds: Sequence[RollingHold], until: float) -> Procedure[None]:
-    """Renew the locks, regain those that are lost, and read what the work relies on: a full cache
-    evicts what nobody reads."""
+def _renew_rolling(holds: Sequence[RollingHold], until: float) -> Procedure[None]:
+    """Renew rolling locks, and regain those that were lost. Also read the entries that their work
+    relies on, because a full cache evicts entries that nobody reads."""
     yield from renew(holds, until)
     for hold in holds:
         yield from hold.regain(until)
@@ -269,31 +312,31 @@ def _roll(holds: Sequence[RollingHold], until: float) -> Procedure[None]:
 
 
 class Holds:
-    """The holds of a client that need renewing or releasing. Somebody must run `tend` each RENEW_S
-    while there are any; ``wake`` tells it that there is one more, and whether that is urgent.
+    """The holds of one client that need renewing or releasing in the background.
 
-    It takes no lock, so that signal handlers may use it. The child of a fork leaves its parent's
-    holds alone."""
+    While there are any, the client must run `tend` every RENEW_S. This class uses no mutex, so that
+    signal handlers may call it. The child of a fork ignores its parent's holds."""
 
     def __init__(
         self,
         wake: Callable[[bool], object] = lambda _: None,
         report: Callable[[TierclusterError, str], object] = lambda *_: None,
     ) -> None:
-        """``report`` gets an error, and its consequence, for each hold that finds no room."""
+        """``wake`` is called when a hold needs upkeep, with True if a round should run at once.
+        ``report`` gets an error and its consequence for each release beyond MAX_GIVEN_UP."""
         self._wake, self._report = wake, report
         self._dropped = WeakSet[Hold]()
-        self._wanted: dict[Hold, tuple[int, int]] = {}  # each with its process
+        self._wanted: dict[Hold, tuple[int, int]] = {}  # each with the process that holds it
         self._given_up: dict[Hold, tuple[int, int]] = {}
 
     def __bool__(self) -> bool:
         return bool(self._wanted or self._given_up)
 
     def note(self, hold: Hold) -> None:
-        """The state of a hold has changed."""
+        """Queue a hold whose state has changed for renewal or release, if it needs either."""
         if not hold.is_wanted:
             self._wanted.pop(hold, None)
-        if not hold.needs_care(monotonic()):
+        if not hold.needs_upkeep(monotonic()):
             return
         if hold.is_wanted:
             self._wanted[hold] = process()
@@ -302,45 +345,49 @@ class Holds:
             self._release_later(hold)
 
     def _release_later(self, hold: Hold) -> None:
+        """Queue a release for the background thread. If the queue is full, report once that the
+        lock is left to expire."""
         if len(self._given_up) < MAX_GIVEN_UP:
             self._given_up[hold] = process()
-            self._wake(not hold.was_freed)
+            self._wake(not hold.was_released)
         elif hold not in self._dropped:
             self._dropped.add(hold)
             error = NotRemembered(f"at most {MAX_GIVEN_UP} locks can wait to be released")
             self._report(error, "this one is left to expire")
 
     def tend(self, stall_s: float = 0.0) -> Procedure[None]:
-        """One round. Raises nothing: what was not answered is sent again in the next.
+        """Run one round: renew the locks that are due, and release those that were given up.
+        Cluster errors are ignored, since the next round repeats whatever was not answered.
 
-        ``stall_s``: how long this thread has just waited for the interpreter. Beside a function
-        that makes one long call into C after another, it waits so long after each system call, and
-        would never get a request out within ROUND_S."""
+        ``stall_s`` is how long this thread has just waited for the GIL. While a cached function
+        makes one long C call after another, this thread waits that long after each system call, and
+        could never send a request within ROUND_S. So rolling locks get a longer deadline."""
         now = monotonic()
-        due = [h for h in self._ours(self._wanted, now) if now - h.confirmed_at >= RENEW_S]
+        due = [h for h in self._prune(self._wanted, now) if now - h.confirmed_at >= RENEW_S]
         fixed = [hold for hold in due if not isinstance(hold, RollingHold)]
-        if holds := fixed + self._ours(self._given_up, now):
+        if holds := fixed + self._prune(self._given_up, now):
             with suppress(TierclusterError):
                 yield from renew(holds, now + ROUND_S)
         if rolling := [hold for hold in due if isinstance(hold, RollingHold)]:
-            slack_s = min(STALLS * stall_s, MAX_SLACK_S)
+            slack_s = min(STALLS_PER_ROUND * stall_s, MAX_SLACK_S)
             with suppress(TierclusterError):
-                yield from _roll(rolling, monotonic() + ROUND_S + slack_s)
+                yield from _renew_rolling(rolling, monotonic() + ROUND_S + slack_s)
         for hold in due:
-            self.note(hold)  # if it was released meanwhile, this round may have put it back
+            self.note(hold)  # if it was released meanwhile, this round may have restored the lock
 
     def last_round(self) -> Procedure[None]:
-        """For a client that closes. Held locks stay for their TTL."""
-        if holds := self._ours(self._given_up, monotonic()):
+        """Try briefly to release the locks that were given up, because the client is closing. Locks
+        that are still held stay until their TTL ends."""
+        if holds := self._prune(self._given_up, monotonic()):
             with suppress(TierclusterError):
-                yield from renew(holds, monotonic() + PARTING_S)
+                yield from renew(holds, monotonic() + QUICK_RELEASE_S)
 
-    def _ours(self, holds: dict[Hold, tuple[int, int]], now: float) -> list[Hold]:
-        """Remove those that need nothing from this process, and return the rest."""
+    def _prune(self, holds: dict[Hold, tuple[int, int]], now: float) -> list[Hold]:
+        """Remove the holds that need no upkeep or were inherited by a fork; return the rest."""
         ours = process()
         for hold, whose in holds.copy().items():
-            if whose != ours or not hold.needs_care(now):
+            if whose != ours or not hold.needs_upkeep(now):
                 holds.pop(hold, None)
                 if whose == ours:
-                    self.note(hold)  # it may have been extended since the look at it
+                    self.note(hold)  # another thread may have extended it since the check
         return list(holds.copy())

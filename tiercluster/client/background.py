@@ -18,7 +18,7 @@ import zmq
 
 from tiercluster.calls.api import Swallowed
 from tiercluster.calls.cluster import fetch_events
-from tiercluster.calls.holds import MAX_SLACK_S, PARTING_S, RENEW_S, ROUND_S, Holds
+from tiercluster.calls.holds import MAX_SLACK_S, QUICK_RELEASE_S, RENEW_S, ROUND_S, Holds
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.near_cache.near_cache import NearCache
 from tiercluster.cluster.net.curve_keys import CurveKeys
@@ -116,7 +116,7 @@ class LockKeeper:
 
     def close(self) -> None:
         self.stop_soon()
-        self._thread.join(2 * PARTING_S)
+        self._thread.join(2 * QUICK_RELEASE_S)
 
     def _wake(self, is_urgent: bool) -> None:
         if not self._thread.is_running:  # else its own connections follow the map

@@ -1,4 +1,8 @@
-"""The cached functions of both clients."""
+"""The objects that `Client.cached` and `AsyncClient.cached` put in place of a function.
+
+They make a cached function behave like an ordinary one: it can be a method, be decorated again, and
+be pickled for a worker process. The caching itself is in `memoize/cached_calls.py`.
+"""
 
 from __future__ import annotations
 
@@ -26,27 +30,37 @@ Q = ParamSpec("Q")
 
 
 class _Cached(StandsFor):
-    """What the functions of both clients share."""
+    """The base of both kinds of cached function: wrapping, method binding and pickling.
 
-    # `functools.wraps` copies ``__dict__`` into a decorator above, which may be pickled by value.
-    __slots__ = ("_calls", "_first", "_run")
+    Attributes:
+        _calls: Builds the procedure for each operation.
+        _run: Runs a procedure on the client.
+        _bound_args: The instance, if this is a bound method; it precedes each call's arguments.
+        __made_of__: Returns the client, function and options from which this object can be rebuilt.
+    """
+
+    # Slots keep these out of ``__dict__``, which `functools.wraps` copies into the wrapper of an
+    # outer decorator. That wrapper may be pickled by value, with all its attributes.
+    __slots__ = ("_calls", "_bound_args", "_run")
     __wrapped__: Callable[..., Any]
     __qualname__: str
-    __made_of__: Callable[[], tuple[Any, Any, Caching]]  # so named that fingerprints pass it over
+    __made_of__: Callable[[], tuple[Any, Any, Caching]]  # fingerprints skip dunder attributes
 
     def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
-        # First, as it copies the attributes of the function, which may be a cached one itself.
+        # This comes first: if ``function`` is itself cached, its attributes would overwrite ours.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
         self._run, self._calls = runner_of(client), CachedCalls(api_of(client), function, caching)
-        self._first: tuple[Any, ...] = ()  # the instance of a method
+        self._bound_args: tuple[Any, ...] = ()
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__
         self.__made_of__.__qualname__ = f"{getattr(self, '__qualname__', '')}.__made_of__"
-        if module_of(self) == SCRIPT:  # its classes may be pickled before this function is
+        if module_of(self) == SCRIPT:  # the script's classes may be pickled before this function
             label_script_classes()
 
     def __set_name__(self, owner: type, name: str) -> None:
-        """A class is copied for a worker before its methods are, too early for `__getstate__`."""
+        """Label a script's class that defines this method, so that worker processes derive the same
+        keys (`label_script_classes`). `__getstate__` would be too late: a class is pickled before
+        its methods."""
         path = f"{owner.__qualname__}.{name}"
         is_written_there = getattr(self, "__qualname__", "") == path and "<locals>" not in path
         if is_written_there and module_of(owner) == SCRIPT:
@@ -54,36 +68,46 @@ class _Cached(StandsFor):
 
     @property
     def __globals__(self) -> dict[str, Any]:
-        """Where frameworks look up the names in annotations."""
+        """The original function's globals, in which frameworks resolve string annotations."""
         return getattr(inspect.unwrap(self.__wrapped__), "__globals__", {})
 
     def _bound(self, instance: object) -> Self:
+        """A copy that passes ``instance`` as the first argument; ``self`` on access by the
+        class."""
         if instance is None:
             return self
         method = object.__new__(type(self))
         method.__dict__.update(self.__dict__)
-        method._run, method._calls, method._first = self._run, self._calls, (instance,)
+        method._run, method._calls, method._bound_args = self._run, self._calls, (instance,)
         return method
 
     def _stands_for(self) -> object:
+        """What represents this function in the key of another cached function that calls it or
+        takes it as an argument: the original function, the bound instance, and the options that
+        affect its keys."""
         caching = self.__made_of__()[2]
         own = own_attributes(self, getattr(self, "__qualname__", ""))
-        return self.__wrapped__, self._first, caching.key, caching.version, own
+        return self.__wrapped__, self._bound_args, caching.key, caching.version, own
 
     def __getstate__(self) -> tuple[Any, tuple[Any, ...]]:
+        """Pickle a reference to ``__made_of__`` if it can be found by name, and otherwise the
+        client, function and options themselves."""
         label_script_classes()
-        # Pickle writes a function as its name, and that of a decorated one leads to this object.
-        # But `__made_of__` can be found by its own. If the other process could not import it, as
-        # with the workers of joblib and a script, cloudpickle writes it with what it closes over.
+        # Pickle stores a function by name, but the original function's name now leads to this
+        # object, so pickle would refuse it. `__made_of__` has a name of its own that does resolve.
+        # If the other process could not import that name, as with a script and joblib's workers,
+        # cloudpickle stores `__made_of__` by value, with its closure.
         found: Any = sys.modules.get(self.__made_of__.__module__)
         for name in self.__made_of__.__qualname__.split("."):
             found = getattr(found, name, None)
-        return (self.__made_of__ if found is self.__made_of__ else self.__made_of__()), self._first
+        return (
+            self.__made_of__ if found is self.__made_of__ else self.__made_of__()
+        ), self._bound_args
 
     def __setstate__(self, state: tuple[Any, tuple[Any, ...]]) -> None:
-        origin, first = state
+        origin, bound_args = state
         _Cached.__init__(self, *(origin() if callable(origin) else origin))
-        self._first = first
+        self._bound_args = bound_args
         if callable(origin):
             self.__made_of__ = origin
 
@@ -112,7 +136,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result for these arguments, or call the function and cache it."""
-        result: T = self._run(self._calls.call(self._first + args, kwargs))
+        result: T = self._run(self._calls.call(self._bound_args + args, kwargs))
         return result
 
     def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -120,7 +144,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
         The result replaces that of any call that started earlier, even one that is still
         running."""
-        result: T = self._run(self._calls.refresh(self._first + args, kwargs))
+        result: T = self._run(self._calls.refresh(self._bound_args + args, kwargs))
         return result
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
@@ -130,7 +154,7 @@ class CachedFunction(_Cached, Generic[P, T]):
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
         """
-        return bool(self._run(self._calls.invalidate(self._first + args, kwargs)))
+        return bool(self._run(self._calls.invalidate(self._bound_args + args, kwargs)))
 
     def clear(self) -> None:
         """Invalidate the results for all arguments.
@@ -141,7 +165,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""
-        return self._calls.key_for(self._first + args, kwargs)
+        return self._calls.key_for(self._bound_args + args, kwargs)
 
 
 class AsyncCachedFunction(_Cached, Generic[P, T]):
@@ -161,7 +185,7 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result for these arguments, or call the function and cache it."""
-        result: T = await self._run(self._calls.call(self._first + args, kwargs))
+        result: T = await self._run(self._calls.call(self._bound_args + args, kwargs))
         return result
 
     async def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -169,7 +193,7 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
         The result replaces that of any call that started earlier, even one that is still
         running."""
-        result: T = await self._run(self._calls.refresh(self._first + args, kwargs))
+        result: T = await self._run(self._calls.refresh(self._bound_args + args, kwargs))
         return result
 
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
@@ -179,7 +203,7 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
         """
-        return bool(await self._run(self._calls.invalidate(self._first + args, kwargs)))
+        return bool(await self._run(self._calls.invalidate(self._bound_args + args, kwargs)))
 
     async def clear(self) -> None:
         """Invalidate the results for all arguments.
@@ -190,4 +214,4 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""
-        return self._calls.key_for(self._first + args, kwargs)
+        return self._calls.key_for(self._bound_args + args, kwargs)

@@ -1,10 +1,11 @@
-"""Functions whose results are cached: the scripts of their calls, for both clients.
+"""What a call of a cached function does, as procedures that both clients run.
 
-found, fresh --> return it
-found, due ----> ask for the lock --granted--> recompute, cache it
-     |                  |
-     |                  +--another caller has it--> return the cached result
-missing -------> `loader`, under a claim (`ClaimedLoader`)
+    hit, fresh ------------> return the result
+    hit, due for renewal --> ask for the lock --granted--> recompute, store, return the new result
+                                    '--another caller holds it--> return the cached result
+    miss ------------------> claim the key, compute, store if the claim is intact (`ClaimedLoader`)
+
+With ``lock``, a miss first goes through `single_flight`, so that only one caller computes.
 """
 
 from __future__ import annotations
@@ -44,10 +45,10 @@ from tiercluster.values.serialization import (
 from .function_keys import FunctionKeys, KeyMaker, Version
 from .single_flight import (
     MAX_SINGLE_FLIGHT_LOCK_S,
-    RENEWED,
+    RENEWED_LOCK,
     Loader,
-    failure_name,
-    last_wait,
+    failure_marker_name,
+    first_read_deadline,
     load_missing,
     single_flight_lock,
     try_lock,
@@ -55,14 +56,16 @@ from .single_flight import (
 
 T = TypeVar("T")
 
-MAX_EARLY = 100.0
-CLAIM_S = MAX_SINGLE_FLIGHT_LOCK_S  # a result that takes longer is not stored
+MAX_EARLY = 100.0  # the largest value of the ``early`` option
+CLAIM_S = MAX_SINGLE_FLIGHT_LOCK_S  # a claim's TTL; a result that takes longer is not stored
 CLAIM_TRIES = 3  # to claim a key while others delete it
-_NO_TAG = bytes(16)  # it never has a token, so no read returns an entry that names it
+# The tag of every claim. It never has a token, so all reads treat a claim as an invalidated value.
+_NO_TAG = bytes(16)
 
 
 def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
-    """The first argument of `cached` is the function if there are no parentheses, else the TTL."""
+    """Interpret the first argument of `cached`: it is the function in ``@cached``, and the TTL in
+    ``@cached(60)``. Returns the function (None in the second form) and the TTL."""
     if callable(first):
         return first, ttl
     if first is not DEFAULT and ttl is not DEFAULT:
@@ -72,7 +75,8 @@ def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default
 
 @dataclass(frozen=True, slots=True)
 class Caching:
-    """The options of `cached`. Pickles of cached functions name this class, and `Freshness`."""
+    """The options of one `Client.cached` decorator, which documents them. Pickled cached functions
+    refer to this class and to `Freshness` by name, so moving either breaks existing pickles."""
 
     ttl: TTL | Default
     key: KeyMaker
@@ -84,7 +88,7 @@ class Caching:
     version: Version = None
 
     def allows(self, value: Any) -> bool:
-        """Whether this result is cached."""
+        """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""
         if value is None and not self.cache_none:
             return False
         return self.unless is None or not self.unless(value)
@@ -92,15 +96,19 @@ class Caching:
 
 @dataclass(frozen=True, slots=True)
 class Freshness:
-    """How long a cached result is fresh, and when a reader should renew it.
+    """How long a cached result is fresh, and when a reader should renew (recompute) it.
 
-        made --ttl, less a random part--> outdated --stale--> gone
-                |                            |
-                +-- early: now and then ---- +-- always: one reader renews it, the others take it
+        stored --ttl, less the jitter--> outdated --stale_s--> expired
 
-    ``jitter``: the largest fraction taken off a TTL, so that results computed together do not
-    expire together. ``stale_s``: how long an outdated result is still returned while one reader
-    renews it. ``early``: see `is_due`; 0 turns it off."""
+    While a result is fresh, a reader renews it only by chance (``early``). Once it is outdated,
+    every reader tries to; one gets the lock, and the others return the outdated result.
+
+    Attributes:
+        jitter: The largest fraction taken off a TTL, so that results that were computed together do
+            not expire together.
+        stale_s: How long an outdated result is still returned.
+        early: How eagerly a fresh result is renewed (see `is_due`); 0 turns that off.
+    """
 
     jitter: float = 0.0
     stale_s: float = 0.0
@@ -117,8 +125,8 @@ class Freshness:
         return self.stale_s > 0 or self.early > 0
 
     def lifetime_s(self, ttl_s: float | None, chance: float) -> float | None:
-        """How long to keep a result that is fresh for ``ttl_s``; ``chance`` is random, from 0 to
-        1."""
+        """The TTL to store a result with: ``ttl_s`` less the jitter, plus the time for which it may
+        be served stale. ``chance`` is a random number from 0 to 1."""
         if ttl_s is None or ttl_s <= 0:
             return ttl_s
         return ttl_s * (1 - self.jitter * chance) + self.stale_s
@@ -134,8 +142,9 @@ class Freshness:
         return left_s - self.stale_s <= -cost_s * self.early * math.log(chance)
 
 
-class Aged(NamedTuple):
-    """A cached result. ``left_s``: time until it expires; ``cost_s``: time to compute it."""
+class AgedResult(NamedTuple):
+    """A cached result with what `Freshness.is_due` needs: the seconds until it expires
+    (``left_s``), and the seconds that it took to compute (``cost_s``)."""
 
     value: Any
     left_s: float
@@ -143,10 +152,11 @@ class Aged(NamedTuple):
 
 
 class CachedCalls:
-    """The calls of one decorated function."""
+    """The operations of one decorated function: call, refresh, invalidate and clear.
+    `CachedFunction` and `AsyncCachedFunction` run the procedures that these return."""
 
     def __init__(self, api: Api, function: Callable[..., Any], caching: Caching) -> None:
-        """Raises for invalid options here, not in the first call."""
+        """Check the options, so that a mistake raises at decoration and not in the first call."""
         self._api, self._function, self._caching = api, function, caching
         self._ttl_s = api.ttl_of(caching.ttl)
         self._lock = single_flight_lock(caching.lock)
@@ -158,22 +168,25 @@ class CachedCalls:
         return self._keys.key(args, kwargs)
 
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        """Return the cached result for these arguments, renewing it if it is due. On a miss, call
+        the function and cache its result."""
         api, fresh, key = self._api, self._caching.fresh, self.key_for(args, kwargs)
-        encoded_key, late = api.space.encode_key(key), last_wait(api)
+        encoded_key, deadline = api.space.encode_key(key), first_read_deadline(api)
         if not fresh.renews:
             found = yield from api.cached(encoded_key)
             if found is not None:
                 return found.value
         else:
-            aged = yield from api.or_recompute(self._aged(encoded_key))
+            aged = yield from api.or_recompute(self._read_with_age(encoded_key))
             if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - random.random()):
-                return (yield from self._renewed(aged, self._loader(key, args, kwargs)))
+                return (yield from self._renew(aged, self._loader(key, args, kwargs)))
             if aged is not None:
                 return aged.value
-        return (yield from load_missing(self._loader(key, args, kwargs), self._lock, late))
+        return (yield from load_missing(self._loader(key, args, kwargs), self._lock, deadline))
 
-    def _aged(self, encoded_key: bytes) -> Procedure[Aged | None]:
-        """Read from the owner, because a near cache does not know a value's age."""
+    def _read_with_age(self, encoded_key: bytes) -> Procedure[AgedResult | None]:
+        """Read a result with its remaining TTL and its cost; None on a miss. This bypasses the near
+        cache, which does not provide them."""
         read = GetOp((encoded_key,), meta=True)
         metadata = yield from self._api.fetch(read)
         found = read.found(0)
@@ -181,28 +194,33 @@ class CachedCalls:
             return None
         value = self._api.values.decode(found.data, found.flags, encoded_key)
         left_s = FOREVER if found.ttl is None else found.ttl
-        return Aged(value, left_s, metadata.get(0, NO_METADATA).cost_s)
+        return AgedResult(value, left_s, metadata.get(0, NO_METADATA).cost_s)
 
-    def _renewed(self, aged: Aged, loader: Loader) -> Procedure[Any]:
-        """Recompute the result, or return the cached one if another client is already doing so. If
-        the function fails the lock is kept, so others retry only after it expires."""
-        lock = self._lock or RENEWED
+    def _renew(self, aged: AgedResult, loader: Loader) -> Procedure[Any]:
+        """Recompute a result that is due, unless another caller is doing so or has just done so.
+        Never waits for the lock: without it, the cached result is returned.
+
+        If the function raises, the lock is left to expire. Other callers keep getting the cached
+        result until then, instead of each running a function that is failing."""
+        lock = self._lock or RENEWED_LOCK
         hold = lock.hold(loader)
         try:
             asked = hold.acquire(lock.ttl_s)
             if not (yield from self._api.best_effort(asked, 0, "the cached value was returned")):
                 return aged.value
-            now = yield from self._api.or_recompute(self._aged(loader.encoded_key))
+            now = yield from self._api.or_recompute(self._read_with_age(loader.encoded_key))
             is_renewed = now is not None and now.left_s > aged.left_s
             value = now.value if now is not None and is_renewed else (yield from loader.value())
-            with suppress(TierclusterError):  # it is released later
+            with suppress(TierclusterError):  # the background thread retries the release
                 yield from hold.release()
             return value
         except Exception:
             hold.let_expire()
-            if self._lock and hold.fence:  # else callers would wait for it once the result is gone
+            # Without a failure marker, callers that miss after the result has expired would wait
+            # for this lock, although nobody is computing.
+            if self._lock and hold.fence:
                 with suppress(TierclusterError):
-                    failure = failure_name(self._api, loader.encoded_key, hold.fence)
+                    failure = failure_marker_name(self._api, loader.encoded_key, hold.fence)
                     yield from try_lock(failure, lock.ttl_s)
             raise
         except BaseException:  # cancelled: nothing is wrong with the function
@@ -210,12 +228,15 @@ class CachedCalls:
             raise
 
     def _loader(self, key: Key, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Loader:
-        caching, is_for_key = self._caching, False
+        """Build the loader that calls the function with these arguments, and stores the result
+        under ``key``."""
+        caching, is_key_unchanged = self._caching, False
 
         def compute() -> Any:
-            nonlocal is_for_key
-            # Other tasks and threads have run since the key was made, for seconds with a lock.
-            is_for_key = self._keys.still_makes(key, args, kwargs)
+            nonlocal is_key_unchanged
+            # Another thread or task may have mutated an argument since the key was derived,
+            # especially during a wait for the lock. The result must not go under the old key then.
+            is_key_unchanged = self._keys.matches_arguments(key, args, kwargs)
             return self._function(*args, **kwargs)
 
         return ClaimedLoader(
@@ -224,11 +245,16 @@ class CachedCalls:
             compute,
             caching.fresh.lifetime_s(self._ttl_s, random.random()),
             self._keys.tags(args, kwargs),
-            lambda value: self._allows(key, value, is_for_key=is_for_key),
+            lambda value: self._may_store(key, value, is_key_unchanged=is_key_unchanged),
             caching.fresh.early > 0,
         )
 
-    def _allows(self, key: Key, value: Any, *, is_for_key: bool) -> bool:
+    def _may_store(self, key: Key, value: Any, *, is_key_unchanged: bool) -> bool:
+        """Whether a computed result may be stored under ``key``: the options must allow it, and the
+        key must still describe the arguments and the function's closure. Otherwise later calls
+        would get a result that was computed from other inputs.
+
+        SerializationError if the result is a coroutine, which the blocking client cannot await."""
         if inspect.iscoroutine(value):
             value.close()
             raise SerializationError(
@@ -238,15 +264,15 @@ class CachedCalls:
             why = self._keys.refusal("a variable in its closure changed while it was running")
             self._api.swallowed.note(why, NOT_CACHED)
             return False
-        return is_for_key and self._caching.allows(value)
+        return is_key_unchanged and self._caching.allows(value)
 
     def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
-        """Call the function and cache its result. If that result is not cached, delete what is
-        there: it may have been begun earlier."""
-        key = self.key_for(args, kwargs)  # once: the function may change its arguments
+        """Call the function and cache its result. If the result is not stored, delete the key: what
+        it holds may come from a call that began before this one, and so be older."""
+        key = self.key_for(args, kwargs)  # only once: the function may mutate its arguments
         loader = self._loader(key, args, kwargs)
         value = yield from loader.value()
-        if not loader.is_kept:
+        if not loader.is_stored:
             yield from self._delete(key)
         return value
 
@@ -258,7 +284,8 @@ class CachedCalls:
         return self._api.or_miss(self._api.delete(key, None), False)
 
     def clear(self) -> Procedure[int]:
-        """Delete all results and claims, in the cheapest way that finds them and nothing else."""
+        """Invalidate the results and claims for all arguments, and no other keys. They are found by
+        a shared tag, by the pattern of the key template, or by the prefix of the default keys."""
         api, keys = self._api, self._keys
         if keys.own_tag is not None:
             return api.tags.invalidate(keys.own_tag)
@@ -268,122 +295,151 @@ class CachedCalls:
 
 
 class ClaimedLoader(Loader):
-    """Makes a value, and stores it only if its key has not changed since before it was computed.
+    """A loader that stores its result only if the key has not changed since the computation began.
 
-        claim: the version of the key's entry; if there is none, add one that reads as absent
-          --> compute --> compare-and-set on that version
-
-    Otherwise an invalidation could be undone:
+    Before computing, it *claims* the key: it notes the version of the key's entry, and if there is
+    no entry, adds a placeholder that reads as a miss. The result is stored by compare-and-set on
+    that version. Without a claim, an invalidation could be undone:
 
     1. A caller misses, and its function reads the old price.
-    2. Another changes the price and invalidates the key, which holds nothing yet.
-    3. The first stores the old price, for a whole TTL.
+    2. Another caller changes the price and invalidates the key, which holds nothing yet.
+    3. The first caller stores the old price, for a whole TTL.
 
-    Now step 2 deletes the claim, and step 3 fails, as it does if the claim is lost in any other
-    way. Callers that miss at the same time share one claim. These are the leases of R. Nishtala et
-    al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1."""
+    With a claim, step 2 deletes the placeholder and step 3 fails, as it does if the placeholder is
+    lost in any other way. Callers that miss at the same time share one claim. Claims are the leases
+    of R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1."""
 
-    _version = 0  # of the claimed entry
-    _is_ours = False  # whether we added that entry
+    _version = 0  # of the claimed entry; 0: none yet
+    _owns_claim = False  # that entry is a placeholder that we stored, so we must remove it
 
     def value(self) -> Procedure[Any]:
+        """Claim the key, compute the result, and store it if the claim is intact."""
         return self._claiming(super().value(), self._unclaimed_value())
 
     def can_prepare(self) -> Procedure[bool]:
-        self.holds_lock = False  # so that it replaces no result that has been stored by now
-        return self._claiming(super().can_prepare(), _no())
+        """Whether the key can be claimed, and the tags read, now. A placeholder that this stores is
+        withdrawn again."""
+        self.holds_lock = False  # or the claim would replace a result stored since our miss
+        return self._claiming(super().can_prepare(), _false())
 
     def _unclaimed_value(self) -> Procedure[Any]:
+        """Compute the result without caching it, because the key could not be claimed."""
         self.is_unprepared = True
-        return (yield Compute(self._compute, self._inside))
+        return (yield Compute(self._compute, self._tracking_hold))
 
     def _claiming(self, then: Procedure[T], otherwise: Procedure[T]) -> Procedure[T]:
-        """Run ``then`` under a claim, or ``otherwise`` if there is none to be had."""
+        """Claim the key and run ``then``; if the key cannot be claimed, run ``otherwise``.
+
+        Our placeholder is withdrawn unless something has replaced it, also after an exception.
+        Otherwise it would stay for CLAIM_S."""
         api = self.api
         metadata = Metadata(((_NO_TAG, os.urandom(TOKEN_BYTES)),))
-        mark, flags = in_envelope(b"", RAW, metadata), ENVELOPE
-        self._version, self._is_ours = 0, False
+        placeholder, flags = in_envelope(b"", RAW, metadata), ENVELOPE
+        self._version, self._owns_claim = 0, False
         try:
-            claim = with_one_timeout(self._claim(mark, flags))
+            claim = with_one_timeout(self._claim(placeholder, flags))
             if not (yield from api.best_effort(claim, False)):
                 return (yield from otherwise)
             value = yield from then
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException:
-            yield from self._withdraw(mark)
+            yield from self._withdraw(placeholder)
             raise
-        if self._is_ours and not (self.is_kept or self.is_overtaken):
-            yield from self._withdraw(mark)
+        if self._owns_claim and not (self.is_stored or self.is_superseded):
+            yield from self._withdraw(placeholder)
         return value
 
-    def _claim(self, mark: bytes, flags: int) -> Procedure[bool]:
+    def _claim(self, placeholder: bytes, flags: int) -> Procedure[bool]:
+        """Set ``_version`` to the version that the result must replace: that of a new placeholder,
+        or of the entry that is already there.
+
+        False if no tier can store a placeholder, or if the key keeps changing between two
+        requests."""
         for _ in range(CLAIM_TRIES):
-            version = yield from self._put_claim(Mode.ADD, mark, flags)
+            version = yield from self._put_claim(Mode.ADD, placeholder, flags)
             if not version:
                 version = yield from (
-                    self._inherit(mark, flags) if self.holds_lock else self._peek()
+                    self._claim_dead_entry(placeholder, flags) if self.holds_lock else self._peek()
                 )
             if version == UNSTORED:
                 return False
             if version:
                 self._version = version
-                if self._is_ours or self.holds_lock:
+                if self._owns_claim or self.holds_lock:
                     self.relies_on.append(self.encoded_key)
                 return True
         return False
 
-    def _put_claim(self, mode: Mode, mark: bytes, flags: int, expected: int = 0) -> Procedure[int]:
-        store = OnceStoreOp(mode, (self.encoded_key,), (mark,), bytes((flags,)), CLAIM_S, expected)
+    def _put_claim(
+        self, mode: Mode, placeholder: bytes, flags: int, expected: int = 0
+    ) -> Procedure[int]:
+        """Store the placeholder by ADD or CAS. Returns its version, 0 if the condition did not
+        hold, or UNSTORED if no tier took it."""
+        store = OnceStoreOp(
+            mode, (self.encoded_key,), (placeholder,), bytes((flags,)), CLAIM_S, expected
+        )
         yield store
-        self._is_ours = store.versions[0] not in (0, UNSTORED)
+        self._owns_claim = store.versions[0] not in (0, UNSTORED)
         return store.versions[0]
 
     def _peek(self) -> Procedure[int]:
+        """The version of the key's entry, even if that entry reads as a miss; 0 if there is
+        none."""
         peek = PeekOp((self.encoded_key,))
         yield peek
         return peek.versions[0]
 
-    def _inherit(self, mark: bytes, flags: int) -> Procedure[int]:
-        """Claim an entry that reads as absent: a result with an invalidated tag, or an earlier
-        claim. It could expire during a long call, so ours takes its place. But a recent claim is
-        shared: its caller may have lost only the lock, and would finish first."""
+    def _claim_dead_entry(self, placeholder: bytes, flags: int) -> Procedure[int]:
+        """Claim a key whose entry has just read as a miss under the lock, such as a result with an
+        invalidated tag or an earlier placeholder. Returns a version as `_put_claim` does.
+
+        That entry could expire during a long computation and make our compare-and-set fail, so our
+        placeholder replaces it. A recent placeholder is shared instead: its caller may have lost
+        only the lock and still be computing, and would then finish before us."""
         read = GetOp((self.encoded_key,), meta=True)
         yield read
         if (found := read.found(0)) is None:
             return 0
         if _is_claim(found.data, found.flags) and (found.ttl or 0.0) > CLAIM_S / 2:
             return found.version
-        return (yield from self._put_claim(Mode.CAS, mark, flags, found.version))
+        return (yield from self._put_claim(Mode.CAS, placeholder, flags, found.version))
 
-    def _store(self, value: Any, metadata: Metadata, *, is_again: bool) -> Procedure[bool]:
+    def _store(self, value: Any, metadata: Metadata, *, is_retry: bool) -> Procedure[bool]:
+        """Store the result by compare-and-set on the claimed version. A retry needs no special
+        care, because it cannot overwrite a newer value."""
         store = self.api.store_once(Mode.CAS, self._key, value, self._ttl, self._version, metadata)
         version = yield from store
-        self.is_overtaken = version == 0
+        self.is_superseded = version == 0
         return bool(version)
 
-    def _withdraw(self, mark: bytes) -> Procedure[None]:
+    def _withdraw(self, placeholder: bytes) -> Procedure[None]:
+        """Remove our placeholder if the cluster allows it; errors are ignored."""
         with suppress(TierclusterError):  # the claim will expire
-            yield from with_one_timeout(self._delete(mark))
+            yield from with_one_timeout(self._delete(placeholder))
 
-    def _delete(self, mark: bytes) -> Procedure[None]:
-        if not self._version:  # interrupted before the answer came
+    def _delete(self, placeholder: bytes) -> Procedure[None]:
+        """Delete the claimed entry if it is our placeholder. The delete names its version, so a
+        result that another caller has stored meanwhile stays."""
+        if not self._version:  # the claim was interrupted, but may have been stored
             read = GetOp((self.encoded_key,), meta=True)
             yield read
             found = read.found(0)
-            if found is not None and found.data == mark:
-                self._version, self._is_ours = found.version, True
-        if self._is_ours:
+            if found is not None and found.data == placeholder:
+                self._version, self._owns_claim = found.version, True
+        if self._owns_claim:
             yield DeleteOp((self.encoded_key,), self._version)
 
 
 def _is_claim(data: bytes, flags: int) -> bool:
+    """Whether a stored entry is the placeholder of a claim."""
     try:
         return flags == ENVELOPE and _NO_TAG in dict(unseal(data).metadata.tokens)
     except SerializationError:
         return False
 
 
-def _no() -> Procedure[bool]:
+def _false() -> Procedure[bool]:
+    """A procedure that does nothing and returns False."""
     yield from ()
     return False

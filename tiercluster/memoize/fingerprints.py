@@ -1,10 +1,16 @@
-"""Fingerprints of values and functions: the same only if code could not tell them apart, and the
-same in every process. What has no such fingerprint is refused.
+"""Fingerprints: hashes of values and functions, from which the keys of cached functions are built.
 
-Types, the order of a dict, zones and every attribute count. Addresses (``is``, ``id``) and the
-order of a set do not: Python promises neither. A class or a module counts by its name. Arrays and
-tables count by the parts that they are stored as, not by where these lie in memory. See
-docs/decisions/0030-cached-functions.md.
+Two values have the same fingerprint only if code could not tell them apart; otherwise a call could
+get the result of another. A value has the same fingerprint in every process; otherwise processes
+would miss each other's results and invalidations. A value for which this cannot be guaranteed is
+refused with TypeError.
+
+A fingerprint covers types, the order of a dict, time zones and every attribute. It ignores object
+identity (``is``, ``id``) and the order of a set, which Python does not keep stable. Classes and
+modules are identified by name. Arrays and tables are described by the parts that they are
+serialized as, not by their layout in memory.
+
+A *script* here is the program's main module. See docs/decisions/0030-cached-functions.md.
 """
 
 from __future__ import annotations
@@ -54,58 +60,71 @@ from tiercluster.values.sections import Section
 from tiercluster.values.shapes import has_true_key, library_name, library_shape
 
 MAX_DEPTH: Final = 100
-MAX_CODES: Final = 4096  # code objects whose reading is remembered
+MAX_CODES: Final = 4096  # code objects whose analysis is cached
 _LEAVES = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
-# Tables hold these by the million. Their constructor's arguments are all of their state.
-_CELLS = frozenset((date, datetime, time, timedelta, Decimal))
+# These get a shortcut, as tables hold millions. Their constructor's arguments are all their state.
+_SCALARS = frozenset((date, datetime, time, timedelta, Decimal))
+# The types of a script's globals that count as constants, and so as part of its functions.
 _CONSTANTS = (
     *_LEAVES,
     *(tuple, frozenset, Enum, Decimal, PurePath, date, time, timedelta, re.Pattern),
     *(type, ModuleType, BuiltinFunctionType),
 )
-_LABEL = "__tiercluster_class__"
+_LABEL = "__tiercluster_class__"  # the attribute that `label_script_class` sets
 _LRU_CACHE = type(cache(len))
 
 
 class StandsFor:
-    """An object of this package that has the fingerprint of something else, and of its class. So
-    moving or renaming a subclass changes the keys of cached functions."""
+    """Base class for clients and cached functions, which may be arguments or closure variables.
+
+    Their attributes (sockets, threads) have no fingerprint, so `_stands_for` supplies a value to
+    use instead. The name of the class is included, too: moving or renaming a subclass changes the
+    keys of cached functions."""
 
     def _stands_for(self) -> object:
         raise NotImplementedError
 
 
 def fingerprint(value: Any, *, is_called: bool = False) -> str:
-    """32 hexadecimal digits. TypeError says what in the value has none.
+    """Hash a value to 32 hexadecimal digits. TypeError says which part of it has no fingerprint.
 
-    ``is_called``: it is a function whose defaults count as arguments where they are used. So they
-    need no fingerprint here; FastAPI's ``Query()`` has none."""
+    ``is_called``: the value is the cached function itself. Its defaults are then allowed to have no
+    fingerprint (FastAPI's ``Query()`` has none), because a default that a call uses is
+    fingerprinted with that call's arguments."""
     try:
         described = _Description(called=value if is_called else None).of(value, MAX_DEPTH)
     except TypeError:
         raise
-    except Exception as error:  # from the code of the value's classes
+    except Exception as error:  # raised by the value's own methods
         raise TypeError(f"{type(error).__name__}: {error}") from error
-    # Not xxhash: visitors choose arguments, and could choose two that collide.
+    # Not xxhash: arguments may be untrusted input, and an attacker could find two that collide.
     return sha256(_packed(described)).hexdigest()[:32]
 
 
 def _packed(described: Any) -> bytes:
-    return marshal.dumps(described, 2)  # later versions also write which objects are shared
+    """Serialize a description, so that equal descriptions give equal bytes."""
+    return marshal.dumps(described, 2)  # later versions also encode object identity
 
 
 class _Description:
-    """Turns a value into nested lists of leaves. Each list begins with what it describes.
+    """Converts a value to nested lists of primitive values, which `fingerprint` hashes. Each list
+    begins with the kind of thing that it describes, so different types never look alike.
 
-    ``is_rough``: of what functions hold, only other functions and constants count."""
+    ``called``: the function whose defaults may lack a fingerprint. ``is_lenient``: among the
+    defaults and closure variables of functions, describe only constants and other functions, and
+    skip the rest instead of refusing it (see `_global`)."""
 
     def __init__(
-        self, functions: Sequence[FunctionType] = (), called: object = None, is_rough: bool = False
+        self,
+        functions: Sequence[FunctionType] = (),
+        called: object = None,
+        is_lenient: bool = False,
     ) -> None:
-        self._called, self._is_rough = called, is_rough
-        self._functions = list(functions)  # those met so far: they may refer to each other
+        self._called, self._is_lenient = called, is_lenient
+        self._functions = list(functions)  # visited so far; they may refer to each other
 
     def of(self, value: Any, levels: int) -> Any:
+        """Describe a value, descending at most ``levels`` deep. TypeError if it is refused."""
         kind = type(value)
         if kind in _LEAVES:
             return value
@@ -114,7 +133,7 @@ class _Description:
         levels -= 1
         if kind is tuple or kind is list:
             return [kind.__name__, *self._each(value, levels)]
-        if kind in _CELLS:
+        if kind in _SCALARS:
             return [kind.__name__, *self._each(value.__reduce_ex__(4)[1], levels)]
         if kind is dict:
             return ["dict", self._each(value, levels), self._each(value.values(), levels)]
@@ -124,10 +143,13 @@ class _Description:
         if kind is FunctionType:
             return self._function(value, levels)
         if kind is CodeType:
-            return ["code", _read(value).fingerprint]
-        if kind is partial and self._is_rough:
-            return ["partial", *self._fixed((value.func, *value.args), value.keywords, levels)]
-        if value.__class__ is not kind:  # ``current_user`` holds the same for all users
+            return ["code", _analyze(value).fingerprint]
+        if kind is partial and self._is_lenient:
+            return [
+                "partial",
+                *self._constants_among((value.func, *value.args), value.keywords, levels),
+            ]
+        if value.__class__ is not kind:  # Flask's ``current_user`` looks alike for all users
             raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
         if isinstance(value, type):
             return ["class", *_class(value)]
@@ -145,20 +167,26 @@ class _Description:
         return [self.of(item, levels) for item in items]
 
     def _function(self, function: FunctionType, levels: int) -> list[Any]:
+        """Describe a function by its module, code, defaults, closure and own attributes. A function
+        that was already visited is described by its number, which ends recursion."""
         if function in self._functions:
             return ["again", self._functions.index(function)]
         self._functions.append(function)
-        code = _read(function.__code__)
+        code = _analyze(function.__code__)
         cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        held = {name: _content(cell, code.notes.get(name)) for name, cell in cells}
-        # Not ``__module__``: `functools.wraps` puts that of another function there.
+        held = {name: _cell_content(cell, code.write_only.get(name)) for name, cell in cells}
+        # Not ``__module__``, which `functools.wraps` overwrites with the wrapped function's.
         home = function.__globals__.get("__name__")
         where = self._script(function, levels) if home is None or home in SCRIPTS else home
         head = ["function", where, code.fingerprint]
-        if self._is_rough:
-            named = {name: part[0] for name, part in held.items() if part and name not in code.sets}
+        if self._is_lenient:
+            named = {
+                name: part[0]
+                for name, part in held.items()
+                if part and name not in code.assigned_cells
+            }
             named |= function.__kwdefaults__ or {}
-            return [*head, *self._fixed(function.__defaults__ or (), named, levels)]
+            return [*head, *self._constants_among(function.__defaults__ or (), named, levels)]
         defaults = None
         with suppress(TypeError) if function is self._called else nullcontext():
             defaults = self.of((function.__defaults__, function.__kwdefaults__), levels)
@@ -166,14 +194,18 @@ class _Description:
         return [*head, defaults, *self._each([*held.values(), own], levels)]
 
     def _script(self, function: FunctionType, levels: int) -> list[Any]:
-        """All scripts have one name. In its place stand the path, and those of the script's
-        constants and functions that this function names."""
+        """Describe where a script's function comes from. Every script is called ``__main__``, so
+        its name would let different programs share keys. Use its path instead, and the global
+        constants and functions that this function reads."""
         known = function.__globals__
-        named = {name: known[name] for name in _read(function.__code__).globals if name in known}
-        return [_path(known), *self._fixed((), named, levels)]
+        named = {name: known[name] for name in _analyze(function.__code__).globals if name in known}
+        return [_file_of(known), *self._constants_among((), named, levels)]
 
-    def _fixed(self, values: Sequence[Any], named: Mapping[str, Any], levels: int) -> list[Any]:
-        """The constants and functions among these, each with its place or name."""
+    def _constants_among(
+        self, values: Sequence[Any], named: Mapping[str, Any], levels: int
+    ) -> list[Any]:
+        """Describe the constants and functions among these values, each with its position or name.
+        Everything else is skipped."""
         described = []
         for name, value in (*enumerate(values), *named.items()):
             if isinstance(value, _CONSTANTS) or _is_function(value):
@@ -182,20 +214,25 @@ class _Description:
         return described
 
     def _global(self, value: Any, levels: int) -> Any:
-        """The code of a script's function counts even if its decorator holds a lock or a logger."""
+        """Describe a constant or function for `_constants_among`, leniently if it cannot be
+        described exactly. So editing a script's helper function changes the key even if the
+        helper's decorator holds something without a fingerprint, such as a lock or a logger."""
         met = list(self._functions)
         try:
             return self.of(value, levels)
         except TypeError:
-            if self._is_rough:
+            if self._is_lenient:
                 raise
             self._functions = met
-            return _Description(met, is_rough=True).of(value, levels)
+            return _Description(met, is_lenient=True).of(value, levels)
 
 
 def own_attributes(function: Any, qualname: str) -> dict[str, Any]:
-    """What a factory has set on a function that it made, apart from what `functools.wraps` copies.
-    The attributes of a function that exists only once are like globals."""
+    """The attributes that a factory has set on a function that it created, which may be all that
+    distinguishes two such functions. Those copied by `functools.wraps` are left out.
+
+    A function that is not defined inside another has none: its attributes are treated like
+    globals."""
     if "<locals>" not in qualname:
         return {}
     copied = getattr(getattr(function, "__wrapped__", None), "__dict__", {})
@@ -210,21 +247,27 @@ def _is_function(value: object) -> bool:
     return callable(value) and isinstance(value, (FunctionType, partial, _LRU_CACHE, StandsFor))
 
 
-def _content(cell: CellType, noted_in: type | None) -> tuple[Any, ...]:
+def _cell_content(cell: CellType, write_only_type: type | None) -> tuple[Any, ...]:
+    """The value of a closure variable as a 1-tuple. Empty if it is unassigned, or if the function
+    only writes to it (see `_write_only_type`)."""
     try:
         content = cell.cell_contents
     except ValueError:  # not assigned yet
         return ()
-    return () if type(content) is noted_in else (content,)
+    return () if type(content) is write_only_type else (content,)
 
 
-def _path(script: Mapping[str, Any]) -> str | None:
-    """Python deletes ``__file__`` after the last line, while threads and exit handlers go on."""
+def _file_of(script: Mapping[str, Any]) -> str | None:
+    """The path of the script with these globals, or None. It falls back to the loader's path,
+    because Python deletes ``__file__`` after the script's last line, while threads and exit
+    handlers still run."""
     file: str | None = script.get("__file__") or getattr(script.get("__loader__"), "path", None)
     return file and os.path.normpath(file)
 
 
 def _class(kind: type) -> list[str | None]:
+    """Identify a class by its module and name, and a script's class also by the script's path. For
+    a copy in a worker process, both come from its label (`label_script_classes`)."""
     if native_base(kind) is kind:
         return [kind.__module__, kind.__qualname__]
     if module_of(kind) != SCRIPT:
@@ -235,12 +278,16 @@ def _class(kind: type) -> list[str | None]:
 
 
 def _script_path() -> str | None:
-    return _path(vars(sys.modules[SCRIPT]))
+    return _file_of(vars(sys.modules[SCRIPT]))
 
 
 def label_script_classes(within: Any = None, outer: str = "") -> None:
-    """Note name and path in each class that the script has a name for. The workers of joblib get
-    copies of them, which cannot be looked up, and have lost even the ``<locals>`` in their name."""
+    """Record its name and the script's path in each class that the script defines at its top level,
+    or nested in such a class.
+
+    joblib's workers get pickled copies of these classes, which cannot be looked up by name and have
+    lost even the ``<locals>`` in their names. The label travels with a copy, so that workers derive
+    the same keys as the script."""
     for name, kind in list(vars(sys.modules[SCRIPT] if within is None else within).items()):
         is_class = issubclass(type(kind), type)  # `isinstance` would run the code of a proxy
         if is_class and module_of(kind) == SCRIPT and kind.__qualname__ == outer + name:
@@ -249,8 +296,9 @@ def label_script_classes(within: Any = None, outer: str = "") -> None:
 
 
 def label_script_class(kind: type) -> None:
-    """For a class that the script has, or is about to have, under its own name."""
-    if not vars(kind).get("_is_protocol"):  # it would demand the label of its objects
+    """Label one class, which the script must define, now or in a moment, under the class's own
+    name. See `label_script_classes`."""
+    if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
         with suppress(TypeError):  # not written in Python
             type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", _script_path()))
 
@@ -259,7 +307,8 @@ def label_script_class(kind: type) -> None:
 
 
 def _state(value: Any) -> tuple[Any, ...]:
-    """All that tells an object from the others of its class."""
+    """Everything that distinguishes an object from other instances of its class. TypeError for an
+    object that is compared by identity: it represents something external, such as a socket."""
     match value:
         case StandsFor():
             return (value._stands_for(),)
@@ -295,7 +344,8 @@ def _state(value: Any) -> tuple[Any, ...]:
 
 
 def _type_parts(hint: Any) -> Any:
-    """A type hint such as ``Box[int | None]``, taken apart into classes and other values."""
+    """Decompose a type hint such as ``Box[int | None]`` into values that have fingerprints, so that
+    instances of ``Box[int]`` and ``Box[str]`` get different keys."""
     if (origin := get_origin(hint)) is not None:
         return ("generic", _type_parts(origin), *map(_type_parts, get_args(hint)))
     if type(hint) in (list, tuple):  # the parameters of a `Callable`
@@ -311,7 +361,9 @@ def _type_parts(hint: Any) -> Any:
 
 
 def _native_state(base: Any, value: Any) -> Any:
-    """What the object holds besides its attributes. TypeError unless that is known."""
+    """The state that an object keeps in its built-in or extension ``base`` class, outside its
+    attributes. TypeError for an unknown base, whose hidden state could make two different objects
+    share a key."""
     if base.__basicsize__ == object.__basicsize__ and not base.__itemsize__:
         return None  # it has no room for state
     if base in _CONTENTS:
@@ -325,15 +377,14 @@ def _native_state(base: Any, value: Any) -> Any:
     raise TypeError(f"{base.__qualname__} is an extension class whose state cannot be inspected")
 
 
-# Classes whose ``__reduce__`` is known to return all of their state. That of others may leave out
-# whatever their authors found not worth keeping.
+# Classes whose ``__reduce__`` is known to return all of their state. Other classes may omit some.
 _FULLY_PICKLED = re.compile(
     r"builtins\.(range|slice)|datetime\.(date|timedelta|timezone)|time\.struct_time"
     r"|os\.(stat_result|terminal_size)|sys\.version_info|types\.GenericAlias"
     r"|numpy\.(ndarray|void|c?longdouble|dtypes\.\w+)"
     r"|pydantic_core\._pydantic_core\.TzInfo"
 )
-# By the base's own methods, as those of a subclass may hide something.
+# How to read each built-in type. These call the base's methods, as an override could hide state.
 _CONTENTS: dict[type, Callable[[Any], Any]] = {
     SimpleNamespace: lambda value: None,
     int: int.__int__,
@@ -361,42 +412,55 @@ _CONTENTS: dict[type, Callable[[Any], Any]] = {
 
 
 class _Code(NamedTuple):
-    """``globals``: those that it reads and does not assign. ``notes``: the variables that it closes
-    over only to take notes, each with the type of which that is true. ``sets``: the
-    variables of closures that it assigns."""
+    """What `_analyze` has found out about a code object, including the code nested in it.
+
+    Attributes:
+        fingerprint: The hash of the bytecode, its constants, its names and its signature.
+        globals: The global names that the code reads and never assigns.
+        write_only: The closure variables that the code only appends to or increments, each with the
+            type (list or int) for which that means that it never reads them.
+        assigned_cells: The closure variables that the code assigns.
+    """
 
     fingerprint: str
     globals: tuple[str, ...]
-    notes: dict[str, type]
-    sets: frozenset[str]
+    write_only: dict[str, type]
+    assigned_cells: frozenset[str]
 
 
 @lru_cache(MAX_CODES)
-def _read(code: CodeType) -> _Code:
-    """File and line numbers do not count: a function that has moved is the same."""
+def _analyze(code: CodeType) -> _Code:
+    """Fingerprint a code object, and find out how it uses globals and closure variables. File names
+    and line numbers are ignored, so moving a function within its file keeps its keys."""
     arguments = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
     names = code.co_name, code.co_names, code.co_varnames, code.co_freevars, code.co_cellvars
     body = code.co_code, code.co_consts, code.co_exceptiontable
-    steps = list(_steps(code))
+    steps = list(_instructions(code))
     assigned = {step.argval for step in steps if step.opname == "STORE_GLOBAL"}
     read = {step.argval for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
-    read -= {"__name__", "__file__"}  # the path stands for both, and is the same in every process
-    notes = {name: kind for name in code.co_freevars if (kind := _noted_in(name, steps))}
-    sets = frozenset(step.argval for step in steps if step.opname == "STORE_DEREF")
+    read -= {"__name__", "__file__"}  # these vary among processes; the script's path covers both
+    write_only = {
+        name: kind for name in code.co_freevars if (kind := _write_only_type(name, steps))
+    }
+    assigned_cells = frozenset(step.argval for step in steps if step.opname == "STORE_DEREF")
     described = fingerprint((arguments, names, body))
-    return _Code(described, tuple(sorted(read - assigned)), notes, sets)
+    return _Code(described, tuple(sorted(read - assigned)), write_only, assigned_cells)
 
 
-def _steps(code: CodeType) -> Iterator[dis.Instruction]:
+def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
+    """The instructions of a code object, then those of the code objects nested in it."""
     yield from dis.get_instructions(code)
     for constant in code.co_consts:
         if isinstance(constant, CodeType):
-            yield from _steps(constant)
+            yield from _instructions(constant)
 
 
-def _noted_in(name: str, steps: Sequence[dis.Instruction]) -> type | None:
-    """`list` if the variable is only used as in ``calls.append(x)``, `int` if only as in ``calls +=
-    1``. The function cannot tell its values apart then, and would change its own key."""
+def _write_only_type(name: str, steps: Sequence[dis.Instruction]) -> type | None:
+    """Detect a closure variable that only records calls. Returns `list` if its only use is like
+    ``calls.append(x)``, `int` if like ``calls += 1``, and otherwise None.
+
+    Such a variable cannot affect the result, so it is left out of the key. Otherwise each call
+    would change the function's own key, and never hit."""
     reads = [
         steps[at + 1 : at + 4]
         for at, step in enumerate(steps)
@@ -404,14 +468,16 @@ def _noted_in(name: str, steps: Sequence[dis.Instruction]) -> type | None:
     ]
     if reads and all(_appends(after) for after in reads):
         return list
-    return int if reads and all(_counts(name, after) for after in reads) else None
+    return int if reads and all(_increments(name, after) for after in reads) else None
 
 
 def _appends(after: Sequence[dis.Instruction]) -> bool:
+    """Whether the instructions after the load of a variable look up its ``append``."""
     return after[0].opname in ("LOAD_METHOD", "LOAD_ATTR") and after[0].argval == "append"
 
 
-def _counts(name: str, after: Sequence[dis.Instruction]) -> bool:
+def _increments(name: str, after: Sequence[dis.Instruction]) -> bool:
+    """Whether the instructions after the load of a variable complete ``name += constant``."""
     match [(step.opname, step.argrepr) for step in after]:
         case [("LOAD_CONST" | "LOAD_SMALL_INT", _), ("BINARY_OP", "+="), ("STORE_DEREF", stored)]:
             return stored == name

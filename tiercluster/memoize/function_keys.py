@@ -1,4 +1,14 @@
-"""The keys and tags of a cached function's results, made from its arguments."""
+"""The cache key and the tags for each call of a cached function.
+
+The ``key`` option of the decorator selects one of three kinds of key:
+
+    None         the function's name, its fingerprint, and the fingerprint of the arguments
+    a template   "user:{id}" or "cart:{self.id}", formatted with the arguments (`KeyTemplate`)
+    a function   whatever it returns for the arguments
+
+With the first, two calls share a key only if the function cannot tell them apart. With the others,
+the user decides what the result depends on. See docs/decisions/0030-cached-functions.md.
+"""
 
 from __future__ import annotations
 
@@ -28,12 +38,16 @@ _PUNCTUATION = re.compile(r"[^\w%]|_")
 
 
 class FunctionKeys:
-    """``key``: a function that makes the key from the arguments; a template with their names in
-    braces (``"user:{id}"``, ``"cart:{self.id}"``); or None: the function's name, its fingerprint
-    and that of the arguments. ``tags``: templates, too.
+    """Derives the keys and tags for the calls of one function.
 
-    ``prefix``: what its default keys begin with, whatever it closes over.
-    ``own_tag``: a tag that all results have, if they cannot be found by their keys."""
+    Attributes:
+        name: The function's module and qualified name.
+        prefix: The start of all its default keys, whatever its closure holds. `clear` deletes by
+            it.
+        template: The key template, if ``key`` is one.
+        own_tag: A tag added to every result if `clear` could not recognize the results by their
+            keys; otherwise None.
+    """
 
     def __init__(
         self, function: Callable[..., Any], key: KeyMaker, tags: Sequence[str], version: Version
@@ -45,24 +59,29 @@ class FunctionKeys:
             raise TypeError(f"version must be an integer or a string, not {version!r}")
         named = function if hasattr(function, "__qualname__") else type(function)
         self.name = f"{module_of(named)}.{named.__qualname__}"
-        self.prefix = f"{self.name}:{_code_mark(function)}"
-        # A wrapper may have other defaults than the function within, and sees how they are spelt.
+        self.prefix = f"{self.name}:{_code_digest(function)}"
+        # Default keys use the outermost signature: a decorator's wrapper may have other defaults
+        # than the function inside it, and can tell a positional argument from a keyword.
         self._signature = _signature(function, follow_wrapped=False)
         self._inner_signature = _signature(function, follow_wrapped=True)
         self._function, self._key, self._tags = function, key, checked_tags(tags)
         self._suffix = "" if version is None else f"%v{version}"
-        self._for_key = self._fields([key] if isinstance(key, str) else [])
-        self._for_tags = self._fields(tags)
+        self._for_key = self._arguments_for([key] if isinstance(key, str) else [])
+        self._for_tags = self._arguments_for(tags)
         self.template = KeyTemplate(key) if isinstance(key, str) else None
-        is_found = key is None or (self.template is not None and self.template.is_distinct)
-        self.own_tag = None if is_found else f"\0{self.name}"
-        checked_tags(self._with_own(self._tags))
+        is_findable_by_key = key is None or (
+            self.template is not None and self.template.is_distinct
+        )
+        self.own_tag = None if is_findable_by_key else f"\0{self.name}"
+        checked_tags(self._with_own_tag(self._tags))
 
-    def _fields(self, templates: Sequence[str]) -> _Fields:
+    def _arguments_for(self, templates: Sequence[str]) -> _TemplateArguments:
         names = {name for template in templates for name in self._names_in(template)}
-        return _Fields(self._function, self._inner_signature, names)
+        return _TemplateArguments(self._function, self._inner_signature, names)
 
     def _names_in(self, template: str) -> Iterator[str]:
+        """The parameters that a template's fields refer to by name. ValueError for one that the
+        function does not have, so that a typo fails at decoration."""
         for _, field, _, _ in Formatter().parse(template):
             name = _ATTRIBUTE_OR_ITEM.split(field or "", maxsplit=1)[0]
             if not name or name.isdigit():
@@ -74,8 +93,8 @@ class FunctionKeys:
             yield name
 
     def key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
-        """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``. TypeError for
-        arguments that do not fit, SerializationError if no exact key can be made."""
+        """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``. TypeError if they do
+        not fit the signature, SerializationError if no exact key can be derived."""
         if callable(self._key):
             key = self._key(*args, **kwargs)
             return decode_text(encode_key(key)) + self._suffix if self._suffix else key
@@ -96,31 +115,36 @@ class FunctionKeys:
         return bound
 
     def head(self) -> str:
-        """What the default keys begin with now: what a function closes over can change."""
+        """The part of a default key that identifies the function. It is derived anew for each call,
+        because the variables in the function's closure can change."""
         try:
             return f"{self.prefix}{fingerprint(self._function, is_called=True)}:"
         except TypeError as error:
             raise self.refusal(f"cannot derive a key from its closure ({error})") from error
 
-    def still_makes(self, key: Key, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        """Whether these arguments make this key now. A key function is not asked twice."""
+    def matches_arguments(self, key: Key, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
+        """Whether the arguments still give this key, that is, have not been mutated since it was
+        derived. Always True for a key function, which is called only once for each call."""
         try:
             return callable(self._key) or self.key(args, kwargs) == key
         except SerializationError:
             return False
 
     def is_current(self, key: Key) -> bool:
-        """Whether the function is still the one that this key was made for."""
+        """Whether the function's closure is still as it was when this key was derived. Always True
+        unless default keys are used, since no others depend on the closure."""
         try:
             return self._key is not None or str(key).startswith(self.head())
         except SerializationError:
             return False
 
     def pattern(self, template: KeyTemplate) -> re.Pattern[str]:
+        """Matches every key that the template can produce for this ``version``, for `clear`."""
         return re.compile(template.pattern() + re.escape(self._suffix))
 
     def refusal(self, why: str, arguments: Mapping[str, Any] | None = None) -> SerializationError:
-        """An error that suggests a key template for a call with these ``arguments``."""
+        """Build the error for a call that cannot be cached. Its message suggests a key template
+        that suits these ``arguments``."""
         names = self._inner_signature.parameters
         fields = [_suggested_field(name, (arguments or {}).get(name)) for name in names]
         example = ":".join((self.name.rpartition(".")[2], *fields))
@@ -130,18 +154,21 @@ class FunctionKeys:
         )
 
     def tags(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Key, ...]:
-        """Filled in plainly, as callers of `invalidate_tag` do."""
+        """The tags of a call's result. Unlike keys, tag templates are formatted without escaping,
+        so that they equal the strings that users pass to `invalidate_tag`."""
         if not self._tags:
-            return self._with_own(())
+            return self._with_own_tag(())
         bound = self._for_tags.bound(args, kwargs)
         filled = [str(tag).format(*bound.args, **bound.arguments) for tag in self._tags]
-        return self._with_own(filled)
+        return self._with_own_tag(filled)
 
-    def _with_own(self, tags: Sequence[Key]) -> tuple[Key, ...]:
+    def _with_own_tag(self, tags: Sequence[Key]) -> tuple[Key, ...]:
         return tuple(tags) if self.own_tag is None else (*tags, self.own_tag)
 
 
 def _suggested_field(name: str, value: Any) -> str:
+    """The template field to suggest for an argument: the argument itself if it has a fingerprint,
+    otherwise one of its attributes."""
     if _has_fingerprint(value):
         return f"{{{name}}}"
     return f"{{{name}.id}}" if "id" in dir(value) else f"{{{name}.<attribute>}}"
@@ -154,8 +181,9 @@ def _has_fingerprint(value: Any) -> bool:
         return False
 
 
-def _code_mark(function: Callable[..., Any]) -> str:
-    """Tells apart functions of one name, such as lambdas."""
+def _code_digest(function: Callable[..., Any]) -> str:
+    """Eight hexadecimal digits for the function's code, without its closure. They keep `clear` from
+    deleting the results of another function with the same name, such as another lambda."""
     while isinstance(function, partial):
         function = function.func
     code = getattr(inspect.unwrap(function), "__code__", None)
@@ -163,15 +191,20 @@ def _code_mark(function: Callable[..., Any]) -> str:
 
 
 def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
+    """The function's signature, or ``(*args, **kwargs)`` if it has none that can be inspected."""
     try:
         return inspect.signature(function, follow_wrapped=follow_wrapped)
     except ValueError:  # not written in Python
         return inspect.signature(lambda *args, **kwargs: None)
 
 
-class _Fields:
-    """Finds the arguments with these ``names`` in a call. A wrapper of the function may have other
-    defaults, and may supply some arguments itself, so what it says about them comes first."""
+class _TemplateArguments:
+    """Binds the arguments of a call to the parameter ``names`` that templates refer to.
+
+    The function may be wrapped by other decorators, whose wrappers can have other defaults or
+    supply some arguments themselves. So the outermost wrapper that lists all of the names, and has
+    no ``*args`` or ``**kwargs``, provides the signature; failing that, the ``inner`` function does.
+    The defaults of outer wrappers take precedence."""
 
     def __init__(self, function: Any, inner: inspect.Signature, names: set[str]) -> None:
         self._signature, self._defaults = inner, dict[str, Any]()
@@ -187,6 +220,7 @@ class _Fields:
             function = function.__wrapped__
 
     def bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+        """The call's arguments by name, with defaults; TypeError if they do not fit."""
         bound = self._signature.bind(*args, **kwargs)
         for name, default in self._defaults.items():
             bound.arguments.setdefault(name, default)
@@ -195,11 +229,17 @@ class _Fields:
 
 
 class _Converted(NamedTuple):
+    """The text of a field after ``!s``, ``!r`` or ``!a``. The wrapper lets `format_field` tell it
+    from an argument that is a string."""
+
     text: str
 
 
 class KeyTemplate(Formatter):
-    """A template of keys, such as ``"price:{shop}:{item}"``: other arguments make another key.
+    """A key template such as ``"price:{shop}:{item}"``, formatted so that keys cannot collide.
+
+    With plain `str.format`, the arguments ``("a:b", "c")`` and ``("a", "b:c")`` would share a key,
+    and so would ``12`` and ``"12"``. Fields are therefore written like this:
 
     | argument | in the key |
     | --- | --- |
@@ -209,15 +249,20 @@ class KeyTemplate(Formatter):
     | with a format (``{id!s}``, ``{day:%Y}``) | that text, with punctuation as above |
     | anything else | ``%h`` and its fingerprint |
 
-    If that is empty or too long for a key, each field is ``%k`` and the fingerprint of the whole.
+    If the key would be empty or too long, each field becomes ``%k`` and the fingerprint of that
+    key.
 
-    ``head``: what all its keys begin with. ``is_distinct``: whether that sets them apart from keys
-    that were made in other ways."""
+    Attributes:
+        head: The literal text before the first field.
+        is_distinct: The template has no fields, or has punctuation in its head, so `clear` can
+            recognize its keys without matching unrelated ones.
+    """
 
     def __init__(self, template: str) -> None:
-        """ValueError if the end of a field could not be seen in a key."""
+        """ValueError if two fields have no punctuation between them, because a key would not show
+        where the first one ends."""
         self._template = template
-        self._texts = [""]  # around the fields
+        self._texts = [""]  # the literal texts before, between and after the fields
         for text, field, _, _ in self.parse(template):
             self._texts[-1] += text
             self._texts += [] if field is None else [""]
@@ -225,17 +270,19 @@ class KeyTemplate(Formatter):
             raise ValueError(f"{template!r} needs a colon or other punctuation between its fields")
         self.head = self._texts[0]
         self.is_distinct = len(self._texts) == 1 or bool(_PUNCTUATION.search(self.head))
-        self._marks = re.escape("".join({":", *_PUNCTUATION.findall("".join(self._texts))}))
+        self._separators = re.escape("".join({":", *_PUNCTUATION.findall("".join(self._texts))}))
         # Lone surrogates would be encoded to the bytes of other characters.
-        self._unsafe = re.compile(f"[%{self._marks}\ud800-\udfff]")
+        self._unsafe = re.compile(f"[%{self._separators}\ud800-\udfff]")
 
     def pattern(self) -> str:
-        """A regular expression for all keys that this template makes."""
-        return f"[^{self._marks}]*".join(map(re.escape, self._texts))
+        """A regular expression for all keys that this template can produce."""
+        return f"[^{self._separators}]*".join(map(re.escape, self._texts))
 
     def filled(self, args: Sequence[Any], named: Mapping[str, Any], suffix: str) -> str:
+        """The key for these arguments. One of invalid length is hashed instead of refused, because
+        the arguments may be untrusted input."""
         key = self.vformat(self._template, args, named)
-        if not 0 < len(encode_text(key + suffix)) <= MAX_KEY_BYTES:  # visitors choose arguments
+        if not 0 < len(encode_text(key + suffix)) <= MAX_KEY_BYTES:
             key = f"%k{fingerprint(key)}".join(self._texts)
         return key + suffix
 
@@ -243,6 +290,7 @@ class KeyTemplate(Formatter):
         return _Converted(super().convert_field(value, conversion)) if conversion else value
 
     def format_field(self, value: Any, format_spec: str) -> str:
+        """The text of one field, as in the table above."""
         if type(value) is _Converted:
             return self._escaped(format(value.text, format_spec))
         if format_spec or type(value) in _PRINTED:
@@ -252,6 +300,7 @@ class KeyTemplate(Formatter):
         return ("%s" if _AS_PRINTED.fullmatch(value) else "") + self._escaped(value)
 
     def _escaped(self, text: str) -> str:
+        """Percent-encode the characters that could be mistaken for the template's own text."""
         return self._unsafe.sub(lambda found: _quoted(found[0]), text)
 
 

@@ -1,15 +1,20 @@
-"""`get_or_set`: one caller computes a missing value while the others wait.
+"""Single flight: one caller computes a missing value while the others wait for it.
 
-    not found --> ask for the lock --granted--> make it, cache it, give the lock back
-                    ^     |
-      there is none |     | another has it
-                    |     v
-                    +-- look again, and again ----> found
-                          |
-                          +--> its holder left nothing, or the cluster is gone: make it, too
+Without it, all callers that miss the same key at the same time would run the function (a cache
+stampede). `get_or_set` and cached functions use it when they are given a ``lock``. The lock is kept
+in the cluster (`calls/holds.py`), so it works across processes and machines.
 
-A holder that fails, or whose value cannot be cached, reports it by a second lock, named after its
-own. Otherwise the waiting callers would try one after another, each for as long as the first.
+    miss --> ask for the lock --granted--> read again; compute, store, release the lock
+               ^     |
+       the lock|     | another caller holds it
+       is free |     v
+               +-- poll the key and the lock --the value is there--> return it
+                     |
+                     +--the holder has failed, or the cluster is down--> compute without the lock
+
+If the holder's function raises, or its value cannot be cached, the holder leaves a *failure
+marker*: a second, short-lived lock. The waiting callers then all compute at once. Otherwise they
+would take the lock one after another, and the last would wait for all the others to fail.
 """
 
 from __future__ import annotations
@@ -44,32 +49,39 @@ from tiercluster.values.serialization import (
 T = TypeVar("T")
 
 SINGLE_FLIGHT_MARK = b"m"  # prefix of lock names
-FAILED_MARK = b"f"  # prefix of the marker that a holder left no value
-FAILED_S = 5.0  # lifetime of that marker; waiting callers poll every MAX_PAUSE_S
-SINGLE_FLIGHT_LOCK_S = 10.0  # for which the lock of ``lock=True`` outlasts its last renewal
+FAILED_MARK = b"f"  # prefix of the names of failure markers
+FAILED_S = 5.0  # lifetime of a failure marker; waiting callers poll every MAX_PAUSE_S
+SINGLE_FLIGHT_LOCK_S = 10.0  # with ``lock=True``, the lock ends this long after its last renewal
 MIN_SINGLE_FLIGHT_LOCK_S = 0.05  # a lock shorter than a round trip would be requested forever
-MAX_SINGLE_FLIGHT_LOCK_S = 86_400.0  # for which any lock is held, renewed or not
-RETRY_TIMEOUT_S = 10.0  # of a waiting caller with a cluster that fails; longer than a failover
-PAUSE_S = 0.02  # between checks for a value that another client is making
+MAX_SINGLE_FLIGHT_LOCK_S = 86_400.0  # no lock is held longer, renewed or not
+RETRY_TIMEOUT_S = 10.0  # how long a caller retries while the cluster fails; longer than a failover
+PAUSE_S = 0.02  # between a waiting caller's polls, at first; it grows to MAX_PAUSE_S
 MAX_PAUSE_S = 0.2
-STORE_AGAIN_S = 0.5  # between a holder's tries to store its value
+STORE_RETRY_S = 0.5  # between a holder's tries to store its value
 LAPSED = (
     f"a single-flight lock could not be renewed for {SINGLE_FLIGHT_LOCK_S:g} s. If the function "
     "blocks other threads for that long, use a fixed duration: lock=SECONDS"
 )
 
-_outer: ContextVar[tuple[Hold, ...]] = ContextVar("holds of the functions we are in", default=())
+# The locks of the functions that are running in this thread or task, outermost first.
+_enclosing_holds: ContextVar[tuple[Hold, ...]] = ContextVar("enclosing holds", default=())
 
 
 @dataclass(frozen=True, slots=True)
 class SingleFlightLock:
-    """The ``lock`` of a call. It lasts ``ttl_s``, and is renewed if ``longest_s`` is more."""
+    """The ``lock`` argument of a call, after checking.
+
+    Attributes:
+        ttl_s: How long the lock lasts after it was granted or last renewed.
+        longest_s: How long it may be held in all. It is prolonged only if this exceeds ``ttl_s``.
+    """
 
     ttl_s: float
     longest_s: float
 
     def hold(self, loader: Loader) -> Hold:
-        """A new hold, which becomes that of ``loader``."""
+        """Create the `Hold` for one attempt to lock the loader's key, and attach it to the loader.
+        Nothing is sent yet."""
         holds, name = loader.api.holds, lock_name(loader.api, loader.encoded_key)
         if self.longest_s > self.ttl_s:
             loader.hold = RollingHold(holds, name, self.longest_s, loader.relies_on)
@@ -78,7 +90,7 @@ class SingleFlightLock:
         return loader.hold
 
 
-RENEWED = SingleFlightLock(SINGLE_FLIGHT_LOCK_S, MAX_SINGLE_FLIGHT_LOCK_S)
+RENEWED_LOCK = SingleFlightLock(SINGLE_FLIGHT_LOCK_S, MAX_SINGLE_FLIGHT_LOCK_S)
 
 
 def get_or_set(
@@ -89,30 +101,42 @@ def get_or_set(
     lock: bool | float | None,
     tags: Iterable[Key] = (),
 ) -> Procedure[Any]:
-    """The cached value, or one that is made now; ValueError for an invalid ``lock``."""
+    """Return the value of a key; on a miss, compute and store it. This implements
+    `Client.get_or_set`. ValueError for an invalid ``lock``."""
     encoded_key, flight_lock = api.space.encode_key(key), single_flight_lock(lock)
-    api.ttl_of(ttl)  # raises for an invalid TTL before the value is made
-    tags, late = checked_tags(tags), last_wait(api)
+    api.ttl_of(ttl)  # raises for an invalid TTL before the value is computed
+    tags, deadline = checked_tags(tags), first_read_deadline(api)
     found = yield from api.cached(encoded_key)
     if found is not None:
         return found.value
-    return (yield from load_missing(Loader(api, key, compute, ttl, tags), flight_lock, late))
+    return (yield from load_missing(Loader(api, key, compute, ttl, tags), flight_lock, deadline))
 
 
-def last_wait(api: Api) -> float:
-    """The monotonic time by which the cluster must answer a call that starts now, or it waits for
-    no other client."""
+def first_read_deadline(api: Api) -> float:
+    """The monotonic time by which the first read of a call that starts now must end.
+
+    With ``on_error="miss"``, a read that takes the whole timeout means that the cluster is not
+    answering. `load_missing` then computes at once, instead of losing more time on the lock.
+    Otherwise there is no such limit, because the read would have raised."""
     return api.end_of_call() if api.options.swallows else FOREVER
 
 
 class Loader:
-    """Makes a value and caches it. ``allows``: which values are cached; ``records_cost``: whether
-    to store how long it took. ``is_kept``: whether the value is cached; ``is_overtaken``: it is
-    not, only because its key has changed meanwhile; ``is_unprepared``: it is not, because the
-    cluster failed before it was begun. ``relies_on``: the wire keys that must not be evicted until
-    then. ``holds_lock``: it has the lock, and has missed under it."""
+    """Computes one missing value and stores it. A cluster failure only leaves the value uncached.
 
-    is_overtaken = is_unprepared = holds_lock = False
+    Attributes:
+        is_stored: The value was cached.
+        is_superseded: The value was not cached, only because its key changed during the
+            computation. Only a `ClaimedLoader` detects this.
+        is_unprepared: The value was not cached, because what must precede the computation failed:
+            reading the tags' tokens, or claiming the key.
+        hold: The latest attempt to get the single-flight lock, if any.
+        holds_lock: We hold the single-flight lock, and a second read under it still missed.
+        relies_on: The encoded keys of the tokens and the claim without which the value cannot be
+            cached. A `RollingHold` keeps reading them, so that they are not evicted meanwhile.
+    """
+
+    is_superseded = is_unprepared = holds_lock = False
     hold: Hold | None = None
 
     def __init__(
@@ -125,12 +149,16 @@ class Loader:
         allows: Callable[[Any], bool] = lambda _: True,
         records_cost: bool = False,
     ) -> None:
-        self.api, self.encoded_key, self.is_kept = api, api.space.encode_key(key), False
+        """``compute``: a function without arguments, or the value itself. ``allows``: decides
+        whether a value is cached. ``records_cost``: store the duration of the computation with the
+        value, for early renewal."""
+        self.api, self.encoded_key, self.is_stored = api, api.space.encode_key(key), False
         self._key, self._compute, self._ttl, self._tags = key, compute, ttl, tags
         self._allows, self._records_cost = allows, records_cost
         self.relies_on: list[bytes] = []
 
     def value(self) -> Procedure[Any]:
+        """Compute the value, try to cache it, and return it whether or not that worked."""
         # The tokens of the tags are read before the value is computed. Otherwise:
         # 1. We read the old price from the database.
         # 2. Another client changes the price, and invalidates its tag.
@@ -141,7 +169,7 @@ class Loader:
             self.relies_on += self.api.tags.encode_keys(tag for tag, _ in metadata.tokens)
         began = monotonic()
         value = (
-            (yield Compute(self._compute, self._inside))
+            (yield Compute(self._compute, self._tracking_hold))
             if callable(self._compute)
             else self._compute
         )
@@ -149,126 +177,152 @@ class Loader:
         if metadata is not None and self._records_cost:
             metadata = metadata._replace(cost_s=cost_s)
         if metadata is not None and self._allows(value):
-            self.is_kept = yield from self.api.best_effort(
-                self._keep(value, metadata, cost_s), False
+            self.is_stored = yield from self.api.best_effort(
+                self._store_with_retries(value, metadata, cost_s), False
             )
         return value
 
     def can_prepare(self) -> Procedure[bool]:
-        """Whether a caller that began now would get further than one that `is_unprepared`."""
+        """Repeat the preparation that failed (see ``is_unprepared``), to find out whether it would
+        succeed for the next caller."""
         return not self._tags or (yield from self._metadata()) is not None
 
     @contextmanager
-    def _inside(self) -> Iterator[None]:
-        token = _outer.set((*_outer.get(), self.hold) if self.hold else _outer.get())
+    def _tracking_hold(self) -> Iterator[None]:
+        """Record our lock in `_enclosing_holds` while the function runs. If the function asks for
+        the same key again, the inner call can then see that it would be waiting for itself."""
+        token = _enclosing_holds.set(
+            (*_enclosing_holds.get(), self.hold) if self.hold else _enclosing_holds.get()
+        )
         try:
             yield
         finally:
             with suppress(ValueError):  # an abandoned task is closed in another context
-                _outer.reset(token)
+                _enclosing_holds.reset(token)
 
-    def _keep(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
-        """While others wait, a failover is sat out, or all of them would make the value again. But
-        not for longer than that would take."""
+    def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
+        """Store the value. If callers may be waiting for it, retry the write through a failover;
+        otherwise each of them would recompute.
+
+        The retries last no longer than the computation took (``cost_s``), since recomputing would
+        then be quicker, and at most RETRY_TIMEOUT_S. A lock of fixed duration gets no retries."""
         is_awaited = self.holds_lock and isinstance(self.hold, RollingHold)
         timeout_s, until = min(cost_s, RETRY_TIMEOUT_S) if is_awaited else 0.0, inf
         while True:
             try:
-                return (yield from self._store(value, metadata, is_again=until < inf))
+                return (yield from self._store(value, metadata, is_retry=until < inf))
             except (Unavailable, DeadlineExceeded, NoQuorum):
                 until = min(until, monotonic() + timeout_s)
-                if monotonic() + STORE_AGAIN_S > until or self.api.is_closed:
+                if monotonic() + STORE_RETRY_S > until or self.api.is_closed:
                     raise
-            yield Pause(STORE_AGAIN_S)
+            yield Pause(STORE_RETRY_S)
 
-    def _store(self, value: Any, metadata: Metadata, *, is_again: bool) -> Procedure[bool]:
-        if is_again and (yield from self.api.exists(self._key)):  # ours after all, or a newer one
+    def _store(self, value: Any, metadata: Metadata, *, is_retry: bool) -> Procedure[bool]:
+        """Try once to store the value; True if the key now has one. A retry does not overwrite an
+        existing value, which is either our earlier write or a newer one."""
+        if is_retry and (yield from self.api.exists(self._key)):
             return True
         return (yield from self.api.put(self._key, value, self._ttl, metadata, is_fill=True))
 
     def _metadata(self) -> Procedure[Metadata | None]:
-        """None: the value cannot be cached, because its tags cannot be read."""
+        """Fetch the current tokens of the tags. None if that fails: the value cannot be cached."""
         metadata = self.api.tags.metadata(self._tags)
         return (yield from self.api.best_effort(metadata, None))
 
 
-def load_missing(loader: Loader, lock: SingleFlightLock | None, late: float) -> Procedure[Any]:
-    """Make a missing value. With ``lock`` only one of many callers does so. The others wait for as
-    long after ``late`` (see `last_wait`) as one of them may take."""
-    if lock is not None and monotonic() < late:
-        return (yield from SingleFlight(loader, lock, late + lock.longest_s).value())
+def load_missing(loader: Loader, lock: SingleFlightLock | None, deadline: float) -> Procedure[Any]:
+    """Compute and store a value after a miss, with single flight if there is a ``lock``.
+
+    ``deadline`` comes from `first_read_deadline`; once it has passed, the lock is skipped. A caller
+    waits for others until that deadline plus the longest time that the lock may be held."""
+    if lock is not None and monotonic() < deadline:
+        return (yield from SingleFlight(loader, lock, deadline + lock.longest_s).value())
     return (yield from loader.value())
 
 
 def lock_name(api: Api, encoded_key: bytes) -> bytes:
-    """The name of the lock for computing this key's value."""
+    """The encoded key of the single-flight lock for this key."""
     return api.space.locks().prefix + SINGLE_FLIGHT_MARK + xxh3_128_digest(encoded_key)
 
 
-def failure_name(api: Api, encoded_key: bytes, fence: int) -> bytes:
-    """The name of the lock that says that this holder of `lock_name` left no value."""
+def failure_marker_name(api: Api, encoded_key: bytes, fence: int) -> bytes:
+    """The encoded key of the marker that says: the lock's holder with this ``fence`` stored no
+    value. The fence keeps the marker from applying to later holders."""
     return api.space.locks().prefix + FAILED_MARK + xxh3_128_digest(encoded_key) + b"%d" % fence
 
 
 class SingleFlight:
-    """One of many callers, only one of which should compute the value. It stops waiting for the
-    others at ``late`` (monotonic seconds)."""
+    """One caller's part in a single flight: it takes the lock and computes, or waits for the
+    holder.
 
-    def __init__(self, loader: Loader, lock: SingleFlightLock, late: float) -> None:
+    The wait ends at ``_wait_until`` (monotonic seconds), and the caller then computes without the
+    lock. Setting that time to ``-inf`` ends the wait early."""
+
+    def __init__(self, loader: Loader, lock: SingleFlightLock, deadline: float) -> None:
         self._loader, self._api, self._encoded_key = loader, loader.api, loader.encoded_key
-        self._lock, self._late = lock, late
-        self._holder = 0  # the version of the lock when it was last seen; 0: it was free
-        self._retry_until = -inf
+        self._lock, self._wait_until = lock, deadline
+        self._lock_version = 0  # at the last poll; 0: the lock was free
+        self._retry_until = -inf  # see `_tolerating_outage`; inf while the cluster answers
 
     def value(self) -> Procedure[Any]:
+        """Return the value, whoever computes it: try the lock whenever it looks free, and poll in
+        between."""
         pause = PAUSE_S
-        while monotonic() < self._late:
-            found = None if self._holder else (yield from self._try_under_lock())
-            if found is None and (left := self._late - monotonic()) > 0:
+        while monotonic() < self._wait_until:
+            found = None if self._lock_version else (yield from self._try_under_lock())
+            if found is None and (left := self._wait_until - monotonic()) > 0:
                 yield Pause(min(pause, left))
                 pause = min(pause * 1.5, MAX_PAUSE_S)
-                found = yield from self._tolerating_outage(self._look())
+                found = yield from self._tolerating_outage(self._poll())
             if found is not None:
                 return found.value
         return (yield from self._loader.value())
 
     def _tolerating_outage(self, procedure: Procedure[T]) -> Procedure[T | None]:
-        """None if the cluster fails. That ends the wait, as ``on_error`` says, if it has never
-        answered or has failed for RETRY_TIMEOUT_S. Otherwise one failover would end the wait of
-        all."""
+        """Run one step of the wait, and return None if the cluster fails.
+
+        Failures are tolerated for RETRY_TIMEOUT_S; otherwise one failover would make all waiting
+        callers compute. After that time, or if no step has succeeded yet, the wait ends: the error
+        is raised, or with ``on_error="miss"`` the caller computes the value."""
         try:
-            result = yield from with_deadline(self._late, procedure)
+            result = yield from with_deadline(self._wait_until, procedure)
         except TierclusterError as error:
             self._retry_until = min(self._retry_until, monotonic() + RETRY_TIMEOUT_S)
-            if monotonic() >= min(self._retry_until, self._late) or self._api.is_closed:
+            if monotonic() >= min(self._retry_until, self._wait_until) or self._api.is_closed:
                 if not self._api.swallows(error):
                     raise
-                self._late = -inf
+                self._wait_until = -inf
             return None
         self._retry_until = inf
         return result
 
-    def _look(self) -> Procedure[Just | None]:
-        """The value, if it is there by now. The wait ends if the holder has left none, or is a
-        function that has called us."""
+    def _poll(self) -> Procedure[Just | None]:
+        """Return the value if it has been stored by now; otherwise check the lock, and return None.
+
+        The wait ends if the holder has left a failure marker. It also ends if the holder is a
+        function that has called us, directly or not, because waiting for it would be a deadlock."""
         if (found := (yield from self._api.cached(self._encoded_key))) is not None:
             return found
         api, encoded_key = self._api, self._encoded_key
         peek = PeekOp(
-            (name := lock_name(api, encoded_key), failure_name(api, encoded_key, self._holder))
+            (
+                name := lock_name(api, encoded_key),
+                failure_marker_name(api, encoded_key, self._lock_version),
+            )
         )
         yield peek
-        self._holder = peek.versions[0]
+        self._lock_version = peek.versions[0]
         is_ours = any(
-            one.encoded_key == name and one.fence == self._holder > 0 for one in _outer.get()
+            one.encoded_key == name and one.fence == self._lock_version > 0
+            for one in _enclosing_holds.get()
         )
         if is_ours or peek.versions[1] > 0:
-            self._late = -inf
+            self._wait_until = -inf
         return None
 
     def _try_under_lock(self) -> Procedure[Just | None]:
-        """Make the value if we get the lock. None: another caller has it, or may have it by
-        now."""
+        """Ask for the lock once, and load the value if it is granted. None means to go on waiting:
+        the lock was not granted, or expired before the computation began."""
         hold = self._lock.hold(self._loader)
         try:
             is_ours = yield from self._tolerating_outage(hold.acquire(self._lock.ttl_s))
@@ -277,36 +331,49 @@ class SingleFlight:
             hold.give_up()
 
     def _load_under(self, hold: Hold) -> Procedure[Just | None]:
+        """Read the key again and, if it is still missing, compute the value. Then release the lock,
+        with a failure marker if the function raised or its value is not cacheable.
+
+        Without the second read, a value that the previous holder stored after our miss would be
+        computed again. None if the lock expired during that read."""
         try:
-            found = yield from self._api.cached(self._encoded_key)  # may have been set meanwhile
+            found = yield from self._api.cached(self._encoded_key)
             if found is not None or monotonic() >= hold.ends:
                 yield from self._release(hold)
                 return found
             self._loader.holds_lock = True
             value = yield from self._loader.value()
-            could_keep = yield from self._could_keep()
+            is_cacheable = yield from self._is_cacheable()
         except GeneratorExit:  # no further steps will be run
             raise
         except BaseException as error:
             has_failed = isinstance(error, Exception) and self._loader.holds_lock
             yield from self._release(hold, has_failed=has_failed)
             raise
-        yield from self._release(hold, has_failed=not could_keep)
+        yield from self._release(hold, has_failed=not is_cacheable)
         return Just(value)
 
-    def _could_keep(self) -> Procedure[bool]:
-        """Whether the value is cached, or that of the next holder would be. After a failover at
-        the start of a long function, one of the waiting callers should follow, not all."""
+    def _is_cacheable(self) -> Procedure[bool]:
+        """Whether the value was cached, or the next holder's value would be. If not, the waiting
+        callers gain nothing from the lock, and are told so by a failure marker.
+
+        A failover at the start of a long function leaves this value uncached, but is probably over
+        by now. Then only one of the waiting callers should compute next, not all of them."""
         loader = self._loader
         if loader.is_unprepared:
             return (yield from loader.can_prepare())
-        return loader.is_kept or loader.is_overtaken
+        return loader.is_stored or loader.is_superseded
 
     def _release(self, hold: Hold, *, has_failed: bool = False) -> Procedure[None]:
+        """Release the lock, after leaving a failure marker if ``has_failed``. Log a warning if a
+        renewed lock was lost on the way.
+
+        Cluster errors are ignored, so that they cannot replace the function's result or exception.
+        The client's background thread retries the release."""
         end = monotonic() + self._api.options.timeout
         with suppress(TierclusterError):
             if has_failed and hold.fence:
-                failure = failure_name(self._api, self._encoded_key, hold.fence)
+                failure = failure_marker_name(self._api, self._encoded_key, hold.fence)
                 yield from with_deadline(end, try_lock(failure, FAILED_S))
             was_ours = yield from with_deadline(end, hold.release())
             if isinstance(hold, RollingHold) and (hold.has_lapsed or not was_ours):
@@ -314,19 +381,20 @@ class SingleFlight:
 
 
 def try_lock(name: bytes, lock_s: float) -> Procedure[int]:
-    """Ask for a lock that is left to expire, and that a crash may end early. Returns its version if
-    we get it; 0: another caller has it."""
+    """Ask once for a lock that is neither renewed nor released, such as a failure marker. A node's
+    crash may end it early. Returns its version, or 0 if another caller has it."""
     add = OnceStoreOp(Mode.ADD, (name,), (b"",), RAW_FLAGS, lock_s)
     yield add
     return add.versions[0]
 
 
 def single_flight_lock(lock: bool | float | None) -> SingleFlightLock | None:
-    """None: no lock is wanted. ValueError for an invalid ``lock``."""
+    """Check the ``lock`` argument of a call: True for a renewed lock, or a number of seconds for a
+    fixed one. Returns None if no lock is wanted; ValueError for an invalid argument."""
     if not lock:
         return None
     if lock is True:
-        return RENEWED
+        return RENEWED_LOCK
     if (
         not isinstance(lock, int | float)
         or not MIN_SINGLE_FLIGHT_LOCK_S <= lock <= MAX_SINGLE_FLIGHT_LOCK_S
