@@ -1,6 +1,6 @@
 """What an idle member spends, by the size of its cluster: `python benchmarks/heartbeats.py`.
 
-The members are the real cores of the shard, the control worker and the follower of the map, in one
+The members are the real cores of the shard, the control worker and the map subscriber, in one
 process and on a clock of their own. Messages are encoded and decoded. Sockets, threads and Raft are
 left out, so a leader costs what any voter does here; `idle.py` measures real processes.
 
@@ -37,7 +37,7 @@ from tiercluster.tiermap.raft import Applied, BarrierDone, LeaderStatus
 STEP_S = 0.05
 CALM_S = 6.0  # until members ping at their quiet pace
 VOTERS = 3
-FEED = b"feed "  # begins the identity of a follower's connection
+FEED = b"feed "  # begins the identity of a map subscriber's connection
 
 
 def tier_map(members: int) -> TierMap:
@@ -58,7 +58,7 @@ def tier_map(members: int) -> TierMap:
 
 
 class Node:
-    """One member: the shell of its cores, and the link of its follower."""
+    """One member: the shell of its cores, and the link of its map subscriber."""
 
     def __init__(self, cluster: Cluster, member: Member) -> None:
         self.id, self.votes, self._cluster = member.id, member.votes, cluster
@@ -144,7 +144,7 @@ class Node:
     def tell_control(self, report: object) -> None:
         self._reports.append(report)
 
-    # --- the follower's `MemberLink` --------------------------------------------------------------
+    # --- the map subscriber's `MemberLink` --------------------------------------------------------
 
     def resolve(self, address: str) -> tuple[str, ...]:
         return (address,)

@@ -1,6 +1,6 @@
 """What a cluster costs that nobody asks: `python benchmarks/idle.py [--seconds 20]`.
 
-Starts three nodes, waits until they are settled, and counts the CPU time of each and of each of its
+Starts three nodes, waits until they are stable, and counts the CPU time of each and of each of its
 threads, in percent of one core.
 
 `--assert-percent 5` ends with exit code 1 if the three together take more.

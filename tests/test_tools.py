@@ -1,4 +1,4 @@
-"""Format, lint, types and floors are part of the suite, and run beside the other tests."""
+"""Format, lint, types and import layers are part of the suite, and run beside the other tests."""
 
 from __future__ import annotations
 

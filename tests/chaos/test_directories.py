@@ -200,7 +200,7 @@ def test_a_stranger_is_critical_for_the_cluster_and_refused_by_new_clients(grown
         grown.freeze(node)
     grown.wipe("n1")
     grown.restart("n1")
-    grown.thaw("n4")  # without a quorum, and no observer: it serves in a minority
+    grown.thaw("n4")  # without a quorum, and not a grantor: it serves in a minority
     wait_until(lambda: not grown.is_alive("n1") or "different clusters" in doctor(grown), "doctor")
     for node in others:
         grown.thaw(node)
@@ -233,7 +233,7 @@ def test_a_non_voter_starts_while_its_seed_is_away(grown: Growing) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("are_non_voters_up", [True, False])
 def test_the_only_voter_is_put_back_from_a_copy(tmp_path: Path, are_non_voters_up: bool) -> None:
-    """Its followers know of versions that its log lacks, so the cluster begins anew, empty."""
+    """Its non-voters know of versions that its log lacks, so the cluster begins anew, empty."""
     with Growing(tmp_path) as cluster:
         cluster.grow(voters=[], non_voters=["n2", "n3"])
         assert cluster.order("stop").code == 0

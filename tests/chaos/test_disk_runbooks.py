@@ -68,7 +68,7 @@ class Site(ClusterUnderTest):
         return len(read)
 
     def has_lost_nothing(self) -> None:
-        """Not even a copy: n2 can stand in for another node."""
+        """Not even a copy: n2 can be a temporary replica for another node."""
         self.wait_state(REF, "UP")
         self.do("status", *WAIT)
         self.kill("n1")

@@ -29,7 +29,7 @@ from tiercluster import Client
 T = TypeVar("T")
 MIB = 2**20
 SIZE_MIB = int(os.environ.get("TIERCLUSTER_LARGE_MIB", "100"))
-LONG_S = 60.0 + SIZE_MIB  # for a refill
+LONG_S = 60.0 + SIZE_MIB  # for a backfill
 SMALL = {f"small{number}": Random(number).randbytes(1000) for number in range(1000)}
 CONTESTED_MIB, OVERWRITES = 12, 6
 FILE_BYTES = 48 * MIB  # the most memory that a file may take

@@ -39,7 +39,7 @@ def is_well(cluster: ClusterUnderTest) -> None:
 
 
 def has_lost_nothing(cluster: ClusterUnderTest) -> None:
-    """Not even a copy: the others can stand in for n1."""
+    """Not even a copy: the others can be temporary replicas for n1."""
     is_well(cluster)
     cluster.kill("n1")
     cluster.wait_state("n1", "DOWN")

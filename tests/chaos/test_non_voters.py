@@ -20,7 +20,7 @@ VALUES = {f"k{number}": number for number in range(2000)}
 def test_non_voters_lose_nothing_when_the_voter_they_subscribe_to_dies(
     tmp_path: Path, fault: str, non_voters: int
 ) -> None:
-    """One follower misses the maps of the failover. Without four there is no majority for it."""
+    """One non-voter misses the maps of the failover. Without four there is no majority for it."""
     with ClusterUnderTest(tmp_path) as cluster:
         for number in range(non_voters):
             cluster.join(f"n{4 + number}")
@@ -30,7 +30,7 @@ def test_non_voters_lose_nothing_when_the_voter_they_subscribe_to_dies(
             getattr(cluster, fault)("n1")
             began = time.monotonic()
             cache.set_many({f"later{number}": number for number in range(100)})
-            print(f"{fault}, {non_voters} followers: served after {time.monotonic() - began:.2f} s")
+            print(f"{fault}, {non_voters} non-voters: served in {time.monotonic() - began:.2f} s")
             assert len(cache.get_many(VALUES)) == len(VALUES)
 
 

@@ -1,4 +1,4 @@
-"""At most one maker of a key and one holder of a lock, while the owner of its lease is killed."""
+"""At most one loader of a key and one holder of a lock, while the owner of its lease is killed."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tiercluster.calls.locks import LockState
 from tiercluster.client.setup import api_of, runner_of
 from tiercluster.errors import TierclusterError
 
-LEASE_S = 3.0  # of makers and locks here
+LEASE_S = 3.0  # of loaders and locks here
 LOAD_S = 0.7
 
 
@@ -131,7 +131,7 @@ def test_there_is_one_loader_and_one_holder_while_owners_are_killed(
             assert cluster.order("tier", "restore", "n1/*", "--wait").code == 0
     fences = [s for s in contenders.spans if s.fence]
     report(
-        "one_maker",
+        "one_loader",
         kills=kills,
         lease_s=LEASE_S,
         spans=len(contenders.spans),

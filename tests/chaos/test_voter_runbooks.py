@@ -238,7 +238,7 @@ def test_voters_that_lost_their_data_rejoin_after_a_recovery(cluster: ClusterUnd
     cluster.kill("n2", "n3")
     for node in ("n2", "n3"):
         cluster.wipe(node)
-    # If they returned while n1 still leads, it would refill them, and nothing needed recovery.
+    # If they returned while n1 still leads, it would backfill them, and nothing needed recovery.
     wait_until(lambda: not cluster.status(at="n1")["quorum"], "n1 has lost its quorum")
     cluster.launch("n2", "n3")
     recover(cluster, "n1")

@@ -64,7 +64,7 @@ class Memory:
 
     @property
     def entries(self) -> dict[bytes, Entry]:
-        """All that the node has, by wire key: values, tokens of tags, claims and locks."""
+        """All that the node has, by encoded key: values, tokens of tags, claims and locks."""
         found = {}
         for key in self._keys:
             peeked = self.cluster["n1"].ask(Peek((key,))).fields

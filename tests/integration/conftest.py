@@ -72,7 +72,7 @@ def client(make: Make) -> Any:
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTest]:
-    """Three real nodes that have settled, for the tests of one file."""
+    """Three real nodes that are stable, for the tests of one file."""
     with ClusterUnderTest(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.wait_until_stable()
         yield cluster

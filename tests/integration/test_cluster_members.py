@@ -96,8 +96,8 @@ def test_a_non_voter_joins_owns_keys_and_leaves_for_good(cluster: ClusterUnderTe
     cluster.wait_state("n4", "UP")
     with cluster.client() as client:
         key = owned_by(client, "n4", 1)[0]
-        assert client.set(key, "on the follower")
-        assert client.get(key) == "on the follower"
+        assert client.set(key, "on the non-voter")
+        assert client.get(key) == "on the non-voter"
     assert non_voter.stop() == 0
     cluster.wait_state("n4", "DOWN")
     stopped = [e["reason"] for e in cluster.cli("events", "--json").lines if e["ref"] == "n4"]

@@ -92,13 +92,13 @@ def test_a_cluster_that_has_not_formed_says_so(single: ServedCluster) -> None:
             Status.DEADLINE,
             "n1 got the request after its deadline (overloaded node or slow network)",
         ),
-        (Status.RETRY, "timed out after 0.3 s: settling"),
+        (Status.RETRY, "timed out after 0.3 s: lease handoff"),
     ],
 )
 def test_a_timeout_says_why_the_node_did_not_answer(
     single: ServedCluster, status: Status, text: str
 ) -> None:
-    single["n1"].script(Kind.GET, lambda _: (status, Refusal("settling"), b""))
+    single["n1"].script(Kind.GET, lambda _: (status, Refusal("lease handoff"), b""))
     assert text in what_get_raises(single.address)
 
 

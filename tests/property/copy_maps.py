@@ -1,4 +1,4 @@
-"""Histories of maps in which members come, go, fill, lose their tiers, and are apart."""
+"""Histories of maps in which members come, go, backfill, lose their tiers, and fall out of sync."""
 
 from __future__ import annotations
 

@@ -114,7 +114,7 @@ class NearWorld:
         past = [v for at, v in self.acknowledged[key] if at <= self.now - NEAR_LEASE_S]
         assert version >= max(past, default=0), "older than a lease"
         assert version >= self.own[key], "not our own write"
-        assert version >= self.heard[key], "recalled and served"
+        assert version >= self.heard[key], "invalidated and served"
         assert version <= self.version[key], "invented"
         return True
 

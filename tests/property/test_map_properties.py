@@ -76,8 +76,8 @@ def check_out_of_sync(before: TierMap, after: TierMap) -> None:
     for member in after.members:
         was = earlier.get(member.id)
         is_further = not set(member.out_of_sync) <= set(was.out_of_sync if was else ())
-        # A node that missed this map can tell from a later one that a member was apart. A new
-        # incarnation has never been apart.
+        # A node that missed this map can tell from a later one that a member was out of sync. A new
+        # incarnation has never been out of sync.
         known = was.out_of_sync_version if was and was.incarnation == member.incarnation else 0
         assert member.out_of_sync_version == (after.version if is_further else known)
 
@@ -93,7 +93,7 @@ def check_copies(tier_map: TierMap) -> None:
         assert list(member.out_of_sync) == sorted(set(member.out_of_sync))
         assert set(member.catching_up) <= known - {member.id, *member.out_of_sync}
         assert list(member.catching_up) == sorted(set(member.catching_up))
-        # A filling member can hold entries, and there is a member to fill from.
+        # A backfilling member can hold entries, and there is a member to backfill from.
         assert not member.backfilling or (member.has_tier and some_serve)
 
 
@@ -182,7 +182,7 @@ def check_state(state: MapState) -> None:
         assert reporters <= up.intersection(grantors) - {member.id}
         assert member.id in up or not reporters
         assert set(member.lost_by) <= reporters
-        # A member that is still filling, or is drained, also counts as out.
+        # A member that is still backfilling, or is drained, also counts as out.
         is_full = sum(not m.serves for m in present if m is not member) >= allowed_out
         counting = member.lost_by if is_full else member.unreachable_by
         assert 2 * len(counting) < len(grantors) or not counting

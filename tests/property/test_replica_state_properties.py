@@ -86,7 +86,8 @@ def check_kept(
         assert all(ME in kept_by for kept_by in between), (slot, between)
         has_new_owner = ME not in (before[0], after[0]) and before[0] != after[0]
         if has_new_owner and any(after[0] in kept_by for kept_by in between[:-1]):
-            # It may have writes of the earlier owner that this node lacks. It sends its tail, but
-            # only for the change that both have seen, and the names of writes no longer count.
+            # It may have writes of the earlier owner that this node lacks. It sends its uncommitted
+            # suffix, but only for the change that both have seen, and the names of writes no longer
+            # count.
             assert last == first + 1, (slot, between)
             assert since[last][slot] > since[first][slot], (slot, between)

@@ -27,7 +27,7 @@ WATCHED = "a watch sees every change"
 LOOK_S = 0.1  # between two looks at all nodes' entries
 TOUCH_S = 600  # the time to live that a step gives; no world lasts so long
 
-Values = Mapping[bytes, bytes | None]  # by wire key
+Values = Mapping[bytes, bytes | None]  # by encoded key
 
 
 @dataclass(slots=True, eq=False)

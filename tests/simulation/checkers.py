@@ -163,7 +163,7 @@ class Checkers:
             self._judge_lease(node, old, new)
 
     def _judge_lease(self, node: SimNode, old: TierMap, new: TierMap) -> None:
-        """Whoever is voted out has no lease, if it knows the observers who vote."""
+        """A member that is voted out has no lease, if its map has the grantors that voted."""
         core: Any = node.core
         was, now = old.member(node.name), new.member(node.name)
         if core is None or was is None or now is None or was.state is now.state:
@@ -240,8 +240,9 @@ class Checkers:
             raise Violation("one version, one map", f"{node.name} at {new.version}: {new.digest}")
 
     def _judge_skip(self, node: SimNode, old: TierMap, new: TierMap) -> None:
-        """A slot that the node did not hold in a skipped map has a new floor, whether it was
-        written to or not. An owner need not notice as long as it had a tier: nobody else served."""
+        """A slot that the node did not hold in a skipped map has a new minimum epoch, whether it
+        was written to or not. An owner need not notice as long as it had a tier: nobody else
+        served."""
         core: Any = node.core
         name, before, min_epochs = (
             node.name,

@@ -328,7 +328,7 @@ class Consensus:
         """The process ``token`` of this node has learned the voters."""
 
     def set_subscribed(self, name: str, is_subscribed: bool) -> None:
-        """This node follows another member from now on, or its own Raft worker again."""
+        """From now on this node gets its maps from another member, or from its Raft worker."""
 
 
 class Etcd(Consensus):

@@ -128,7 +128,7 @@ class ReplicationReceiver:
 
     def _judge_keepers(self, node: SimNode, key: bytes, version: int) -> None:
         """The slot's replicas in the answering node's map, if they have that map too. A node with
-        an older map may have been apart and rejoined since."""
+        an older map may have been out of sync and rejoined since."""
         slot, version_of_map = self._slots[key], _core(node).view.map.version
         kept_by = _core(node).engine.replica_state.table[slot]
         if kept_by[:1] != (node.name,):
@@ -201,10 +201,10 @@ class ReplicationReceiver:
     def why_not_fully_synced(self) -> str:
         """The reason why the replicas are not complete yet; empty if they are."""
         for member in self.newest_map.members:
-            if member.backfilling or member.out_of_sync:
-                return (
-                    f"{member.id} is filling {member.backfilling}, apart from {member.out_of_sync}"
-                )
+            if member.backfilling:
+                return f"{member.id} is backfilling"
+            if member.out_of_sync:
+                return f"{member.id} is out of sync with {member.out_of_sync}"
             if member.catching_up and member.serves:
                 return f"{member.id} is catching up with {member.catching_up}"
         for node in filter(lambda node: node.boot, self.nodes):

@@ -14,7 +14,7 @@ holders have been out since all of them last said that they are complete.
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
 Holders that share a zone, or a host, count as one if the copies could have been in another: on a
-member that served, and was not apart from their owner.
+member that served, and was in sync with their owner.
 
 A stop of the whole cluster takes no node out, unless that loses its disk or is late for the start.
 
@@ -167,8 +167,8 @@ class Excuses:
                 self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
 
     def _note_ousted(self, old: TierMap, new: TierMap) -> None:
-        """A member that is voted out or put apart while it still keeps its copies loses them
-        through a fault, even if it was about to stop by the book."""
+        """A member that is voted out or marked out of sync while it still keeps its copies loses
+        them through a fault, even if it was about to stop by the book."""
         for node in self.nodes:
             was, member = old.member(node.name), new.member(node.name)
             if not (was and member and was.has_tier and node.is_up and was.process == node.token):

@@ -16,9 +16,9 @@ if TYPE_CHECKING:
     from .world import World
 
 OUTLIVED = "a lost domain is outlived"
-SERVED_S = 1.5  # times the patience
+SERVED_S = 1.5  # times the timeout multiplier
 ELECTION_S = 0.5  # more, if the leader was lost: the model's proposals do not wait for the next
-RESTED_S = 4.0  # since the last join, after which no observer doubts a member
+RESTED_S = 4.0  # since the last join, after which no grantor doubts a member
 LOOK_S = 0.05
 
 

@@ -26,7 +26,7 @@ KILL_S = 0.002  # after that
 DOUBT_S = 1.5  # until a member learns the outcome of its report
 SCATTERED_S = 1.0  # longer than a lease
 IN_A_CHECK = ("stop", "come_back", "crash", "disk", "cut")
-VOTED_S = (2.5, 6.0)  # before and after observers that have just started vote a member out
+VOTED_S = (2.5, 6.0)  # before and after grantors that have just started vote a member out
 LOOK_S = 0.02  # between two checks of a condition
 
 

@@ -91,8 +91,8 @@ SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in 
 
 
 class Tag(NamedTuple):
-    """The wire keys with one hash tag. Transactions write the first three together. The token has
-    the name of the first, in another database."""
+    """The encoded keys with one hash tag. Transactions write the first three together. The token
+    has the name of the first, in another database."""
 
     first: bytes
     second: bytes
@@ -366,7 +366,7 @@ def users_plan(plan: Plan) -> Plan:
     )
     if plan.disk_bytes_per_s > SLOW_DISK or plan.largest_bytes < 900:
         return plan
-    # Several times what memory and its buffers hold, so that a refill can outrun the disk.
+    # Several times what memory and its buffers hold, so that a backfill can outrun the disk.
     largest = random.choice((900, 900, 5000))
     return replace(plan, stock=420, memory_bytes=18_000, largest_bytes=largest, cold_bytes=2**23)
 
@@ -497,7 +497,7 @@ def full_plan(plan: Plan) -> Plan:
 
 def many_plan(plan: Plan) -> Plan:
     """Ten members, among which pings are rarer and changes of replicas wait. With an odd seed,
-    only three are observers at first."""
+    only three are grantors at first."""
     return replace(plan, nodes=10, voters=3 * (plan.seed % 2))
 
 

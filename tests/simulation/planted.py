@@ -82,7 +82,7 @@ def _first_voters(original: Any) -> Any:
 
 
 def _those_up(original: Any) -> Any:
-    """A majority of only those observers that are UP."""
+    """A majority of only those grantors that are UP."""
     return lambda self: (len(self._grantors) + 1) // 2
 
 
@@ -164,7 +164,7 @@ BUGS: dict[str, Bug] = (
     | GRANTOR_BUGS
     | TRANSACTION_BUGS
     | {
-        "no settling": Bug(
+        "no lease handoff": Bug(
             set_to(SlotOwnership, "_has_confirmed", lambda self, member: True),
             1,
             only(OWNER),
@@ -237,7 +237,7 @@ BUGS: dict[str, Bug] = (
             only("votes of this incarnation"),
             lags=0.3,
         ),
-        "no floors": Bug(NO_MIN_EPOCHS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
+        "no minimum epochs": Bug(NO_MIN_EPOCHS, 1, only(OLDER), ("pause",), ("n2",), 1.0),
         "a lease without voters": Bug(
             wrapped(Heartbeats, "_needed", _those_up),
             2,

@@ -174,7 +174,7 @@ CHECK_BUGS: dict[str, Bug] = {
         spikes=0.1,
         mute=COPIES,
     ),
-    "no floors, by what is read": Bug(
+    "no minimum epochs, by what is read": Bug(
         NO_MIN_EPOCHS,
         4,
         only(STALE),

@@ -112,10 +112,10 @@ COPY_BUGS: dict[str, Bug] = {
         replicas=3,
         spikes=0.2,
     ),
-    "eras that do not rise": Bug(
+    "epochs that do not rise": Bug(
         wrapped(ReplicaState, "_begin", _same_epoch), 0, only(OLDER), ("cut",), every_s=1.5
     ),
-    "a node that is apart keeps its copies": Bug(
+    "a node that is out of sync keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
     ),
     "a stream resumes as if it had no gap": Bug(
@@ -141,7 +141,7 @@ COPY_BUGS: dict[str, Bug] = {
         ("depose",),
         every_s=2.0,
     ),
-    "the name of a write is not copied": Bug(
+    "the idempotency key is not replicated": Bug(
         set_to(ReplicationReceiver, "_remember_write", lambda self, *args: None),
         39,
         only(COUNTED),
@@ -149,7 +149,7 @@ COPY_BUGS: dict[str, Bug] = {
         every_s=3.0,
         counts=0.6,
     ),
-    "a new owner does not send its tail": Bug(
+    "a new owner does not send its uncommitted suffix": Bug(
         set_to(ReplicationSender, "send_uncommitted", lambda self: None),
         40,
         only(OLDER),
@@ -193,14 +193,14 @@ COPY_BUGS: dict[str, Bug] = {
         mute=(COMPLETE,),
         changes=LASTING,
     ),
-    "a refill is reported done, and nothing sent": Bug(
+    "a backfill is reported done, and nothing sent": Bug(
         set_to(Backfill, "begin", _only_says_backfilled),
         1,
         only(LOST),
         is_roomy=True,
         mute=(COMPLETE,),
     ),
-    "a node always reports itself whole": Bug(
+    "a node always reports itself fully synced": Bug(
         set_to(ReplicaState, "is_fully_synced", property(lambda self: True)),
         0,
         only(LOST),
@@ -215,7 +215,7 @@ COPY_BUGS: dict[str, Bug] = {
         late=1,
         mute=(COMPLETE,),
     ),
-    "nobody is ever called apart": Bug(
+    "nobody is ever marked out of sync": Bug(
         wrapped(ReplicaHealth, "proposals", _never_marked_out_of_sync),
         5,
         only(WELL),

@@ -29,5 +29,5 @@ DIRECTORY_BUGS: dict[str, Bug] = {
     "an older copy runs on as the only voter": Bug(
         ANY_LOG_WILL_DO, 3, only(ONE_CLUSTER), has_directories=True
     ),
-    "a follower knows only its seed": Bug(FLAGS_ALONE, 0, only(REJOINS), has_directories=True),
+    "a non-voter knows only its seed": Bug(FLAGS_ALONE, 0, only(REJOINS), has_directories=True),
 }

@@ -1,4 +1,4 @@
-"""Bugs of the observers: in their word that slots may settle, and in their votes."""
+"""Bugs of the grantors: in their confirmation of a lease handoff, and in their votes."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ def _first_members(original: Any) -> Any:
 
 
 GRANTOR_BUGS: dict[str, Bug] = {
-    "an observer confirms before the members have the map": Bug(
+    "a grantor confirms before the members have the map": Bug(
         set_to(Grants, "_is_awaited", lambda self, process, now: False), 1, only(OWNER), lags=0.3
     ),
-    "an observer confirms while its grant runs": Bug(
+    "a grantor confirms while its grant runs": Bug(
         set_to(Grants, "_has_ended", lambda self, process, holder, now: True),
         0,
         only(OWNER),
@@ -33,7 +33,7 @@ GRANTOR_BUGS: dict[str, Bug] = {
         only(OUTLIVED),
         has_domains=True,
     ),
-    "observers that share a domain": Bug(
+    "grantors that share a domain": Bug(
         wrapped(machine, "_chosen_grantors", _first_members), 6, only(OUTLIVED), has_domains=True
     ),
 }

@@ -103,10 +103,10 @@ LOSS_BUGS: dict[str, Bug] = {
     "one prefix too many empties warm and cold": _of_users(
         wrapped(Purge, "clear", _empties_slots), 2, LOST, COMPLETE
     ),
-    "a drained disk is not refilled": _of_users(
+    "a drained disk is not backfilled": _of_users(
         wrapped(EntryStore, "abandon", _disk_goes_unnoticed), 0, COMPLETE, LOST
     )._replace(changes={"work": ("drain_tier",)}),
-    "a refill outruns the disk": _of_users(
+    "a backfill outruns the disk": _of_users(
         all_of(
             set_to(Tiering, "pressure", property(lambda self: 0)),
             set_to(Tiering, "_drop_overflow", _drops_in_silence),

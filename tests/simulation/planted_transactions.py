@@ -143,7 +143,7 @@ TRANSACTION_BUGS = {
     "a transaction that only reads needs no lease": _bug(
         wrapped(Gate, "_without_lease", _reads_without_lease), 0, STALE, "pause", every_s=1.5
     ),
-    "a refill overwrites orphans one by one": _bug(
+    "a backfill overwrites divergent writes one by one": _bug(
         set_to(UncommittedSuffix, "tear", lambda self, source, ops: None),
         2,
         WHOLE,

@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 
 CAN_VOTE = "new voters can vote"
 DECIDED_S = 2.5  # for a few decisions in a row, some of them lost or late
-BACK_S = 20.0  # until nodes that were away are whole again
+BACK_S = 20.0  # until nodes that were away are fully synced again
 
 
 class Trials:
@@ -143,7 +143,7 @@ class Trials:
         self._loop.after(1.5, node.shard_says, AdminRequested(-2, request))
 
     def _pass(self, seconds: float) -> None:
-        """So long by the most patient node's measure, and the time to decide."""
+        """This duration times the largest timeout multiplier, plus the time to decide."""
         cores: list[Any] = [node.core for node in self._world.nodes if node.is_up]
         timeout_multiplier = max(core._lease.timeout_multiplier for core in cores)
         self._loop.run(self._loop.now + seconds * timeout_multiplier + DECIDED_S)

@@ -4,8 +4,8 @@
 
 Nothing is decided until a majority of the new voters have learned of the end and elect a leader.
 Members that the last leader told know at once. The others elect one more leader in the old log, if
-they are a majority of it, or follow another member, when their coordinator asks for it. As in the
-product, some vote at once and some must hear all others first.
+they are a majority of it, or subscribe to another member, when their coordinator asks for it. As in
+the product, some vote at once and some must hear all others first.
 
 A recovery begins a log without ending the last one. What only the lost voters knew stays in the
 order of all commands, and the others pass it by. The lost voters decide nothing if they return.
@@ -29,7 +29,7 @@ NO_VOTE_YET = Sick("it has no vote yet")
 NO_GROUP = -1  # of a process without a Raft directory, until it has a map
 TOLD = 0.8  # probability that the last leader tells a member of the end before it moves on
 FORGOTTEN = 3  # commands of the last second, of which a journal does not say that they are decided
-CONNECT_S = (0.02, 0.6)  # until a follower hears of the map through its member
+CONNECT_S = (0.02, 0.6)  # until a map subscriber hears of the map through its member
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,7 +146,7 @@ class ConsensusOfGroups(Consensus):
         return len(part.answered) == len(self.voters) - 1
 
     def _term_of(self, seat: Seat) -> int:
-        """A member that follows another hears of no term, unless its own Raft worker does."""
+        """A member that subscribes to another hears of no term, unless its own Raft worker does."""
         return 0 if self._is_subscriber(seat) and not self._may_vote(seat.voter.name) else self.term
 
     def _is_subscriber(self, seat: Seat) -> bool:

@@ -76,7 +76,7 @@ def one_pair(stage: Stage) -> AbstractContextManager[frozenset[str]]:
 @contextmanager
 def flapping(stage: Stage) -> Iterator[frozenset[str]]:
     """The victim's side is cut off and joined again, at random moments about the length of a lease
-    and of the detector's patience."""
+    and of the detector's timeout."""
     side = side_of([stage.victim])
     pairs = between(side, rest_of(stage, side))
     try:

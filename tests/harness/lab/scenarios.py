@@ -85,7 +85,7 @@ DISKS = tuple(
     }.items()
 )
 
-# A bad network can put several nodes out, one after the other, faster than they are refilled.
+# A bad network can put several nodes out, one after the other, faster than they are backfilled.
 NETWORKS = (
     *(replace(split, is_excused=True) for split in SPLITS),
     *(replace(split, name=f"{split.name}_fence", flags=FENCE) for split in SPLITS),

@@ -15,7 +15,7 @@ EARLIER_S = 0.7  # each node notices so much sooner than the one before it
 
 
 class VotersThatReturn(ConsensusOfGroups):
-    """While a voter follows another member, its Raft worker still reports on the leader."""
+    """While a voter subscribes to another member, its Raft worker still reports on the leader."""
 
     def _term_of(self, seat: Seat) -> int:
         name, leader = seat.voter.name, self.leader

@@ -14,7 +14,7 @@ from tiercluster.tiermap import TIERS, AdminState, Health, Member, NodeState, Ti
 
 Untrue = Iterator[str]
 LOOK_S = 0.1
-HEARD_S = 0.5  # beyond the consensus's own patience, until every node has said that it is alone
+HEARD_S = 0.5  # beyond the consensus's own timeout, until every node has said that it is alone
 
 
 class Truth:

@@ -113,7 +113,7 @@ def scene_of(seed: int) -> Scene:
 
 
 def words_plan(seed: int, scene: Scene) -> Plan:
-    """Three voters, and a follower where the command needs one, or as a second shard of n2. No
+    """Three voters, and a non-voter where the command needs one, or as a second shard of n2. No
     faults but that of the scene."""
     is_on_etcd = "etcd" in scene.fault
     has_non_voter = "n4" in scene.command or "voter" in scene.command

@@ -1,4 +1,4 @@
-"""`get_or_set`: one maker, and no caller waits forever or in a queue."""
+"""`get_or_set`: one loader, and no caller waits forever or in a queue."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def test_nothing_is_computed_under_a_lock_that_expired_before_its_grant_came(
     held = memory.locks
     step = first.send(None)  # the answer to the ADD of the first comes only now
     while not isinstance(step, Pause):
-        assert not isinstance(step, Compute), "two makers at once"
+        assert not isinstance(step, Compute), "two loaders at once"
         memory.carry_out(step)
         step = first.send(None)
     assert memory.locks == held != {}, "what the other holds is not touched"

@@ -224,7 +224,7 @@ def test_the_helper_makes_good_requests() -> None:
 @pytest.mark.parametrize(
     "fields",
     [
-        [[b"k"], False],  # below the shortest wire key
+        [[b"k"], False],  # below the shortest encoded key
         [[b"k" * (MAX_ENCODED_KEY_BYTES + 1)], False],
         [[b"\0k", b"k" * (MAX_ENCODED_KEY_BYTES + 1)], False],
         [[b"\0k", "kk"], False],

@@ -1,4 +1,4 @@
-"""Each slot's owner, replicas and filling members: the table against the rule for one slot."""
+"""Each slot's owner, replicas and backfilling members: the table against the rule for one slot."""
 
 from __future__ import annotations
 

@@ -56,8 +56,8 @@ def routed(*members: Member) -> SlotRoute:
     return Router(tier_map).route(SLOT)
 
 
-# The tiers of the owner n1 (n2 and n3 are whole): where work for hot, warm and cold goes, and in
-# which order a key is looked for.
+# The tiers of the owner n1 (n2 and n3 are fully synced): where work for hot, warm and cold goes,
+# and in which order a key is looked for.
 WITHIN_ONE_NODE = [
     ("up up up", "n1/hot n1/warm n1/cold", "n1/hot n1/warm n1/cold"),
     ("down up up", "n1/warm n1/warm n1/cold", "n1/warm n1/cold"),

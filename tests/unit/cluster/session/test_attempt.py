@@ -148,7 +148,7 @@ def test_the_deadline_ends_the_call_with_the_last_known_reason(
     world = world_of(incr())
     ((_, _, _, subcall),) = world.step()
     if said is not None:
-        world.answer(subcall, said, Refusal("settling"))
+        world.answer(subcall, said, Refusal("lease handoff"))
     world.now = 1.0
     assert world.step() == []
     assert isinstance(world.attempt.error, error)
@@ -157,11 +157,11 @@ def test_the_deadline_ends_the_call_with_the_last_known_reason(
 def test_the_reason_is_told_even_if_a_retry_is_under_way_at_the_deadline() -> None:
     world = world_of(incr())
     ((node, _, _, subcall),) = world.step()
-    world.answer(subcall, Status.RETRY, Refusal("settling"))
+    world.answer(subcall, Status.RETRY, Refusal("lease handoff"))
     assert world.step(0.1)
     world.step(1.0)
     assert isinstance(world.attempt.error, DeadlineExceeded)
-    assert str(world.attempt.error).endswith(f"settling; then no response in time from {node}")
+    assert str(world.attempt.error).endswith(f"lease handoff; then no response in time from {node}")
 
 
 @pytest.mark.parametrize(("sent_at", "told"), [(0.1, "after its deadline"), (0.9, "starting")])

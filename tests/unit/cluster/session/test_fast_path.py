@@ -153,7 +153,7 @@ def test_a_refusal_is_planned_again_and_the_other_parts_are_kept(node: str) -> N
 
     def refuse_once(request: Request) -> list[list[bytes]]:
         link.answers = answer
-        refusal = Refusal("settling")
+        refusal = Refusal("lease handoff")
         return [encode_reply(Reply(request.kind, request.rid, 5, 0, Status.RETRY, refusal))]
 
     link.answers = refuse_once

@@ -118,7 +118,7 @@ def test_a_route_is_corrected_and_a_node_is_waited_for_without_budget() -> None:
         world = world_of(incr(), empty())  # type: ignore[arg-type]
         for number in range(8):
             ((_, _, _, subcall),) = world.step(number * 0.1)
-            world.answer(subcall, status, Refusal("settling"))
+            world.answer(subcall, status, Refusal("lease handoff"))
         assert world.attempt.error is None
 
 
@@ -127,14 +127,14 @@ def test_one_call_asks_a_node_that_is_not_ready_and_the_others_wait_for_it() -> 
     worlds = [world_of(GetOp(KEYS[:1]), retries) for _ in range(100)]
     for world in worlds:
         ((_, _, _, subcall),) = world.step()
-        world.answer(subcall, Status.RETRY, Refusal("settling"))
+        world.answer(subcall, Status.RETRY, Refusal("lease handoff"))
     asked = 0
     for tick in range(100, 600):
         now = tick / 1000
         for world in worlds:
             for _, _, _, subcall in world.step(now):
                 asked += 1
-                world.answer(subcall, Status.RETRY, Refusal("settling"))
+                world.answer(subcall, Status.RETRY, Refusal("lease handoff"))
     assert 10 <= asked <= 0.5 / POLL_S + 1
     now, done = 0.6, 0
     while done < 100 and now < 0.8:

@@ -1,4 +1,4 @@
-"""A voter follows another member while its Raft worker is out, and only then."""
+"""A voter subscribes to another member while its Raft worker is out, and only then."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which member a follower stays with, and how far it trusts that member."""
+"""Which member a map subscriber stays with, and how far it trusts that member."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Which member a follower turns to, and when."""
+"""Which member a map subscriber turns to, and when."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ INCARNATIONS = {"n1": "boot#1", "n2": "i2", "n3": "i3"}
 
 
 class Committed:
-    """The log of a cluster of three members, all filled."""
+    """The log of a cluster of three members, all backfilled."""
 
     def __init__(self) -> None:
         self.state = MapState()

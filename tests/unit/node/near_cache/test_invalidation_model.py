@@ -1,4 +1,4 @@
-"""A shard under random verbs and sick tiers: no near copy that was not recalled is out of date.
+"""A shard under random verbs and sick tiers: every outdated near copy has been invalidated.
 
 The world and the histories are those of `engine_model`; here some reads are watched and their
 values kept, as by a client that gets every invalidation at once.

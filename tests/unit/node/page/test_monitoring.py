@@ -51,7 +51,7 @@ def test_the_auditors_counters_have_the_names_that_alerts_use(
 
 @pytest.mark.parametrize("name", ["denied", "refused", "digest_mismatches", "failed_frames"])
 def test_the_counters_of_the_consensus_are_shown_and_rise(scraped: Monitored, name: str) -> None:
-    assert scraped.event(f"raft_{name}") is None, "a follower has none to show"
+    assert scraped.event(f"raft_{name}") is None, "a non-voter has none to show"
     scraped.tell(RaftCounters())
     assert scraped.event(f"raft_{name}") == 0
     scraped.tell(RaftCounters(**{name: 2}))

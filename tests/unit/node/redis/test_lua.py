@@ -188,7 +188,7 @@ def test_no_address_is_shown() -> None:
     assert run("return {tostring({}), tostring(type)}") == [b"table: 0x0", b"function: 0x0"]
 
 
-# --- tolls change no program ----------------------------------------------------------------------
+# --- metering changes no program ------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

@@ -352,7 +352,7 @@ def test_a_replica_that_has_lost_its_memory_is_not_sent_what_is_on_its_disk() ->
 
 @pytest.mark.parametrize("is_checked", [False, True])
 def test_slots_count_as_lost_if_their_owner_dies_before_the_check(is_checked: bool) -> None:
-    """n3 stands in for n1, and has copied nothing. The map does not say what n1 has so far."""
+    """n3 is a temporary replica for n1, and still empty. The map does not say what n1 has."""
     cluster = Returning(SMALL)
     cluster.holds = lambda message: message.kind is Kind.BACKFILL and not is_checked
     cluster.start()

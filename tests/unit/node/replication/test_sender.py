@@ -21,8 +21,8 @@ from .sender_world import N1, N2, N3, World
 
 
 def test_a_slot_that_has_moved_away_is_not_backfilled() -> None:
-    """The member that is filled first owns the slots; this one was filling a third. Its messages
-    would be refused, and all behind them would wait."""
+    """The member that is backfilled first owns the slots; this one was backfilling a third. Its
+    messages would be refused, and all behind them would wait."""
     backfilling_members = [replace(member, backfilling=True) for member in (N2, N3)]
     world = World(map_of(1, N1, *backfilling_members))
     table = holders(map_of(2, N1, N2, backfilling_members[1]))

@@ -147,8 +147,8 @@ def told_by(
 def test_a_replicated_write_that_was_dropped_since_is_not_reported_as_done(
     counts: bool,
 ) -> None:
-    """n1 fills. n3 sends it a write that n2 misses, and dies. n2 then owns the key without that
-    write, and fills n1 with the older value. Finally n1 owns the key and is asked about the
+    """n1 backfills. n3 sends it a write that n2 misses, and dies. n2 then owns the key without that
+    write, and backfills n1 with the older value. Finally n1 owns the key and is asked about the
     write."""
     newcomer = replace(N1, backfilling=True)
     first = map_of(1, newcomer, N2, N3)
@@ -243,8 +243,8 @@ def test_an_unseen_incr_or_add_is_unknown_to_a_node_that_is_new_to_the_slot() ->
 
 
 def test_an_incr_sent_to_an_owner_that_lags_behind_the_map_is_not_applied_again() -> None:
-    """n1 is apart from n3, which is removed by force. n3 and its replica have not got that map when
-    the INCR is first sent, so they may have applied it (decision 0034)."""
+    """n1 is out of sync with n3, which is removed by force. n3 and its replica have not got that
+    map when the INCR is first sent, so they may have applied it (decision 0034)."""
     n1, n4 = replace(N1, out_of_sync=("n3",)), replace(N2, id="n4", incarnation="i4")
     before, after = (
         map_of(1, n1, N2, N3, n4),

@@ -94,7 +94,7 @@ AT = FORCED_RECONFIGURATION_GAP + 4
         (ClusterInfo("b:1", "n1#1", AT, "m", AT + 99), []),
         (ClusterInfo("b:1", "n1#1", 0, "", 7), []),
         (ClusterInfo("b:1", "n1#1", AT, "a", AT + 99), [SplitBrainDetected(AT, AT + 99)]),
-        (ClusterInfo("b:1", "n1#1", AT + 9, "a", AT + 9), []),  # it has to leap first
+        (ClusterInfo("b:1", "n1#1", AT + 9, "a", AT + 9), []),  # it must reconfigure first
         (
             ClusterInfo("b:1", "n1#1", 0, "", AT),
             [SplitBrainDetected(AT, AT)],

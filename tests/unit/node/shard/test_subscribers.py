@@ -58,7 +58,7 @@ def test_missed_changes_come_in_order_before_the_whole_map(
     world = World()
     for _ in range(NEWEST):
         world.change_map(recovered_in)
-    world.subscribe(b"follower", 0.0, args)
+    world.subscribe(b"subscriber", 0.0, args)
     assert bases == [sent.reply.fields.base for sent in world.outbox]
 
 
@@ -106,7 +106,7 @@ def test_a_subscriber_gets_every_map_with_its_events_and_a_client_without() -> N
     world = World()
     for _ in range(3):
         world.change_map()
-    world.subscribe(b"follower", 0.0, Subscribe(1, replay=True))
+    world.subscribe(b"subscriber", 0.0, Subscribe(1, replay=True))
     world.subscribe(b"client", 0.0, Subscribe(1))
     assert events_sent() == [[2], [3], [2, 3], []]
     world.change_map()

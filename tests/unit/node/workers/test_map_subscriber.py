@@ -1,4 +1,4 @@
-"""The follower's thread, with a member that is played by hand."""
+"""The map subscriber's thread, with a member that is played by hand."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from tiercluster.tiermap.raft import BarrierDone
 
 
 class World:
-    """A follower that has subscribed to its seed."""
+    """A map subscriber that has subscribed to its seed."""
 
     def __init__(self, member: zmq.Socket[bytes]) -> None:
         self.member = member

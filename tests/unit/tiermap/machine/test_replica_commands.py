@@ -47,7 +47,7 @@ def joined(node: str, incarnation: str = "i1", expected: str = "") -> NodeJoined
 
 
 def cluster(*commands: Command, count: int = 3) -> MapState:
-    """n1 to n``count`` have joined, one after the other, and filled."""
+    """n1 to n``count`` have joined, one after the other, and backfilled."""
     state = MapState()
     for i in range(1, count + 1):
         state = apply(state, joined(f"n{i}"))
@@ -83,7 +83,7 @@ def code(state: MapState) -> OutcomeCode:
     return state.outcomes[-1].code
 
 
-# --- filling --------------------------------------------------------------------------------------
+# --- backfilling ----------------------------------------------------------------------------------
 
 
 def test_the_second_member_backfills_before_it_serves() -> None:
@@ -164,7 +164,7 @@ def test_with_too_few_members_for_copies_keys_still_move_only_once_they_are_copi
     assert member(state, "n2").out_of_sync == ("n1",)
 
 
-# --- apart ----------------------------------------------------------------------------------------
+# --- out of sync ----------------------------------------------------------------------------------
 
 
 def test_a_member_that_confirms_no_writes_is_out_of_sync_until_it_does() -> None:
