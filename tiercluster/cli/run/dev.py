@@ -223,7 +223,7 @@ ONE_MACHINE = Layout()
 def plans(
     nodes: int, port: int, data: Path, extra: Sequence[str] = (), layout: Layout = ONE_MACHINE
 ) -> tuple[NodePlan, ...]:
-    """The nodes of a local cluster: the first ones vote, the rest follow."""
+    """The nodes of a local cluster: the first ones vote, the rest do not."""
     voters = range(layout.voters(nodes))
     return tuple(
         _plan(i, i in voters, voters, port, data, (*layout.flags(i), *extra)) for i in range(nodes)
@@ -369,8 +369,8 @@ def dev(
 
     Node i is named ni and listens on PORT+i-1 (clients), PORT+99+i (Raft), PORT+199+i (HTTP) and
     PORT+299+i (Redis clients). Its files and log are in DIR/ni. The first five nodes are voters
-    (three, with three or four hosts) and the rest are followers. If TIERCLUSTER_CREDENTIALS is set,
-    the nodes use those credentials and open no Redis port.
+    (three, with three or four hosts) and the rest are non-voters. If TIERCLUSTER_CREDENTIALS is
+    set, the nodes use those credentials and open no Redis port.
 
     If a node dies, it is reported and the others keep running. Try kill -9 on one node, or on all
     nodes of a host or zone.

@@ -1,7 +1,7 @@
 """The shards of a machine: their number, and the id, ports, disk and share of each.
 
     shard 0    ID      the ports        DATA             the vote, if there is one
-    shard k    ID.k    the ports + k    DATA/shards/k    follows
+    shard k    ID.k    the ports + k    DATA/shards/k    non-voter
 
 The Redis address is shared, so shard k has a port of its own at + 1 + k. A `Record` in the data
 directory keeps each shard on its disk, and names those that a lower number leaves over.

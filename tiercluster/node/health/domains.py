@@ -57,7 +57,7 @@ def overloaded(tier_map: TierMap) -> tuple[str, float] | None:
 
 def shared_votes(tier_map: TierMap) -> SharedVotes | None:
     """The machine, or else zone, that has several votes, and without which there is no majority.
-    On etcd the observers count as voters."""
+    On etcd the lease grantors count as voters."""
     voters = tuple(m for m in tier_map.members if m.votes or m.grants_leases)
     for level in _LEVELS:
         votes = Counter(map(level, voters))

@@ -380,7 +380,7 @@ def of_voters_together(tier_map: TierMap) -> Iterator[Finding]:
     """A finding if the quorum depends on one host or zone that has several votes."""
     shared = domains.shared_votes(tier_map)
     if shared and tier_map.is_on_etcd:
-        share = f"{len(shared.voters)} of {len(tier_map.grantors)} observers"
+        share = f"{len(shared.voters)} of {len(tier_map.grantors)} lease grantors"
         text = f"{share} are {domains.where(shared.domain)}: without it there is no quorum"
         advice = "run nodes in at least three zones, or on three hosts"
         yield Finding(FindingKind.VOTERS_TOGETHER, "", text, advice)

@@ -14,7 +14,7 @@ from tiercluster.node.unknown_commands import by_feature, tried
 from tiercluster.tiermap import TIERS, Tier, TierMap
 
 _SILENCE = NodeStatus()
-# Why a refill waits, by the end of its counter's name; the first that applies is reported.
+# Why a backfill waits, by the end of its counter's name; the first that applies is reported.
 WAITS = {
     "room": "has no room until its disk is back",
     "restart": "is waiting up to 90 s for a stopped node to return",
@@ -47,7 +47,7 @@ class View:
         return max(knowing, key=lambda status: status.version).leader if knowing else None
 
     def _witnesses(self) -> list[NodeStatus]:
-        """The nodes whose word counts that there is a quorum. A follower only knows what it was
+        """The nodes whose word counts that there is a quorum. A non-voter only knows what it was
         told a moment ago, so it counts only in place of a member that did not answer."""
         is_any_unheard = any(m.raft and m.id not in self.statuses for m in self.map.present)
         statuses = self.statuses.values()
