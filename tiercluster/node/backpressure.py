@@ -51,8 +51,8 @@ class TimeSlice:
 
 
 class Output:
-    """Pieces of answers, in order. They stay apart, so that a long answer is never copied at
-    once."""
+    """A connection's unsent answers, in order. The pieces are not joined, so that a long answer is
+    never copied in one step."""
 
     __slots__ = ("_pieces", "is_full", "size_bytes")
 
@@ -113,7 +113,7 @@ class ConnectionProtocol(Protocol):
 
     @property
     def reads_ahead(self) -> bool:
-        """It takes input while requests wait, too."""
+        """Whether the protocol accepts input even while earlier requests wait."""
 
     @property
     def is_paused(self) -> bool:
@@ -125,7 +125,7 @@ class ConnectionProtocol(Protocol):
 
     @property
     def is_identified(self) -> bool:
-        """The client has shown that it belongs here, so it may stay idle."""
+        """Whether the client has authenticated, and so may stay idle."""
 
     def data_received(self, data: bytes) -> None:
         """Start the requests that are complete now. Only called while it `wants_input` or
@@ -146,9 +146,13 @@ class ConnectionProtocol(Protocol):
 
 
 class Connection:
-    """What the limits know of one connection. ``unsent``: taken from the output, but not accepted
-    by the socket yet. ``counted_bytes``: all that it held when last counted. ``progress_at``: when
-    it connected or, once identified, last accepted output, or sent more while it ``is_stuck``."""
+    """The state that `ConnectionLimits` keeps for one connection.
+
+    ``unsent``: bytes taken from the output that the socket has not accepted yet.
+    ``counted_bytes``: the connection's memory at the last count.
+    ``progress_at``: when the client connected or, once authenticated, last accepted output.
+    ``is_stuck``: the client has accepted no output for STUCK_S. Input then counts as progress.
+    """
 
     __slots__ = ("counted_bytes", "is_stuck", "progress_at", "protocol", "unsent")
 
@@ -233,8 +237,8 @@ class ConnectionLimits(Generic[C]):
         return self._held_bytes < AHEAD_BYTES
 
     def count_memory(self, connection: C) -> None:
-        """Count anew what it holds. While all together hold too much, drop the one that holds
-        most; first those that have not identified themselves."""
+        """Update the connection's memory count. While the port is above MAX_HELD_BYTES, drop the
+        largest connections, unauthenticated ones first."""
         held = self._recount(connection, connection.protocol.held_bytes + connection.unsent_bytes)
         if held <= FAIR_BYTES or self._held_bytes <= MAX_HELD_BYTES:
             return
@@ -264,9 +268,13 @@ class ConnectionLimits(Generic[C]):
 
 
 class Strangers(Generic[C]):
-    """The connections of a port that have not identified themselves. Nothing more may be done for
-    them, and none accepted, before ``due``. ``is_only_way``: the port's clients have no other to
-    fall back on. So they get more time, and are limited in neither number nor reads."""
+    """Limits the time spent on a port's unauthenticated connections, so that a flood of handshakes
+    cannot starve the shard.
+
+    ``due``: before this time the port neither accepts nor serves such a connection.
+    ``is_only_way``: the port's clients have no other port to fall back on, so they get more time,
+        and neither their number nor their reads are limited.
+    """
 
     def __init__(self, *, is_only_way: bool = False) -> None:
         self._is_only_way = is_only_way
@@ -290,12 +298,12 @@ class Strangers(Generic[C]):
         self._reads.pop(connection, None)
 
     def may_read(self, connection: C) -> bool:
-        """Count a read; False if it has had enough."""
+        """Count a read from an unauthenticated connection; False above MAX_STRANGER_READS."""
         reads = self._reads[connection] = self._reads.get(connection, 0) + 1  # also after a RESET
         return reads <= MAX_STRANGER_READS or self._is_only_way
 
     def spend(self, seconds: float, now: float) -> None:
-        """Count the time of one step. What was not used is saved, up to that of one turn."""
+        """Charge one step to the time budget. Unused budget is saved, up to one turn's worth."""
         share = ONLY_WAY_SHARE if self._is_only_way else STRANGER_SHARE
         self.due = max(self.due, now - PORT_TURN_S / share) + max(seconds, MIN_STEP_S) / share
 
@@ -399,7 +407,8 @@ class UnreadAnswers:
 
 @dataclass(slots=True)
 class _Requests:
-    """``received``: the system's count at ``counted_at``."""
+    """The estimated unread bytes of one connection. ``received``: the operating system's count of
+    received bytes at ``counted_at``."""
 
     counted_at: float
     received: int = 0

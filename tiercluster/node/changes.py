@@ -1,5 +1,6 @@
-"""How a write leaves its owner: as a `Batch` for the replicas, under a name by which the next owner
-recognizes its retry, and as an invalidation for the near caches that have the old value."""
+"""How a write leaves its owner: as a `Batch` for the replicas, with an idempotency key by which the
+next owner recognizes a retry, and as an invalidation for the near caches that have the old value.
+"""
 
 from __future__ import annotations
 
@@ -19,14 +20,14 @@ from tiercluster.cluster.protocol.messages import (
 from .effects import Origin, SetKeys
 from .tiers.blocks import Record
 
-# --- Write names ----------------------------------------------------------------------------------
-# The name that a write carries to the replicas, so that the next owner recognizes its retry.
+# --- Idempotency keys -----------------------------------------------------------------------------
+# The id that a write carries to the replicas, so that the next owner recognizes its retry.
 #
 # client id | flags (1 byte), request id (7) | milliseconds until its deadline (4)
 
 NO_IDEMPOTENCY_KEY = bytes(IDEMPOTENCY_KEY_BYTES)  # for writes whose retries need not be recognized
 COUNTED = 0x80  # flag: the write was an INCR
-BY_KEY = 0x40  # flag: a SET whose name other keys may share
+BY_KEY = 0x40  # flag: a SET whose idempotency key several cache keys may share
 MAX_MS = 2**32 - 1
 
 _INCR = Kind.INCR
@@ -35,8 +36,11 @@ _COUNTED, _BY_KEY = COUNTED << 56, BY_KEY << 56
 
 
 def idempotency_key_of(origin: Origin, now: float) -> bytes:
-    """All attempts of a SET are named after the first, however its keys are split among owners.
-    Other writes have a name only if they are never split."""
+    """The idempotency key that is replicated with this write.
+
+    All attempts of a SET use the id of the first request, however the keys are split among owners.
+    Other writes get an idempotency key only if they are never split.
+    """
     if origin.prior or (len(origin.keys) > 1 and origin.kind is Kind.STORE):
         rid = (origin.prior or origin.rid) | _BY_KEY
     elif len(origin.keys) == 1 or origin.kind is Kind.TRANSACT:
@@ -56,7 +60,7 @@ def read_idempotency_key(idempotency_key: bytes) -> tuple[bytes, int, float, boo
 
 
 def sets_in(message: Replicate) -> Iterator[SetKeys]:
-    """The SETs in this message whose names have the BY_KEY flag."""
+    """The SETs in this message whose idempotency keys have the BY_KEY flag."""
     end = 0
     for (idempotency_key,), run in groupby(
         iter_unpack(f"{IDEMPOTENCY_KEY_BYTES}s", message.idempotency_keys)

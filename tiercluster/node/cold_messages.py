@@ -123,7 +123,10 @@ ColdCommand = (
 
 @dataclass(frozen=True, slots=True)
 class ColdDone:
-    """``is_empty``: a probe found no block in the store."""
+    """A command has succeeded.
+
+    ``is_empty``: a probe found no block in the store.
+    """
 
     token: int
     took_s: float
@@ -154,8 +157,11 @@ class ColdBlocks:
 
 @dataclass(frozen=True, slots=True)
 class ColdOpened:
-    """``marker`` and ``index`` come from the last clean close; opening removes them. Without a
-    marker the store is empty."""
+    """The store is open.
+
+    ``marker`` and ``index`` come from the last clean close; opening removes them. Without a marker
+    the store is empty.
+    """
 
     token: int
     marker: tuple[str, int] | None

@@ -37,11 +37,15 @@ class Watching:
 
 @dataclass(slots=True)
 class Origin:
-    """Where a request came from, for its answer. ``deadline`` is in monotonic seconds, 0: none.
-    ``client`` is set only for writes, whose answers are remembered under it. ``keys`` are those
-    that the request concerns. ``watching`` is set only for reads whose values the client caches.
-    ``under`` is the map version under which the request was admitted. Only for the retry of a
-    SET: ``prior`` is the id of its first request, ``done`` its `Retries.earlier_versions`."""
+    """The sender and context of a request, kept until the request is answered.
+
+    ``deadline``: in monotonic seconds; 0: none.
+    ``client``: set only for writes, whose answers are remembered under this id for retries.
+    ``watching``: set only for reads whose values the client keeps in its near cache.
+    ``under``: the map version under which the request was admitted.
+    ``prior``, ``done``: for the retry of a SET, the id of the first request, and the result of
+        `Retries.earlier_versions`.
+    """
 
     identity: bytes
     rid: int
@@ -68,7 +72,8 @@ class LateAnswer:
 
 @dataclass(slots=True)
 class Release:
-    """An answer that has waited for the replicas. ``is_good`` False: they may never confirm it."""
+    """Send an answer that was held for the replicas' confirmation. ``is_good`` is False if the
+    confirmation may never come."""
 
     origin: Origin
     answered: Answer
@@ -88,7 +93,8 @@ class Remembered:
 
 @dataclass(slots=True)
 class ToItself:
-    """What would be a `ToPeer`, for keys of this node. It passes the gate like any request."""
+    """A request that this node sends to itself in place of a `ToPeer`. It passes the gate like any
+    other request."""
 
     kind: Kind
     fields: Fields

@@ -73,7 +73,7 @@ MAX_KEPT = 200_000  # locks in all records; a report that would exceed it is not
 
 
 def is_lock(key: bytes) -> bool:
-    """Whether this wire key belongs to a lock, of `lock` or of `get_or_set`. The mark must be
+    """Whether this encoded key belongs to a lock, of `lock` or of `get_or_set`. The mark must be
     in its namespace: the rest is a client's to choose."""
     return key.startswith(LOCKS_MARK, 1) and key[0] >= len(LOCKS_MARK)
 
@@ -158,7 +158,7 @@ class LockRequests:
         self._peers.send(node, Kind.LOCKS_QUERY, LocksQuery(slot), b"", finish, now)
 
     def saved(self, now: float, wall: WallClock) -> bytes:
-        """What the next process must know."""
+        """The encoded lock records, which a clean stop leaves for this node's next process."""
         report, at = self.table.for_successor(now)
         return cbor2.dumps([wall.stamp(at), *(getattr(report, f.name) for f in fields(report))])
 
@@ -186,8 +186,12 @@ def _is_well_formed(args: Store) -> bool:
 
 
 class LockTable:
-    """``next_version`` returns growing versions. ``query`` asks a member for its report, which must
-    include a slot; the answer goes to `receive`. Times are monotonic seconds."""
+    """The locks of this node's slots. After a slot has moved here, the table grants no lock that an
+    earlier owner may have granted to another client.
+
+    ``next_version`` returns growing versions. ``query`` asks a member for a lock report that
+    includes a given slot; the answer goes to `receive`. Times are monotonic seconds.
+    """
 
     def __init__(
         self,
@@ -225,8 +229,8 @@ class LockTable:
     # --- requests, each after `prepare` ---------------------------------------------------------
 
     def add(self, key: bytes, slot: int, holder: int, ttl: float, now: float) -> int | None:
-        """The version of the lock, also if ``holder`` has it already; REFUSED if another client
-        holds it, or may; None if there is no room."""
+        """Take a lock and return its version, also if ``holder`` already has the lock. REFUSED if
+        another client holds it or the slot is in doubt; None if the table is full."""
         if (held := self._find(key, slot, now)) is not None:
             return held.version if holder and held.holder == holder else REFUSED
         if self._is_in_doubt(slot, now):
@@ -244,8 +248,11 @@ class LockTable:
         return self._put(key, slot, Held(self._next_version(), held.holder, now + ttl))
 
     def renew(self, key: bytes, slot: int, own: Held, may_put_back: bool, now: float) -> int:
-        """The version of the lock if ``own.holder`` has it, else REFUSED. ``own``: the lock as the
-        holder knows it. Of two that put one lock back, the one that got it later has it."""
+        """Renew the lock ``own``, as its holder knows it, and return the version, or REFUSED.
+
+        While the slot is in doubt, a holder may put back a lock that this node does not know. If
+        two holders do so, the higher version wins.
+        """
         held = self._find(key, slot, now)
         if held is not None and held.holder == own.holder:
             if own.version < held.version:  # extended since this renewal was sent
@@ -290,9 +297,12 @@ class LockTable:
     # --- what earlier owners granted ------------------------------------------------------------
 
     def prepare(self, slot: int, now: float) -> bool:
-        """Find out what is known of a served slot's locks; False while members are being asked. If
-        they are not known, the slot stays unopened until one is changed: a member that was only
-        frozen may report them yet."""
+        """Load the locks that earlier owners granted in a slot, before a request uses the slot.
+        Returns False while members are still being asked.
+
+        If the locks cannot be known, the slot is in doubt. It then stays unopened until a lock
+        changes, because a member that was only frozen may still send its report.
+        """
         if slot in self._open:
             return True
         self._served[slot] = min(self._served[slot], self._serving_time(now))
@@ -306,7 +316,8 @@ class LockTable:
         return True
 
     def _needed(self, slot: int, now: float) -> int | None:
-        """The version up to which a record must reach to lack nothing; None: not known yet."""
+        """The map version up to which a record must reach to have all locks of the slot. Asks the
+        members that have not reported, and returns None while waiting for them."""
         gained, records = self._gained.get(slot, EVER), self._records
         if records.of[slot].exact >= gained:
             return gained
@@ -364,19 +375,19 @@ class LockTable:
         return self._records.report(self._me, version, slots, now)
 
     def stop(self, now: float) -> None:
-        """This process changes no lock any more."""
+        """Turn the locks of all owned slots into records: this process changes no more locks."""
         self._is_stopped = True
         for slot, gained in self._gained.items():
             self._close(slot, gained, self._view.version + 1, now)
 
     def for_successor(self, now: float) -> tuple[Locks, float]:
-        """All records after `stop`, and their time. A process that never joined passes on what it
-        found."""
+        """All records after `stop`, and their time, for this node's next process. A process that
+        never joined passes on the records that it inherited."""
         return self._inherited or (self._records.report(self._me, EVER, range(SLOTS), now), now)
 
     def succeed(self, report: Locks, reported_at: float, now: float) -> None:
-        """Take what an earlier process left for its successor. Only the map can tell whether that
-        was the last one of this node, so it counts once this process has joined."""
+        """Take the records that an earlier process saved. They are used only after this process has
+        joined, because only the map can tell whether another process ran in between."""
         self._inherited = report, min(reported_at, now)
         if self._me.incarnation:
             self._inherit()
@@ -420,8 +431,8 @@ class LockTable:
         self._inherit()
 
     def _close(self, slot: int, gained: int, version: int, now: float) -> None:
-        """Make the record of a slot in which only this node can have changed a lock, from the
-        version ``gained`` up to ``version``."""
+        """Make the record of a slot that this node gives up, for the next owner. From map version
+        ``gained`` up to ``version``, only this node can have changed the slot's locks."""
         record, at = self._records.of[slot], self._serving_time(now)
         served_s, self._served[slot] = max(at - self._served[slot], 0.0), inf
         if slot in self._open:
@@ -435,7 +446,7 @@ class LockTable:
         self._records.of[slot] = record
 
     def handoff_completed(self, now: float) -> None:
-        """Every slot of this node is served, so no other node changes its locks."""
+        """Start the grace period of the gained slots: no other node changes their locks now."""
         while self._unserved:
             slot = self._unserved.pop()
             self._served[slot] = min(self._served[slot], self._serving_time(now))
@@ -468,7 +479,7 @@ def _gained(slots: Sequence[int], gained: Sequence[int]) -> dict[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Held:
-    """``holder``: a number that the client chose before it asked; 0: none."""
+    """A granted lock. ``holder``: a number that the client chose before it asked; 0: none."""
 
     version: int
     holder: int
@@ -476,10 +487,13 @@ class Held:
 
 
 class SlotRecord(NamedTuple):
-    """Of the changes made under maps before version ``exact``, ``locks`` lacks none. Of those made
-    before version ``through``, no record lacks one of the last ``clear_s`` seconds in which the
-    slot was served. The two versions differ once an owner that had no record has served for a whole
-    grace period."""
+    """What is known of one slot's locks.
+
+    ``exact``: ``locks`` reflects every change made under maps before this version.
+    ``through``, ``clear_s``: under maps before version ``through``, no change is unknown from the
+        last ``clear_s`` seconds in which the slot was served.
+    The two versions differ once an owner without a record has served for a whole grace period.
+    """
 
     exact: int
     locks: Mapping[bytes, Held]
@@ -550,8 +564,8 @@ class Records:
                 self.of[slot] = self.of[slot]._replace(through=through, clear_s=clear_s)
 
     def page(self, slots: Sequence[int], wanted: int | None) -> list[int]:
-        """Those of the slots that share a message with ``wanted``, else with the newest record. No
-        two pages have a lock in common, so few questions fetch them all."""
+        """The slots to put into one report: the page that has ``wanted``, or else the page with the
+        newest record. Pages share no locks, so few queries fetch them all."""
         pages: list[list[int]] = [[]]
         room = MAX_REPORTED
         for slot in sorted(slots, key=lambda slot: -self.of[slot].exact):

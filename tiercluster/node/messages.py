@@ -77,7 +77,8 @@ class PingReceived:
 
 @dataclass(frozen=True, slots=True)
 class SplitBrainDetected:
-    """Our history, recovered in map ``since``, must overrule one that has reached ``version``."""
+    """The history that we recovered in map ``since`` must win a split brain against a history that
+    has reached ``version``."""
 
     since: int
     version: int
@@ -85,8 +86,8 @@ class SplitBrainDetected:
 
 @dataclass(frozen=True, slots=True)
 class SplitBrainLost:
-    """The voters were recovered in map ``version``, which we lack. The member at ``address`` has
-    it."""
+    """This node is on the losing side of a split brain: the voters were recovered in map
+    ``version``, which it lacks. The member at ``address`` has that map."""
 
     address: str
     version: int
@@ -113,13 +114,16 @@ class PeerLatency:
 
 @dataclass(frozen=True, slots=True)
 class ShardTurn:
-    """A turn of the shard's loop at ``at`` (monotonic seconds), reported with every heartbeat and
-    after each Withhold. ``withheld``: members that get no grant from now on, and hold none but
-    those that were reported. ``fully_synced``: this node
-    has all entries that map ``version`` assigns to it. ``unreachable``: members that have stopped
-    answering our pings or confirming our writes. ``is_news``: this report differs from the last.
-    ``is_full``: it is not whole, but has all entries that it has room for. ``timeout_multiplier``:
-    the shard's, which follows the observers' if this node is none."""
+    """The shard's sign of life, sent with every heartbeat and after each Withhold.
+
+    ``at``: the time of this turn of the shard's loop, in monotonic seconds.
+    ``withheld``: members that get no grant from now on, and hold only grants already reported.
+    ``fully_synced``: this node has all entries that map ``version`` assigns to it.
+    ``unreachable``: members that have stopped answering our pings or confirming our writes.
+    ``is_news``: this report differs from the last.
+    ``is_full``: the node is not fully synced, but has all entries that it has room for.
+    ``timeout_multiplier``: the shard's; a node that is no grantor takes it from the grantors.
+    """
 
     at: float
     withheld: frozenset[str]
@@ -295,7 +299,7 @@ class ConsensusReport:
     """The consensus as this node sees it, for `status`. ``digest_mismatches``: how often another
     member computed a different state from the same commands. ``latched``: this node's tiers that
     relapsed too often and are no longer probed. ``is_first_hand``: its own Raft worker reports the
-    quorum, not a member that it follows. ``failed_frames``: committed commands that
+    quorum, not a member that it subscribes to. ``failed_frames``: committed commands that
     its Raft worker could not apply. ``other_voters``, ``strangers``: as in NodeStatus."""
 
     leader: str | None

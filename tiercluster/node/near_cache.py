@@ -1,4 +1,4 @@
-"""The keys in each client's near cache, and the recalls that tell it when they change.
+"""The keys in each client's near cache, and the invalidations that are sent when they change.
 
     watch --the key is written--> notified once, forgotten
       ^---------read again-----------+
@@ -88,7 +88,7 @@ def _remove(watcher: Watcher, key: bytes, bucket: _Bucket) -> None:
 
 class InvalidationTable:
     """The watches of all clients. ``count``: current watches; ``keys_invalidated``: keys sent in
-    recalls; ``has_invalidations``: whether `pop_invalidations` has something to return."""
+    invalidations; ``has_invalidations``: whether `pop_invalidations` has something to return."""
 
     def __init__(self, subscription: int = 0) -> None:
         """``subscription`` is the base for subscription numbers; it should differ per process."""

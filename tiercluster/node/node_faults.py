@@ -38,7 +38,10 @@ class Process(Protocol):
 
 
 class NodeFaults:
-    """``cut_off_until``: before this time, nothing passes between this node and other members."""
+    """Applies the faults that a game day injects into this node.
+
+    ``cut_off_until``: before this time, nothing passes between this node and other members.
+    """
 
     def __init__(self, is_allowed: bool, process: Process) -> None:
         self._is_allowed = is_allowed

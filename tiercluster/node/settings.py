@@ -216,7 +216,7 @@ class NodeSettings:
             raise ValueError(f"replicas must be from 1 to {MAX_REPLICAS}")
         if self.map and (self.join or self.peers):
             raise ValueError(
-                "use only one of --map (etcd), --peer (a voter) and --join (a follower)"
+                "use only one of --map (etcd), --peer (a voter) and --join (a non-voter)"
             )
         if self.map_secrets and not self.map:
             raise ValueError("--map-secrets requires --map: add --map, or remove it")

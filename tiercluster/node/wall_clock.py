@@ -25,8 +25,11 @@ class Stamp(NamedTuple):
 
 @dataclass(slots=True)
 class WallClock:
-    """``offset_s``: the wall clock minus the monotonic one. ``boot_id``: names the machine's
-    boot, within which all processes share the monotonic clock; empty if unknown."""
+    """Translates between Unix time and monotonic time.
+
+    ``offset_s``: the wall clock minus the monotonic one. ``boot_id``: names the machine's boot,
+    within which all processes share the monotonic clock; empty if unknown.
+    """
 
     offset_s: float = 0.0
     boot_id: str = ""

@@ -130,7 +130,7 @@ class ChunkTable:
         """Remove the values of which the disk gives up a chunk that clients would read here, and
         return how many they are. ``owned``: 1 for each slot that this node owns."""
         # The rest of such a value is of no use, and the disk must know that before it goes on:
-        # 1. A refill has brought the chunks slot by slot, so all values lie mixed on the disk.
+        # 1. A backfill has brought the chunks slot by slot, so all values lie mixed on the disk.
         # 2. The disk is full, and evicts its oldest hundredth.
         # 3. Nearly every value lacks a chunk, and the disk is as full as before.
         packed, count = self._packed, 0

@@ -41,7 +41,7 @@ NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
 _NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
 _MAY_BE_APPLIED = Status.UNKNOWN_OUTCOME, Refusal("a replica had a write of the last owner"), b""
 
-# FAILED: no copy can be read, because of a fault. LATER: ask again. OUT: only for a refill.
+# FAILED: no copy can be read, because of a fault. LATER: ask again. OUT: only for a backfill.
 Outcome = Found | Unknown | None
 
 Listed = Callable[[tuple[list[bytes], int] | None, float], None]
@@ -168,4 +168,4 @@ class Replicas(Protocol):
         self, prefix: bytes, slots: Sequence[int], first: int, then: Listed, now: float
     ) -> None:
         """``then`` gets the replicas' keys from the position ``first`` on (`walk`), and the
-        position up to which that list is whole; None if one did not answer."""
+        position up to which that list is complete; None if one did not answer."""

@@ -44,11 +44,11 @@ _new = tuple.__new__  # half the time of a named tuple's own constructor
 
 Keys = list[tuple[bytes, int]]  # with their slots
 
-NOBODYS = 1 << 40  # floor of a slot that is not kept: above every era, so it hides all entries
+NOBODYS = 1 << 40  # minimum epoch of a slot that is not kept: it hides all entries
 # A version is (ring version << VERSION_SHIFT) + counter: a trillion writes per ring, in 63 bits.
 VERSION_SHIFT = 40
 
-NO_ROOM_S = 30.0  # until a slot is refilled again if no tier took one of its entries
+NO_ROOM_S = 30.0  # until a slot is backfilled again if no tier took one of its entries
 
 
 class Found(NamedTuple):
@@ -89,8 +89,11 @@ ReplicaEntries = dict[bytes, Found | Unknown | None]  # what the replicas said, 
 
 
 class EntryStore:
-    """``left`` counts entries by REASONS; ``unpacked_bytes`` measures the work of reads from
-    memory."""
+    """The entries of all tiers of this node, and the rules for which of them may be read.
+
+    ``left`` counts the entries that have left, by REASONS. ``unpacked_bytes`` measures the work of
+    reads from blocks in memory.
+    """
 
     def __init__(
         self, settings: NodeSettings, tier_health: TierHealth, invalidation: Invalidation
@@ -124,7 +127,7 @@ class EntryStore:
             slot = slots[len(rows)]
             row = by_slot[slot].get(key, 0)
             born, stored_in = stamps[row]
-            # The floor keeps invariant I3. Without it:
+            # The minimum epoch keeps invariant I3. Without it:
             # 1. This node holds x = 1, is frozen, and is voted out.
             # 2. The next owner acknowledges x = 2.
             # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
@@ -291,8 +294,8 @@ class EntryStore:
         self.set_min_epochs(min_epochs, epoch)
 
     def set_min_epochs(self, min_epochs: Sequence[int], epoch: int) -> None:
-        """Hide the entries that were stored in an era before ``min_epochs[slot]``. A slot that this
-        node does not keep has the floor NOBODYS."""
+        """Hide the entries that were stored in an epoch before ``min_epochs[slot]``. A slot that
+        this node does not keep has the minimum epoch NOBODYS."""
         if self.is_sealed:
             return
         directory = self.directory
@@ -374,7 +377,7 @@ class EntryStore:
             self.completeness.lose(self.directory.kept if slots is None else slots)
 
     def drop(self, slot: int, now: float) -> None:
-        """No tier took an entry of this slot. A refill would only bring it here to be dropped."""
+        """No tier took an entry of this slot. A backfill would only bring it here to be dropped."""
         self.left["dropped"] += 1
         self.completeness.postpone(slot, now + NO_ROOM_S)
 
@@ -400,7 +403,8 @@ class EntryStore:
                 self.completeness.lose(self.directory.kept, place)
 
     def abandon(self, place: int) -> None:
-        """The tier's entries are gone for good. Those in hot are invisible, and left to others."""
+        """Give up a tier's entries for good, because the tier has begun a new generation. Entries
+        in hot are invisible from now on, and the sweep removes them."""
         count = self.count(place)
         self.left["tier_lost"] += count
         if count and self._live[place] != NOT_LIVE:
@@ -416,8 +420,8 @@ class EntryStore:
 class Directory:
     """Every key in the hot tier, by slot.
 
-    ``rows`` maps keys to rows of hot, for each slot. ``epoch`` is the current era, which new
-    entries carry. ``min_epochs``: per slot, the era below which its entries are invisible
+    ``rows`` maps keys to rows of hot, for each slot. ``epoch`` is the current epoch, which new
+    entries carry. ``min_epochs``: per slot, the epoch below which its entries are invisible
     (`replica_state`). ``owned``: 1 for each slot that this node owns, otherwise 0."""
 
     __slots__ = ("_hot", "epoch", "min_epochs", "kept", "owned", "rows", "version")
@@ -464,18 +468,18 @@ class Directory:
 class Completeness:
     r"""Which slots are incomplete on this node: another holder may have entries that it lacks.
 
-        complete --entries are lost, or the slot is new here--> incomplete --refilled--> complete
-            \--a tier is out--> incomplete --it returns with its entries, or refilled--> complete
+        complete --entries are lost, or the slot is new here--> incomplete --backfilled--> complete
+            \--a tier is out--> incomplete --it returns with its entries, or backfilled--> complete
 
-    Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a refill takes the
-    newest number as its *ticket* before it begins: it does not make up for any later loss.
+    Eviction, expiry and deletes leave a slot complete. Losses are numbered, and a backfill takes
+    the newest number as its *ticket* before it begins: it does not make up for any later loss.
 
     ``ticket``: the number of the newest loss. ``postponed``: slots, with the monotonic time before
-    which a refill would not make them complete. ``backfillable``: slots in which one is of use all
-    the same, as they lack more than what no tier took; each with the number of that loss.
+    which a backfill would not make them complete. ``backfillable``: slots in which one is of use
+    all the same, as they lack more than what no tier took; each with the number of that loss.
 
     ``oversized``: slots that lack an entry too large for this node, with the number of that loss.
-    They count as complete, so that no refill or hand-over waits for the entry. But another holder
+    They count as complete, so that no backfill or hand-over waits for the entry. But another holder
     may have it, so a miss there still asks the replicas."""
 
     def __init__(self) -> None:
@@ -490,8 +494,8 @@ class Completeness:
         self.ticket = 0
 
     def lose(self, slots: Iterable[int], place: int = GONE) -> None:
-        """These slots lack entries: for good, or while the tier at ``place`` is out. With ORPHAN
-        they lack none, but need a refill to lose those that their owner never saw."""
+        """These slots lack entries: for good, or while the tier at ``place`` is out. With DIVERGENT
+        they lack none, but need a backfill to lose those that their owner never saw."""
         self.backfillable.update(self._note(slots, place))
 
     def postpone(self, slot: int, until: float) -> None:
@@ -538,9 +542,9 @@ class Completeness:
                 del self.oversized[slot]
         for slot in self.incomplete & slots:
             newest = max(losses.get(slot, 0) for losses in self._losses.values())
-            # 1. A refill of this slot begins, and brings x.
+            # 1. A backfill of this slot begins, and brings x.
             # 2. A tier fails, and x is lost again.
-            # 3. The refill ends. If that completed the slot, reads of x would miss without asking
+            # 3. The backfill ends. If that completed the slot, reads of x would miss without asking
             #    the replica that has it.
             if ticket is None or newest <= ticket:
                 self.incomplete.remove(slot)
@@ -557,13 +561,13 @@ class Completeness:
         return slot in self._losses[GONE]
 
     def write_off(self, slots: Iterable[int]) -> int:
-        """No other node has what these slots lack. Returns for how many that is news: a slot is
-        written off only once until it is complete again."""
+        """Record that no other node has what these slots lack, and return how many of them are
+        newly lost. A slot counts only once until it is complete again."""
         new = set(slots) - self._written_off
         self._written_off |= new & self.incomplete
         return len(new)
 
     def due(self, now: float) -> list[int]:
-        """The incomplete slots that are worth a refill now, in order."""
+        """The incomplete slots that are worth a backfill now, in order."""
         again = (slot for slot in self.incomplete if self.postponed.get(slot, now) <= now)
         return sorted(self.backfillable or again)

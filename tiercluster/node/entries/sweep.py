@@ -25,7 +25,7 @@ PAUSE_AN_ENTRY_S = 50e-6  # checking an entry takes about a hundredth of this
 SWEPT_KEYS = 2000  # of one slot at a time
 LATEST_S = 0.25  # a late tick catches up on no more than this
 ROWS_PER_S = 125_000  # of the index; about 2 % of the time
-PART_ROWS, DEAD_ROWS = 25, 10  # the cost of query at a part and of removing a row, in rows
+PART_ROWS, DEAD_ROWS = 25, 10  # the cost of looking at a part and of removing a row, in rows
 
 STEP_ROWS = 2000  # released in one turn
 PURGED_KEYS = 256  # in a page, of which one turn may have several
@@ -33,7 +33,8 @@ AGAIN_S = 30.0  # between two walks for a mark whose entries could not all be re
 
 
 class ExpirySweep:
-    """Takes no more than a few percent of the shard's time, however many entries there are."""
+    """Removes expired and invisible entries that no request touches. It takes at most a few percent
+    of the shard's time, however many entries there are."""
 
     def __init__(self, store: EntryStore) -> None:
         self._store = store

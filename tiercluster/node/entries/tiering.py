@@ -55,7 +55,7 @@ HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
 MAX_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
 LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
 MAX_WAIT_S = 1.0  # for a writer without a deadline
-CHUNKS_AGAIN_S = 30.0  # without a disk: from a chunk's arrival until a refill is tried again
+CHUNKS_AGAIN_S = 30.0  # without a disk: from a chunk's arrival until a backfill is tried again
 
 STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BYTES
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
@@ -68,7 +68,11 @@ _HeldWriter = tuple[float, Callable[[], bool], Callable[[], None]]  # see `hold_
 
 
 class Tiering:
-    """The counters count entries. ``was_full``: the last result of `make_room`."""
+    """Places entries in tiers, keeps each tier within its size, and slows down writers that outrun
+    the disk.
+
+    The counters count entries. ``was_full``: the last result of `make_room`.
+    """
 
     def __init__(
         self, store: EntryStore, writer: BlockWriter, recovery: Recovery, replicas: Replication
@@ -189,7 +193,7 @@ class Tiering:
             self._drop(record, slot, now)
 
     def _drop(self, record: Record, slot: int, now: float) -> None:
-        """No tier took this entry. A later refill helps, unless a working disk has refused it."""
+        """No tier took this entry. A later backfill helps, unless a working disk has refused it."""
         if COLD in self._tier_health.writable and not self._fits_disk(record):
             self._store.drop_oversized(slot)
         else:
@@ -224,7 +228,8 @@ class Tiering:
             self._writer.write(excess, now, takes_turns=takes_turns)
             self._drop_overflow(MAX_LENT_BYTES, "dropped_disk_too_slow")
         else:
-            # A disk that has entries may return. Till then, new copies must not displace only ones.
+            # A disk that has entries may return. Until then, allow some overflow, so that incoming
+            # replicas do not displace entries of which this node has the only copy.
             self._drop_overflow(LENT_WHILE_OUT_BYTES if store.count(COLD) else 0, "dropped")
             store.lose(None, "dropped", self._packed.drop(leaving, leaving.by_number))
         self.was_full = self.is_full
@@ -390,9 +395,12 @@ class Tiering:
 
     @property
     def _is_backfill_in_vain(self) -> bool:
-        """Without a disk, refills would bring all chunks again and again, and never fill memory.
-        One is borne for the sake of the small values. But not while the disk may return: a chunk
-        that comes takes the place of the one that is there."""
+        """Whether backfills should pause because this node has no disk for their chunks.
+
+        Chunks never fill memory, so backfills would otherwise send them again and again. One
+        backfill is accepted for the sake of the small values, but not while the disk may return: an
+        arriving chunk would replace the one on that disk.
+        """
         is_of_use = self._store.completeness.backfillable and not self._expects_disk_until
         return self._lacks_chunks_until > 0 and not is_of_use
 

@@ -90,8 +90,11 @@ Stores = Callable[[Sequence[int]], Answer]  # makes the answer to a write from i
 
 
 class Verbs:
-    """``hits`` are counted by place; ``misses`` are keys answered without a value. ``reads`` has
-    both by namespace."""
+    """Executes the data requests on this node's entries.
+
+    ``hits`` are counted by place; ``misses`` are keys answered without a value. ``reads`` has both
+    by namespace.
+    """
 
     def __init__(
         self,
@@ -158,7 +161,7 @@ class Verbs:
     # --- GET, PEEK, INSPECT -----------------------------------------------------------------------
 
     def get(self, args: Get, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
-        """Most reads end in hot. What it does not settle is looked up in all tiers."""
+        """Answer a GET. Most reads end in hot; the remaining keys are looked up in all tiers."""
         count = len(slots)
         if args.meta:
             sizes, flags, values = [MISS] * count, [0] * count, [b""] * count
@@ -260,7 +263,9 @@ class Verbs:
     def inspect(
         self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """A chunk that the index has is not read. An entry in a tier that is out may come back."""
+        """Answer an `Inspect`: which of the keys exist, with the values of small entries. A chunk
+        that is in the index is not read. An entry in a tier that is out may come back, so it is
+        left out, not reported as a miss."""
         store, keys = self._store, list(zip(args.keys, slots, strict=True))
         gathering = Gathering(False, [0] * len(keys), [CHUNK] * len(keys), [b""] * len(keys))
         wanted = {
@@ -622,8 +627,9 @@ class Verbs:
                 return
             keys, end = page
             if args.to_delete:
-                # A key that is read from a near cache rounds unused here, and may be evicted. The
-                # page lacks it then, so no delete follows that would recall the copy.
+                # A key that is read from a near cache looks unused here, and may be evicted. The
+                # page then lacks the key, so no delete follows that would invalidate the client's
+                # copy.
                 covered = range(slot, min((end >> WORD_BITS) + 1, SLOTS))
                 self._store.invalidation.invalidate_prefix(args.prefix, covered)
             after = end >> WORD_BITS << TAG_BITS | end % (1 << TAG_BITS)

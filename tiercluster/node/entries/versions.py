@@ -33,7 +33,8 @@ def spans(slots: Iterable[int], first: int, end: int) -> Iterator[tuple[int, ran
 
 
 class Versions:
-    """Knows nothing while the disk is out, and nothing of a block that could not be read."""
+    """Learns and remembers the versions of entries on disk. No version is known while the disk is
+    out, or for a block that could not be read."""
 
     def __init__(self, store: EntryStore, queue: ColdQueue) -> None:
         self._store = store

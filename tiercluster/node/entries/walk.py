@@ -1,4 +1,4 @@
-"""Goes through the keys of some slots, a page at a time: for scans, refills and prefix deletes.
+"""Goes through the keys of some slots, a page at a time: for scans, backfills and prefix deletes.
 
 The order is by *position*: the slot, then the key's word in the index. That does not depend on the
 tier or the node, so a key that exists throughout is on exactly one page, however it moves. Only the
@@ -149,7 +149,7 @@ class Walk:
             self._replicas.keys(listing.prefix, doubtful, listing.first, joined, now)
 
         def finish(page: tuple[list[bytes], int] | None, now: float) -> None:
-            # 1. The page is chosen while its slot lacks x. Then a refill brings x.
+            # 1. The page is chosen while its slot lacks x. Then a backfill brings x.
             # 2. This node says that it lacks nothing, so the replica's drain leaves x behind.
             # 3. The replica is asked. Unless the page is chosen again, x is on neither list.
             if page is None or not incomplete or completeness.incomplete:
@@ -161,7 +161,7 @@ class Walk:
 
         # A slot counts as incomplete if it was so at any moment from now on:
         # 1. The page is chosen while its slot lacks x. Some of it must be read from disk.
-        # 2. Meanwhile a refill brings x, and completes the slot.
+        # 2. Meanwhile a backfill brings x, and completes the slot.
         # 3. By the state of the slot then, no replica would be asked, and x would be on no page.
         completeness = self._store.completeness
         incomplete, ticket = set(completeness.incomplete), completeness.ticket
@@ -169,7 +169,7 @@ class Walk:
 
     def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:
         """Entries in a tier that is out are given up. Else they could return with it, after a scan
-        and a delete of all that it found, or beside a replica that was filled without them."""
+        and a delete of all that it found, or beside a replica that was backfilled without them."""
         store, keys = self._store, []
         is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
         if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):

@@ -20,8 +20,11 @@ MAX_WATCHED = 32_768  # keys; beyond that, the one that was asked about longest 
 
 
 class Watches:
-    """``next_version`` gives numbers that no owner has given before. ``stamps``: the stamp and the
-    version (0: absent) of each key."""
+    """The stamps of the watched keys.
+
+    ``next_version`` gives numbers that no owner has given before. ``stamps``: the stamp and the
+    version (0: absent) of each key.
+    """
 
     def __init__(self, next_version: Callable[[], int]) -> None:
         self._next_version = next_version

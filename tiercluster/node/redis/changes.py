@@ -47,7 +47,7 @@ LIMITS = (
 def change(
     client: ClientState, request: Request, apply: Callable[[View, bytes], Answer]
 ) -> CommandSteps:
-    """The answer of ``apply``, which gets the view and the wire key at the key's owner.
+    """The answer of ``apply``, which gets the view and the encoded key at the key's owner.
     ``request``: the command that calls this; its first argument is the key."""
     key = checked_key(client.prefix, request[1])
     if client.view is not None:
@@ -93,7 +93,7 @@ class Transaction:
         self.is_write = False
 
     def add(self, prefix: bytes, request: Request, keys: Iterable[bytes], is_write: bool) -> None:
-        """Add a command in the database with this prefix; ``keys``: its wire keys."""
+        """Add a command in the database with this prefix; ``keys``: its encoded keys."""
         its = dict.fromkeys(keys)
         self.keys |= its
         self._words.append(prefix)

@@ -2,13 +2,13 @@
 
     unread --parse--> blocked --start--> running --its answer, and all before it--> output
 
-A command is a script that yields operations. While one waits for its replicas, the disk or another
-node, later ones may run, unless they share a key with it or have no keys. So pipelined commands
-wait concurrently, and the client still reads its own writes. Nothing is parsed beyond the first
-command that cannot start: the rest of a pipeline waits as the bytes that it came in.
+A command is a procedure that yields operations. While one waits for its replicas, the disk or
+another node, later ones may run, unless they share a key with it or have no keys. So pipelined
+commands wait concurrently, and the client still reads its own writes. Nothing is parsed beyond the
+first command that cannot start: the rest of a pipeline waits as the bytes that it came in.
 
-When the port's time in a turn is spent, no command starts, and a script is deferred before its next
-step.
+When the port's time in a turn is spent, no command starts, and a procedure is deferred before its
+next step.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ MAX_STARTED = 128  # further commands wait until the output is taken
 
 class Run:
     """A started command. ``answer`` is None until it is known. ``operation``: the last one that its
-    script has yielded; ``error``: how that failed. ``deferred``: one that is not executed yet.
+    procedure has yielded; ``error``: how that failed. ``deferred``: one that is not executed yet.
     ``parent``: the run that has yielded this one in a `Together`, and counts its ``children``."""
 
     parent: Run | None = None
@@ -255,7 +255,7 @@ class CommandQueue:
         self.resume()
 
     def _advance(self, run: Run) -> None:
-        """Run a script until it ends or has to wait."""
+        """Run a command's procedure until it ends or has to wait."""
         script, executor = run.script, self._executor
         assert script is not None
         operation, run.deferred = run.deferred, None

@@ -255,7 +255,7 @@ def flushall(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def flush(server: ServerState, args: list[bytes], prefixes: Sequence[bytes]) -> CommandSteps:
-    """Delete the keys with these wire prefixes, in the whole cluster."""
+    """Delete the keys with these encoded prefixes, in the whole cluster."""
     if [word.upper() for word in args] not in ([], [b"SYNC"], [b"ASYNC"]):
         raise CommandError(SYNTAX)
     router = server.router

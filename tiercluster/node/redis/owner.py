@@ -192,7 +192,7 @@ class Transactions:
         False if their values are too large. Abandoned if an entry is not at hand."""
         # 1. The last owner applies an EXEC. Its changes reach another holder, but not this node.
         # 2. The retry comes here, where nothing is watched. It is aborted, and the client is told.
-        # 3. This node dies before its refill has ended, and that holder serves the changes.
+        # 3. This node dies before its backfill has ended, and that holder serves the changes.
         if origin.is_in_doubt:
             entries = {key: find(key) for key in keys}
             if sum([len(one.value) for one in entries.values() if one]) > MAX_TRANSACTION_BYTES:

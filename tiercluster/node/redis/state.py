@@ -31,7 +31,7 @@ CommandSteps = Steps[Answer]
 
 
 class Together(Operation):
-    """Runs these scripts side by side, and is done when all have ended. Their answers are
+    """Runs these procedures side by side, and is done when all have ended. Their answers are
     ignored."""
 
     is_repeatable = is_set = False
@@ -121,15 +121,15 @@ class ServerState:
 @dataclass(slots=True)
 class ClientState:
     """One connection. ``queued``: the commands since MULTI, None outside a batch. ``watched``:
-    the stamp of each wire key since WATCH. ``view`` is set only at the owner, for the stand-in with
-    which a transaction runs."""
+    the stamp of each encoded key since WATCH. ``view`` is set only at the owner, for the substitute
+    client with which a transaction runs."""
 
     id: int
     server: ServerState
     address: str = ""
     is_authenticated: bool = True  # has given the password, if there is one
     protocol: int = 2
-    prefix: bytes = DATABASES[0]  # of the wire keys in the selected database
+    prefix: bytes = DATABASES[0]  # of the encoded keys in the selected database
     name: bytes = b""
     library: bytes = b""
     library_version: bytes = b""

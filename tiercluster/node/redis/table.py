@@ -202,7 +202,7 @@ def find(request: list[bytes]) -> Command | None:
 def start(
     client: ClientState, command: Command | None, request: list[bytes]
 ) -> Answer | CommandSteps:
-    """Start a command: its answer, or a script that will return it. CommandError if it is
+    """Start a command: its answer, or a procedure that will return it. CommandError if it is
     refused."""
     client.server.commands += 1
     if command is None and request[0][:6].upper() in HTTP_WORDS:

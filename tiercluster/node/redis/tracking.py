@@ -35,7 +35,7 @@ WATCH_S = 1.0  # for the shard's answer to a watch
 
 
 def keys_read(operation: Operation) -> Sequence[bytes]:
-    """The wire keys of which a client may cache what this operation tells it."""
+    """The encoded keys of which a client may cache what this operation tells it."""
     if isinstance(operation, TransactOp):
         return operation.read_keys
     return () if operation.is_write or operation.node else operation.keys

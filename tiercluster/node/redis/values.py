@@ -57,7 +57,7 @@ _FLOATS = {
 
 
 def checked_key(prefix: bytes, key: bytes) -> bytes:
-    """The wire key of a key in the database with this prefix; CommandError if it is too long or
+    """The encoded key of a key in the database with this prefix; CommandError if it is too long or
     empty."""
     if 0 < len(key) <= MAX_KEY_BYTES:
         return prefix + key
@@ -72,12 +72,12 @@ def check_keys(keys: list[bytes]) -> None:
 
 
 def prefixed(prefix: bytes, keys: list[bytes]) -> tuple[bytes, ...]:
-    """The wire keys of keys that have passed `check_keys`."""
+    """The encoded keys of keys that have passed `check_keys`."""
     return tuple(map(prefix.__add__, keys))
 
 
 def bare_key(encoded_key: bytes) -> bytes:
-    """A wire key as Redis clients know it."""
+    """An encoded key as Redis clients know it."""
     return encoded_key[1 + encoded_key[0] :]
 
 

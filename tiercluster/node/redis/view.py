@@ -1,7 +1,8 @@
 """A private copy of some keys at their owner, on which the commands of one transaction run.
 
-The commands are the scripts that run at the port. Here the view carries out their operations, and
-keeps what they change to itself until `owner.Transactions` commits all of it. Time stands still.
+The commands are the procedures that run at the port. Here the view carries out their operations,
+and keeps what they change to itself until `owner.Transactions` commits all of it. Time stands
+still.
 """
 
 from __future__ import annotations
@@ -58,8 +59,8 @@ class Find(Protocol):
 
 
 class View:
-    """``keys``: the wire keys that may be used. ``now`` is in monotonic seconds, ``wall`` the same
-    moment in Unix time. ``call`` runs a command for a script.
+    """``keys``: the encoded keys that may be used. ``now`` is in monotonic seconds, ``wall`` the
+    same moment in Unix time. ``call`` runs a command for a script.
 
     ``stored``: the entries that were looked at, as they are in the store. ``changes``: what is to
     take their place; None: nothing; with the place GONE: a new value; else only a new expiry.
@@ -95,8 +96,8 @@ class View:
 
     @contextmanager
     def confined(self, keys: Iterable[bytes], may_write: bool) -> Iterator[Call]:
-        """For a script, which may use only these wire keys. If it raises CommandError, its changes
-        are undone."""
+        """For a script, which may use only these encoded keys. If it raises CommandError, its
+        changes are undone."""
         all_keys, before = self._keys, self.changes.copy()
         self._keys, self.may_write = {key for key in keys if key in all_keys}, may_write
         try:
@@ -170,7 +171,7 @@ class View:
         return expires_at(ttl - self.wall if type(ttl) is UnixTime else ttl, self._now)
 
     def check_declared(self, key: bytes) -> None:
-        """CommandError unless this wire key may be used."""
+        """CommandError unless this encoded key may be used."""
         if key not in self._keys:
             name = bare_key(key)[:100].decode(errors="replace")
             raise CommandError(

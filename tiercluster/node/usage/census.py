@@ -97,8 +97,8 @@ class Census:
         return changes, store.retimed, len(store.completeness.incomplete), *store.tier_health.live
 
     def recount(self, wish: Wish) -> None:
-        """Count at once. One that is under way has missed what its asker has just written: it is
-        given up, unless somebody else waits for it."""
+        """Start a new count now. A count in progress may have missed the caller's latest writes, so
+        it is abandoned, unless another caller waits for it."""
         self._wish = max(self._wish, wish)
         if self._count and not self._count.wish:
             self._count = None
@@ -153,7 +153,10 @@ class Census:
 
 @dataclass(slots=True)
 class _Sum:
-    """``example``: the namespace's smallest packed entry, after its position in SIZES."""
+    """The running totals of one namespace.
+
+    ``example``: the namespace's smallest packed entry, after its position in SIZES.
+    """
 
     entries: int = 0
     expiring: int = 0
@@ -346,8 +349,9 @@ class _Count:
         return stretches, cuts
 
     def _count_stretch(self, slot: int, part: Part, start: int, end: int) -> None:
-        """One row says for all whether they are alive, and whose they are if that differs. Sizes
-        are summed where possible: a sample would miss the few that may take most of the room."""
+        """Count a run of index rows from one sampled row, which decides whether they are alive and,
+        if namespaces are mixed, which one they belong to. Sizes are summed where possible: a sample
+        would miss the few entries that may take most of the room."""
         words, rows = part.words, end - start
         at = start + words[start] % rows  # a word ends in a hash
         if not (address := self._address_of(part, at)):
@@ -385,8 +389,8 @@ class _Count:
 
     def _find_names(self) -> Steps:
         if len(self._sums) > MAX_NAMED:
-            # Among countless small ones, chance would choose others each time: each a read from
-            # disk, and a new series for monitors.
+            # With very many small namespaces, sampling would pick different ones in each count.
+            # Each would cost a disk read for its name, and add a series to the metrics.
             total = sum([one.size_bytes for one in (self._other, *self._sums.values())])
             self._keep_largest(MAX_NAMED, total / NAMED_SHARE)
         unnamed = {hashed: one for hashed, one in self._sums.items() if one.name is None}

@@ -16,10 +16,13 @@ MAX_LISTED = 5  # nodes in one sentence
 
 @dataclass(frozen=True, slots=True)
 class Summary:
-    """``usages``: the largest first, and that of all other namespaces last. ``age_s``: of the
-    oldest count. ``read_gaps``, ``count_gaps``: in words, the nodes that have told nothing, and
-    those whose entries are not all counted. ``hot`` and ``big``: wire keys with their reads a
-    second and their bytes, the highest first."""
+    """The usage of the whole cluster.
+
+    ``usages``: the largest first, and that of all other namespaces last. ``age_s``: of the oldest
+    count. ``read_gaps``, ``count_gaps``: in words, the nodes that have told nothing, and those
+    whose entries are not all counted. ``hot`` and ``big``: encoded keys with their reads a second
+    and their bytes, the highest first.
+    """
 
     usages: tuple[Usage, ...]
     is_sampled: bool
