@@ -34,7 +34,7 @@ KEPT_S = 30.0  # the parts, after their last use
 
 class HotTier:
     """The fields of `Entry` by row. ``policy`` has the keys and hands out the rows. A stamp is
-    (born, generation): the era (`replica_state`) and the tier's generation in which the entry was
+    (born, generation): the epoch (`replica_state`) and the tier's generation in which the entry was
     stored. Many rows share one such pair. Row 0 stands for no entry."""
 
     __slots__ = (
