@@ -1572,7 +1572,7 @@ def _lack_of(member: Member, tier: Tier) -> str:
         return "already out"
     if member.tier(tier).suspect:
         return "failing"
-    return "still being filled" if member.backfilling else ""
+    return "still backfilling" if member.backfilling else ""
 
 
 def is_available(member: Member, tier: Tier) -> bool:
