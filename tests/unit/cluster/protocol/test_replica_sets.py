@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from tiercluster.cluster.protocol.routing import (
@@ -44,6 +44,21 @@ def members_of(node: str) -> st.SearchStrategy[Member]:
     )
 
 
+def serving_holders_of(ring: Ring, tier_map: TierMap, slot: int) -> list[str]:
+    """The best serving members that the owner reaches. A member that is out of sync with an earlier
+    owner of the slot may lack entries, so it does not count as one of the copies."""
+    members, order = {m.id: m for m in tier_map.members}, ring.preference(slot)
+    serving = [members[node] for node in order if members[node].serves]
+    owner = serving[0].id
+    earlier_owners = set(order[: order.index(owner)])
+    kept, complete = [], 0
+    for member in serving:
+        if complete < tier_map.copies and owner not in member.out_of_sync:
+            kept.append(member.id)
+            complete += earlier_owners.isdisjoint(member.out_of_sync)
+    return kept
+
+
 def holders_of(ring: Ring, tier_map: TierMap, slot: int) -> tuple[str, ...]:
     """The rule for one slot, where no member has come or gone for good."""
     members = {m.id: m for m in tier_map.members}
@@ -52,7 +67,7 @@ def holders_of(ring: Ring, tier_map: TierMap, slot: int) -> tuple[str, ...]:
     if not serving:
         return ()
     owner, copies = serving[0].id, tier_map.copies
-    kept = [m.id for m in serving if owner not in m.out_of_sync][:copies]
+    kept = serving_holders_of(ring, tier_map, slot)
     best = [m for m in order if m.serves or m.is_backfilling]
     best = best[: max(copies, best.index(serving[0]))]  # all ahead of the owner may own it next
     return (*kept, *(m.id for m in best if m.is_backfilling and owner not in m.out_of_sync))
@@ -64,10 +79,16 @@ maps = st.builds(
     st.integers(0, len(NODES)),
     st.sampled_from([0, 1, 2, 2, 3]),
 )
+OUT_OF_SYNC_WITH_A_DEAD_OWNER = map_of(
+    Member("n1", "a:1", incarnation="i", state=NodeState.DOWN),
+    Member("n2", "a:1", incarnation="i", out_of_sync=("n1",)),
+    *plain(4)[2:],
+)
 
 
 @settings(max_examples=40)
 @given(maps)
+@example(OUT_OF_SYNC_WITH_A_DEAD_OWNER)
 def test_the_table_of_holders_agrees_with_the_rule_for_each_slot(tier_map: TierMap) -> None:
     ring = ring_of(tier_map)
     table = holders(tier_map)
@@ -78,6 +99,7 @@ def test_the_table_of_holders_agrees_with_the_rule_for_each_slot(tier_map: TierM
 
 @settings(max_examples=40)
 @given(maps)
+@example(OUT_OF_SYNC_WITH_A_DEAD_OWNER)
 def test_the_replicas_of_a_slot(tier_map: TierMap) -> None:
     members = {m.id: m for m in tier_map.members}
     serving, backfilling = {m.id for m in tier_map.members if m.serves}, backfilling_nodes(tier_map)
@@ -90,9 +112,8 @@ def test_the_replicas_of_a_slot(tier_map: TierMap) -> None:
             continue
         owner, *copies = kept_by
         best = [n for n in ring.preference(slot) if n in serving]
-        reached = [n for n in best if owner not in members[n].out_of_sync]
         assert owner == best[0]
-        assert [n for n in kept_by if n in serving] == reached[: tier_map.copies]
+        assert [n for n in kept_by if n in serving] == serving_holders_of(ring, tier_map, slot)
         assert serving.isdisjoint(backfilling)
         assert not any(owner in members[n].out_of_sync for n in copies)
 
