@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -82,3 +83,46 @@ def test_endless_scripts_at_every_port_cost_no_node_its_place(
         assert any("too much work" in str(answer) for answer in answers)
         assert ours.set(keys[0], 1)
         assert ours.explain("k").version == version
+
+
+WITHOUT_LUA_ON_N2 = """
+import runpy, sys
+if "n2" in sys.argv:
+    sys.modules["lupa"] = None
+runpy.run_module("tiercluster", run_name="__main__")
+"""
+
+
+@pytest.mark.parametrize("asked", ["n1", "n2"], ids=["only the owner", "the asked node"])
+def test_a_node_that_lacks_lua_is_named_with_what_to_install(tmp_path: Path, asked: str) -> None:
+    program = (sys.executable, "-u", "-c", WITHOUT_LUA_ON_N2)
+    advice = r"on node n2: pip install 'tiercluster\[lua\]'"
+    with (
+        RedisClusterUnderTest(tmp_path, faults=False, program=program) as cluster,
+        cluster.client() as ours,
+        connect(cluster, asked) as client,
+        connect(cluster, "n3") as with_lua,
+    ):
+        key_of = {ours.explain(key).owner: key for key in map(str, range(99))}
+        key, sha = key_of["n2"], with_lua.script_load(INCR)
+        with pytest.raises(redis.ResponseError, match=advice):
+            client.eval(INCR, 1, key)
+        with pytest.raises(redis.ResponseError, match=advice):
+            client.evalsha(sha, 1, key)
+        transaction = client.pipeline(transaction=True)
+        transaction.eval(INCR, 1, key)
+        with pytest.raises(redis.ResponseError, match=advice):
+            transaction.execute()
+        assert client.incr(key) == 1
+        assert with_lua.evalsha(sha, 1, key_of["n1"]) == 1
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("flag", ["--scripts", "--no-scripts"])
+def test_lua_is_loaded_before_the_first_script_unless_scripts_are_off(
+    tmp_path: Path, flag: str
+) -> None:
+    program = ("sh", "-c", f'exec "$0" -u -m tiercluster "$@" {flag}', sys.executable)
+    with RedisClusterUnderTest(tmp_path, nodes=1, program=program) as cluster:
+        mapped = Path(f"/proc/{cluster.processes['n1'].pid}/maps").read_text()
+    assert ("/lupa/" in mapped) == (flag == "--scripts")

@@ -154,7 +154,7 @@ def _flags(params: dict[str, Any]) -> dict[str, Any]:
 @click.option(
     "--scripts/--no-scripts",
     default=None,
-    help="Allow Redis clients to run Lua scripts. [default: on]",
+    help="Allow Redis clients to run Lua scripts; needs the `lua` extra. [default: on]",
 )
 @click.option("--until-eof", is_flag=True, help="Stop when standard input is closed.")
 @click.pass_context

@@ -23,8 +23,7 @@ from io import BytesIO
 from itertools import accumulate
 from operator import add, mul
 
-from lupa.lua51 import LuaRuntime
-
+from .lua_runtime import lua
 from .resp import CommandError
 
 # Lua's compiler takes quadratic time for some programs. At this size none can have the SETLIST
@@ -123,11 +122,10 @@ def compile_script(source: bytes) -> Script:
 
 def bytecode(text: bytes, name: bytes) -> bytes:
     """What Lua makes of a text, without tolls; CommandError if it is no Lua."""
-    code: bytes | None
-    code, why = LuaRuntime(encoding=None).execute(_COMPILE, text, name)
+    code, why = lua().LuaRuntime(encoding=None).execute(_COMPILE, text, name)
     if code is None:
         raise _not_compiled(why.decode(errors="replace"))
-    return code
+    return bytes(code)
 
 
 def _not_compiled(why: str) -> CommandError:

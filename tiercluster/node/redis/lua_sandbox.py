@@ -12,9 +12,8 @@ from functools import cache
 from importlib.resources import files
 from typing import Any, NoReturn, Protocol, TypeAlias
 
-from lupa.lua51 import LuaError, LuaRuntime
-
 from .lua_compiler import Script, bytecode, sha1_of
+from .lua_runtime import lua
 from .resp import Answer, CommandError, Encoded, Simple
 
 MAX_MEMORY_BYTES = 32 * 2**20  # of all that a script makes: no garbage is collected
@@ -79,7 +78,7 @@ class _Run:
         self._call, self._budget = call, budget
         self._raised: list[BaseException] = []
         self._held: list[_LuaValue] = []  # until the allocator's limit is lifted
-        self._lua = LuaRuntime(
+        self._lua = lua().LuaRuntime(
             encoding=None,
             attribute_handlers=(_no_attributes, _no_attributes),
             register_eval=False,
@@ -93,7 +92,7 @@ class _Run:
     ) -> Encoded:
         try:
             outcome, spent_ns, text = self._run(script, keys, arguments, protocol)
-        except LuaError:  # the allocator's limit, outside the script's own code
+        except lua().LuaError:  # the allocator's limit, outside the script's own code
             raise CommandError(OUT_OF_MEMORY) from None
         finally:
             self._lua.set_max_memory(0)  # Lua may be at the limit, and letting go allocates, too

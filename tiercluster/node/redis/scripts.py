@@ -17,6 +17,7 @@ from itertools import islice
 from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Mode
 from tiercluster.cluster.session.operations import GetOp, StoreOp
 from tiercluster.errors import TierclusterError
+from tiercluster.node.settings import NodeSettings
 from tiercluster.values.keys import SCRIPTS
 from tiercluster.values.serialization import RAW_FLAGS
 
@@ -24,6 +25,7 @@ from .arguments import integer
 from .changes import LIMITS, MAX_WORDS, at_owner
 from .keys import flush
 from .lua_compiler import SHA_BYTES, Script, compile_us, sha1_of
+from .lua_runtime import load_lua
 from .lua_sandbox import run_script
 from .resp import Answer, CommandError, Request
 from .state import ClientState, CommandSteps, ServerState, Steps
@@ -89,10 +91,21 @@ def _key_count(args: list[bytes]) -> int:
     return count
 
 
-def _check_allowed(client: ClientState) -> None:
-    settings = client.server.settings
+def _refusal(settings: NodeSettings) -> str | None:
+    """The error with which this node refuses all scripts; None if it runs them."""
     if not settings.scripts:
-        raise CommandError(f"ERR scripts are turned off on node {settings.id} (--no-scripts)")
+        return f"ERR scripts are turned off on node {settings.id} (--no-scripts)"
+    if load_lua() is None:
+        return (
+            f"ERR Lua is not installed on node {settings.id}: "
+            "pip install 'tiercluster[lua]' on every node, and restart them"
+        )
+    return None
+
+
+def _check_allowed(client: ClientState) -> None:
+    if refusal := _refusal(client.server.settings):
+        raise CommandError(refusal)
 
 
 def _compile(client: ClientState, source: bytes) -> Steps[Script]:
@@ -109,7 +122,7 @@ def _compile(client: ClientState, source: bytes) -> Steps[Script]:
 def compile_ahead(server: ServerState, requests: Iterable[Request]) -> int:
     """At the owner: compile the new scripts of a transaction, or as many as fit into a step.
     Return that work, in estimated microseconds."""
-    if not server.settings.scripts:
+    if _refusal(server.settings):
         return 0
     sources = (one[1] for one in requests if len(one) > 1 and one[0] in (b"EVAL", b"EVAL_RO"))
     work_us = 0

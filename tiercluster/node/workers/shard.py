@@ -40,6 +40,7 @@ from tiercluster.node.messages import (
 )
 from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.pools import RetiredPools
+from tiercluster.node.redis.lua_runtime import load_lua
 from tiercluster.node.resources import tcp_places
 from tiercluster.node.security import NodeKeys
 from tiercluster.node.settings import NodeSettings
@@ -100,6 +101,8 @@ class ShardWorker:
         self._offered_port = 0  # the same, or 0 while it is not offered
         self._redis: RedisSockets | None = None
         self._redis_due = math.inf
+        if settings.scripts:  # even without a Redis port: a script runs at the owner of its keys
+            load_lua()
         if settings.redis:
             self._redis = RedisSockets(
                 settings, self._context, poller, loop.serve, keys, counters, tcp_places()

@@ -13,7 +13,7 @@ from tests.integration.redis_port.examples import examples
 from tests.unit.node import core_world
 from tests.unit.node.redis_world import RedisWorld
 from tiercluster.cluster.protocol.messages import Mode, Store
-from tiercluster.node.redis import batches
+from tiercluster.node.redis import batches, scripts
 from tiercluster.node.redis.table import TABLE, find
 from tiercluster.values.keys import SCRIPTS
 
@@ -227,3 +227,12 @@ def test_an_owner_without_scripts_refuses_those_of_other_ports(
     world = RedisWorld()
     assert "turned off on node n1" in str(evaluate(world, INCR, "n"))
     assert world.play("EXISTS n") == 0
+
+
+@pytest.mark.parametrize("command", ["EVAL return 0", "EVALSHA 0 1 k", "SCRIPT LOAD return"])
+def test_a_node_without_lua_says_what_to_install(
+    world: RedisWorld, monkeypatch: pytest.MonkeyPatch, command: str
+) -> None:
+    monkeypatch.setattr(scripts, "load_lua", lambda: None)
+    assert "tiercluster[lua]" in str(world.play(command))
+    assert "tiercluster[lua]" in str(world.batch(command))
