@@ -5,6 +5,8 @@ from __future__ import annotations
 import gzip
 import itertools
 from collections import Counter
+from collections.abc import Iterable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -19,9 +21,9 @@ from tiercluster import Client
 from tiercluster.cli.lab.bench import (
     MAX_BATCH,
     MAX_THREADS,
-    Work,
+    BenchClient,
+    BenchPlan,
     batches,
-    play,
     share,
     trace_keys,
     value_of,
@@ -86,47 +88,47 @@ def test_zipf_keys_are_skewed_and_repeat_with_their_seed() -> None:
     assert Counter(drawn).most_common(1)[0][0] == "key:0"
 
 
-def work(*, looks: int = 10**6, write: bool = False) -> Work:
-    """Reports that it is over after this many checks."""
-    ticks, asked = itertools.count(), itertools.count()
-    clock = lambda: next(ticks) * 0.001  # noqa: E731
-    return Work(64, None, clock, 0.0, lambda: next(asked) >= looks, lambda: write)
+def play(client: Client, keys: Iterable[list[str]], writes: float = 0.0) -> BenchClient:
+    plan = BenchPlan(None, None, 1, 1, 1, 0.0, None, value_size=64, ttl=None, writes=writes, seed=1)
+    worker = BenchClient(plan, 0, keys)
+    worker.run(nullcontext(client))
+    return worker
 
 
 def test_a_miss_is_filled_and_the_next_read_hits(client: Client) -> None:
-    tally = play(client, [["a"], ["a"], ["a", "b"]], work())
+    tally = play(client, [["a"], ["a"], ["a", "b"]]).tally
     assert (tally.hits, tally.misses, tally.writes) == (2, 2, 2)
     assert client.get("a") == value_of("a", 64)
-    assert (tally.reads.took.count, tally.writes_took.count) == (3, 2)
+    assert (tally.reads_took.count, tally.writes_took.count) == (3, 2)
 
 
 @pytest.mark.parametrize("value", [b"something else", "text", 7])
 def test_a_wrong_value_is_noticed(client: Client, value: object) -> None:
     client.set("a", value)
-    assert play(client, [["a"], ["a", "b"]], work()).wrong == 2
+    assert play(client, [["a"], ["a", "b"]]).tally.wrong == 2
 
 
 def test_a_worker_counts_errors_and_goes_on(
     client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(client, "get", raising(UNREACHABLE))
-    tally = play(client, [["a"], ["b"]], work())
-    assert (tally.errors, tally.operations) == (2, 0)
-    assert tally.last_error.startswith("Unavailable: no member answers")
+    worker = play(client, [["a"], ["b"]])
+    assert (worker.tally.failed_reads, worker.tally.reads, worker.tally.writes) == (2, 2, 0)
+    assert worker.last_error.startswith("Unavailable: no member answers")
 
 
 def test_refused_writes_are_counted(
     client: Client, served: ServedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setitem(served["n1"].scripts, Kind.STORE, store_nothing)
-    tally = play(client, [["a"], ["b", "c"]], work(write=True))
+    tally = play(client, [["a"], ["b", "c"]], writes=1.0).tally
     assert (tally.writes, tally.not_stored, tally.hits) == (3, 3, 0)
 
 
-def test_a_worker_stops_when_the_run_is_over(client: Client) -> None:
-    endless = batches(zipf_keys(zipf_weights(10, 1), 1), 1)
-    tally = play(client, endless, work(looks=7))
-    assert tally.hits + tally.misses == 7
+def test_an_endless_run_ends_at_its_deadline(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tiercluster.cli.lab.bench.monotonic", partial(next, itertools.count()))
+    document = run("bench", "--seconds", "8", "--threads", "1", "--json").json
+    assert document["hits"] + document["misses"] == 7
 
 
 def test_bench_reports_and_clears_its_keys(run: Run, client: Client) -> None:

@@ -16,7 +16,7 @@ from tests.harness.cluster import wait_until
 from tests.harness.memory_cluster import failed
 from tests.harness.process import environment
 from tiercluster.cli.lab import measuring
-from tiercluster.cli.lab.measuring import MAX_SLOTS, SLOT_S, Observer, Timeline
+from tiercluster.cli.lab.measuring import MAX_SLOTS, SLOT_S, MapWatcher, Timeline
 from tiercluster.cli.lab.picture.drawing import IN_THE_DARK, INK, MAX_BANDS, PAPER, draw, flag_rows
 from tiercluster.cli.lab.picture.saving import save
 from tiercluster.cli.lab.picture.scene import Mark, Scene
@@ -113,16 +113,16 @@ def test_a_long_run_takes_no_more_space_and_loses_no_read() -> None:
 
 def test_the_states_of_tiers_are_those_of_the_maps_seen() -> None:
     cluster = StagedCluster()
-    observer = Observer(session(cluster), cluster.map)
+    watcher = MapWatcher(session(cluster), cluster.map)
     cluster.commit(failed("n2/cold"))
-    observer.start()
+    watcher.start()
     try:
-        wait_until(lambda: len(observer.seen_maps) == 2, "the newer map was seen")
+        wait_until(lambda: len(watcher.seen_maps) == 2, "the newer map was seen")
     finally:
-        observer.stop()
-        observer.join()
-    assert [state for _, state in observer.states["n2/cold"]] == ["UP", "DOWN"]
-    assert [state for _, state in observer.states["n1/hot"]] == ["UP"]
+        watcher.stop()
+        watcher.join()
+    assert [state for _, state in watcher.states["n2/cold"]] == ["UP", "DOWN"]
+    assert [state for _, state in watcher.states["n1/hot"]] == ["UP"]
 
 
 def test_of_too_many_maps_the_first_and_the_newest_are_kept(
@@ -130,11 +130,11 @@ def test_of_too_many_maps_the_first_and_the_newest_are_kept(
 ) -> None:
     monkeypatch.setattr(measuring, "MAX_SEEN_MAPS", 2)
     cluster = StagedCluster()
-    observer, first = Observer(session(cluster), cluster.map), cluster.map.version
+    watcher, first = MapWatcher(session(cluster), cluster.map), cluster.map.version
     cluster.later = [failed(ref) for ref in ("n1/cold", "n2/cold", "n1/warm", "n2/warm")]
-    cluster.on_watch = lambda: None if cluster.later else observer.stop()
-    observer.run()
-    assert [seen.map.version - first for seen in observer.seen_maps] == [0, 3, 4]
+    cluster.on_watch = lambda: None if cluster.later else watcher.stop()
+    watcher.run()
+    assert [seen.map.version - first for seen in watcher.seen_maps] == [0, 3, 4]
 
 
 def test_bench_draws_what_it_measured(run: Run, tmp_path: Path) -> None:

@@ -1,20 +1,19 @@
-"""`tiercluster bench`: a load generator that reads through the cache as an application does."""
+"""`tiercluster bench`: a workload that reads through the cache as an application does."""
 
 from __future__ import annotations
 
 import gzip
 import hashlib
 import itertools
+import math
 import random
-import threading
 import uuid
 import zlib
 from array import array
 from bisect import bisect
-from collections.abc import Callable, Iterable, Iterator
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Iterator
+from contextlib import ExitStack, nullcontext
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +22,6 @@ import click
 from tiercluster.cli.connections import open_client
 from tiercluster.cli.exit_codes import Code, Stop, print_note
 from tiercluster.cli.invocation import ClientLike, invocation_of
-from tiercluster.cli.lab.measuring import Timeline
 from tiercluster.cli.lab.picture.saving import picture_flag, save
 from tiercluster.cli.lab.picture.scene import Scene
 from tiercluster.cli.options import (
@@ -40,7 +38,8 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_VALUE_BYTES
 
-from .measuring import Latencies, observed
+from .load import LoadClient, Tally, running, timeline_of, total
+from .measuring import Latencies, Timeline, watching_map
 
 MAX_THREADS = 256
 MAX_BATCH = 10_000
@@ -195,28 +194,28 @@ def bench(
     invocation = invocation_of(ctx)
     with open_client(invocation, space, timeout) as client, ExitStack() as stack:
         client.explain("anything")  # an unreachable cluster is reported at once
-        observer = stack.enter_context(observed(invocation)) if picture else None
+        watcher = stack.enter_context(watching_map(invocation)) if picture else None
         began = monotonic()
         try:
-            tally = run(client, plan, monotonic)
+            workers = run(client, plan)
             took_s = monotonic() - began
         finally:
             if namespace is None:
                 _clear(client, space)
-    document = report(tally, took_s)
-    if picture and observer:
-        save(picture, [_scene(tally, document, observer.states)])
+    document = report(total(worker.tally for worker in workers), took_s)
+    if picture and watcher:
+        save(picture, [_scene(timeline_of(workers), document, watcher.states)])
     if as_json:
         print_json(document)
     else:
         _show(document)
-    if tally.last_error:
-        print_note(f"last error: {tally.last_error}")
-    ctx.exit(Code.FAILED if tally.wrong or not tally.operations else Code.DONE)
+    if errors := [worker.last_error for worker in workers if worker.last_error]:
+        print_note(f"last error: {errors[-1]}")
+    ctx.exit(Code.FAILED if document["wrong"] or not document["operations"] else Code.DONE)
 
 
 def _scene(
-    tally: Tally, document: dict[str, Any], states: dict[str, list[tuple[float, str]]]
+    reads: Timeline, document: dict[str, Any], states: dict[str, list[tuple[float, str]]]
 ) -> Scene:
     ratio = document["hit_ratio"]
     summary = (
@@ -224,7 +223,7 @@ def _scene(
         f"{'-' if ratio is None else format(ratio, '.1%')}, {document['errors']} errors"
     )
     title = f"{document['operations_per_s']:,.0f} operations per second"
-    return Scene(title, summary, tally.reads, tally.reads.began + document["seconds"], states)
+    return Scene(title, summary, reads, reads.began + document["seconds"], states)
 
 
 def _clear(client: ClientLike, space: str) -> None:
@@ -246,50 +245,33 @@ def _plan(params: dict[str, Any]) -> BenchPlan:
     return BenchPlan(**params)
 
 
-def run(client: ClientLike, plan: BenchPlan, clock: Callable[[], float]) -> Tally:
-    """Run all workers to the end and return their total."""
+def run(client: ClientLike, plan: BenchPlan) -> list[BenchClient]:
+    """Run all workers to the end, on one shared client."""
     streams = plan.streams()
-    began = clock()
-    deadline = began + (plan.seconds if plan.seconds is not None else float("inf"))
-    is_stopped = threading.Event()
-
-    def worker(number: int) -> Tally:
-        draw = random.Random(plan.seed * 1_000_003 + number)
-        work = Work(
-            value_size=plan.value_size,
-            ttl_s=plan.ttl,
-            clock=clock,
-            began=began,
-            is_over=lambda: is_stopped.is_set() or clock() >= deadline,
-            write=lambda: draw.random() < plan.writes,
-        )
-        return play(client, streams[number], work)
-
-    total = Tally(Timeline(began))
-    with ThreadPoolExecutor(plan.threads) as pool:
-        try:
-            for tally in pool.map(worker, range(plan.threads)):
-                total.add(tally)
-        finally:
-            is_stopped.set()  # ctrl-c ends the workers too
-    return total
+    deadline = monotonic() + (plan.seconds or math.inf)
+    workers = [BenchClient(plan, number, one, deadline) for number, one in enumerate(streams)]
+    with running(workers, lambda: nullcontext(client)) as futures:
+        for future in futures:
+            future.result()
+    return workers
 
 
 def report(tally: Tally, took_s: float) -> dict[str, Any]:
     """The output of `bench --json`; latencies are per request, in ms."""
     lookups = tally.hits + tally.misses
+    operations = lookups + tally.writes
     return {
         "seconds": round(took_s, 3),
-        "operations": tally.operations,
-        "operations_per_s": round(tally.operations / took_s, 1) if took_s else 0.0,
+        "operations": operations,
+        "operations_per_s": round(operations / took_s, 1) if took_s else 0.0,
         "hits": tally.hits,
         "misses": tally.misses,
         "hit_ratio": round(tally.hits / lookups, 4) if lookups else None,
         "writes": tally.writes,
         "not_stored": tally.not_stored,
-        "errors": tally.errors,
+        "errors": tally.failed_reads + tally.failed_writes,
         "wrong": tally.wrong,
-        "read_ms": _latencies(tally.reads.took),
+        "read_ms": _latencies(tally.reads_took),
         "write_ms": _latencies(tally.writes_took),
     }
 
@@ -327,100 +309,36 @@ def _show(document: dict[str, Any]) -> None:
 # --- One worker -----------------------------------------------------------------------------------
 
 
-@dataclass(slots=True)
-class Tally:
-    """The counts of one worker. ``wrong``: values that do not match their key; must be 0."""
+@dataclass
+class BenchClient(LoadClient):
+    """Plays batches of keys until there are no more, or until ``deadline``. After a miss it writes
+    the value, which an application would load from its database."""
 
-    reads: Timeline
-    hits: int = 0
-    misses: int = 0
-    writes: int = 0
-    not_stored: int = 0
-    errors: int = 0
-    wrong: int = 0
-    last_error: str = ""
-    writes_took: Latencies = field(default_factory=Latencies)
+    plan: BenchPlan
+    number: int
+    batches: Iterable[list[str]]
+    deadline: float = math.inf
 
-    def add(self, other: Tally) -> None:
-        for name in ("hits", "misses", "writes", "not_stored", "errors", "wrong"):
-            setattr(self, name, getattr(self, name) + getattr(other, name))
-        self.last_error = other.last_error or self.last_error
-        self.reads.merge(other.reads)
-        self.writes_took.merge(other.writes_took)
+    def steps(self) -> Iterator[None]:
+        plan = self.plan
+        draw = random.Random(plan.seed * 1_000_003 + self.number)
+        for keys in self.batches:
+            if monotonic() >= self.deadline:
+                return
+            if to_write := keys if draw.random() < plan.writes else self._misses(keys):
+                self.write({key: value_of(key, plan.value_size) for key in to_write}, plan.ttl)
+            yield
 
-    @property
-    def operations(self) -> int:
-        """Keys read and keys written."""
-        return self.hits + self.misses + self.writes
-
-
-@dataclass(frozen=True, slots=True)
-class Work:
-    """The settings of a worker; ``began`` is when the run started. Before each batch it calls
-    ``is_over`` to see if it should stop, and ``write`` to see if it should write the batch without
-    reading it first."""
-
-    value_size: int
-    ttl_s: float | None
-    clock: Callable[[], float]
-    began: float
-    is_over: Callable[[], bool]
-    write: Callable[[], bool]
-
-
-def play(client: ClientLike, batches: Iterable[list[str]], work: Work) -> Tally:
-    """Play batches of keys until there are no more or ``is_over`` returns True. After a miss it
-    writes the value, which an application would load from its database."""
-    tally = Tally(Timeline(work.began))
-    for keys in batches:
-        if work.is_over():
-            break
-        try:
-            _write(client, keys, work, tally) if work.write() else _read(client, keys, work, tally)
-        except TierclusterError as error:
-            tally.errors += 1
-            tally.last_error = f"{type(error).__name__}: {error}"
-    return tally
-
-
-def _read(client: ClientLike, keys: list[str], work: Work, tally: Tally) -> None:
-    began = work.clock()
-    try:
-        found = _get(client, keys)
-    except TierclusterError:
-        tally.reads.fail(work.clock())
-        raise
-    ended = work.clock()
-    tally.reads.record(ended, ended - began)
-    missing = [key for key in keys if key not in found]
-    tally.misses += len(missing)
-    tally.hits += len(keys) - len(missing)
-    tally.wrong += sum(not _is_right(key, value) for key, value in found.items())
-    if missing:
-        _write(client, list(dict.fromkeys(missing)), work, tally)
+    def _misses(self, keys: list[str]) -> list[str]:
+        """Read the keys, and check the hits. A failed read has no misses."""
+        if (found := self.read(keys).result) is None:
+            return []
+        self.tally.wrong += sum(not _is_right(key, value) for key, value in found.items())
+        return [key for key in dict.fromkeys(keys) if key not in found]
 
 
 def _is_right(key: str, value: Any) -> bool:
     return isinstance(value, bytes) and value == value_of(key, len(value))
-
-
-def _get(client: ClientLike, keys: list[str]) -> dict[str, Any]:
-    if len(keys) > 1:
-        return client.get_many(keys)
-    value = client.get(keys[0], None)
-    return {} if value is None else {keys[0]: value}
-
-
-def _write(client: ClientLike, keys: list[str], work: Work, tally: Tally) -> None:
-    values = {key: value_of(key, work.value_size) for key in keys}
-    began = work.clock()
-    if len(values) > 1:
-        refused = len(client.set_many(values, ttl=work.ttl_s))
-    else:
-        refused = sum(not client.set(key, value, ttl=work.ttl_s) for key, value in values.items())
-    tally.writes_took.record(work.clock() - began)
-    tally.writes += len(values)
-    tally.not_stored += refused
 
 
 # --- Keys and values ------------------------------------------------------------------------------
@@ -460,9 +378,8 @@ def zipf_weights(count: int, skew: float) -> array[float]:
 def zipf_keys(cumulated: array[float], seed: int) -> Iterator[str]:
     """Draw keys forever, by the cumulative weights of `zipf_weights`."""
     draw = random.Random(seed)
-    total = cumulated[-1]
     while True:
-        yield f"key:{bisect(cumulated, draw.random() * total)}"
+        yield f"key:{bisect(cumulated, draw.random() * cumulated[-1])}"
 
 
 def share(keys: Iterable[str], worker: int, workers: int) -> Iterator[str]:

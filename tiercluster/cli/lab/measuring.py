@@ -49,11 +49,11 @@ class SeenMap:
     map: TierMap
 
 
-class Observer(threading.Thread):
+class MapWatcher(threading.Thread):
     """Watches the map through its own connection and appends each newer one to ``seen_maps``."""
 
     def __init__(self, invocation: Invocation, first: TierMap) -> None:
-        super().__init__(name="observer", daemon=True)
+        super().__init__(name="watcher", daemon=True)
         self._session = invocation
         self._stopping = threading.Event()
         self.seen_maps = [SeenMap(monotonic(), first)]
@@ -94,16 +94,18 @@ class Observer(threading.Thread):
 
 
 @contextmanager
-def observed(invocation: Invocation) -> Iterator[Observer]:
-    """Watch the map until the end of the block."""
-    with open_admin(invocation) as admin:
-        observer = Observer(invocation, admin.hello())
-    observer.start()
+def watching_map(invocation: Invocation, first: TierMap | None = None) -> Iterator[MapWatcher]:
+    """Watch the map until the end of the block, from ``first`` or else the current map."""
+    if first is None:
+        with open_admin(invocation) as admin:
+            first = admin.hello()
+    watcher = MapWatcher(invocation, first)
+    watcher.start()
     try:
-        yield observer
+        yield watcher
     finally:
-        observer.stop()
-        observer.join()
+        watcher.stop()
+        watcher.join()
 
 
 def _states(tier_map: TierMap) -> dict[str, str]:
@@ -134,7 +136,7 @@ class Latencies:
         self.longest_s = max(self.longest_s, took_s)
 
     def merge(self, other: Latencies) -> None:
-        self._counts.update(other._counts)
+        self._counts.update(dict(other._counts))  # a copy: another thread may be recording
         self.count += other.count
         self.total_s += other.total_s
         self.longest_s = max(self.longest_s, other.longest_s)

@@ -2,27 +2,35 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 
 import pytest
 
+from tests.harness.cluster import wait_until
+from tiercluster import Client
 from tiercluster.cli.lab.demo.report import DemoReport, DemoTimes
 from tiercluster.cli.lab.demo.show import trace
 from tiercluster.cli.lab.demo.traffic import (
     PHASES,
     Database,
-    PhaseTally,
+    DemoClient,
+    Stage,
     player_of,
     shares,
     text_of,
 )
+from tiercluster.cli.lab.load import Tally, running
+from tiercluster.cli.lab.measuring import Latencies
 
+ONE_MS = Latencies()
+ONE_MS.record(0.001)
 GOOD = DemoReport(
     fault="pulled",
     ref="n2/cold",
     trace_requests=10,
     clients=2,
-    phases={name: PhaseTally(reads=10, hits=7, seconds=[0.001] * 10) for name in PHASES},
+    phases={name: Tally(hits=7, misses=3, reads_took=ONE_MS) for name in PHASES},
     phase_seconds=dict.fromkeys(PHASES, 2.0),
     moments=DemoTimes(100.0, 100.5, 101.0, (101.1, 101.25), 110.0, 112.5),
 )
@@ -32,15 +40,15 @@ def test_a_hit_below_the_acknowledged_version_is_stale() -> None:
     database = Database()
     old = database.load("k")
     database.acknowledge("k", database.update("k")[0])
-    assert database.is_stale("k", database.floor("k"), old)
-    assert not database.is_stale("k", database.floor("k"), database.load("k"))
+    assert database.is_stale("k", database.min_version("k"), old)
+    assert not database.is_stale("k", database.min_version("k"), database.load("k"))
 
 
 def test_a_read_that_began_before_the_write_was_acknowledged_may_be_older() -> None:
     database = Database()
-    old, floor = database.load("k"), database.floor("k")
+    old, min_version = database.load("k"), database.min_version("k")
     database.acknowledge("k", database.update("k")[0])
-    assert not database.is_stale("k", floor, old)
+    assert not database.is_stale("k", min_version, old)
 
 
 def test_a_value_of_another_row_or_from_the_future_counts_as_stale() -> None:
@@ -49,11 +57,11 @@ def test_a_value_of_another_row_or_from_the_future_counts_as_stale() -> None:
     assert database.is_stale("k", 0, [2, text_of("k")])
 
 
-def test_an_older_acknowledgement_does_not_lower_the_floor() -> None:
+def test_an_older_acknowledgement_does_not_lower_the_minimum() -> None:
     database = Database()
     database.acknowledge("k", 3)
     database.acknowledge("k", 2)
-    assert database.floor("k") == 3
+    assert database.min_version("k") == 3
 
 
 def test_every_key_has_one_player_and_keeps_its_place_in_the_trace() -> None:
@@ -86,14 +94,14 @@ def test_a_flawless_demo_is_reported_as_good_with_its_intervals() -> None:
     ("findings", "problem"),
     [
         (
-            replace(GOOD, phases=GOOD.phases | {"during": PhaseTally(1, failed_reads=1)}),
+            replace(GOOD, phases=GOOD.phases | {"during": Tally(1, failed_reads=1)}),
             "1 reads failed",
         ),
         (
-            replace(GOOD, phases=GOOD.phases | {"after": PhaseTally(1, stale_reads=2)}),
+            replace(GOOD, phases=GOOD.phases | {"after": Tally(1, wrong=2)}),
             "2 reads were stale",
         ),
-        (replace(GOOD, phases=dict.fromkeys(PHASES, PhaseTally())), "nothing was read"),
+        (replace(GOOD, phases=dict.fromkeys(PHASES, Tally())), "nothing was read"),
         (replace(GOOD, moments=DemoTimes(100.0)), "n2/cold never failed over"),
         (replace(GOOD, clients=3), "a client kept using the tier"),
         (replace(GOOD, moments=replace(GOOD.moments, enabled=None)), "n2/cold never recovered"),
@@ -106,3 +114,14 @@ def test_the_report_names_each_flaw(findings: DemoReport, problem: str) -> None:
 
 def test_the_key_trace_comes_with_the_package() -> None:
     assert len(trace()) == 20_000
+
+
+def test_the_auditor_counts_stale_reads_in_the_current_phase(client: Client) -> None:
+    database = Database()
+    client.set("k", database.load("k"))
+    database.acknowledge("k", database.update("k")[0])
+    auditor = DemoClient(database, Stage("during"), ["k"], is_auditor=True)
+    during = auditor.tallies["during"]
+    with running([auditor], lambda: nullcontext(client)):
+        wait_until(lambda: during.hits > 1, "the auditor reads")
+    assert (during.wrong, during.writes, auditor.tallies["before"].reads) == (during.hits, 0, 0)

@@ -82,7 +82,7 @@ def demo(
         nodes = _start(cluster, stack, narrator)
         if is_played:
             play = Play(cluster, nodes, disk)
-            scene, is_good = play.run(), not play.seen.stale_reads
+            scene, is_good = play.run(), not play.seen.wrong
         else:
             show = Show(cluster, disk, narrator)
             report = show.run()

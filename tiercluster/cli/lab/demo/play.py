@@ -10,7 +10,8 @@ from dataclasses import dataclass, field
 
 from tiercluster.cli.admin.top.tasks import TASKS, TaskResult
 from tiercluster.cli.invocation import AdminLike, Invocation
-from tiercluster.cli.lab.measuring import Observer, observed
+from tiercluster.cli.lab.load import Tally, timeline_of, total
+from tiercluster.cli.lab.measuring import MapWatcher, watching_map
 from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import NodePlan, Nodes
 from tiercluster.client.admin import Admin
@@ -19,17 +20,7 @@ from tiercluster.tiermap import TierRef
 
 from .disk import Disk
 from .show import REF, REQUESTS, trace
-from .traffic import (
-    PHASES,
-    Database,
-    DemoClient,
-    PhaseTally,
-    Stage,
-    make_clients,
-    merged,
-    playing,
-    total,
-)
+from .traffic import PHASES, DemoClient, Stage, playing
 
 REFRESH_S = 0.5
 MAX_MARKS = 200  # the newest
@@ -47,8 +38,6 @@ class Play:
     cluster: Sequence[NodePlan]
     nodes: Nodes
     disk: Disk | None
-    database: Database = field(default_factory=Database)
-    stage: Stage = field(default_factory=Stage)
     marks: deque[Mark] = field(default_factory=lambda: deque(maxlen=MAX_MARKS))
     broken: set[TierRef] = field(default_factory=set)
     workers: Sequence[DemoClient] = ()
@@ -64,16 +53,15 @@ class Play:
 
         addresses = ",".join(plan.listen for plan in self.cluster)
         tasks = {**TASKS, "break": self.toggle_tier, "kill": self.toggle_node}
-        with Admin(addresses) as admin, observed(Invocation(addresses)) as observer:
-            self.stage.began = monotonic()
-            self.workers = make_clients(addresses, self.database, self.stage, trace()[:REQUESTS])
+        with Admin(addresses) as admin, watching_map(Invocation(addresses)) as watcher:
+            traffic = playing(addresses, Stage(), trace()[:REQUESTS])
             screen = Top(admin, REFRESH_S, keys=KEYS, tasks=tasks, facts=self._facts)
-            with playing(self.stage, self.workers), suppress(KeyboardInterrupt):
+            with traffic as self.workers, suppress(KeyboardInterrupt):
                 screen.show()
-        return self._scene(observer)
+        return self._scene(watcher)
 
     @property
-    def seen(self) -> PhaseTally:
+    def seen(self) -> Tally:
         return total(worker.tallies[name] for worker in self.workers for name in PHASES)
 
     # --- the keys -------------------------------------------------------------------------------
@@ -113,20 +101,20 @@ class Play:
         seen, now = self.seen, monotonic()
         (before, reads), self._last_count = self._last_count, (now, seen.reads)
         rate = (seen.reads - reads) / (now - before) if before else 0.0
-        counts = f"{seen.failed_reads} failed, {seen.stale_reads} stale"
+        counts = f"{seen.failed_reads} failed, {seen.wrong} stale"
         broken = ", ".join(sorted(map(str, self.broken)))
         traffic = f"{len(self.workers)} clients, {rate:,.0f} reads per second; {counts} so far"
         return [traffic, *([f"broken by you: {broken}"] if broken else [])]
 
-    def _scene(self, observer: Observer) -> Scene:
+    def _scene(self, watcher: MapWatcher) -> Scene:
         seen = self.seen
         summary = (
             f"{len(self.workers)} clients, {seen.reads:,} reads: {seen.failed_reads} failed, "
-            f"{seen.stale_reads} stale"
+            f"{seen.wrong} stale"
         )
-        reads = merged(self.workers, self.stage)
+        reads = timeline_of(self.workers)
         title = "What was broken, and what clients saw"
-        return Scene(title, summary, reads, monotonic(), observer.states, tuple(self.marks))
+        return Scene(title, summary, reads, monotonic(), watcher.states, tuple(self.marks))
 
 
 def story(scene: Scene) -> list[str]:

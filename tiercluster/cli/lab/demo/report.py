@@ -8,9 +8,10 @@ from typing import Any
 
 import click
 
+from tiercluster.cli.lab.load import Tally, total
 from tiercluster.cli.rendering import print_table
 
-from .traffic import PHASES, REQUEST_S, PhaseTally, total
+from .traffic import PHASES, REQUEST_S
 
 _LABELS = {
     "break_to_first_error": "fault to first error",
@@ -55,12 +56,12 @@ class DemoReport:
     ref: str
     trace_requests: int
     clients: int
-    phases: dict[str, PhaseTally]
+    phases: dict[str, Tally]
     phase_seconds: dict[str, float]
     moments: DemoTimes
 
     @property
-    def total(self) -> PhaseTally:
+    def total(self) -> Tally:
         return total(self.phases.values())
 
     @property
@@ -74,7 +75,7 @@ class DemoReport:
         checks: Sequence[tuple[bool, str]] = (
             (seen.reads == 0, "nothing was read"),
             (seen.failed_reads > 0, f"{seen.failed_reads} reads failed"),
-            (seen.stale_reads > 0, f"{seen.stale_reads} reads were stale"),
+            (seen.wrong > 0, f"{seen.wrong} reads were stale"),
             (self.moments.committed is None, f"{self.ref} never failed over"),
             (figures["first_error_to_last_client"] is None, "a client kept using the tier"),
             (self.moments.enabled is None, f"{self.ref} never recovered"),
@@ -91,9 +92,9 @@ class DemoReport:
             "trace": {"name": "web07", "requests": self.trace_requests},
             "clients": self.clients,
             "reads": seen.reads,
-            "writes": seen.writes,
+            "writes": seen.writes + seen.failed_writes,
             "failed_reads": seen.failed_reads,
-            "stale_reads": seen.stale_reads,
+            "stale_reads": seen.wrong,
             "failed_writes": seen.failed_writes,
             "seconds": self.moments.figures(self.clients),
             "phases": {name: self._phase(name) for name in PHASES},
@@ -105,9 +106,9 @@ class DemoReport:
             "seconds": round(seconds, 2),
             "reads": tally.reads,
             "reads_per_s": round(tally.reads / seconds) if seconds else 0,
-            "hit_ratio": round(tally.hit_ratio, 4),
-            "read_p50_us": round(tally.percentile_us(0.50)),
-            "read_p99_us": round(tally.percentile_us(0.99)),
+            "hit_ratio": round(tally.hits / max(1, tally.reads), 4),
+            "read_p50_us": round(tally.reads_took.percentile(50) * 1e6),
+            "read_p99_us": round(tally.reads_took.percentile(99) * 1e6),
         }
 
 

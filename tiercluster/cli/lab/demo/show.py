@@ -10,7 +10,8 @@ from importlib import resources
 
 from tiercluster.cli.exit_codes import Code, Stop
 from tiercluster.cli.invocation import Invocation
-from tiercluster.cli.lab.measuring import Narrator, Timeline, observed
+from tiercluster.cli.lab.load import timeline_of, total
+from tiercluster.cli.lab.measuring import Narrator, Timeline, watching_map
 from tiercluster.cli.lab.picture.scene import Mark, Scene
 from tiercluster.cli.run.dev import NodePlan
 from tiercluster.client.admin import Admin
@@ -20,7 +21,7 @@ from tiercluster.tiermap import Health, TierMap, TierRecord, TierRef, TierState
 
 from .disk import Disk, Injected
 from .report import DemoReport, DemoTimes
-from .traffic import PHASES, Database, DemoClient, Stage, make_clients, merged, playing, total
+from .traffic import PHASES, DemoClient, Stage, playing
 
 REF = TierRef.parse("n2/cold")
 FAILOVER_S, RETURN_S = 45.0, 90.0  # for a busy machine; usually a second or two each
@@ -43,7 +44,6 @@ class Show:
     cluster: Sequence[NodePlan]
     disk: Disk | None
     narrator: Narrator
-    database: Database = field(default_factory=Database)
     stage: Stage = field(default_factory=Stage)
     reads: Timeline = field(default_factory=lambda: Timeline(0.0))
     states: dict[str, list[tuple[float, str]]] = field(default_factory=dict)
@@ -55,15 +55,14 @@ class Show:
         requests = trace()[:REQUESTS]
         with (
             Admin(tuple(addresses.split(","))) as admin,
-            observed(Invocation(addresses)) as observer,
+            watching_map(Invocation(addresses)) as watcher,
+            playing(addresses, self.stage, requests) as workers,
         ):
-            self.stage.began = self.entered = monotonic()
-            workers = make_clients(addresses, self.database, self.stage, requests)
-            with playing(self.stage, workers):
-                moments, how = self._acts(admin, addresses, workers)
-        self.states, self.reads = observer.states, merged(workers, self.stage)
+            self.entered = monotonic()
+            moments, how = self._acts(admin, addresses, workers)
+        self.states, self.reads = watcher.states, timeline_of(workers)
         phases = {name: total(w.tallies[name] for w in workers) for name in PHASES}
-        for error in [e for w in workers for e in w.errors]:
+        for error in [w.last_error for w in workers if w.last_error]:
             self.narrator.say(f"client error: {error}")
         return DemoReport(
             how, str(REF), len(requests), len(workers), phases, self.phase_seconds, moments
@@ -82,7 +81,7 @@ class Show:
         )
         summary = (
             f"{report.clients} clients, {seen.reads:,} reads: {seen.failed_reads} failed, "
-            f"{seen.stale_reads} stale"
+            f"{seen.wrong} stale"
         )
         marks = [Mark(at, text) for at, text in named if at is not None]
         return Scene(

@@ -8,10 +8,12 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 
 from tiercluster.cli.connections import open_admin, open_client
 from tiercluster.cli.invocation import AdminLike, Invocation
-from tiercluster.cli.lab.measuring import RETRY_S, Narrator, Observer
+from tiercluster.cli.lab.load import describe, running
+from tiercluster.cli.lab.measuring import RETRY_S, MapWatcher, Narrator, watching_map
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import TierclusterError
 from tiercluster.tiermap import Event, NodeState, Tier, TierMap
@@ -20,6 +22,7 @@ from .plan import FILL_MARGIN, FaultTarget, Plan, Step, is_all_up
 from .report import Moments, Round
 from .traffic import (
     CONTENDED,
+    TIMEOUT_S,
     VALUE_BYTES,
     Contender,
     Filling,
@@ -102,14 +105,14 @@ class GameDay:
         seen = admin.hello()
         held = self._fill(step, seen)
         self.narrator.say(f"{step}: starting traffic")
-        observer = Observer(self.invocation, seen)
+        connect = partial(open_client, self.invocation, self.plan.namespace, TIMEOUT_S)
         begun = threading.Event()
         workers = self._workers(step, seen, held, begun)
         earlier = list(self.filling.ops)
-        with _running([observer, *workers]):
+        with watching_map(self.invocation, seen) as watcher, running(workers, connect) as futures:
             time.sleep(BEFORE_S)
             begun.set()
-            moments = self._acts(admin, step, observer, workers)
+            moments = self._acts(admin, step, watcher, workers)
         ops = [op for worker in workers for op in worker.call_log.ops]
         self.filling.record(ops)
         decisions = _decisions(admin, step, seen.version)
@@ -120,16 +123,16 @@ class GameDay:
             moments=moments,
             decisions=decisions,
             call_logs=tuple(worker.call_log for worker in workers),
-            states=observer.states,
+            states=watcher.states,
             earlier=tuple(earlier),
-            committed=_committed(decisions, step, observer, workers),
-            ended_early=tuple(worker.problem for worker in workers if worker.problem),
+            committed=_committed(decisions, step, watcher, workers),
+            ended_early=tuple(describe(error) for one in futures if (error := one.exception())),
         )
         self.narrator.say(f"{step}: {made.word}")
         return made
 
     def _acts(
-        self, admin: AdminLike, step: Step, observer: Observer, workers: Sequence[TrafficClient]
+        self, admin: AdminLike, step: Step, watcher: MapWatcher, workers: Sequence[TrafficClient]
     ) -> Moments:
         with _ended(admin, step, self.narrator):
             injected = monotonic()
@@ -138,12 +141,12 @@ class GameDay:
             is_reported = False
             while (now := monotonic()) < injected + self.plan.duration_s:
                 if not is_reported:
-                    is_reported = self._report_failover(step, observer.map, now - injected)
+                    is_reported = self._report_failover(step, watcher.map, now - injected)
                 time.sleep(RETRY_S)
         healed = monotonic()
         is_over = "the fault is over; " if step.scenario.ends else ""
         self.narrator.say(f"{is_over}waiting until everything is UP")
-        recovered = self._until_steady(observer, workers)
+        recovered = self._until_steady(watcher, workers)
         return Moments(injected, healed if step.scenario.ends else injected, recovered)
 
     def _inject(self, admin: AdminLike, step: Step) -> None:
@@ -162,25 +165,25 @@ class GameDay:
             self.narrator.say(f"failed over after {after_s:.2f} s (map {tier_map.version})")
         return is_out
 
-    def _until_steady(self, observer: Observer, workers: Sequence[TrafficClient]) -> float | None:
+    def _until_steady(self, watcher: MapWatcher, workers: Sequence[TrafficClient]) -> float | None:
         """Wait until everything is UP, and still is after AFTER_S of traffic. Returns when it
         recovered, or None if not in time. A tier that fails late must also recover."""
         until = monotonic() + self.timeout_s
-        while (recovered := self._await_recovery(observer, workers, until)) is not None:
+        while (recovered := self._await_recovery(watcher, workers, until)) is not None:
             self.narrator.say("everything is UP")
             time.sleep(AFTER_S)
-            if is_all_up(observer.map):
+            if is_all_up(watcher.map):
                 return recovered
         return None
 
     def _await_recovery(
-        self, observer: Observer, workers: Sequence[TrafficClient], until: float
+        self, watcher: MapWatcher, workers: Sequence[TrafficClient], until: float
     ) -> float | None:
         """When everything was UP, in a map at least as new as any client's; None if not in time."""
         while monotonic() < until:
             known = max((v for w in workers for _, v in w.call_log.versions[-1:]), default=0)
-            if observer.map.version >= known and is_all_up(observer.map):
-                return observer.seen_maps[-1].at
+            if watcher.map.version >= known and is_all_up(watcher.map):
+                return watcher.seen_maps[-1].at
             time.sleep(RETRY_S)
         return None
 
@@ -191,7 +194,7 @@ class GameDay:
     ) -> list[TrafficClient]:
         """Create the clients. ``held``: keys now in the target tier; ``begun``: set with the
         fault."""
-        invocation, space = self.invocation, self.plan.namespace
+        space = self.plan.namespace
         nodes = tuple(target.node for target in step.targets)
 
         def keys(role: str, total: int) -> list[str]:
@@ -201,18 +204,11 @@ class GameDay:
         written = [key for one in own for key in one]
         contended = keys(CONTENDED, CONTENDED_KEYS)
         seeds = itertools.count()
-        writers = [
-            Writer(invocation, space, next(seeds), numbers=dict.fromkeys(one, 0), others=written)
-            for one in own
-        ]
-        contenders = [
-            Contender(invocation, space, next(seeds), contended) for _ in range(CONTENDERS)
-        ]
-        reader = Reader(invocation, space, next(seeds), written)
+        writers = [Writer(next(seeds), written, dict.fromkeys(one, 0)) for one in own]
+        contenders = [Contender(next(seeds), contended) for _ in range(CONTENDERS)]
+        reader = Reader(next(seeds), written)
         shares = [held[i::LOW_READERS] for i in range(LOW_READERS)]
-        lower = [
-            LowReader(invocation, space, next(seeds), share, begun) for share in shares if share
-        ]
+        lower = [LowReader(next(seeds), share, begun) for share in shares if share]
         return [*writers, *contenders, reader, *lower, *self._filler(next(seeds))]
 
     def _filler(self, seed: int) -> list[TrafficClient]:
@@ -221,31 +217,7 @@ class GameDay:
         numbers = self.filling.numbers
         if not numbers:
             return []
-        return [
-            Writer(
-                self.invocation,
-                self.plan.namespace,
-                seed,
-                numbers=numbers,
-                size=VALUE_BYTES,
-                writes=FILLER_WRITES,
-                deletes=0.0,
-                refills=True,
-            )
-        ]
-
-
-@contextmanager
-def _running(threads: list[Observer | TrafficClient]) -> Iterator[None]:
-    for thread in threads:
-        thread.start()
-    try:
-        yield
-    finally:
-        for thread in threads:
-            thread.stop()
-        for thread in threads:
-            thread.join()
+        return [Writer(seed, (), numbers, VALUE_BYTES, FILLER_WRITES, deletes=0, fills_misses=True)]
 
 
 @contextmanager
@@ -297,7 +269,7 @@ def _first_about(events: list[Event], target: FaultTarget) -> Event | None:
 
 
 def _committed(
-    decisions: tuple[Event, ...], step: Step, observer: Observer, workers: list[TrafficClient]
+    decisions: tuple[Event, ...], step: Step, watcher: MapWatcher, workers: list[TrafficClient]
 ) -> tuple[float, tuple[float, ...]] | None:
     """When the last failover was first seen by anyone, and by each client that learned of it. None
     if not all failovers were committed."""
@@ -305,6 +277,6 @@ def _committed(
         return None
     version = max(event.version for event in decisions)
     known = [at for w in workers if (at := w.call_log.knew(version)) is not None]
-    seen = observer.first(lambda tier_map: tier_map.version >= version)
+    seen = watcher.first(lambda tier_map: tier_map.version >= version)
     first = min([*known, *([seen] if seen is not None else [])], default=None)
     return None if first is None else (first, tuple(known))

@@ -15,14 +15,14 @@ import random
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
-from tiercluster.cli.connections import open_client
-from tiercluster.cli.invocation import ClientLike, Invocation
+from tiercluster.cli.invocation import ClientLike
 from tiercluster.cli.lab.checks import INF, HistoryOp
+from tiercluster.cli.lab.load import Call, LoadClient
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
-from tiercluster.errors import TierclusterError
 from tiercluster.tiermap import TierMap
 from tiercluster.values.keys import namespaced_key
 
@@ -62,174 +62,113 @@ class CallLog:
         return next((at for at, known in self.versions if known >= version), None)
 
 
-class TrafficClient(threading.Thread):
-    """One client. ``problem`` is the error that ended it, if any."""
+@dataclass
+class TrafficClient(LoadClient):
+    """A client that records its calls for the checkers. Each value is a pair of a label and
+    padding, and the history has only the label. ``number`` also seeds the client's choices."""
 
-    def __init__(self, invocation: Invocation, namespace: str, seed: int) -> None:
-        super().__init__(name=f"{type(self).__name__}-{seed}".lower(), daemon=True)
-        self._invocation, self._namespace = invocation, namespace
-        self._number = seed
-        self._rng = random.Random(seed)
-        self._stopping = threading.Event()
-        self.call_log = CallLog()
-        self.problem = ""
+    number: int
+    keys: Sequence[str]
 
-    def stop(self) -> None:
-        self._stopping.set()
+    def __post_init__(self) -> None:
+        self.pace_s, self.call_log = PACE_S, CallLog()
+        self._rng = random.Random(self.number)
 
-    def run(self) -> None:
-        try:
-            with open_client(self._invocation, self._namespace, TIMEOUT_S) as client:
-                while not self._stopping.wait(self._rng.uniform(0.5, 1.5) * PACE_S):
-                    self.step(client)
-                    self._note_version(client)
-        except Exception as error:  # noqa: BLE001 - reported, and fails the verdict
-            self.problem = f"{type(error).__name__}: {error}"
+    def _read(self, key: str) -> bool:
+        """True if the cluster answered with a miss."""
+        call = self.read([key])
+        self._record(call, key, "r", None, call.result[key][0] if call.result else None)
+        return not call.error and not call.result
 
-    def step(self, client: ClientLike) -> None:
-        raise NotImplementedError
+    def _write(self, key: str, label: int | str, padding: bytes = b"") -> bool:
+        call = self.write({key: [label, padding]}, TTL_S)
+        return self._record(call, key, "w", label, None if call.error else not call.result)
 
-    def _note_version(self, client: ClientLike) -> None:
-        version, versions = client.stats().map_version, self.call_log.versions
+    def _delete(self, key: str, label: int) -> bool:
+        call = self.delete(key)
+        return self._record(call, key, "d", label, call.result)
+
+    def _record(self, call: Call, key: str, f: str, arg: Any, out: Any) -> bool:
+        """Add a call to the history; False if it is unknown whether the call took effect."""
+        if call.error:
+            kind = type(call.error).__name__
+            self.call_log.failures.append(FailedCall(call.ended, f == "r", kind, self.last_error))
+        # A refused write may have removed the old value.
+        is_known = not call.error and (f != "w" or out is True)
+        ended = call.ended if is_known else INF
+        self.call_log.ops.append(HistoryOp(self.number, key, f, arg, out, call.began, ended))
+        version, versions = self.client.stats().map_version, self.call_log.versions
         if not versions or version > versions[-1][1]:
             versions.append((monotonic(), version))
-
-    def call(self, key: str, f: str, arg: Any, make: Callable[[], Any]) -> bool:
-        """Make the call and record it; False if it is unknown whether the call took effect."""
-        began = monotonic()
-        try:
-            out = make()
-        except TierclusterError as error:
-            now = monotonic()
-            text = f"{type(error).__name__}: {error}"
-            self.call_log.failures.append(FailedCall(now, f == "r", type(error).__name__, text))
-            self.call_log.ops.append(HistoryOp(self._number, key, f, arg, None, began, INF))
-            return False
-        is_known = f != "w" or out is True  # a refused write may have removed the old value
-        ended = monotonic() if is_known else INF
-        self.call_log.ops.append(HistoryOp(self._number, key, f, arg, out, began, ended))
         return is_known
 
 
-def number_in(value: Any) -> int | None:
-    """The number in a value written by a Writer; None for a miss."""
-    return None if value is None else int(value[0])
-
-
+@dataclass
 class Writer(TrafficClient):
-    """The only writer of its keys. ``numbers`` has the last number of each key; it continues from
-    there and updates them. With ``refills`` it writes a key again after a miss, as an application
-    fills its cache; do not combine that with ``others``, which have their own writers."""
+    """The only writer of the keys in ``numbers``, where it keeps the last number of each. It reads
+    those and ``keys``. With ``fills_misses`` it writes a key again after a miss, as an application
+    fills its cache; do not combine that with ``keys`` that have other writers."""
 
-    def __init__(
-        self,
-        invocation: Invocation,
-        namespace: str,
-        seed: int,
-        *,
-        numbers: dict[str, int],
-        others: Sequence[str] = (),
-        size: int = 100,
-        writes: float = WRITES,
-        deletes: float = DELETES,
-        refills: bool = False,
-    ) -> None:
-        super().__init__(invocation, namespace, seed)
-        self._numbers = numbers
-        self._own = list(numbers)
-        self._all = [*self._own, *others]
-        self._pad = self._rng.randbytes(size)  # incompressible
-        self._writes, self._deletes, self._refills = writes, deletes, refills
+    numbers: dict[str, int]
+    size: int = 100
+    writes: float = WRITES
+    deletes: float = DELETES
+    fills_misses: bool = False
 
-    def step(self, client: ClientLike) -> None:
-        dice = self._rng.random()
-        if dice < self._deletes:
-            self._until_done(client, self._rng.choice(self._own), self._delete_next)
-        elif dice < self._deletes + self._writes:
-            self._until_done(client, self._rng.choice(self._own), self._write_next)
-        else:
-            self._read(client, self._rng.choice(self._all))
+    def steps(self) -> Iterator[None]:
+        rng, own, readable = self._rng, list(self.numbers), [*self.numbers, *self.keys]
+        write = partial(self._write, padding=rng.randbytes(self.size))  # incompressible
+        while True:
+            dice = rng.random()
+            if dice < self.deletes + self.writes:
+                self._until_done(rng.choice(own), self._delete if dice < self.deletes else write)
+            elif self._read(key := rng.choice(readable)) and self.fills_misses:
+                self._until_done(key, write)
+            yield
 
-    def _read(self, client: ClientLike, key: str) -> None:
-        is_known = self.call(key, "r", None, lambda: number_in(client.get(key)))
-        if self._refills and is_known and self.call_log.ops[-1].out is None:
-            self._until_done(client, key, self._write_next)
-
-    def _until_done(
-        self, client: ClientLike, key: str, act: Callable[[ClientLike, str], bool]
-    ) -> None:
+    def _until_done(self, key: str, change: Callable[[str, int], bool]) -> None:
         """Retry until it succeeds, to measure for how long the key's writes are refused."""
-        while not act(client, key) and not self._stopping.wait(RETRY_S):
-            self._note_version(client)
-
-    def _write_next(self, client: ClientLike, key: str) -> bool:
-        number = self._next(key)
-        return self.call(key, "w", number, lambda: client.set(key, [number, self._pad], TTL_S))
-
-    def _delete_next(self, client: ClientLike, key: str) -> bool:
-        number = self._next(key)
-        return self.call(key, "d", number, lambda: client.delete(key))
-
-    def _next(self, key: str) -> int:
-        self._numbers[key] += 1
-        return self._numbers[key]
+        while True:
+            self.numbers[key] += 1
+            if change(key, self.numbers[key]) or self.stopping.wait(RETRY_S):
+                return
 
 
 class Contender(TrafficClient):
     """One of several writers of the same keys."""
 
-    def __init__(
-        self, invocation: Invocation, namespace: str, seed: int, keys: Sequence[str]
-    ) -> None:
-        super().__init__(invocation, namespace, seed)
-        self._keys = keys
-        self._count = 0
-
-    def step(self, client: ClientLike) -> None:
-        key = self._rng.choice(self._keys)
-        if self._rng.random() >= WRITES:
-            self.call(key, "r", None, lambda: client.get(key))
-            return
-        self._count += 1
-        value = f"{self.name}-{self._count}"
-        self.call(key, "w", value, lambda: client.set(key, value, TTL_S))
+    def steps(self) -> Iterator[None]:
+        for count in itertools.count(1):
+            key = self._rng.choice(self.keys)
+            if self._rng.random() < WRITES:
+                self._write(key, f"contender-{self.number}-{count}")
+            else:
+                self._read(key)
+            yield
 
 
 class Reader(TrafficClient):
     """Reads the writers' keys."""
 
-    def __init__(
-        self, invocation: Invocation, namespace: str, seed: int, keys: Sequence[str]
-    ) -> None:
-        super().__init__(invocation, namespace, seed)
-        self._keys = keys
-
-    def step(self, client: ClientLike) -> None:
-        self.read(client, self._rng.choice(self._keys))
-
-    def read(self, client: ClientLike, key: str) -> None:
-        self.call(key, "r", None, lambda: number_in(client.get(key)))
+    def steps(self) -> Iterator[None]:
+        while True:
+            self._read(self._rng.choice(self.keys))
+            yield
 
 
-class LowReader(Reader):
+@dataclass
+class LowReader(TrafficClient):
     """Reads its keys in a loop, but only once ``begun`` is set. Frequent reads move a key up into a
     faster tier, which would leave the target tier without work when it fails."""
 
-    def __init__(
-        self,
-        invocation: Invocation,
-        namespace: str,
-        seed: int,
-        keys: Sequence[str],
-        begun: threading.Event,
-    ) -> None:
-        super().__init__(invocation, namespace, seed, keys)
-        self._begun = begun
-        self._next_keys = itertools.cycle(keys)
+    begun: threading.Event
 
-    def step(self, client: ClientLike) -> None:
-        if self._begun.is_set():
-            self.read(client, next(self._next_keys))
+    def steps(self) -> Iterator[None]:
+        while not self.begun.is_set():
+            yield
+        for key in itertools.cycle(self.keys):
+            self._read(key)
+            yield
 
 
 # --- Keys, chosen by their owner, and enough of them to keep a tier busy --------------------------

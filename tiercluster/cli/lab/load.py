@@ -1,0 +1,167 @@
+"""The load generator of `bench`, `demo` and `gameday`: paced threads that time and count calls.
+
+Each command supplies only its workload: a `LoadClient` whose `steps` choose the keys and values.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from tiercluster.cli.invocation import ClientLike
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
+
+from .measuring import Latencies, Timeline
+
+
+@dataclass(slots=True)
+class Tally:
+    """The counts and latencies of some calls. ``failed_reads`` and ``failed_writes`` count calls
+    that raised an error; the other numbers count the keys of answered calls."""
+
+    hits: int = 0
+    misses: int = 0
+    wrong: int = 0  # hits that the workload found stale or corrupt
+    writes: int = 0
+    not_stored: int = 0
+    failed_reads: int = 0
+    failed_writes: int = 0
+    reads_took: Latencies = field(default_factory=Latencies)
+    writes_took: Latencies = field(default_factory=Latencies)
+
+    @property
+    def reads(self) -> int:
+        return self.hits + self.misses + self.failed_reads
+
+
+def total(tallies: Iterable[Tally]) -> Tally:
+    summed = Tally()
+    for tally in tallies:
+        for name in Tally.__slots__:
+            if isinstance(value := getattr(tally, name), Latencies):
+                getattr(summed, name).merge(value)
+            else:
+                setattr(summed, name, getattr(summed, name) + value)
+    return summed
+
+
+class Call(NamedTuple):
+    """A finished call, in monotonic seconds. ``result`` is None if there is an ``error``."""
+
+    began: float
+    ended: float
+    result: Any
+    error: TierclusterError | None = None
+
+
+@dataclass(kw_only=True)
+class LoadClient:
+    """One thread of load. ``pace_s`` is the mean time from one step to the next; 0 is as fast as
+    possible. A failed call is counted and returned, never raised."""
+
+    pace_s: float = 0.0
+    tally: Tally = field(default_factory=Tally)
+    last_error: str = ""
+    stopping: threading.Event = field(default_factory=threading.Event)
+    client: ClientLike = field(init=False)
+    timeline: Timeline = field(default_factory=lambda: Timeline(0.0))
+
+    def steps(self) -> Iterator[None]:
+        """The workload: call `read`, `write` and `delete`, and yield after each step."""
+        raise NotImplementedError
+
+    def run(self, connection: AbstractContextManager[ClientLike]) -> None:
+        """Take steps until the workload ends or ``stopping`` is set."""
+        with connection as self.client:
+            due = monotonic()
+            for _ in self.steps():
+                if self.pace_s:  # with jitter, or all clients would call at the same moments
+                    due = max(due + random.uniform(0.5, 1.5) * self.pace_s, monotonic())
+                    self.stopping.wait(due - monotonic())
+                if self.stopping.is_set():
+                    return
+
+    def read(self, keys: list[str]) -> Call:
+        """Read keys in one call, whose result is a dict of the hits."""
+        call = self._timed(self._get, keys)
+        if call.error:
+            self.tally.failed_reads += 1
+            self.timeline.fail(call.ended)
+        else:
+            hits = sum(key in call.result for key in keys)
+            self.tally.hits += hits
+            self.tally.misses += len(keys) - hits
+            self.tally.reads_took.record(call.ended - call.began)
+            self.timeline.record(call.ended, call.ended - call.began)
+        return call
+
+    def write(self, values: dict[str, Any], ttl_s: float | None = None) -> Call:
+        """Write values in one call, whose result lists the keys that were not stored."""
+        call = self._timed(self._set, values, ttl_s)
+        if call.error:
+            self.tally.failed_writes += 1
+        else:
+            self.tally.writes += len(values)
+            self.tally.not_stored += len(call.result)
+            self.tally.writes_took.record(call.ended - call.began)
+        return call
+
+    def delete(self, key: str) -> Call:
+        call = self._timed(self.client.delete, key)
+        self.tally.failed_writes += call.error is not None
+        return call
+
+    def _timed(self, function: Callable[..., Any], *args: Any) -> Call:
+        began = monotonic()
+        try:
+            result = function(*args)
+        except TierclusterError as error:
+            self.last_error = describe(error)
+            return Call(began, monotonic(), None, error)
+        return Call(began, monotonic(), result)
+
+    def _get(self, keys: list[str]) -> dict[str, Any]:
+        if len(keys) > 1:
+            return self.client.get_many(keys)
+        value = self.client.get(keys[0])
+        return {} if value is None else {keys[0]: value}
+
+    def _set(self, values: dict[str, Any], ttl_s: float | None) -> list[str]:
+        if len(values) > 1:
+            return self.client.set_many(values, ttl_s)
+        return [key for key, value in values.items() if not self.client.set(key, value, ttl_s)]
+
+
+def describe(error: BaseException) -> str:
+    return f"{type(error).__name__}: {error}"
+
+
+@contextmanager
+def running(
+    workers: Sequence[LoadClient], connect: Callable[[], AbstractContextManager[ClientLike]]
+) -> Iterator[list[Future[None]]]:
+    """Run each worker in its own thread, at most until the end of the block. The caller must check
+    the futures, which hold the exceptions that ended a worker."""
+    began = monotonic()
+    for worker in workers:
+        worker.timeline = Timeline(began)
+    with ThreadPoolExecutor(len(workers), "load") as pool:
+        try:
+            yield [pool.submit(worker.run, connect()) for worker in workers]
+        finally:
+            for worker in workers:
+                worker.stopping.set()
+
+
+def timeline_of(workers: Sequence[LoadClient]) -> Timeline:
+    """All reads of workers that have run together."""
+    timeline = Timeline(workers[0].timeline.began)
+    for worker in workers:
+        timeline.merge(worker.timeline)
+    return timeline
