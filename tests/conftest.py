@@ -1,4 +1,4 @@
-"""Orders the files of tests, and keeps a busy machine from failing property tests."""
+"""Orders and marks the tests, and keeps a busy machine from failing property tests."""
 
 from __future__ import annotations
 
@@ -11,11 +11,12 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+from tests.harness import seeds
+
 # A worker takes one whole file at a time, in this order; the longest path that fits a file counts.
 # Long files must begin early, and short ones come last, or one worker ends long after the others.
 ORDER = (
     "test_tools.py",
-    "simulation/test_planted.py",
     "unit/",
     "property/",
     "cli/",
@@ -30,15 +31,24 @@ ORDER = (
     "simulation/",
     "integration/client/",
 )
+# The tests below these paths are marked `processes`. Elsewhere, a test carries that mark itself.
+WITH_PROCESSES = ("chaos/", "contrib/", "fuzz/", "harness/", "integration/", "test_tools.py")
 
-# Each run of the quick suite tries the same examples, so that a merge repeats the tested run.
+# Only a soak tries new examples, so that a merge repeats the tested run.
 settings.register_profile(
     "tests",
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
-    derandomize="TIERCLUSTER_RANDOM" not in os.environ,
+    derandomize=seeds.VARIABLE not in os.environ,
 )
 settings.load_profile("tests")
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    if item.nodeid.removeprefix("tests/").startswith(WITH_PROCESSES):
+        item.add_marker(pytest.mark.processes)
+    if item.get_closest_marker("root") or item.get_closest_marker("alone"):
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:

@@ -99,7 +99,7 @@ def kills(tmp_path: Path, rounds: int, scenario: str) -> list[Kill]:
     return done
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_the_median_outage_of_ten_kills_is_within_a_second(tmp_path: Path) -> None:
     done = kills(tmp_path, 10, "kill_one")
     assert median(k.window_s for k in done) <= MAX_WINDOW_S

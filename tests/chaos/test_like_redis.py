@@ -9,6 +9,7 @@ import pytest
 from tests.differential.compare import WHOLE, Servers
 from tests.differential.servers import NO_CONTROL, beside_redis, has_control
 from tests.harness.redis_cluster import RedisClusterUnderTest
+from tests.harness.seeds import seeds
 
 pytestmark = pytest.mark.slow
 
@@ -24,10 +25,10 @@ def servers(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Servers]:
         yield servers
 
 
-@pytest.mark.parametrize("first", range(0, 2000, CASES))
-def test_three_nodes_answer_as_redis_does(servers: Servers, first: int) -> None:
+@pytest.mark.parametrize("batch", seeds(0, 2))
+def test_three_nodes_answer_as_redis_does(servers: Servers, batch: int) -> None:
     servers.counts.clear()
-    for seed in range(first, first + CASES):
+    for seed in range(batch * CASES, (batch + 1) * CASES):
         if report := servers.report(seed):
             pytest.fail(report, pytrace=False)
     assert servers.counts[WHOLE] > CASES / 2, "known differences cut too many cases short"

@@ -19,6 +19,7 @@ from tests.harness.cluster import ClusterUnderTest, wait_until
 from tests.harness.figures import report
 from tests.harness.history import History
 from tests.harness.redis_cluster import RedisClusterUnderTest
+from tests.harness.seeds import seeds
 
 OURS, HITS, SWAPS = 4, 200, 50
 ONCE: dict[str, Any] = {"retry": Retry(NoBackoff(), 0), "socket_timeout": 5.0}
@@ -111,6 +112,6 @@ def test_the_history_is_linearizable_with_one_fault_at_a_time(tmp_path: Path) ->
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", range(2, 8))
+@pytest.mark.parametrize("seed", seeds(0, 1, first=2))
 def test_the_history_of_a_minute_of_faults_is_linearizable(tmp_path: Path, seed: int) -> None:
     run(tmp_path, seed, 60.0, "linearizable")

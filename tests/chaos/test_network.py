@@ -1,14 +1,13 @@
 """Real nodes on separate hosts, and clients whose whole history is checked, under partitions, bad
 links, dying processes, failing disks and wrong clocks.
 
-TIERCLUSTER_RUNS=N plays each scenario with N seeds. `python -m tests.harness.lab.table FILE` makes
-the table of docs/reliability.md from the figures.
+TIERCLUSTER_SEEDS=1:N plays each scenario with N seeds. `python -m tests.harness.lab.table FILE`
+makes the table of docs/reliability.md from the figures.
 """
 
 from __future__ import annotations
 
 import json
-import os
 import shutil
 import sys
 from pathlib import Path
@@ -20,8 +19,8 @@ from tests.harness.figures import report
 from tests.harness.lab.__main__ import OUTCOME
 from tests.harness.lab.sandbox import missing, run_inside
 from tests.harness.lab.scenarios import SCENARIOS
+from tests.harness.seeds import seeds
 
-RUNS = int(os.environ.get("TIERCLUSTER_RUNS", "1"))
 TIMEOUT_S = 180.0
 
 
@@ -58,7 +57,7 @@ def test_a_partition_makes_nothing_old_visible(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.root
-@pytest.mark.parametrize("seed", range(1, RUNS + 1))
+@pytest.mark.parametrize("seed", seeds(0, 1, first=1))
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_no_fault_makes_anything_old_visible(name: str, seed: int, tmp_path: Path) -> None:
     run(name, seed, tmp_path, "lab")

@@ -34,7 +34,7 @@ def test_non_voters_lose_nothing_when_the_voter_they_subscribe_to_dies(
             assert len(cache.get_many(VALUES)) == len(VALUES)
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.parametrize("nodes", [16, 24])
 def test_many_nodes_on_one_host_become_stable_after_a_death_and_a_return(
     tmp_path: Path, nodes: int

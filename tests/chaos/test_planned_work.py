@@ -1,6 +1,6 @@
 """Planned work by the book, under load: no value is lost, and none is old.
 
-TIERCLUSTER_PLANNED_MB=300 ./dev pytest -m slow -s tests/chaos/test_planned_work.py
+TIERCLUSTER_PLANNED_MB=2000 ./dev pytest -m slow -s tests/chaos/test_planned_work.py
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from tests.harness.promise import Verdict
 from tests.harness.stock import Stock
 
 MB = 10**6
-FULL_MB = int(os.environ.get("TIERCLUSTER_PLANNED_MB", "2000"))
+FULL_MB = int(os.environ.get("TIERCLUSTER_PLANNED_MB", "500"))
 DEFAULT_MEMORY = {"hot": "64MiB", "warm": "64MiB", "cold": f"{5 * FULL_MB + 1000}MB"}
 TINY_MEMORY = {"hot": "2MiB", "warm": "2MiB", "cold": "1GB"}
 STEP_S = 600.0
@@ -141,6 +141,6 @@ def test_planned_work_on_tiny_tiers_loses_nothing(tmp_path: Path, length: str) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("disk_mb_per_s", [0, 40], ids=["real_disk", "slow_disk"])
-def test_planned_work_on_gigabytes_loses_nothing(tmp_path: Path, disk_mb_per_s: int) -> None:
+def test_planned_work_on_more_than_memory_loses_nothing(tmp_path: Path, disk_mb_per_s: int) -> None:
     site = Site(tmp_path, DEFAULT_MEMORY, disk_mb_per_s * MB)
     planned_work(site, FULL_MB, f"planned_work_{disk_mb_per_s or 'real'}")

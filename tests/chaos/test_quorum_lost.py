@@ -53,6 +53,6 @@ def test_without_a_quorum_the_last_owner_serves_and_a_drain_is_refused(tmp_path:
     quorum_lost(tmp_path)
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_without_a_quorum_a_drain_is_refused_within_two_seconds(tmp_path: Path) -> None:
     assert quorum_lost(tmp_path) <= NO_QUORUM_S

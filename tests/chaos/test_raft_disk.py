@@ -27,7 +27,7 @@ class OneSickJournal(ClusterUnderTest):
         return super().environment(node) | (self.disk.env() if node == VICTIM else {})
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.skipif(not shutil.which("gcc"), reason="the shim is compiled")
 def test_a_member_whose_journal_hangs_learns_what_the_others_decide(tmp_path: Path) -> None:
     with OneSickJournal(tmp_path) as cluster, cluster.client(timeout=5.0) as client:

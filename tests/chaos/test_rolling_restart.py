@@ -24,10 +24,10 @@ from tests.harness.traffic import Plan, Traffic, read_all, write
 from tiercluster import Client
 from tiercluster.errors import TierclusterError
 
-pytestmark = pytest.mark.slow
+pytestmark = pytest.mark.alone
 
 BUSY = int(os.environ.get("TIERCLUSTER_ROLLING_BUSY", "4"))  # programs
-ROUNDS = int(os.environ.get("TIERCLUSTER_ROLLING_ROUNDS", "3"))
+ROUNDS = int(os.environ.get("TIERCLUSTER_ROLLING_ROUNDS", "1"))
 SHARDS = int(os.environ.get("TIERCLUSTER_ROLLING_SHARDS", "2"))  # three need more than two cores
 KEYS = [f"k{number}" for number in range(1000)]
 COUNTERS, PAUSE_S = 30, 0.01

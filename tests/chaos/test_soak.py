@@ -1,6 +1,6 @@
-"""Half an hour of load near capacity with a fault each minute: nothing old is read, nothing grows.
+"""Load near capacity with a fault each minute: nothing old is read, nothing grows.
 
-TIERCLUSTER_SOAK_MINUTES is how long (30 by default), TIERCLUSTER_SOAK_SEED which faults.
+TIERCLUSTER_SOAK_MINUTES is how long (6 by default), TIERCLUSTER_SOAK_SEED which faults.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from tests.harness.growth import grown
 from tests.harness.lab.sandbox import missing, run_inside
 from tests.harness.lab.soak import OUTCOME
 
-MINUTES = float(os.environ.get("TIERCLUSTER_SOAK_MINUTES", "30"))
+MINUTES = float(os.environ.get("TIERCLUSTER_SOAK_MINUTES", "6"))
 SEED = os.environ.get("TIERCLUSTER_SOAK_SEED", "1")
 JUDGING_S = 600.0  # extra time to start up, read once more and check all calls
 FILES = 8  # more than in the second quarter: connections come and go

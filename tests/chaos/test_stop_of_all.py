@@ -1,6 +1,6 @@
 """Three real nodes are stopped as a whole in each way, and started again with all their values.
 
-TIERCLUSTER_STOP_MB sets the size of the values, 2,000 by default."""
+TIERCLUSTER_STOP_MB sets the size of the values, 300 by default."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from tiercluster.errors import Unavailable
 
 pytestmark = pytest.mark.slow
 
-MB = int(os.environ.get("TIERCLUSTER_STOP_MB", "2000"))
+MB = int(os.environ.get("TIERCLUSTER_STOP_MB", "300"))
 SIZES = {"hot": "64MiB", "warm": "64MiB", "cold": f"{2 * MB + 200}MB"}
 LARGE_BYTES, SMALL_BYTES = 9_000_000, 100_000
 STOP_S = 600.0

@@ -359,7 +359,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[FullNode]:
         yield FullNode(cluster, measured_node.mapped(directory / "turns"))
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.parametrize("port", ["zmq", "direct"])
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.name)
 def test_the_largest_request_stays_within_its_budget(node: FullNode, kind: Kind, port: str) -> None:
@@ -373,7 +373,7 @@ def test_the_largest_request_stays_within_its_budget(node: FullNode, kind: Kind,
             assert reply.status is Status.OK or KINDS[kind].role is not wire.Role.CLIENT
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_a_message_of_a_million_frames_is_thrown_away_over_many_turns(node: FullNode) -> None:
     def is_refused() -> bool:
         status = admin.status_of(node.cluster.address("n1"))
@@ -388,7 +388,7 @@ def test_a_message_of_a_million_frames_is_thrown_away_over_many_turns(node: Full
         wait_until(is_refused, "it is refused")
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_one_huge_hash_tag_is_scanned_and_deleted_within_the_budget(node: FullNode) -> None:
     keys, redis = [f"{{tag}}{n}" for n in range(200_000)], Wire(node.cluster.redis_port())
     redis.socket.settimeout(WAIT_TIMEOUT_S)
@@ -404,7 +404,7 @@ def test_one_huge_hash_tag_is_scanned_and_deleted_within_the_budget(node: FullNo
         assert client.delete_prefix("{tag}") == len(keys)
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
     frame = zmtp.frame(VALUE, more=True)
     with zmtp.connect(node.cluster.ports["n1"].client) as connection:
@@ -413,7 +413,7 @@ def test_an_endless_message_closes_its_connection(node: FullNode) -> None:
             any(map(connection.sendall, [frame] * (2 * MAX_UNREAD_REQUEST_BYTES // len(frame))))
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 @pytest.mark.parametrize("name", TABLE, ids=bytes.decode)
 def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes) -> None:
     commands, client = COMMANDS[name], Wire(node.cluster.redis_port())
@@ -433,7 +433,7 @@ def test_the_largest_command_stays_within_its_budget(node: FullNode, name: bytes
         sent.result()
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_the_longest_inline_commands_stay_within_the_budget(node: FullNode) -> None:
     client, count = Wire(node.cluster.redis_port()), MAX_LINE_BYTES // 2 - 10
     with closing(client.socket), node.within_budget("inline", "redis"):
@@ -442,7 +442,7 @@ def test_the_longest_inline_commands_stay_within_the_budget(node: FullNode) -> N
             assert "Protocol" not in str(client.receive())
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_pipelines_that_are_never_read_stay_within_the_budget(node: FullNode) -> None:
     def flood(client: Wire) -> None:
         client.socket.settimeout(3)

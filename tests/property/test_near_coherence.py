@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.harness.seeds import seeds
 from tests.property.near_world import NearWorld
 
 STEPS = 6000
@@ -18,7 +19,6 @@ def test_no_copy_is_older_than_allowed(seed: int) -> None:
     assert world.steps.get("take_read", 0) > 20
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(40, 400))
+@pytest.mark.parametrize("seed", seeds(0, 40, first=40))
 def test_no_copy_is_older_than_allowed_in_many_worlds(seed: int) -> None:
     NearWorld(seed).run(5 * STEPS)

@@ -47,52 +47,44 @@ Kind = Callable[[Plan], Plan]
 PUSHES = ("MAP_PUSH", "INVALIDATE")  # nodes send them, and are never asked
 
 
+def _rough(plan: Plan) -> Plan:
+    return list(BUGS.values())[plan.seed % len(BUGS)].plan(plan.seed)
+
+
+def _in_domains(kind: Kind) -> Kind:
+    return lambda plan: sometimes_in_domains(kind(plan))
+
+
+KINDS: dict[str, tuple[Kind, str]] = {
+    "starved": (starved_plan, "each of them on a busy host"),
+    "planned": (_in_domains(planned_plan), "only planned work, in each of them"),
+    "moves": (moves_plan, "the same, without replicas"),
+    "direct": (direct_plan, "with direct connections of clients"),
+    "etcd": (etcd_plan, "the map of each is on etcd"),
+    "voters": (voters_plan, "operators change who votes"),
+    "rough": (_rough, "as for planted bugs, without any"),
+    "many": (many_plan, "ten members in each"),
+    "full": (full_plan, "the disks of each are full"),
+    "users": (_in_domains(users_plan), "all kinds of calls, work by the book"),
+    "mixed": (_in_domains(mixed_plan), "all kinds of calls, and of faults"),
+    "idle": (idle_plan, "tiers fail while nobody calls"),
+    "locks": (locks_plan, "clients take and extend locks"),
+    "clocks": (clocks_plan, "wall clocks jump, machines reboot"),
+    "large": (large_plan, "values in chunks"),
+    "returns": (_in_domains(returns_plan), "nodes return with their disks"),
+    "domains": (domains_plan, "whole hosts and zones fail"),
+    "stops": (stops_plan, "the whole cluster stops and starts"),
+    "transactions": (transactions_plan, "MULTI, WATCH and scripts"),
+    "directories": (directories_plan, "emptied, damaged, put back"),
+}
+
+
 def main() -> int:
     parser = seed_parser(__doc__)
-    parser.add_argument("--starved", action="store_true", help="each of them on a busy host")
-    parser.add_argument("--planned", action="store_true", help="only planned work, in each of them")
-    parser.add_argument("--moves", action="store_true", help="the same, without replicas")
-    parser.add_argument("--direct", action="store_true", help="with direct connections of clients")
-    parser.add_argument("--etcd", action="store_true", help="the map of each is on etcd")
-    parser.add_argument("--voters", action="store_true", help="operators change who votes")
-    parser.add_argument("--rough", action="store_true", help="as for planted bugs, without any")
-    parser.add_argument("--many", action="store_true", help="ten members in each")
-    parser.add_argument("--full", action="store_true", help="the disks of each are full")
-    parser.add_argument("--users", action="store_true", help="all kinds of calls, work by the book")
-    parser.add_argument("--mixed", action="store_true", help="all kinds of calls, and of faults")
-    parser.add_argument("--idle", action="store_true", help="tiers fail while nobody calls")
-    parser.add_argument("--locks", action="store_true", help="clients take and extend locks")
-    parser.add_argument("--clocks", action="store_true", help="wall clocks jump, machines reboot")
-    parser.add_argument("--large", action="store_true", help="values in chunks")
-    parser.add_argument("--returns", action="store_true", help="nodes return with their disks")
-    parser.add_argument("--domains", action="store_true", help="whole hosts and zones fail")
-    parser.add_argument("--stops", action="store_true", help="the whole cluster stops and starts")
-    parser.add_argument("--transactions", action="store_true", help="MULTI, WATCH and scripts")
-    parser.add_argument("--directories", action="store_true", help="emptied, damaged, put back")
+    for name, (kind, text) in KINDS.items():
+        parser.add_argument(f"--{name}", dest="kind", action="store_const", const=kind, help=text)
     arguments = parser.parse_args()
-    kinds = {
-        arguments.starved: starved_plan,
-        arguments.planned: lambda plan: sometimes_in_domains(planned_plan(plan)),
-        arguments.moves: moves_plan,
-        arguments.direct: direct_plan,
-        arguments.etcd: etcd_plan,
-        arguments.many: many_plan,
-        arguments.voters: voters_plan,
-        arguments.rough: _rough,
-        arguments.full: full_plan,
-        arguments.users: lambda plan: sometimes_in_domains(users_plan(plan)),
-        arguments.mixed: lambda plan: sometimes_in_domains(mixed_plan(plan)),
-        arguments.idle: idle_plan,
-        arguments.locks: locks_plan,
-        arguments.clocks: clocks_plan,
-        arguments.large: large_plan,
-        arguments.returns: lambda plan: sometimes_in_domains(returns_plan(plan)),
-        arguments.stops: stops_plan,
-        arguments.domains: domains_plan,
-        arguments.directories: directories_plan,
-        arguments.transactions: transactions_plan,
-    }
-    kind = kinds.get(True, _as_it_is)
+    kind = arguments.kind or _as_it_is
     if arguments.count > 1:
         return _run_many(arguments, kind)
     return _run_one(arguments.seed, arguments.trace, kind)
@@ -100,10 +92,6 @@ def main() -> int:
 
 def _as_it_is(plan: Plan) -> Plan:
     return usual_plan(plan.seed)
-
-
-def _rough(plan: Plan) -> Plan:
-    return list(BUGS.values())[plan.seed % len(BUGS)].plan(plan.seed)
 
 
 def _world(seed: int, trace: bool, kind: Kind) -> World:

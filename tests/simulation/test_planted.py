@@ -20,15 +20,6 @@ DOCS = HERE.parents[1] / "docs" / "simulation.md"
 MORE = 25  # worlds tried until a planted bug is found, from the one that found it first
 
 
-def soonest_bugs() -> list[str]:
-    """For each invariant, the bug that is found soonest. Those of transactions take too long."""
-    soonest: dict[str, str] = {}
-    for name in sorted(BUGS, key=lambda name: BUGS[name].seed):
-        for invariant in BUGS[name].found:
-            soonest.setdefault(invariant, name)
-    return [name for name in BUGS if name in soonest.values() and not BUGS[name].has_transactions]
-
-
 def seed_that_finds(name: str) -> int:
     bug, others = BUGS[name], set()
     for seed in range(bug.seed, bug.seed + MORE):
@@ -38,11 +29,6 @@ def seed_that_finds(name: str) -> int:
             return seed
         others.add(found)
     pytest.fail(f"{name}: {sorted(bug.found)} not in worlds {bug.seed} to {seed}, but {others}")
-
-
-@pytest.mark.parametrize("name", soonest_bugs())
-def test_a_planted_bug_is_found(name: str) -> None:
-    seed_that_finds(name)
 
 
 @pytest.mark.slow

@@ -1,6 +1,6 @@
 """Whole clusters under a virtual clock: many seeds, every one checked at every step.
 
-TIERCLUSTER_SEEDS=10000 pytest -m slow tests/simulation      the long run
+./dev soak 60 tests/simulation                               an hour of fresh seeds
 python -m tests.simulation.run SEED --trace                  one seed, with all that happened
 """
 
@@ -15,40 +15,13 @@ from typing import NamedTuple
 
 import pytest
 
-from .plan import (
-    clocks_plan,
-    directories_plan,
-    domains_plan,
-    etcd_plan,
-    full_plan,
-    idle_plan,
-    large_plan,
-    locks_plan,
-    many_plan,
-    plan_of,
-    returns_plan,
-    transactions_plan,
-    voters_plan,
-)
+from tests.harness.seeds import seeds
+
+from .plan import plan_of
+from .run import KINDS
 from .world import World
 
-QUICK = (0, 1, 2, 3, 4, 5, 6, 7, 8, 11, 12, 14)  # each kind of world that `plan.py` makes
-MAX_WORLDS = int(os.environ.get("TIERCLUSTER_SEEDS", "2000"))
-BATCH = 10
-KINDS = {
-    "etcd": etcd_plan,
-    "voters": voters_plan,
-    "many": many_plan,
-    "full": full_plan,
-    "idle": idle_plan,
-    "locks": locks_plan,
-    "large": large_plan,
-    "returns": returns_plan,
-    "clocks": clocks_plan,
-    "domains": domains_plan,
-    "directories": directories_plan,
-    "transactions": transactions_plan,
-}
+QUICK_KINDS = ("etcd", "voters", "locks", "large", "directories", "transactions")
 
 
 class History(NamedTuple):
@@ -69,42 +42,31 @@ def run(seed: int) -> History:
     return History(world.loop.trace.digest, world.checkers.promises.judged)
 
 
-@pytest.mark.parametrize("seed", QUICK)
-def test_a_cluster_keeps_its_promises_in_each_kind_of_world(seed: int) -> None:
+@pytest.mark.parametrize("seed", seeds(6, 64))  # `usual_plan` repeats its kinds after 64
+def test_a_cluster_keeps_its_promises(seed: int) -> None:
     run(seed)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, MAX_WORLDS, BATCH))
-def test_a_cluster_keeps_its_promises_in_many_worlds(first: int) -> None:
-    for seed in range(first, first + BATCH):
-        run(seed)
 
 
 def run_kind(kind: str, seed: int) -> None:
     try:
-        World(seed, plan=KINDS[kind](plan_of(seed))).run()
+        World(seed, plan=KINDS[kind][0](plan_of(seed))).run()
     except Exception as found:
         again = f"python -m tests.simulation.run {seed} --{kind} --trace"
         raise AssertionError(f"seed {seed}: {found}\n{again}") from found
 
 
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_cluster_keeps_its_promises_in_each_special_kind_of_world(kind: str) -> None:
-    run_kind(kind, 0)
-
-
-@pytest.mark.parametrize("seed", [8, 19, 45, 87])  # each fails with a bug of the clocks
-def test_a_cluster_keeps_its_promises_while_wall_clocks_jump(seed: int) -> None:
-    run_kind("clocks", seed)
+@pytest.mark.parametrize("seed", seeds(1, 6))
+@pytest.mark.parametrize(
+    "kind", [pytest.param(k, marks=() if k in QUICK_KINDS else pytest.mark.slow) for k in KINDS]
+)
+def test_a_cluster_keeps_its_promises_in_each_special_kind_of_world(kind: str, seed: int) -> None:
+    run_kind(kind, seed)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", range(0, MAX_WORLDS // 4, BATCH))
-@pytest.mark.parametrize("kind", KINDS)
-def test_a_cluster_keeps_its_promises_in_many_special_worlds(kind: str, first: int) -> None:
-    for seed in range(first, first + BATCH):
-        run_kind(kind, seed)
+@pytest.mark.parametrize("seed", [8, 19, 45, 87])  # each fails with a bug of the clocks
+def test_a_cluster_keeps_its_promises_while_wall_clocks_jump(seed: int) -> None:
+    run_kind("clocks", seed)
 
 
 def digest(seed: int, hash_seed: str) -> int:
@@ -129,6 +91,6 @@ def test_one_seed_is_one_history_whatever_the_order_of_sets() -> None:
 
 
 def test_worlds_judge_many_calls_and_differ_from_each_other() -> None:
-    judged = {seed: run(seed).judged for seed in QUICK[:4]}
+    judged = {seed: run(seed).judged for seed in range(4)}
     assert all(counts["get"] > 20 and counts["set"] > 10 for counts in judged.values())
     assert len({zlib.crc32(repr(counts).encode()) for counts in judged.values()}) == len(judged)

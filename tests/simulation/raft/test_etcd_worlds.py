@@ -49,7 +49,7 @@ class Node:
         assert self.has_quorum == (self.well_at > 0 and not self.is_sick)
 
 
-@pytest.mark.parametrize("seed", seeds(3, 100))
+@pytest.mark.parametrize("seed", seeds(3, 20))
 def test_barriers_and_health_are_reported_truly(seed: int) -> None:
     rng, etcd = random.Random(seed), FakeEtcd()
     nodes = [Node(name, etcd) for name in ("n1", "n2", "n3")]

@@ -1,11 +1,10 @@
 """Random worlds: power cuts, partitions, slow links, compaction, lost messages, wiped disks.
 
-The seed stands in the test's id. ``TIERCLUSTER_SEEDS=500 pytest -m slow`` runs more of them.
+The seed stands in the test's id. ``./dev soak`` runs more of them.
 """
 
 from __future__ import annotations
 
-import os
 from pathlib import Path
 
 import pytest
@@ -52,8 +51,7 @@ def test_the_worlds_find_a_barrier_that_an_earlier_process_has_passed(
         live_through(0, tmp_path, monkeypatch, steps=250)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1000, 1000 + int(os.environ.get("TIERCLUSTER_SEEDS", 100))))
+@pytest.mark.parametrize("seed", seeds(0, 20, first=1000))
 def test_nothing_is_lost_in_longer_worlds(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.harness.seeds import seeds
 from tiercluster.tiermap.raft import groups
 from tiercluster.tiermap.raft.consensus import Application
 
@@ -44,8 +44,7 @@ def test_no_command_is_lost_or_changed_while_the_voters_change(
     assert len(world.order) > 1
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", range(1000, 1000 + int(os.environ.get("TIERCLUSTER_SEEDS", 100))))
+@pytest.mark.parametrize("seed", seeds(0, 20, first=1000))
 def test_nothing_is_lost_in_longer_worlds(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

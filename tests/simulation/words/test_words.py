@@ -1,11 +1,6 @@
-"""Every command beside every fault says only what is so, and the worlds notice one that lies.
-
-TIERCLUSTER_SEEDS=10000 pytest -m slow tests/simulation/words      the long run
-"""
+"""Every command beside every fault says only what is so, and the worlds notice one that lies."""
 
 from __future__ import annotations
-
-import os
 
 import pytest
 
@@ -16,12 +11,10 @@ from tests.simulation.promises import Violation
 from .planted import BUGS, planted
 from .world import COMMANDS, DONE, FAULTS, NAMED, PAIRS, SAID, WELL, WordsWorld, scene_of
 
-MAX_WORLDS = int(os.environ.get("TIERCLUSTER_SEEDS", PAIRS))
 MORE = 10  # worlds with the same command and fault, if the one that found a bug no longer does
-QUICK = ("a restore does not probe", "breakers are not read", "a claim of a quorum is repeated")
 
 
-@pytest.mark.parametrize("seed", seeds(2, MAX_WORLDS))
+@pytest.mark.parametrize("seed", seeds(2, PAIRS))
 def test_what_the_commands_say_is_so(seed: int) -> None:
     try:
         WordsWorld(seed).run()
@@ -44,9 +37,8 @@ def found_in(name: str, seed: int) -> str:
     return ""
 
 
-@pytest.mark.parametrize(
-    "name", [pytest.param(name, marks=() if name in QUICK else pytest.mark.slow) for name in BUGS]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("name", BUGS)
 def test_a_planted_lie_is_found(name: str) -> None:
     bug = BUGS[name]
     tried = range(bug.seed, bug.seed + MORE * PAIRS, PAIRS)

@@ -1,0 +1,42 @@
+"""Other projects' tests and programs pass against us. They are downloaded on first use."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from tests import ROOT
+from tests.contrib.upstream.suites import SUITES
+from tests.harness.process import environment, output_of
+
+pytestmark = pytest.mark.slow
+
+TIMEOUT_S = 1800.0
+
+
+def run(module: str, *arguments: str) -> None:
+    output_of([sys.executable, "-m", module, *arguments], environment(), TIMEOUT_S, ROOT)
+
+
+@pytest.mark.parametrize("name", SUITES)
+def test_a_framework_passes_its_own_tests_on_our_adapter(name: str) -> None:
+    run("tests.contrib.upstream", name)
+
+
+def test_redis_py_passes_its_own_tests_on_the_redis_port() -> None:
+    run("tests.redis_suite")
+
+
+def test_programs_for_redis_work_as_documented() -> None:
+    command = [sys.executable, "-m", "tests.redis_programs"]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
+    if "install these first" in done.stderr:
+        pytest.skip(done.stderr.splitlines()[-1])
+    assert done.returncode == 0, done.stderr
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 13), reason="the oldest libraries have no wheels")
+def test_arrays_and_tables_work_with_the_oldest_supported_libraries() -> None:
+    run("tests.oldest", "-m", "")
