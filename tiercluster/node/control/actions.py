@@ -17,6 +17,8 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class TellShard:
+    """Put an order into the inbox of this node's shard."""
+
     order: ShardOrder
 
 
@@ -29,14 +31,20 @@ class ProposeFrame:
 
 @dataclass(frozen=True, slots=True)
 class AskBarrier:
+    """Send a barrier through the log. The result arrives as `BarrierDone` with this token."""
+
     token: str
 
 
 @dataclass(frozen=True, slots=True)
 class SubscribeToFeed:
-    """Follow another member, starting from ``state``: our Raft worker is out, or the leader does
-    not reach it. ``first``: the address to try first, if any; ``anew``: even if another
-    member is being followed."""
+    """Get maps from another member, because this node's Raft worker cannot deliver them.
+
+    Attributes:
+        state: The state to start from.
+        first: The address to try first; may be empty.
+        anew: Switch to ``first`` even if a subscription is running already.
+    """
 
     state: MapState
     first: str = ""
@@ -45,20 +53,25 @@ class SubscribeToFeed:
 
 @dataclass(frozen=True, slots=True)
 class LeaveFeed:
-    """Our own Raft worker takes part again: go back to it."""
+    """End the subscription to another member, because this node's Raft worker works again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Suspect:
-    """This member does not answer our pings: do not wait for maps from it."""
+    """A member does not answer pings. If this node gets its maps there, switch to another."""
 
     node: str
 
 
 @dataclass(frozen=True, slots=True)
 class UseVoters:
-    """The map has news of the voters: vote with them, follow them, or learn to be one.
-    ``is_ours``: this process has made the map, so it can have promised nothing under it."""
+    """Start, replace or stop the Raft worker, to match the voters that the map names.
+
+    Attributes:
+        state: The state in which the voters, or a pending change of them, have changed.
+        is_ours: This process made the map by a forced reconfiguration. No earlier process can have
+            voted under that map, so the new worker may vote at once.
+    """
 
     state: MapState
     is_ours: bool = False
@@ -71,8 +84,12 @@ class BecomeReady:
 
 @dataclass(frozen=True, slots=True)
 class Finish:
-    """Stop the consensus and end the process. ``ok``: False if a worker failed. ``refusal``: why
-    the cluster rejects this node, if it does."""
+    """Stop the consensus and end the process.
+
+    Attributes:
+        ok: False if a worker failed.
+        refusal: Why the cluster rejects this node; empty after an ordinary stop.
+    """
 
     ok: bool
     refusal: str = ""
@@ -80,7 +97,7 @@ class Finish:
 
 @dataclass(frozen=True, slots=True)
 class Log:
-    """The log line of one decision; ``level`` as in logging."""
+    """Write a log line. ``level`` is the name of a `logging` level, in lower case."""
 
     level: str
     event: str

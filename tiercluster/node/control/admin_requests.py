@@ -1,4 +1,4 @@
-"""Requests of operators and followers: a command to commit, a tier to probe. Pure.
+"""Requests from operators and subscribers to commit a command or to probe a tier. Pure.
 
 A command is proposed repeatedly, unchanged and under its own id, until its outcome is applied here.
 Without a quorum the answer is NO_QUORUM, at once if the quorum has been missing for a while.
@@ -36,15 +36,18 @@ from tiercluster.tiermap import (
 
 from .quorum import ALONE_S
 
-DECIDE_S = 1.3  # for a command to be decided; operators get an answer within 2 s
+DECIDE_S = 1.3  # timeout for a command's outcome, so that operators get an answer within 2 s
 PROBE_S = 1.3
 AGAIN_S = 0.3
-QUORUM_TIMEOUT_S = 0.6  # an election may end within this time
+QUORUM_TIMEOUT_S = 0.6  # without a quorum for this long, refuse commands; allows for an election
 REQUESTS_LIMIT = 1000
 
 
 @dataclass(slots=True)
 class _Waiting:
+    """A requested command without an outcome. It is proposed next at ``again_at``, and times out at
+    ``until``."""
+
     token: int
     command_id: str
     frame: bytes
@@ -53,18 +56,24 @@ class _Waiting:
 
 
 class AdminRequests:
-    """Every request is answered exactly once."""
+    """Tracks pending requests, so that each is answered exactly once and in time.
+
+    A request's ``token`` tells the shard where to send the answer.
+    """
 
     def __init__(self) -> None:
         self._commands: dict[int, _Waiting] = {}
         self._probes: dict[Tier, list[tuple[int, float]]] = {tier: [] for tier in TIERS}
-        self._probe_at: dict[Tier, float] = {}  # when to order it again
+        self._probe_at: dict[Tier, float] = {}  # when to repeat a probe that the breaker denied
 
     def begin(
         self, asked: AdminRequested, state: MapState, now: float
     ) -> AdminAnswer | Tier | RecoverVoters | None:
-        """The answer, the tier to probe or the command for `recover`; None if the answer follows
-        later."""
+        """Accept a request, and return what the coordinator has to do about it.
+
+        The result is an answer to send, a tier to probe, or a command to pass to `recover`. None
+        means that a command was queued, which `tick` will propose.
+        """
         if self._count() >= REQUESTS_LIMIT:
             return _refused(
                 asked.token, Status.SHED, "too many requests are waiting for a decision"
@@ -93,6 +102,8 @@ class AdminRequests:
     def _propose(
         self, token: int, frame: bytes, state: MapState, now: float
     ) -> AdminAnswer | RecoverVoters | None:
+        """Queue a command, unless it is invalid or decided already. `RecoverVoters` is returned
+        instead, because it is meant for a cluster that cannot commit."""
         try:
             command = decode_command(frame)
         except ValueError as error:
@@ -105,7 +116,7 @@ class AdminRequests:
         return answer
 
     def applied(self, state: MapState) -> list[AdminAnswer]:
-        """The answers to the commands that this state has decided."""
+        """Answer the requests whose commands have an outcome in this state."""
         answers = [_answer_in(state, w.token, w.command_id) for w in self._commands.values()]
         return self._remove([a for a in answers if a is not None])
 
@@ -116,7 +127,8 @@ class AdminRequests:
         return [AdminAnswer(token, Status.OK, _probe_report(report)) for token, _ in waiting]
 
     def denied(self, report: ProbeDenied, now: float) -> list[AdminAnswer]:
-        """The answers to the requests that cannot wait until the tier's breaker is half-open."""
+        """Reschedule a probe that the open breaker denied, and answer the requests that would time
+        out before the breaker is half-open."""
         tier, at = report.tier, now + report.wait_s
         text = f"its breaker is open: the next probe is allowed in {report.wait_s:.1f} s"
         answers = self._give_up_probes(tier, at, _report(tier, False, "not_now", text, 0.0))
@@ -134,9 +146,12 @@ class AdminRequests:
     def tick(
         self, quorum_lost_s: float, now: float, why: str = ""
     ) -> tuple[list[bytes], list[AdminAnswer]]:
-        """Frames to propose now, and the answers to requests that have waited long enough.
-        ``quorum_lost_s``: how long there has been no quorum, 0 if there is one; ``why``: the cause,
-        if known."""
+        """Return the commands to propose now, and the answers to requests that have timed out.
+
+        Args:
+            quorum_lost_s: How long there has been no quorum; 0 if there is one.
+            why: The cause of the missing quorum, if known.
+        """
         answers = self._late_probes(now)
         if quorum_lost_s > QUORUM_TIMEOUT_S:
             why = why or "too few voters can reach each other"
@@ -150,15 +165,18 @@ class AdminRequests:
         return [self._again(w, now) for w in self._commands.values() if now >= w.again_at], answers
 
     def _again(self, waiting: _Waiting, now: float) -> bytes:
+        """Schedule the next repetition of a command, and return its frame."""
         waiting.again_at = now + AGAIN_S
         return waiting.frame
 
     def _remove(self, answers: list[AdminAnswer]) -> list[AdminAnswer]:
+        """Stop tracking the answered commands, and pass the answers on."""
         for answer in answers:
             del self._commands[answer.token]
         return answers
 
     def _late_probes(self, now: float) -> list[AdminAnswer]:
+        """Answer the probe requests that have timed out."""
         late: list[AdminAnswer] = []
         for tier in filter(self._probes.get, TIERS):
             report = _report(tier, False, "timeout", "the probe was not answered", PROBE_S)
@@ -175,7 +193,11 @@ class AdminRequests:
 def recover(
     token: int, command: RecoverVoters, state: MapState, node: str, quorum_lost_s: float
 ) -> tuple[AdminAnswer, MapState]:
-    """The answer, and the state after this node has applied the command by itself."""
+    """Apply a forced reconfiguration locally, without the log. Return the answer and the new state.
+
+    Bypassing the consensus risks a split brain, so only the node named in the command may do it,
+    and only after ALONE_S without a quorum. If the map is unchanged, ``state`` itself is returned.
+    """
     if command.node != node:
         return _refused(token, Status.REFUSED, f"only {command.node} can do that"), state
     if quorum_lost_s <= ALONE_S:
@@ -188,7 +210,7 @@ def recover(
 
 
 def _answer_in(state: MapState, token: int, command_id: str) -> AdminAnswer | None:
-    """None if this state has no outcome of the command."""
+    """Translate a command's outcome into an answer; None if the state has no outcome for it."""
     outcome = outcome_of(state, command_id)
     if outcome is None:
         return None
@@ -213,6 +235,7 @@ def _probe_report(probed: Probed) -> Result:
 
 
 def _report(tier: Tier, ok: bool, failure: str, detail: str, took_s: float) -> Result:
+    """Encode the result of a probe for the operator."""
     plain = {
         "tier": str(tier),
         "ok": ok,

@@ -1,20 +1,20 @@
 """The control plane's decisions on one node: events in, actions out. Pure and level-triggered.
 
-It holds the last applied map, the shard's reports and the state of the consensus. At every event
-and tick it compares them and returns the actions needed. No action is remembered as done: whatever
-the map does not show is proposed again, so a lost proposal does no harm.
+The coordinator holds the last applied map, the shard's reports and the state of the consensus. At
+every event and tick it compares the three and returns the actions needed. No action is remembered
+as done: whatever the map does not show is proposed again, so a lost proposal does no harm.
 
-Each question has a part of its own, which returns its `Proposal`s at every tick:
+Each question is answered by one module, which returns the `Proposal`s that it wants committed:
 
     quorum              is there a leader, and has this node caught up with it?
     identity            is this node's cluster the one that the other members expect?
     lifecycle           does this process join, stop or exit?
     resumption          does a stopped cluster serve again?
     failure_detector    which members are silent?
-    replica_health      is this node filled, and which of its replicas must be replaced?
+    replica_health      is this node backfilled, and which of its replicas must be replaced?
     rebalance           may keys move to their next owners?
     tier_failover       which of this node's tiers go out, and which come back (`prober`)?
-    slow_tiers          is one of them much slower than those of its peers?
+    slow_tiers          is one of this node's tiers much slower than those of its peers?
 """
 
 from __future__ import annotations
@@ -85,15 +85,21 @@ from .tier_failover import TierFailover
 
 TICK_S = 0.02  # between ticks while anything is pending
 CALM_S = 0.15  # between ticks otherwise
-LONG_TURN_S = 2 * CALM_S  # the most that the time between two turns counts toward a watchdog
-REST_S = 2.0  # when all is well, only peers are watched for this long, unless an event arrives
+LONG_TURN_S = 2 * CALM_S  # time between two turns beyond this counts toward no timeout
+REST_S = 2.0  # on a healthy node, ticks skip most checks for this long, or until an event
 
 
 class Coordinator:
-    """``token`` is unique to this process, ``new_id`` returns unique command ids, ``jitter`` random
-    numbers from 0 to 1. ``saved``: the map that the node starts with (`identity.plan_start`).
+    """Routes events to the parts of the control plane, and collects their proposals and actions.
 
-    Times in seconds: ``now`` is monotonic, ``wall`` the wall clock."""
+    In all methods ``now`` is the monotonic clock and ``wall`` the wall clock, in seconds.
+
+    Args:
+        token: A string unique to this process.
+        new_id: Returns a unique command id.
+        jitter: Returns a random number from 0 to 1.
+        saved: The map that the node starts with (`identity.plan_start`).
+    """
 
     def __init__(
         self,
@@ -159,6 +165,7 @@ class Coordinator:
         )
 
     def _consensus_report(self) -> ConsensusReport:
+        """The control plane's part of this node's status: quorum, latched tiers and strangers."""
         report = self._consensus.report(self.counters["digest_mismatches"])
         note = self._next_voters.obstacle(self._state.map) or report.note
         latched, strangers = self._tiers.prober.latched, self._identity.strangers
@@ -169,7 +176,11 @@ class Coordinator:
     # --- events ---------------------------------------------------------------------------------
 
     def handle(self, event: ControlEvent, now: float, wall: float) -> list[Action]:
-        """The actions that follow from one event."""
+        """Pass an event to the parts that need it, and return the resulting actions.
+
+        Pings, shard turns and peers' latencies are frequent, so they are only recorded. Any other
+        event is followed by a `tick`.
+        """
         self._discount_pause(now)
         if isinstance(event, PingReceived):  # frequent, and needs no action at once
             self._ping_received(event)
@@ -244,12 +255,15 @@ class Coordinator:
         return self.tick(now, wall)
 
     def _barrier_done(self, done: BarrierDone, now: float) -> None:
+        """Pass a barrier's result to both parts that ask for barriers."""
         self._actions += self._identity.barrier_done(done, self._state.map)
         self._actions += self._consensus.handle(done, self._state, now)
 
     def _applied(self, state: MapState, now: float, is_ours: bool = False) -> None:
+        """Adopt a newly applied state: handle its outcomes, send it to the shard, and react to its
+        map. For ``is_ours``, see `UseVoters`."""
         if state.map.version < self._state.map.version:
-            return  # from a Raft worker that is healing: the feed is ahead of it
+            return  # a recovering Raft worker replays maps that the feed has delivered
         before, self._state = self._state.map, state
         for one in self._proposer.applied(state, now):
             self._tiers.decided(one.command, one.outcome)
@@ -279,7 +293,8 @@ class Coordinator:
             consensus.note_commit(now)
 
     def _use_voters(self, before: TierMap, state: MapState, is_ours: bool) -> None:
-        """The map says who votes and where, whatever this node's flags or its disk say."""
+        """Follow a change of the voters. The map decides who votes, and overrides this node's flags
+        and its Raft directory."""
         new = state.map
         has_vote = self._settings.id in dict(new.raft_voters)
         is_next = new.voters_since != before.voters_since
@@ -298,6 +313,7 @@ class Coordinator:
             self._log("warning", "dropped_too_large", entries=count, remedy=remedy)
 
     def _ping_received(self, ping: PingReceived) -> None:
+        """Pass a member's ping to all parts that track members, and compare its map with ours."""
         mine = self._state.map
         self._consensus.peer_has(ping.map_version, ping.node)
         self._rebalance.note(
@@ -305,7 +321,8 @@ class Coordinator:
         )
         self._lifecycle.ping_received(ping)
         self._resumption.ping_received(ping, self._consensus.has_quorum)
-        # Without a quorum nobody is behind: it could not be voted out, and we may need its grants.
+        # Without a quorum no member counts as behind: it could not be marked DOWN, and this node
+        # may need its grants.
         is_behind = self._consensus.has_quorum and ping.map_version < mine.version
         self._detector.ping_received(ping, is_behind)
         if ping.map_version > mine.version or ping.leaving:
@@ -314,7 +331,8 @@ class Coordinator:
             self._maps_differ(ping)
 
     def _maps_differ(self, ping: PingReceived) -> None:
-        """Count and log it, once for each version."""
+        """Count and log, once per version, that a peer has a different map under the same version.
+        That violates invariant I7."""
         if self._differed_at == ping.map_version:
             return
         self._differed_at = ping.map_version
@@ -329,6 +347,7 @@ class Coordinator:
         )
 
     def _admin_requested(self, asked: AdminRequested, now: float) -> None:
+        """Start on a request from an operator or a subscriber."""
         answer = self._admin.begin(asked, self._state, now)
         if isinstance(answer, Tier):
             self._actions.append(TellShard(RunProbe(answer)))
@@ -338,6 +357,7 @@ class Coordinator:
             self._answer([answer])
 
     def _recover(self, token: int, command: RecoverVoters, now: float) -> None:
+        """Carry out an operator's forced reconfiguration, and adopt the resulting map."""
         lost_s = self._consensus.quorum_lost_s(now)
         answer, state = recover(token, command, self._state, self._settings.id, lost_s)
         self._answer([answer])
@@ -349,7 +369,7 @@ class Coordinator:
         self._actions += [TellShard(answer) for answer in answers]
 
     def order_lost(self) -> None:
-        """The shard's inbox was full: send again what it must not miss."""
+        """Resend all orders that the shard must not miss, after its full inbox has dropped one."""
         self._sent_withhold = self._sent_report = None
         self._actions.append(TellShard(UseMap(self._state)))
         self._actions += map(TellShard, self._lifecycle.stop_orders)
@@ -357,7 +377,12 @@ class Coordinator:
     # --- decisions ------------------------------------------------------------------------------
 
     def tick(self, now: float, wall: float) -> list[Action]:
-        """All actions due now. Call it after new events, and `pause_s` after the last call."""
+        """Compare what this node knows with the map, and return all actions that are due.
+
+        Call it after new events, and `pause_s` after the last call. Proposals about other members
+        and about replicas require that this node has joined and caught up, because an old map would
+        lead to wrong ones.
+        """
         self._discount_pause(now)
         self._watch_peers(now)
         self._actions += self._consensus.subscribe_if_behind(self._state, now)
@@ -412,8 +437,11 @@ class Coordinator:
         return self._drain_actions()
 
     def _discount_pause(self, now: float) -> None:
-        """Time in which this worker did not run does not count toward a watchdog. The machine may
-        have slept, and then the shard, the disk and the members on it could not work either."""
+        """Extend the timeouts by the time in which the control worker did not run.
+
+        The machine may have been suspended. Then the shard, the disk and other members on the
+        machine could not work either, and giving up on them would lose entries needlessly.
+        """
         paused_s, self._ran_at = now - self._ran_at - LONG_TURN_S, now
         if paused_s > 0:
             self._lifecycle.held_up(paused_s)
@@ -421,7 +449,11 @@ class Coordinator:
             self._consensus.held_up(paused_s)
 
     def _start_proposals(self, now: float) -> list[Proposal]:
-        """Those about a cluster that is stopped, or may be. Votes go on as ever."""
+        """The proposals that detect an uncommitted cluster stop, or resume a stopped cluster.
+
+        Silent members are reported during a stop, too: a dead member that stayed UP would keep the
+        cluster from resuming.
+        """
         lifecycle, map_, timeout_multiplier = (
             self._lifecycle,
             self._state.map,
@@ -440,6 +472,8 @@ class Coordinator:
         return proposals + (self._detector.proposals if map_.is_stopped else [])
 
     def _note_calm(self, is_busy: bool, now: float) -> None:
+        """Save CPU on an idle node. With nothing pending, ticks come less often (CALM_S). If the
+        tiers are also healthy and no keys are moving, ticks skip most checks (REST_S)."""
         self._is_calm = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
         me = self._state.map.member(self._settings.id)
         is_placed = not self._state.map.old_ring and not (me is not None and me.is_going)
@@ -453,24 +487,29 @@ class Coordinator:
         return min(max(0.0, self._detector.next_silence() - now), CALM_S)
 
     def _drain_actions(self) -> list[Action]:
+        """Return the collected actions, and start a new list."""
         actions, self._actions = self._actions, []
         return actions
 
     def _watch_peers(self, now: float) -> None:
+        """Run the failure detector, which also notices if this worker has stalled."""
         stalled_s = self._detector.tick(now, self._state.map, self._proposer.reports_in_flight)
         self._stalled(stalled_s, "control")
 
     def _stalled(self, stalled_s: float, worker: str) -> None:
+        """Count and log the stall of a worker; 0 seconds means that there was none."""
         if stalled_s:
             self.counters["stalls"] += 1
             self._log("warning", "stalled", worker=worker, seconds=round(stalled_s, 3))
 
     def _check_identity(self, now: float) -> None:
+        """Stop the node if its data directory has proved to be foreign or outdated."""
         self._actions += self._identity.tick(self._state.map, self._consensus.is_caught_up, now)
         if self._identity.refusal:
             self._actions += self._lifecycle.end(self._identity.refusal, now)
 
     def _hand_over(self, now: float) -> None:
+        """Advance a clean stop: tell the shard when to stop serving, and when to end."""
         if self.is_stopping:
             others_lack = self._rebalance.has_to_hand_over(self._state.map)
             lost_s = self._consensus.quorum_lost_s(now)
@@ -478,7 +517,11 @@ class Coordinator:
             self._actions += self._lifecycle.dismiss(self._detector.withheld, lost_s, now)
 
     def _update_shard(self) -> None:
-        """Call this before proposing: a member must get no more grants once it is reported."""
+        """Send the shard the members to deny grants, this node's readiness, and the state of the
+        consensus, if they have changed.
+
+        Call this before proposing: a member must get no more grants once it is reported.
+        """
         is_ready = self._consensus.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
         is_ready &= not (self._consensus.lost_split_brain_in or self._lifecycle.is_superseded)
         withhold = Withhold(self._detector.withheld, is_ready, self._detector.timeout_multiplier)
@@ -491,6 +534,7 @@ class Coordinator:
             self._actions.append(TellShard(leader_status))
 
     def _find_slow(self, now: float) -> None:
+        """Compare this node's tiers with those of its peers, and log and count the slow ones."""
         for slow, refusal in self._slow.tick(self._state.map, now):
             self._log(
                 "warning",
@@ -504,6 +548,7 @@ class Coordinator:
         self.counters["slow_tiers_kept"] = self._slow.refused
 
     def _propose(self, proposals: list[Proposal], now: float, wall: float) -> None:
+        """Send the wanted commands that are due, and log each one the first time."""
         for command, is_new in self._proposer.due(proposals, now, wall):
             self._actions.append(ProposeFrame(encode_command(command)))
             if is_new:
@@ -511,6 +556,7 @@ class Coordinator:
                 self._log("info", "proposed", command=name, **facts_of(command))
 
     def _end_attempts(self, now: float) -> None:
+        """Count and log the tier failovers that have succeeded or failed since the last tick."""
         for ended in self._tiers.ended(self._state.map, now):
             ok = ended.verdict.ok
             self.counters["failovers_done" if ok else "failovers_not_done"] += 1
@@ -524,6 +570,7 @@ class Coordinator:
             )
 
     def _tick_admin(self, now: float) -> None:
+        """Propose the commands of pending admin requests, and answer those that have timed out."""
         frames, answers = self._admin.tick(
             self._consensus.quorum_lost_s(now), now, self._consensus.sick
         )
@@ -531,6 +578,7 @@ class Coordinator:
         self._answer(answers)
 
     def _ask_barrier(self, now: float) -> None:
+        """Request barriers until this node has caught up with the log."""
         if token := self._consensus.barrier_wanted(now):
             self._actions.append(AskBarrier(token))
 
@@ -539,6 +587,7 @@ class Coordinator:
 
 
 def _log_line(report: TierTripped | RecoveryAttempted | DrainDone | ServingChanged) -> Log:
+    """Turn a report from the shard into a log line."""
     match report:
         case TierTripped(tier, generation, kind, evidence):
             return log(

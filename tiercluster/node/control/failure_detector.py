@@ -1,4 +1,4 @@
-"""An observer finds the members whose pings have stopped, and reports them. Pure.
+"""A grantor finds the members whose pings have stopped, and reports them. Pure.
 
     HEARD --silent for almost the timeout--> WITHHELD --for the whole timeout--> REPORTED
     HEARD --its ping says that it leaves--> STOPPED
@@ -6,13 +6,14 @@
     REPORTED --a ping, our report's outcome is known, our withdrawal is applied--> HEARD
 
 The timeout is ``down_after_s``, and longer on a busy host (`membership.timeout_multiplier`). The
-order keeps serving leases safe: first we stop granting, then the last grant ends, then we report.
-Grants resume only when the map shows no report of ours, and none is in flight.
+order keeps serving leases safe: the grantor first withholds new grants, then waits until its last
+grant has ended, and only then reports. Grants resume only when no report by this node is in the map
+or in flight.
 
 Members that fall silent together, as those of one host do, are reported in one command.
 
-A member whose map stays behind ours serves nothing: no grant under a newer map counts for it. After
-STUCK_S its pings no longer count here, so it is reported like a silent one.
+A member whose map stays behind this node's cannot serve, because grants under a newer map do not
+count for it. After STUCK_S its pings are ignored, so it is reported like a silent member.
 
 Whether *our* pings and writes reach a member is another question, which `membership.contact`
 answers (decision 0034).
@@ -38,10 +39,10 @@ from tiercluster.tiermap import (
 
 from .proposals import Proposal
 
-LOST = 4.0  # times the silence that a report requires
+LOST = 4.0  # after this many timeouts a member is reported as lost, which bypasses the guard
 LEAD_S = 0.05  # how long grants are withheld before the report
-STUCK_S = 5.0  # enough for a follower to give up two members and hear a third
-TOGETHER = 0.5  # of the timeout: silences that began within it are reported together
+STUCK_S = 5.0  # enough for a subscriber to give up on two members and get the map from a third
+TOGETHER = 0.5  # silences that began within this fraction of the timeout are reported together
 MAX_TOGETHER = 256  # members in one command; with the longest ids that is 50 of its 64 KiB
 
 _Command = ReportUnreachable | ReportReachable | NodeStopped
@@ -49,26 +50,34 @@ _Command = ReportUnreachable | ReportReachable | NodeStopped
 
 @dataclass(slots=True)
 class _Peer:
+    """What the pings of one member's current incarnation have shown."""
+
     incarnation: str
     heard_at: float
-    leased_until: float = 0.0  # by our grants
+    leased_until: float = 0.0  # when this node's last grant to the member ends
     is_leaving: bool = False
     is_silent: bool = False  # found silent, and not heard from since
-    version: int = 0  # of its map
-    behind_since: float = math.inf  # at that version
+    version: int = 0  # of the member's map
+    behind_since: float = math.inf  # since when the member has been stuck at that version
 
 
 class FailureDetector:
-    """Each `tick` sets ``withheld``, the members that get no grant; ``proposals``, the reports and
-    withdrawals that the map lacks; and ``timeout_multiplier``, the factor for all timeouts.
-    ``node`` is this node's id. Times are monotonic seconds."""
+    """Decides which members get no more grants, and which are reported as unreachable.
+
+    Each `tick` updates the attributes. ``node`` is this node's id. Times are monotonic seconds.
+
+    Attributes:
+        withheld: The members to which the shard must grant no lease.
+        proposals: The reports, and withdrawals of reports, that the map lacks.
+        timeout_multiplier: The current factor for all timeouts.
+    """
 
     def __init__(self, settings: DetectorSettings, node: str) -> None:
         self._settings = settings
         self._node = node
         self._incarnation = ""  # of this node, while it is UP
         self._map: TierMap | None = None
-        self._others: list[Member] = []  # that are UP, if this node is an observer
+        self._others: list[Member] = []  # the other UP members, if this node is a grantor
         self._peers: dict[str, _Peer] = {}
         self._timeout_multiplier = TimeoutMultiplier(settings)
         self._ticked_at: float | None = None
@@ -95,7 +104,11 @@ class FailureDetector:
     # --- the shard's reports --------------------------------------------------------------------
 
     def ping_received(self, ping: PingReceived, is_behind: bool = False) -> None:
-        """``is_behind``: its map is older than ours. Ignored if no map shows this incarnation."""
+        """Restart a member's timer, and record the lease that the shard granted in its answer.
+
+        ``is_behind`` says that the member's map is older than this node's; the timer of a member
+        that is stuck there keeps running. Pings from incarnations not in the map are ignored.
+        """
         peer, at = self._peers.get(ping.node), ping.at
         if peer is None or peer.incarnation != ping.incarnation:
             return
@@ -114,14 +127,19 @@ class FailureDetector:
         peer.is_silent = False
 
     def shard_turned(self, turn: ShardTurn) -> float:
-        """Returns how long the shard was stalled, or 0. Pings arrive through its loop."""
+        """Record a turn of the shard's loop, and return how long the shard was stalled, or 0.
+
+        Pings arrive through that loop, so a stalled shard makes all members look silent.
+        """
         before, self._shard_turned_at = self._shard_turned_at, turn.at
         self._withheld_by_shard = turn.withheld
         return self._notice_stall(before, turn.at)
 
     def _notice_stall(self, before: float | None, now: float) -> float:
-        """How long a loop that last ran at ``before`` was stalled, else 0. After a stall the
-        others' silence proves nothing, so their timers restart."""
+        """Return how long a loop that last ran at ``before`` was stalled, or 0.
+
+        After a local stall the silence of other members proves nothing, so their timers restart.
+        """
         late_s = now - before if before is not None else 0.0
         if late_s <= self._settings.stall_s:
             return 0.0
@@ -133,8 +151,10 @@ class FailureDetector:
     # --- decisions ------------------------------------------------------------------------------
 
     def tick(self, now: float, tier_map: TierMap, in_flight: frozenset[str]) -> float:
-        """``in_flight``: the members about whom a report of ours has no outcome yet. Returns how
-        long the control worker was stalled, or 0."""
+        """Update the attributes, and return how long the control worker was stalled, or 0.
+
+        ``in_flight`` names the members for which a report by this node has no outcome yet.
+        """
         if tier_map is not self._map:
             self._use_map(tier_map, now)
         stalled_s = self._notice_stall(self._ticked_at, now)
@@ -150,8 +170,11 @@ class FailureDetector:
         return stalled_s
 
     def _use_map(self, tier_map: TierMap, now: float) -> None:
-        """Start a fresh timer for a member that has just come UP, or for all if this node has, or
-        has become an observer: before that, nobody pings us."""
+        """Watch the members that are UP in a new map, if this node is a grantor.
+
+        A new incarnation gets a fresh timer. All members get one if this node has just joined or
+        become a grantor, because they had no reason to ping it before.
+        """
         me = tier_map.member(self._node)
         incarnation = me.incarnation if me is not None and me.state is NodeState.UP else ""
         if incarnation != self._incarnation:
@@ -165,8 +188,11 @@ class FailureDetector:
                 self._peers[node] = peer
 
     def _expects_more(self, commands: list[_Command], now: float) -> bool:
-        """Whether first reports should wait for a member that is about to be reported, too. The
-        members of a dead host were last heard at different times, and each map costs all work."""
+        """Whether to delay new reports briefly, because another member is about to time out.
+
+        The members of a dead host were last heard at slightly different times. One command for all
+        of them saves map versions, each of which costs every node work.
+        """
         first = [c.node for c in commands if isinstance(c, ReportUnreachable) and not c.lost]
         if not first:
             return False
@@ -177,12 +203,16 @@ class FailureDetector:
         )
 
     def _is_overdue(self, member: Member, now: float) -> bool:
+        """Whether a member may be declared gone: it has timed out and its last grant has ended, or
+        it has announced its exit without a handover."""
         peer = self._peers[member.id]
-        # Silence alone is not enough: our patience may have fallen since we granted a long lease.
+        # Silence alone is not enough: the timeout multiplier may have fallen since this node
+        # granted a long lease.
         is_silent = now - peer.heard_at > self._timeout_s and now > peer.leased_until + LEAD_S
         return is_silent or (peer.is_leaving and not member.handed_over)
 
     def _is_withheld(self, member: Member, now: float, in_flight: frozenset[str]) -> bool:
+        """Whether a member must get no grant, because it is reported or soon will be."""
         # A ping does not end the withholding while a report of ours is in flight or in the map:
         # 1. We report A. The proposal is delayed, or it is committed and is no majority yet.
         # 2. A's pings reach us again, and we grant it a lease.
@@ -196,15 +226,16 @@ class FailureDetector:
         )
 
     def _command(self, member: Member, now: float) -> _Command | None:
-        """What the map should be told about this member, if anything."""
+        """The command that the map needs about a withheld member: its stop, a report, the
+        withdrawal of a report, or None."""
         peer, node, incarnation = self._peers[member.id], member.id, member.incarnation
         is_overdue, is_reported = self._is_overdue(member, now), self._node in member.unreachable_by
-        if is_overdue and peer.is_leaving:  # proposed by every node that has heard it
+        if is_overdue and peer.is_leaving:  # proposed by every grantor that got the last ping
             return NodeStopped(id="", by=node, node=node, incarnation=incarnation)
         silent_s = now - peer.heard_at
         is_lost = silent_s > LOST * self._timeout_s
         is_new = not is_reported or (is_lost and self._node not in member.lost_by)
-        # Grants are given by the shard, which is another thread. If we did not wait for its word:
+        # The shard, another thread, gives the grants. Without waiting for its confirmation:
         # 1. We send it Withhold for A, and propose the report.
         # 2. The shard is behind with its inbox. It reads a ping of A first, and grants a lease.
         # 3. The report is committed, and A is DOWN with most of that lease still to run.
@@ -227,13 +258,14 @@ class FailureDetector:
         return None
 
     def _proposal(self, command: _Command) -> Proposal:
+        """Wrap a command for the `Proposer`, with the member as its subject."""
         is_lost = isinstance(command, ReportUnreachable) and command.lost
         key = type(command).__name__, command.incarnation, self._incarnation, is_lost
         return Proposal(f"peer:{command.node}", key, command)
 
 
 def _merged(commands: list[_Command]) -> list[_Command]:
-    """The reports of a kind, and the withdrawals, in as few commands as will hold them."""
+    """Combine reports of the same kind, and withdrawals, so that they take fewer map versions."""
     merged: list[_Command] = [c for c in commands if isinstance(c, NodeStopped)]
     kinds: dict[bool | None, list[ReportUnreachable | ReportReachable]] = {}
     for command in commands:

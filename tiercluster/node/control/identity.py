@@ -3,15 +3,15 @@
 Every member saves its last tier map beside its Raft files. That map identifies the cluster and has
 the addresses of the members, so `plan_start` can start a node from it alone.
 
-A directory that was emptied, or put back from an older copy, cannot say so itself. Only the other
-members can: they send a `ClusterInfo` to the address of every member that they miss. `Identity`
-judges these messages (decision 0053):
+A node cannot tell by itself that its directory was emptied, or restored from an older copy. So
+members send a `ClusterInfo` to the address of every member that they miss, and `Identity` judges
+these messages at the receiver (decision 0053):
 
     the receiver                                  what follows
     is about to found a cluster                   it exits
     belongs to another cluster                    it exits, if the sender's cluster outranks its own
-    has an older copy of a log that lives on      it exits
-    has the only log, which lacks versions        the cluster leaps past them, and is emptied
+    has an older copy of a log still in use       it exits
+    has the only log, which lacks versions        the map skips those versions; the cache is emptied
 
 Times are monotonic seconds.
 """
@@ -40,7 +40,7 @@ from tiercluster.tiermap.raft import BarrierDone
 from .actions import Action, AskBarrier, log
 from .quorum import BARRIER_AGAIN_S
 
-WAITING_S = 10.0  # without a current map, until the log says what to do
+WAITING_S = 10.0  # without catching up for this long, log advice for the operator
 LOG_EACH_S = 60.0  # between repetitions of that line
 
 OTHER_NODE = (
@@ -120,13 +120,14 @@ def plan_start(settings: NodeSettings, found: DataFound) -> Start:
     Raises:
         ValueError: The node must not start like this. The message says what to do.
     """
-    if settings.map:  # the flag names the one map that counts
+    if settings.map:  # the map is kept in etcd, so a saved copy does not count
         return Start(settings)
     saved = _own_map(settings, found)
     if found.peers is not None:
         return Start(_with_stored_voters(settings, found, saved.map), saved)
     if others := [member for member in saved.map.present if member.id != settings.id]:
-        # Without a log even a voter follows at first: with its flags it might found a cluster.
+        # Without a Raft log even a former voter starts as a non-voter. Started with its flags, it
+        # might found a second cluster.
         others.sort(key=lambda member: not member.votes)
         join = settings.join or ",".join(member.address for member in others[:MAX_VOTERS])
         return Start(replace(settings, peers=(), join=join), saved)
@@ -136,8 +137,13 @@ def plan_start(settings: NodeSettings, found: DataFound) -> Start:
 
 
 def _own_map(settings: NodeSettings, found: DataFound) -> MapState:
-    """The saved map, if it is this node's. A node that joins under a new id has no use for it, nor
-    has one that moves from etcd to Raft."""
+    """Return the saved map if this node can start from it, else NO_STATE.
+
+    The map is ignored if the node joins under a new id, or moves from etcd to Raft.
+
+    Raises:
+        ValueError: The directory belongs to another node, or to a cluster of another name.
+    """
     saved, data = found.saved.map, settings.data
     if (
         not saved.members
@@ -153,8 +159,13 @@ def _own_map(settings: NodeSettings, found: DataFound) -> MapState:
 
 
 def _with_stored_voters(settings: NodeSettings, found: DataFound, saved: TierMap) -> NodeSettings:
-    """The voters of the Raft directory count if they were changed at runtime, or if no --peer names
-    any."""
+    """Choose between the voters in the Raft directory and those given with --peer.
+
+    The directory wins if the voters were changed at runtime, or if there is no --peer.
+
+    Raises:
+        ValueError: --peer is given to the only voter of an existing cluster.
+    """
     assert found.peers is not None
     if found.group:
         return replace(settings, peers=found.peers, join=settings.join if found.peers else "")
@@ -169,8 +180,10 @@ def _with_stored_voters(settings: NodeSettings, found: DataFound, saved: TierMap
 
 
 class _Committed(NamedTuple):
-    """A map that is known to have been committed, and the member that has it. ``has_quorum``: the
-    voters of that member are alive."""
+    """Evidence that a map version was committed: the member at ``address`` has applied it.
+
+    ``has_quorum`` says that this member still reaches a quorum. The other fields are its map's.
+    """
 
     version: int
     voters_since: int
@@ -180,8 +193,14 @@ class _Committed(NamedTuple):
 
 
 class _Check(NamedTuple):
-    """A barrier that tests whether the log has reached ``committed``. ``token``: empty if any
-    barrier will do. ``voters_since``: of this node's map when the barrier was asked for."""
+    """A pending test, by a barrier, of whether this node's log contains a committed version.
+
+    Attributes:
+        committed: The version that the log must have reached.
+        voters_since: That of this node's map when the test began.
+        token: The barrier's token; empty if any barrier will do.
+        asked_at: When the barrier was requested; 0 until then.
+    """
 
     committed: _Committed
     voters_since: int
@@ -190,7 +209,7 @@ class _Check(NamedTuple):
 
 
 class Identity:
-    """Keeps a node from serving beside the cluster that expects it at its address.
+    """Keeps a node with an empty, foreign or outdated directory from serving as a second cluster.
 
     Attributes:
         refusal: Why this node must exit, and what to do; empty while it may run.
@@ -201,14 +220,15 @@ class Identity:
 
     def __init__(self, settings: NodeSettings, token: str, saved: TierMap, now: float) -> None:
         self._settings, self._token, self._started_at = settings, token, now
-        self._sender: ClusterInfo | None = None  # expects a member here; not judged yet
+        # A cluster that expects a member at this address; not judged yet.
+        self._sender: ClusterInfo | None = None
         self._check: _Check | None = None
         if saved.members:
             own = _Committed(saved.version, saved.voters_since, saved.recovery, settings.address)
             self._check = _Check(own, saved.voters_since)
         self._barriers = 0
         self._log_at = now + WAITING_S
-        self._met_as: dict[str, str] = {}  # the incarnation of each of `strangers`
+        self._met_as: dict[str, str] = {}  # each of `strangers`, with its incarnation then
         self.refusal = ""
         self.rollback: SplitBrainDetected | None = None
 
@@ -217,9 +237,12 @@ class Identity:
         return tuple(sorted(self._met_as))
 
     def allows_join(self, tier_map: TierMap, now: float) -> bool:
-        """False while it is open whether this node's log is the cluster's. The only voter needs
-        nobody in order to serve, so it first gives the other members time to find it. A follower
-        must not found the cluster in its place."""
+        """Whether the node may join, which requires that its log is not in doubt.
+
+        A sole voter could serve without any other node, so it first waits for members of an
+        existing cluster to contact it. A non-voter waits for a map with members, because the first
+        join founds the cluster.
+        """
         if self._check or (self.rollback and self.rollback.since == tier_map.recovered_in):
             return False
         if self._is_sole_voter(tier_map):
@@ -227,6 +250,7 @@ class Identity:
         return bool(tier_map.members) or not self._settings.joins_through
 
     def _is_sole_voter(self, tier_map: TierMap) -> bool:
+        """Whether only this node votes: by the map, or by its flags if the map names no voters."""
         voters = tier_map.raft_voters or self._settings.voters
         return [node for node, _ in voters] == [self._settings.id]
 
@@ -241,8 +265,12 @@ class Identity:
         }
 
     def heard(self, event: ClusterHeard, tier_map: TierMap, is_voting: bool) -> list[Action]:
-        """Take the `ClusterInfo` of another node. ``is_voting``: this node's own Raft worker has a
-        quorum."""
+        """Handle another node's `ClusterInfo`.
+
+        A newer map of this cluster starts a test of the log, provided that this node's own Raft
+        worker has a quorum (``is_voting``). Another cluster that expects a member here is judged in
+        `tick`. Another cluster that merely answered is recorded as a stranger.
+        """
         info = event.info
         if tier_map.founded == info.founded:
             if is_voting and self._check is None and self._is_ahead(info, tier_map):
@@ -258,8 +286,11 @@ class Identity:
 
     @staticmethod
     def _is_ahead(info: ClusterInfo, tier_map: TierMap) -> bool:
-        """Histories that a recovery has separated are left to `tiermap.History`. A higher version
-        under earlier voters is that of an older copy that has run on by itself."""
+        """Whether the sender has a later map of the same history.
+
+        A higher version under earlier voters does not count: it comes from an older copy that has
+        run on alone. `tiermap.History` compares histories that a forced reconfiguration has split.
+        """
         is_newer = (info.voters_since, info.version) > (tier_map.voters_since, tier_map.version)
         return is_newer and info.recovery == tier_map.recovery
 
@@ -268,6 +299,7 @@ class Identity:
         return f"{self._token}/check/{self._barriers}"
 
     def _stranger_answered(self, node: str, tier_map: TierMap) -> list[Action]:
+        """Record and log, once, that another cluster answers at this member's address."""
         member = tier_map.member(node)
         if member is None or member.state is NodeState.LEFT or node in self._met_as:
             return []
@@ -275,13 +307,17 @@ class Identity:
         return [log("critical", "stranger_met", member=node, address=member.address)]
 
     def barrier_done(self, done: BarrierDone, tier_map: TierMap) -> list[Action]:
-        """A barrier sees every version that was committed before it was asked for. If it has not
-        seen one, the voters' files were put back from an older copy."""
+        """Finish the pending test of the log.
+
+        A barrier sees every version committed before it was requested. If a known version is
+        missing, the voters' files were restored from an older copy. This node then exits if the
+        real cluster still runs. Otherwise it sets `rollback`, so that no version is used twice.
+        """
         check = self._check
         if check is None or not done.ok or check.token not in ("", done.token):
             return []
         self._check, committed = None, check.committed
-        # A log that has just ended is behind for a good reason: the next voters have gone on.
+        # If the voters changed during the test, the old log has ended, and is rightly behind.
         is_same_log = check.voters_since == tier_map.voters_since
         if done.version is None or not is_same_log or committed.recovery != tier_map.recovery:
             return []
@@ -297,7 +333,7 @@ class Identity:
         return []
 
     def tick(self, tier_map: TierMap, is_caught_up: bool, now: float) -> list[Action]:
-        """Judge the last sender, and return the barrier or the log line that is due."""
+        """Judge a cluster that claims this address, and return any barrier or log line now due."""
         # A node without a map may be a member that lags. Only the sole voter can be sure that its
         # log is empty, once it has caught up with that.
         is_known = bool(tier_map.founded) or (is_caught_up and self._is_sole_voter(tier_map))
@@ -307,13 +343,20 @@ class Identity:
         return self._ask_barrier(now) + ([] if is_caught_up else self._log_wait(tier_map, now))
 
     def _judge(self, sender: ClusterInfo, tier_map: TierMap) -> None:
-        """A sender that has not joined may have an old map, and one without a quorum may be the
-        remnant of a cluster that was given up. Neither may end a cluster of several nodes. Nor may
-        any sender end a cluster that is evidently another one: by its name, or by its members."""
+        """Decide whether this node must exit because the sender's cluster expects a member here.
+
+        A node that has not founded its cluster yet gives way to any joined sender, and to any
+        sender with the same cluster name. A node of an existing cluster gives way only to a joined
+        sender with the same cluster name; one that has not joined may have an old map.
+
+        If this node's cluster has several members, the sender must also expect this node's id and
+        have a quorum. Without a quorum it may be the remnant of an abandoned cluster.
+        """
         is_alone, is_namesake = len(tier_map.present) == 1, sender.expects == self._settings.id
         is_outranked = sender.is_member and sender.cluster == tier_map.cluster
         is_outranked &= is_alone or (sender.has_quorum and is_namesake)
-        if process_of(sender.founded) == self._token:  # it has seen this node's join first
+        # This process founded the sender's cluster, and the sender applied that map first.
+        if process_of(sender.founded) == self._token:
             return
         if not tier_map.founded and (sender.is_member or sender.cluster == self._settings.cluster):
             self._refuse(NOT_FOUNDED, sender.address)
@@ -321,21 +364,24 @@ class Identity:
             self._refuse(STRANGER, sender.address)
 
     def _refuse(self, text: str, sender: str) -> None:
+        """Set `refusal` from a message template. The coordinator then stops the node."""
         settings = self._settings
         self.refusal = text.format(address=settings.address, data=settings.data, sender=sender)
 
     def _ask_barrier(self, now: float) -> list[Action]:
+        """Request the barrier of the pending test once, and drop the test if it times out."""
         check = self._check
         if check is None or not check.token:
             return []
         if not check.asked_at:
             self._check = check._replace(asked_at=now)
             return [AskBarrier(check.token)]
-        if now > check.asked_at + BARRIER_AGAIN_S:  # the sender repeats what it knows
+        if now > check.asked_at + BARRIER_AGAIN_S:  # the next ClusterInfo starts a new test
             self._check = None
         return []
 
     def _log_wait(self, tier_map: TierMap, now: float) -> list[Action]:
+        """Tell the operator, now and then, which voters this node is waiting for."""
         voters = tier_map.raft_voters or self._settings.peers
         if now < self._log_at or not voters:
             return []
@@ -346,4 +392,5 @@ class Identity:
 
 
 def _rank(info: ClusterInfo) -> tuple[bool, bool]:
+    """Order the senders that claim this address, so that the most credible one is judged."""
     return info.is_member, info.has_quorum

@@ -12,8 +12,9 @@ A clean stop is announced with NodeStopping, and then goes one of two ways:
         --NodeStopped applied, or STOPPED_S over--> Finish
     the cluster stops --> the shard saves, NodeSaved --all have, and are DOWN--> dismissed, Finish
 
-A member whose disk is drained makes no progress until an operator restores it, and this node may
-have the only copies meanwhile. That time does not count: both steps are planned work.
+A handover does not time out while it waits for a member whose disk is drained. That member makes no
+progress until an operator restores the disk, and this node may have the only copies meanwhile. Both
+the drain and the stop are planned work, which must not lose entries.
 """
 
 from __future__ import annotations
@@ -52,20 +53,20 @@ from .actions import Action, BecomeReady, Finish, TellShard, log
 from .proposals import Proposal
 
 REJOIN_PAUSE_S = 1.0  # between two joins of one process
-FREE_LOSSES = 2  # recent losses of a node that do not delay its return
+FREE_LOSSES = 2  # a node may be lost this often within LATELY_S, and still rejoin at once
 LATELY_S = 300.0
-COLD_TIMEOUT_S = 3.0  # wait for the cold store after catching up, unless it has a marker
-COLD_DEADLINES = 12  # or this many of its deadlines, if that is longer
-READY_TIMEOUT_S = 2.0  # for the shard to serve after joining
-HAND_OVER_S = 60.0  # in which no other member completes a slot; then a stop gives up on them
-LOG_EACH_S = 10.0  # between two log lines about a hand-over
+COLD_TIMEOUT_S = 3.0  # how long a join waits for a cold store that has reported no marker
+COLD_DEADLINES = 12  # or this many times the cold store's deadline, if that is longer
+READY_TIMEOUT_S = 2.0  # after joining, announce readiness by then even if the shard does not serve
+HAND_OVER_S = 60.0  # a handover times out if no other member completes a slot for this long
+LOG_EACH_S = 10.0  # between two log lines about a handover
 ELECTION_S = 5.0  # without a quorum for this long, a stop no longer waits for one
-SILENT_SHARD_S = 30.0  # a stopping shard keeps its own deadlines, unless it hangs for this long
-STOPPED_S = 1.0  # for NodeStopped to be committed
-GATHER_S = 0.3  # for the others to get their signals, before a node leaves by itself
-LINGER_S = 0.3  # after the last decision of a stop, for all members to learn of it
-ORDERED_LINGER_S = 1.0  # and for the operator who waits for it
-SUBJECT = "membership"  # of its proposals
+SILENT_SHARD_S = 30.0  # a stopping shard that reports no turn for this long counts as hung
+STOPPED_S = 1.0  # how long an exiting process waits for NodeStopped to be committed
+GATHER_S = 0.3  # delay of a handover, in case other members are about to be stopped too
+LINGER_S = 0.3  # delay of the exit after a cluster stop, so that all members get the last map
+ORDERED_LINGER_S = 1.0  # the same after an operator's command, which waits for that map too
+SUBJECT = "membership"  # of this module's proposals
 REMOVED = (
     "{node} was permanently {why} from this cluster: run `tiercluster node restore {node}` to let "
     "it rejoin, or start it with another --id"
@@ -85,14 +86,24 @@ SUPERSEDED = (
 
 
 class JoinStage(StrEnum):
+    """Whether this process is a member. The module docstring shows the transitions."""
+
     OUTSIDE = "outside"
     JOINED = "joined"
     REMOVED = "removed"
 
 
 class Lifecycle:
-    """``token`` is unique to this process. ``counters`` gets the shard's failures. ``cold``: the
-    store's report from startup."""
+    """Decides when this process joins the cluster, becomes ready, stops serving and exits.
+
+    ``token`` is unique to this process. Failures of the shard are counted in ``counters``.
+
+    Attributes:
+        cold: The cold store's report from startup; None until it arrives.
+        awaits_cold_until: How long the join waits for a cold store that is reading its saved index.
+        stop_orders: The stop orders sent to the shard so far, kept in case one is lost.
+        is_signalled: Whether this process itself was asked to stop, rather than through the map.
+    """
 
     def __init__(
         self, settings: NodeSettings, token: str, counters: Counter[str], now: float
@@ -109,22 +120,23 @@ class Lifecycle:
         self._turned_at: float | None = None  # the shard's last turn
         self._joined_at: float | None = None
         self.is_ready = False
-        self._is_abandoned = False  # by a recovery of the voters, since this process last joined
+        self._is_abandoned = False  # a forced reconfiguration left it out since its last join
         self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
-        self._lacking: dict[str, tuple[int, int]] = {}  # by member: a map, and its fewest slots
+        # For each member: its map version, and the fewest slots that it has lacked under that map.
+        self._lacking: dict[str, tuple[int, int]] = {}
         self._log_at = 0.0
         self.stop_orders: list[StopServing | Dismiss] = []
         self._map = TierMap()
         self._asked_at = self._gathers_until = self._needed_at = 0.0
-        self._is_joining = False  # with a disk
+        self._is_joining = False  # a join that offers a saved disk is in flight
         self.is_signalled = False
         self._closed: StoreClosed | None = None
         self._stop_by: float | None = None
         self._leave_by: float | None = None
         self._is_finished = False
-        self._refusal = ""  # while it is removed
-        self._dismissal = ""  # why it exits, if the cluster no longer wanted it
-        self._stays = settings.has_vote  # keeps running after it was removed
+        self._refusal = ""  # the advice that was logged for the current removal
+        self._dismissal = ""  # the error to exit with, if the cluster rejects this node
+        self._stays = settings.has_vote  # whether the process keeps running after a removal
 
     @property
     def incarnation(self) -> str:
@@ -133,14 +145,17 @@ class Lifecycle:
 
     @property
     def is_stopping(self) -> bool:
+        """Whether a stop has begun. The node may still be serving, during its handover."""
         return self._hand_over_by is not None or self._stop_by is not None
 
     @property
     def takes_part(self) -> bool:
+        """Whether this process is a member whose shard has not been told to stop serving."""
         return self.stage is JoinStage.JOINED and self._stop_by is None
 
     def held_up(self, seconds: float) -> None:
-        """Extend each wait whose end gives up entries: this worker did not run for so long."""
+        """Extend the timeouts by a time in which the control worker did not run. Otherwise a
+        suspended machine would give up entries as soon as it woke."""
         self.awaits_cold_until += seconds
         self._behind_at += seconds
         self._asked_at += seconds
@@ -162,13 +177,17 @@ class Lifecycle:
         is_caught_up: bool = True,
         has_lost_split_brain: bool = False,
     ) -> list[Action]:
-        """Take the stage of this process from a new map, and stop if that says so.
-        ``has_lost_split_brain``: another member has told this node of a recovery of the voters."""
+        """Update the join stage from a new map, and begin to stop if the map orders it.
+
+        Whenever another member starts stopping too, the handover is delayed again, in case the
+        entire cluster is being stopped. ``has_lost_split_brain`` says that a member has told this
+        node of a forced reconfiguration that it missed.
+        """
         old, self._map = self._map, tier_map
         actions = self._use_stage(tier_map, now)
         me = self._me
-        # Two abandoned voters have a quorum, and catch up with their old log. One may then learn
-        # of the recovery from a map alone, without having been overruled.
+        # Two abandoned voters have a quorum, and catch up with their old log. One may then learn of
+        # the forced reconfiguration from a map alone, without a `SplitBrainLost`.
         shows_recovery = is_caught_up and tier_map.recovered_in > old.version > 0
         self._is_abandoned |= me is None and (has_lost_split_brain or shows_recovery)
         if (me and me.stopping) or (is_caught_up and tier_map.stop.ordered > old.version):
@@ -185,6 +204,7 @@ class Lifecycle:
         return self._map.member(self._settings.id) if self.stage is JoinStage.JOINED else None
 
     def _use_stage(self, tier_map: TierMap, now: float) -> list[Action]:
+        """Derive the join stage from the map. If the incarnation has ended, prepare the next."""
         before, me = self.stage, tier_map.member(self._settings.id)
         is_ours = me is not None and me.incarnation == self.incarnation
         if me is not None and me.state is NodeState.LEFT:
@@ -197,10 +217,12 @@ class Lifecycle:
         return [] if self.stage is before else self._stage_changed(tier_map, now)
 
     def _is_left_over(self, me: Member) -> bool:
-        """Whether the others have taken this process for stopped (`AwaitDisks`)."""
+        """Whether the cluster was declared stopped (`AwaitDisks`) while this process kept running.
+        The process then has to join again."""
         return me.since_version < self._map.stop.since and not (me.stopping or self.is_stopping)
 
     def _stage_changed(self, tier_map: TierMap, now: float) -> list[Action]:
+        """Reset the state that belongs to the previous join stage, and log the new stage."""
         stage, self._is_joining = self.stage, False
         self._joined_at, self._needed_at = now if stage is JoinStage.JOINED else None, now
         if stage is JoinStage.JOINED:
@@ -222,7 +244,11 @@ class Lifecycle:
     def proposals(
         self, state: MapState, is_caught_up: bool, now: float, wall: float, may_join: bool = True
     ) -> tuple[list[Proposal], list[Action]]:
-        """The command to join or to leave with, if one is due."""
+        """Return the join or stop command that is due, if any, and the accompanying actions.
+
+        A node that was removed or replaced also begins its exit here. ``may_join`` is False while
+        `Identity` or `Resumption` holds the join back.
+        """
         proposal, actions = None, list[Action]()
         if not is_caught_up:
             self._behind_at = now
@@ -241,8 +267,11 @@ class Lifecycle:
         return [proposal] if proposal is not None else [], actions
 
     def _hold_down(self, events: Iterable[Event], now: float, wall: float) -> list[Action]:
-        """Set the wait before the next join, once for each loss of this node. The wait runs on the
-        monotonic clock, so no wall clock can prolong it."""
+        """Delay the next join of a node that keeps failing (`hold_down_s`).
+
+        The delay is set once for each loss, on the monotonic clock, so that a wrong wall clock
+        cannot prolong it.
+        """
         losses = losses_of(self._settings.id, events)
         if not losses or losses[-1] == self._last_loss:
             return []
@@ -254,19 +283,25 @@ class Lifecycle:
         return [log("warning", "waits_to_join", seconds=round(wait_s, 1), because=because)]
 
     def _may_join(self, now: float) -> bool:
-        # A join that is on its way is seen through. If it took effect after the store was closed,
-        # the cluster would resume without this disk.
+        """Whether a join is wanted, and the cold store has reported or timed out.
+
+        The join says whether the disk has valid entries, so joining earlier could discard them.
+        """
+        # A join in flight is completed even during a stop. If it took effect after the store was
+        # closed, the cluster would resume without this disk.
         is_wanted = not self.is_stopping or (self._is_joining and self._stop_by is None)
         is_outside = self.stage is JoinStage.OUTSIDE and is_wanted
         timeout_s = max(COLD_TIMEOUT_S, COLD_DEADLINES * self._settings.cold.deadline_s)
         if self._settings.id in self._map.awaited:
             timeout_s = max(timeout_s, self._settings.start_wait_s)
-        # A shard that has fallen silent may be unpacking the index of that disk.
+        # The timeout is measured by the shard's turns: a silent shard may be unpacking the index.
         until = max(self._behind_at + timeout_s, self.awaits_cold_until)
         knows_cold = self.cold is not None or (self._turned_at or now) > until
         return is_outside and knows_cold
 
     def _join_proposal(self, tier_map: TierMap) -> Proposal:
+        """Build `NodeJoined`. It names the incarnation that it replaces, so that a delayed join
+        cannot displace a later one."""
         me, settings = tier_map.member(self._settings.id), self._settings
         expected = me.incarnation if me is not None else ""
         self._is_joining = bool(self.disk_of)
@@ -294,8 +329,12 @@ class Lifecycle:
 
     @property
     def disk_of(self) -> str:
-        """The incarnation that closed this node's disk, if the map has that generation of it. Or
-        one of this process that was taken for stopped: its shard has kept everything."""
+        """The earlier incarnation whose entries this node offers at its join; empty if none.
+
+        Normally that incarnation closed the disk, and the map must still have the disk's
+        generation. It may also be one of this process that was declared stopped, whose entries the
+        shard kept.
+        """
         cold, me = self.cold, self._map.member(self._settings.id)
         if me is not None and self._map.is_stopped and process_of(me.disk_of) == self._token:
             return me.disk_of
@@ -304,9 +343,12 @@ class Lifecycle:
         return cold.incarnation if cold.generation == me.tier(Tier.COLD).generation else ""
 
     def _removed(self, tier_map: TierMap, now: float) -> list[Action]:
-        """A voter keeps running, because Raft counts it. So does the last node on etcd, as no other
-        could take a `node restore`. Any other node stops. Call this only after catching up: the
-        node may have been restored since."""
+        """Log that an operator has removed this node, and stop it unless the cluster needs it.
+
+        A voter keeps running, because Raft counts it. So does the last node on etcd, as no other
+        could accept a `node restore`. Call this only after catching up: a later map may have
+        restored the node.
+        """
         self._stays |= tier_map.is_on_etcd and not tier_map.present
         me = tier_map.member(self._settings.id)
         why = me.reason if me else ""
@@ -314,16 +356,19 @@ class Lifecycle:
         removed = log("error", "removed", remedy=self._refusal)
         if self._stays:
             return [removed]
-        # The stop goes on even if the node is restored meanwhile, and must not look like a wish.
+        # The stop continues even if the node is restored meanwhile, and must end with an error.
         self._dismissal = self._refusal
         return [removed, *self.stop(now)]
 
     def superseded(self, voters: str, now: float) -> list[Action]:
-        """Our cluster is no more. Only an operator can tell whether its history is still wanted."""
+        """Exit because ``voters`` have founded a new cluster in place of this node's. The node does
+        not join that cluster by itself: only an operator knows whether the old one is still
+        wanted."""
         return self.end(SUPERSEDED.format(voters=voters, data=self._settings.data), now)
 
     def _end_if_replaced(self, tier_map: TierMap, now: float) -> list[Action]:
-        """Two processes with one id would keep taking each other's place in the map."""
+        """Exit if a process at another address is UP under this node's id. Otherwise the two would
+        keep taking each other's place in the map."""
         settings, me = self._settings, tier_map.member(self._settings.id)
         if me is None or me.state is not NodeState.UP or me.address == settings.address:
             return []
@@ -331,7 +376,7 @@ class Lifecycle:
 
     @property
     def is_superseded(self) -> bool:
-        """Whether another cluster or process has this node's place, so that it must not serve."""
+        """Whether the node is exiting because the cluster rejects it, and so must not serve."""
         return bool(self._dismissal)
 
     def end(self, remedy: str, now: float) -> list[Action]:
@@ -342,6 +387,7 @@ class Lifecycle:
         return [log("critical", "superseded", remedy=self._dismissal), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
+        """Announce readiness once: when the node serves, or READY_TIMEOUT_S after its join."""
         if self.is_ready or self._joined_at is None or not is_caught_up:
             return []
         if not is_serving and now - self._joined_at <= READY_TIMEOUT_S:
@@ -353,6 +399,7 @@ class Lifecycle:
     # --- stopping -------------------------------------------------------------------------------
 
     def stop(self, now: float) -> list[Action]:
+        """Begin a clean stop with the handover. Further calls do nothing."""
         if self.is_stopping:
             return []
         self._hand_over_by, self._log_at = now + HAND_OVER_S, now + LOG_EACH_S
@@ -360,8 +407,11 @@ class Lifecycle:
         return [TellShard(HandOver()), log("info", "asked_to_stop")]
 
     def ping_received(self, ping: PingReceived) -> None:
-        """A hand-over makes progress when a member lacks fewer slots than ever under its map. Slots
-        that it gains and loses again, for lack of room, do not keep this node waiting."""
+        """Extend the handover's deadline if the ping shows progress.
+
+        Progress means that a member lacks fewer slots than ever before under its current map. So a
+        full member that keeps gaining and losing slots cannot delay the stop for ever.
+        """
         if self._hand_over_by is None:
             return
         version, fewest = self._lacking.get(ping.node, (-1, 0))
@@ -378,7 +428,11 @@ class Lifecycle:
         quorum_lost_s: float,
         now: float,
     ) -> list[Action]:
-        """Stop the shard once the other members have copies of all its entries."""
+        """Tell the shard to stop serving once the handover is complete, unnecessary or hopeless.
+
+        ``others_lack`` says that this node still has keys to hand over. The wait ends after
+        HAND_OVER_S without progress, or ELECTION_S without a quorum.
+        """
         if self._hand_over_by is None or self._stop_by is not None:
             return []
         actions: list[Action] = []
@@ -404,7 +458,11 @@ class Lifecycle:
         return [*actions, TellShard(order), log("info", "stopping", grace_s=grace_s)]
 
     def may_leave(self, now: float) -> bool:
-        """Whether the map knows that this node stops, and the others had time to say the same."""
+        """Whether a stopping node may give up its slots.
+
+        The map must show the stop, and other members must have had time to announce theirs: if all
+        stop, each saves its entries instead. An uncommitted announcement is awaited for ELECTION_S.
+        """
         me = self._me
         if not self.is_stopping:
             return False
@@ -413,6 +471,8 @@ class Lifecycle:
         return me is None or self._map.is_stopped or now >= self._gathers_until
 
     def _stop_proposal(self, me: Member) -> Proposal | None:
+        """The next command of a clean stop: `NodeStopping` first, and in a cluster stop `NodeSaved`
+        once the store is closed."""
         node, mine, closed = me.id, me.incarnation, self._closed
         if not me.stopping and self._stop_by is None:
             stopping = NodeStopping(id="", by=node, node=node, incarnation=mine)
@@ -425,8 +485,11 @@ class Lifecycle:
         return Proposal(SUBJECT, ("saved", mine), saved)
 
     def store_closed(self, closed: StoreClosed, has_quorum: bool, now: float) -> list[Action]:
-        """Say what the stop has kept. A disk is of no help if other nodes take over keys that were
-        not handed over."""
+        """Record that the shard has closed its store, and log how many entries were saved and lost.
+
+        After a handover nothing counts as lost. If the cluster goes on without a handover, the
+        saved entries count as lost too, because other nodes take over their keys.
+        """
         self._closed, self._needed_at = closed, now
         me, tier_map = self._map.member(self._settings.id), self._map
         lost, is_ours = closed.lost, me is not None and me.process == self._token
@@ -445,14 +508,17 @@ class Lifecycle:
         return actions
 
     def dismiss(self, silent: Container[str], quorum_lost_s: float, now: float) -> list[Action]:
-        """End the shard once all members of a stopped cluster have saved their entries. Until then
-        they may need this node's vote, or its copy of the map. It does not wait for ever for those
-        that are ``silent``, and cannot be voted out."""
+        """In a cluster stop, let the shard end once all members have saved their entries.
+
+        Until then the other members may need this node's vote, or its copy of the map. Members that
+        are ``silent`` or reported get only ELECTION_S, since it may be impossible to mark them
+        DOWN.
+        """
         tier_map, me = self._map, self._me
         if self._closed is None or not tier_map.is_stopped or Dismiss() in self.stop_orders:
             return []
         if self._settings.stay_after_stop and tier_map.stop.ordered and not self.is_signalled:
-            return []  # its supervisor would start it again, whatever its exit code
+            return []  # a supervisor would restart the process, whatever its exit code
         wait_s = (
             ORDERED_LINGER_S if tier_map.stop.ordered else LINGER_S * (len(tier_map.members) > 1)
         )
@@ -467,7 +533,8 @@ class Lifecycle:
         return [TellShard(Dismiss())]
 
     def _drained_disks(self, tier_map: TierMap, lacking: Container[str]) -> list[TierRef]:
-        """Those of the members that lack copies, if this node has a disk in use."""
+        """The drained cold tiers of the members that lack copies, which block the handover. Empty
+        if this node has no readable disk itself."""
         me = tier_map.member(self._settings.id)
         if me is None or not me.tier(Tier.COLD).is_readable:
             return []
@@ -478,11 +545,14 @@ class Lifecycle:
         ]
 
     def shard_turned(self, now: float) -> None:
+        """Record that the shard is alive, so that a long save is not mistaken for a hang."""
         self._turned_at = now
         if self._stop_by is not None:
             self._stop_by = now + SILENT_SHARD_S
 
     def shard_stopped(self, reason: str, now: float) -> list[Action]:
+        """Start the exit after the shard has ended. An end that was not ordered, or not clean,
+        counts as a failure."""
         actions: list[Action] = []
         if self._stop_by is None or reason != "stopped":
             actions.append(log("critical", "shard_ended", reason=reason))
@@ -501,7 +571,8 @@ class Lifecycle:
         return Proposal(SUBJECT, ("leave", mine), command)
 
     def finish(self, now: float) -> list[Action]:
-        """End the process, once the cluster knows that it has left."""
+        """End the process once the map shows that it has left, or STOPPED_S after the shard ended.
+        A stopping shard that hangs is treated as ended."""
         if self._stop_by is None or self._is_finished:
             return []
         if self._leave_by is None:
@@ -518,19 +589,22 @@ class Lifecycle:
 
 
 def _stopping(tier_map: TierMap) -> set[str]:
+    """The incarnations that have announced a stop."""
     return {m.incarnation for m in tier_map.members if m.stopping}
 
 
 def _keeps_quorum(tier_map: TierMap) -> bool:
-    """Whether a majority of the voters stays."""
+    """Whether the map can still change after all stopping members have exited."""
     staying = sum(m.votes and not m.stopping for m in tier_map.up)
     return tier_map.is_on_etcd or 2 * staying > len(tier_map.raft_voters or tier_map.voters)
 
 
 def hold_down_s(losses: Sequence[Event], wall: float, longest_s: float) -> float:
-    """How long a node has to wait before it joins. The wait doubles with each recent loss of the
-    node, because each return costs all members work. Other machines have dated the losses, so the
-    result is only an estimate, from 0 to ``longest_s``."""
+    """How much longer a node has to wait before it rejoins, from 0 to ``longest_s``.
+
+    The wait doubles with each recent loss beyond FREE_LOSSES, because each return costs all members
+    work. The losses carry the wall times of other machines, so the result is an estimate.
+    """
     last = losses[-1].time
     present = max(wall, last)  # our clock may be behind
     recent = sum(abs(present - loss.time) < LATELY_S for loss in losses)
@@ -546,7 +620,7 @@ def losses_of(node: str, events: Iterable[Event]) -> list[Event]:
 
 
 def _is_loss(event: Event) -> bool:
-    """Voted out, or restarted before anybody noticed that it was gone."""
+    """Whether a member was marked DOWN, or restarted before its crash was noticed."""
     was_up = event.from_state == NodeState.UP
     is_planned = event.reason == STOPPED or event.to_state == NodeState.LEFT
     return was_up and not is_planned

@@ -37,8 +37,10 @@ ControlMessage = ControlEvent | CutOff | UseKeys
 
 
 class ControlShell(Protocol):
+    """The I/O that the loop needs besides the consensus, from a thread or from the simulation."""
+
     def tell_shard(self, order: ShardOrder) -> bool:
-        """Only enqueues; False if there is no room."""
+        """Enqueue an order without blocking; False if the shard's inbox is full."""
 
     def become_ready(self) -> None: ...
 
@@ -46,7 +48,11 @@ class ControlShell(Protocol):
 
 
 class ControlLoop:
-    """``finish``: set in the turn after which the node ends."""
+    """Feeds messages to the coordinator, and carries out the actions that it returns.
+
+    Attributes:
+        finish: None until the coordinator decides that the process ends.
+    """
 
     def __init__(self, coordinator: Coordinator, consensus: Consensus, shell: ControlShell) -> None:
         self._coordinator = coordinator
@@ -60,7 +66,7 @@ class ControlLoop:
         return RECHECK_S if self._late_checks else self._coordinator.pause_s(now)
 
     def turn(self, messages: Iterable[ControlMessage], now: float, wall: float) -> None:
-        """``now``: when the messages were taken from the inbox."""
+        """Handle a batch of messages, then tick. ``now`` is when the batch left the inbox."""
         for message in messages:
             self.handle(message, now, wall)
         self._check_raft_worker(now, wall)
@@ -72,6 +78,7 @@ class ControlLoop:
         self._carry_out(self._coordinator.tick(now, wall))
 
     def handle(self, message: ControlMessage, now: float, wall: float) -> None:
+        """Pass a message to the coordinator, or to the consensus if it is about connections."""
         match message:
             case CutOff(until):
                 self._consensus.cut_off(until)
@@ -81,8 +88,11 @@ class ControlLoop:
                 self._carry_out(self._coordinator.handle(message, now, wall))
 
     def _check_raft_worker(self, now: float, wall: float) -> None:
-        """The Raft worker hangs when its disk does, and cannot say so itself. One late check
-        proves nothing: the whole process may have been stopped."""
+        """Tell the coordinator when the Raft worker stalls or resumes.
+
+        The worker hangs when its disk does, and cannot report that itself. Several checks in a row
+        must find it late, because the entire process may just have been paused.
+        """
         was_stalled = self._late_checks >= LATE_CHECKS
         self._late_checks = self._late_checks + 1 if self._consensus.stalled_s > STALLED_S else 0
         if (is_stalled := self._late_checks >= LATE_CHECKS) != was_stalled:
@@ -94,7 +104,7 @@ class ControlLoop:
                 case TellShard(order):
                     self._tell_shard(order)
                 case ProposeFrame(frame):
-                    # If it is not taken, it counts as lost: the coordinator proposes it again.
+                    # A full queue may drop the command. The coordinator then proposes it again.
                     self._consensus.propose(frame)
                 case AskBarrier(token):
                     self._consensus.barrier(token)
@@ -116,8 +126,9 @@ class ControlLoop:
                     assert_never(action)
 
     def _tell_shard(self, order: ShardOrder) -> None:
+        """Send an order to the shard. If its inbox is full, have the essential orders resent."""
         if isinstance(order, UseMap):
-            prepare(order.state.map)  # here, where it holds up no request
+            prepare(order.state.map)  # compute the routes here, where no request has to wait
         if not self._shell.tell_shard(order):
             self._coordinator.order_lost()
             self._shell.log(Log("error", "shard_inbox_full", (("order", type(order).__name__),)))

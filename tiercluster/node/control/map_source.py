@@ -1,8 +1,9 @@
-"""A node's part in the consensus: a voter's Raft worker, or the feed of another member.
+"""Where a node's maps come from: its own Raft worker, or the feed of another member.
 
-A follower always uses the feed. A voter uses it while its Raft worker is out (its journal's disk is
-full, its log is damaged) or left behind (its link to the leader is cut, but another member's is
-not). The node then still learns of all decisions, and proposes through the member that it follows.
+The *feed* is a subscription to that member's map (`map_subscription`). A non-voter always uses a
+feed. A voter uses one while its Raft worker is sick (a full disk, a damaged log) or left behind
+(cut off from the leader, which another member still reaches). The node then still gets every
+decision, and sends its proposals through that member.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ class Voter(Source, Protocol):
 
 
 class MemberFeed(Source, Protocol):
-    """The feed of another member, for a node that does not vote."""
+    """A subscription to another member's map, for a node without a working Raft worker."""
 
     def use_keys(self, keys: NodeKeys) -> None: ...
     def suspect(self, node: str) -> None: ...
@@ -43,16 +44,30 @@ class MemberFeed(Source, Protocol):
 class RaftWorkerMaker(Protocol):
     """Makes this node's Raft worker for the voters that a map names."""
 
-    def fits(self, tier_map: TierMap) -> bool: ...
-    def next(self, state: MapState, had_vote: bool) -> Voter | None: ...
-    def use_map(self, tier_map: TierMap) -> None: ...
+    def fits(self, tier_map: TierMap) -> bool:
+        """Whether the current worker, or the lack of one, is right for the map's voters."""
+
+    def next(self, state: MapState, had_vote: bool) -> Voter | None:
+        """Make the worker for the map's new voters; None if this node needs none."""
+
+    def use_map(self, tier_map: TierMap) -> None:
+        """Take note of the voters' addresses, and of a pending change of the voters."""
+
     def use_keys(self, keys: NodeKeys) -> None: ...
 
 
 class Consensus:
-    """For use by one thread, which waits for nothing before `stop`. ``worker`` is None on a
-    follower. ``make_feed`` makes a feed from a state and the first address to try. ``node``: this
-    node's id. ``saved``: the map that the node starts with."""
+    """One interface to the consensus, which hides whether a Raft worker or a feed is in use.
+
+    Only the control thread calls it, and only `stop` blocks.
+
+    Args:
+        worker: The Raft worker; None on a non-voter.
+        make_feed: Makes a feed from a state and the first address to try.
+        workers: Makes the next Raft worker when the voters change.
+        node: This node's id.
+        saved: The map that the node starts with.
+    """
 
     def __init__(
         self,
@@ -76,11 +91,12 @@ class Consensus:
 
     @property
     def stalled_s(self) -> float:
-        """Seconds since the last turn of the Raft worker's loop; 0 for a follower."""
+        """Seconds since the last turn of the Raft worker's loop; 0 on a non-voter."""
         return self._worker.stalled_s if self._worker is not None else 0.0
 
     @property
     def _source(self) -> Source:
+        """Where proposals and barriers go: the feed while there is one, else the Raft worker."""
         source = self._feed or self._worker
         assert source is not None
         return source
@@ -94,20 +110,20 @@ class Consensus:
         self._source.barrier(token)
 
     def cut_off(self, until: float) -> None:
-        """A game day's partition: drop all messages to and from other members."""
+        """Simulate a partition for a game day: drop all consensus messages until that time."""
         self._cut_until = until
         for source in (self._worker, self._feed):
             if source is not None:
                 source.cut_off(until)
 
     def use_keys(self, keys: NodeKeys) -> None:
-        """Use these newly read keys."""
+        """Pass reloaded security keys to the Raft workers and the feed."""
         self._workers.use_keys(keys)
         if self._feed is not None:
             self._feed.use_keys(keys)
 
     def subscribe_to_feed(self, state: MapState, first: str = "", anew: bool = False) -> None:
-        """The Raft worker is out or left behind: follow another member, if any is known."""
+        """Start a feed, if none runs and another member is known. See `SubscribeToFeed`."""
         if anew and self._feed is not None and first:
             self._feed.stop(0.0)
             self._feed = None
@@ -117,23 +133,24 @@ class Consensus:
             self._feed.start()
 
     def suspect(self, node: str) -> None:
-        """That member is silent: if it is the one followed, turn to another."""
+        """Tell the feed that a member is silent, so that it stops waiting for maps from there."""
         if self._feed is not None:
             self._feed.suspect(node)
 
     def leave_feed(self) -> None:
-        """The Raft worker takes part again: stop the feed."""
+        """Go back to the Raft worker. A node without one keeps its feed."""
         if self._feed is not None and self._worker is not None:
             self._feed.stop(0.0)
             self._feed = None
 
     def use_voters(self, state: MapState, is_ours: bool = False) -> None:
-        """Vote with the map's voters from now on, or follow them."""
+        """Adapt the Raft worker to the map's voters. See `UseVoters`."""
         if not self._workers.fits(state.map):
             self._change_worker(state, is_ours)
         self._workers.use_map(state.map)
 
     def _change_worker(self, state: MapState, is_ours: bool) -> None:
+        """Replace the Raft worker with one for the new voters, or with a feed if there is none."""
         last, had_vote = self._worker, self._worker is not None and self._worker.has_vote
         if last is not None:
             last.stop(0.0)

@@ -1,8 +1,9 @@
-"""Follows the map without a Raft worker: reads the feed of another member and proposes through it.
+"""Gets the map without a Raft worker, by subscribing at another member and proposing through it.
 
-A follower gives the events of a Raft worker (Applied, LeaderStatus, BarrierDone). It stays only
-with a voter of its own cluster that has a quorum: any other member's map may be outdated, and two
-followers that follow each other learn nothing.
+A subscriber delivers the same events as a Raft worker (Applied, LeaderStatus, BarrierDone). The
+member that it subscribes at is its *upstream*. It keeps only an upstream of its own cluster that
+sees a quorum first-hand: any other member's map may be outdated, and two non-voters that subscribed
+to each other would learn nothing.
 
     choose --> connected --a map of our cluster--> ours --it reports a quorum--> confirmed
       ^                                                                             |
@@ -65,7 +66,7 @@ OWN_BARRIER = "barrier:"  # id prefix of this node's own barriers
 # Any other status means that the command is undecided, and has to be proposed again.
 _OUTCOMES = {Status.REFUSED: OutcomeCode.REFUSED, Status.UNKNOWN_REF: OutcomeCode.UNKNOWN}
 
-_decoded = lru_cache(1)(decode_map)  # a map is read twice: whose it is, and what it says
+_decoded = lru_cache(1)(decode_map)  # each map is read twice: to check its cluster, and to apply it
 
 
 class MemberLink(Protocol):
@@ -78,14 +79,17 @@ class MemberLink(Protocol):
         """Close the connection, and open one to this address, if any."""
 
     def send(self, kind: Kind, rid: int, fields: Fields) -> bool:
-        """False if it is not connected."""
+        """Send a request; False if there is no connection."""
 
     def report_foreign(self, address: str) -> None:
         """Tell the operator that another cluster answers there."""
 
 
 class _Proposal(NamedTuple):
-    """``barrier``: the token, if this is one of this node's own barriers."""
+    """A forwarded command that awaits the upstream's answer, at most ``until`` that time.
+
+    ``barrier`` is the token if the command is one of this node's own barriers, else empty.
+    """
 
     until: float
     command_id: str
@@ -94,13 +98,21 @@ class _Proposal(NamedTuple):
 
 
 def barrier_frame(node: str, token: str) -> bytes:
-    """Proposed through a `MapSubscriber`, it ends in BarrierDone(token)."""
+    """Encode a barrier as a command. `MapSubscriber.propose` answers it with BarrierDone(token)."""
     return encode_command(Barrier(id=f"{OWN_BARRIER}{token}", by=node))
 
 
 class MapSubscriber:
-    """``seed``: members' addresses with commas between, empty if ``state`` names members to follow.
-    ``first``: one to try before them."""
+    """Keeps a subscription to an upstream alive, and forwards this node's proposals there.
+
+    Args:
+        node: This node's id.
+        seed: Comma-separated addresses of members; may be empty if ``state`` lists members.
+        first: An address to try before the seeds; may be empty.
+        state: The state to start from.
+        link: The connection to the upstream.
+        deliver: Receives the events for the coordinator.
+    """
 
     def __init__(
         self,
@@ -116,8 +128,8 @@ class MapSubscriber:
         self._deliver = deliver
         self._subscribed = SubscribedMap(state, deliver)
         self._upstream = Upstream(node)
-        self._address: str | None = None  # of the member that is followed
-        self._is_ours = False  # whether that member is of our own cluster
+        self._address: str | None = None  # of the upstream
+        self._is_ours = False  # whether the upstream is known to be of this node's cluster
         self._foreign: set[str] = set()  # addresses at which another cluster answers
         self._proposals: dict[int, _Proposal] = {}  # unanswered, by request id
         self._last_rid = 0
@@ -135,17 +147,18 @@ class MapSubscriber:
                 self._renewed_at = now
 
     def tick(self, now: float) -> None:
-        """Turn to the next member, and give up proposals, when it is time."""
+        """Replace an upstream that has timed out, and drop the proposals that have."""
         if now > self._upstream.leave_at:
             self._subscribe_to_next(now)
         for rid in [rid for rid, proposal in self._proposals.items() if proposal.until < now]:
             self._failed(self._proposals.pop(rid))
 
     def suspected(self, node: str, now: float) -> None:
-        """That member does not answer this node's pings."""
+        """Note that a member does not answer pings, in case it is the upstream."""
         self._upstream.suspected(node, now)
 
     def _subscribe_to_next(self, now: float) -> None:
+        """Connect to the next candidate. No quorum is known until that member reports one."""
         if self._address is not None:
             self._deliver(LeaderStatus(None, False, False, 0))
         self._address = self._upstream.choose(self._subscribed.map, self._seeds(), now)
@@ -161,8 +174,11 @@ class MapSubscriber:
         return seeds
 
     def _send(self, kind: Kind, fields: Fields) -> int:
-        """The request's id; 0 if there is no connection. A proposal to a member that is not known
-        to be ours is dropped, as if lost on the way."""
+        """Send a request to the upstream, and return its id; 0 if there is no connection.
+
+        A proposal must not reach another cluster. Until the upstream is known to be of this one,
+        the proposal gets an id but is not sent; `_map_received` sends it later.
+        """
         if self._address is None:
             return 0
         self._last_rid = rid = self._last_rid + 1
@@ -172,6 +188,7 @@ class MapSubscriber:
     # --- proposals --------------------------------------------------------------------------------
 
     def propose(self, frame: bytes, now: float) -> None:
+        """Forward an encoded command to the upstream, unless it awaits an answer already."""
         if any(proposal.frame == frame for proposal in self._proposals.values()):
             return  # the member retries it already; our retries would multiply the load
         command = decode_command(frame)
@@ -186,10 +203,12 @@ class MapSubscriber:
             self._failed(proposal)
 
     def _failed(self, proposal: _Proposal) -> None:
+        """Give up on a proposal. Only a barrier needs an event: commands are repeated anyway."""
         if proposal.barrier:
             self._deliver(BarrierDone(proposal.barrier, ok=False))
 
     def _decided(self, proposal: _Proposal, code: OutcomeCode, reason: str, version: int) -> None:
+        """Record a committed proposal. Its result is delivered once the map has ``version``."""
         if proposal.barrier:
             self._subscribed.barrier_decided(proposal.barrier, version)
         else:
@@ -197,6 +216,8 @@ class MapSubscriber:
         self._subscribed.catch_up()
 
     def _refused(self, proposal: _Proposal, reply: Reply) -> None:
+        """Handle an error reply. A final refusal becomes the command's outcome; any other error
+        leaves the command undecided."""
         if proposal.barrier or reply.status not in _OUTCOMES:
             self._failed(proposal)
             return
@@ -207,14 +228,14 @@ class MapSubscriber:
     # --- replies of the member --------------------------------------------------------------------
 
     def replies_received(self, replies: Iterable[Reply], now: float) -> None:
-        """Invalid ones are ignored."""
+        """Handle the upstream's maps, statuses and answers to proposals. Ignore invalid replies."""
         for reply in replies:
             with suppress(ValueError, ProtocolError):
                 self._reply_received(reply, now)
 
     def _reply_received(self, reply: Reply, now: float) -> None:
         match reply.fields:
-            case MapUpdate(data=data) if data:  # without: we have its map
+            case MapUpdate(data=data) if data:  # empty if this node has the same map already
                 self._map_received(reply.fields)
             case Report():
                 self._status_received(decode_status(reply.fields), now)
@@ -225,6 +246,7 @@ class MapSubscriber:
                 self._refused(self._proposals.pop(reply.rid), reply)
 
     def _map_received(self, update: MapUpdate) -> None:
+        """Apply a full map or a delta, if it is newer and from this cluster's current voters."""
         assert self._address is not None
         known, was_ours = self._subscribed.map, self._is_ours
         sent = _decoded(update.data) if update.base == 0 else decode_delta(update.data)
@@ -247,7 +269,11 @@ class MapSubscriber:
         self._subscribed.catch_up()
 
     def _found_foreign(self, address: str, has_our_name: bool) -> None:
-        """If most of our voters have founded our cluster anew, tell the node."""
+        """Record that another cluster answers at an address.
+
+        If that is so at most voters' addresses, and the name is this cluster's, the cluster was
+        founded anew. `Superseded` then makes this node exit.
+        """
         self._is_ours = False
         if address not in self._foreign:
             self._link.report_foreign(address)
@@ -258,28 +284,34 @@ class MapSubscriber:
             self._deliver(Superseded(gone))
 
     def _status_received(self, status: NodeStatus, now: float) -> None:
+        """Pass on the upstream's view of the leader, and keep the upstream if it has a quorum."""
         if not self._is_ours:
             return
-        # Every time: a Raft worker that fails to heal reports in between that it sees no quorum.
+        # Deliver it even if unchanged: a sick Raft worker may have reported "no quorum" in between.
         self._deliver(LeaderStatus(status.leader, False, status.quorum, 0))
         # Only a first-hand claim counts, not `hears_quorum`:
-        # 1. etcd dies. n1 notices first and follows n2, which still sees a quorum.
-        # 2. n2 notices and follows n1, which has just heard of a quorum from n2.
+        # 1. etcd dies. n1 notices first and subscribes to n2, which still sees a quorum.
+        # 2. n2 notices and subscribes to n1, which has just heard of a quorum from n2.
         # 3. If each repeated what it was told, they would assure each other of it for ever.
         if status.quorum:
             self._upstream.confirmed(status.id, now)
 
 
 def _is_of_current_voters(new: TierMap, known: TierMap) -> bool:
-    """Whether a member's map is of our cluster, and knows the voters that we know. Otherwise the
-    member lags, or runs on an older copy of its directory and decides by itself."""
+    """Whether a received map is of this cluster, with voters at least as recent as the known ones.
+
+    If its voters are older, the sender lags, or runs alone on an older copy of its directory.
+    """
     is_current = (new.recovered_in, new.voters_since) >= (known.recovered_in, known.voters_since)
     return is_current and new.identity == known.identity
 
 
 class SubscribedMap:
-    """The map, its events, and the outcomes of this node's proposals. ``deliver`` gets each new
-    state, and each barrier that is done."""
+    """A subscriber's copy of the state: the map, its events, and the outcomes of own proposals.
+
+    Maps and outcomes arrive separately. This class passes them to ``deliver`` in a safe order: an
+    outcome or a barrier never comes before its map.
+    """
 
     def __init__(self, state: MapState, deliver: Callable[[ConsensusEvent[Any]], object]) -> None:
         self._state = state
@@ -299,8 +331,8 @@ class SubscribedMap:
         return patch(self._state.map, decode_delta(update.data))
 
     def use_map(self, new: TierMap, events: Iterable[Event]) -> None:
-        """Deliver a map together with its events: a node that this map makes a voter begins its
-        log with that state, and could not add them later."""
+        """Deliver a new map together with its events. If the map makes this node a voter, its Raft
+        log begins with this state, and the events could not be added later."""
         fresh = (event for event in events if event.version > self.map.version)
         self._state = replace(
             self._state, map=new, events=(*self._state.events, *fresh)[-MAX_EVENTS:]
@@ -308,17 +340,20 @@ class SubscribedMap:
         self._deliver(Applied(self._state))
 
     def remember(self, outcomes: tuple[Outcome, ...]) -> None:
+        """Add outcomes to the state, and deliver it at once."""
         self._state = replace(
             self._state, outcomes=(self._state.outcomes + outcomes)[-MAX_OUTCOMES:]
         )
         self._deliver(Applied(self._state))
 
     def decided(self, outcome: Outcome) -> None:
-        """Keep each outcome once, although every repetition of its command is answered."""
+        """Queue an outcome for `catch_up`. A repeated command is answered again, but queued
+        once."""
         if all(early.command_id != outcome.command_id for early in self._early):
             self._early.append(outcome)
 
     def barrier_decided(self, token: str, version: int) -> None:
+        """Queue a committed barrier, which `catch_up` delivers once the map has this version."""
         self._barriers[token] = version
 
     def catch_up(self) -> None:
@@ -326,7 +361,7 @@ class SubscribedMap:
         # An outcome must not overtake its map:
         # 1. This node reports n3 as unreachable, and grants it no lease while that is undecided.
         # 2. The report is the last one needed. Its outcome arrives, the map with n3 DOWN not yet.
-        # 3. The report is settled and n3 seems UP, so this node grants it a lease again, while
+        # 3. The report is decided and n3 seems UP, so this node grants it a lease again, while
         #    others already serve its keys.
         version = self._state.map.version
         known = tuple(o for o in self._early if o.version <= version)
@@ -341,24 +376,28 @@ class SubscribedMap:
 
 
 class Upstream:
-    """Chooses the member to follow, and when to switch (``leave_at``). ``node``: the follower's id.
+    """Chooses the member to subscribe at, and the time to switch to another (``leave_at``).
 
-    A follower learns of failures through that member. If the member itself fails, the
-    failover waits until the follower has found another.
+    A subscriber learns of failures through its upstream. If the upstream itself fails, failover on
+    this node waits until another is found, so switching has to be quick. ``node`` is this node's
+    id.
     """
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._member = ""  # its id, if known
+        self._member = ""  # the upstream's id, if known
         self._tried: set[str] = set()  # addresses, in this round
         self._rounds = 0
         self._has_subscribed = self._is_confirmed = False
         self.leave_at = self._suspected_at = -math.inf
 
     def choose(self, tier_map: TierMap, seeds: Sequence[str], now: float) -> str | None:
-        """The address to try next; None if none is known. A round has all voters, the seeds, and
-        one other member, which may know of new voters. The seeds come first only at the start: a
-        seed may be another name of the member that has just failed."""
+        """Pick the address to try next; None if none is known.
+
+        Each round tries all voters, the seeds, and one non-voter, which may know of new voters. The
+        seeds come first only until a subscription has succeeded: later, a seed may be another name
+        of the member that has just failed.
+        """
         others = sorted((m for m in tier_map.present if m.id != self._node), key=self._rank)
         voters = [m.address for m in others if m.votes]
         addresses = [*voters, *seeds] if self._has_subscribed else [*seeds, *voters]
@@ -376,13 +415,14 @@ class Upstream:
         return address
 
     def _rank(self, member: Member) -> tuple[bool, bool, int]:
-        """Healthy members first, not the one just left; each follower in its own order."""
+        """Sort key for candidates: healthy members first, except the upstream just left. A hash
+        breaks ties, which spreads the subscribers over the voters."""
         is_out = member.state is not NodeState.UP or member.id == self._member
         spread = xxh3_64_intdigest(f"{self._node} {member.id}".encode())
         return is_out, bool(member.unreachable_by), spread
 
     def confirmed(self, member: str, now: float) -> None:
-        """The member says that it votes and has a quorum."""
+        """Keep the upstream for another SILENCE_S, because it has reported a quorum."""
         self._member, self._tried = member, set()
         self._has_subscribed = self._is_confirmed = True
         self.leave_at = now + SILENCE_S
@@ -393,7 +433,7 @@ class Upstream:
             self.leave_at = -math.inf
 
     def suspected(self, member: str, now: float) -> None:
-        """This node finds a member silent. A node that suspects all of them must still stay
-        with one for long enough to get an answer."""
+        """Switch at once if the silent member is the upstream, but at most once in SILENCE_S. A
+        node that suspects all members must still stay with one for long enough to get an answer."""
         if member == self._member and now - self._suspected_at > SILENCE_S:
             self._suspected_at, self.leave_at = now, -math.inf

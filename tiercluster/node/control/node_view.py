@@ -15,6 +15,8 @@ from tiercluster.tiermap import Event, TierMap
 
 @dataclass(frozen=True, slots=True)
 class NodeView:
+    """A snapshot of this node's state, which other threads can read without a lock."""
+
     node: str
     ready: bool  # a barrier succeeded and this incarnation is in the map
     serving: bool
@@ -30,7 +32,8 @@ class NodeView:
     def beside(
         self, others: Mapping[str, NodeStatus], unasked: frozenset[str] = frozenset()
     ) -> View:
-        """The cluster, by this node's own status and those of the others."""
+        """Combine this node's status with those of ``others`` into a view for the health checks.
+        ``unasked`` names the members whose status is missing only because it was not requested."""
         reason = "starting" if self.serving and not self.ready else self.serving_reason
         serves = self.serving and self.ready
         serving = ServingChanged(serves, reason, self.map.version, self.is_alone)
@@ -38,6 +41,6 @@ class NodeView:
         return View(self.map, {**others, self.node: own}, unasked)
 
     def findings(self) -> list[Finding]:
-        """What this node can tell without asking anybody."""
+        """The health problems that this node can detect without asking other members."""
         others = frozenset(m.id for m in self.map.members if m.id != self.node)
         return findings(self.beside({}, others))

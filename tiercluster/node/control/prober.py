@@ -1,4 +1,4 @@
-"""When to probe a tier that is out, and when it may return. Pure.
+"""When to probe a tier that is out of service, and when it may return. Pure.
 
     IN_USE --out, by the map or by the breaker--> HOLDING --hold-down over--> PROBING
     PROBING --probe failed--> HOLDING (a relapse if one had succeeded before)
@@ -8,10 +8,12 @@
     IN_USE --out again--> HOLDING, the hold-down doubled (a relapse)
     any --too many relapses in the window--> LATCHED --an operator's restore--> PROBING at once
 
-An operator's restore is a TierRecovering without evidence; our own always has some. A tier whose
-DOWN the guard refused is never LATCHED: no operator could restore it. The hold-down shrinks only
-while reads succeed in the tier, never by time alone. A drained tier is not probed; one that is
-still draining is, as it may have the only copies.
+An operator's restore shows in the map as RECOVERING without evidence; this node's own proposals
+always carry evidence. A *suspect* tier, whose DOWN the guard refused, does not stay LATCHED,
+because an operator cannot restore a tier that is UP.
+
+The hold-down shrinks only while reads succeed in the tier, never by time alone. A drained tier is
+not probed. A tier that is still draining is probed, as it may have the only copies.
 """
 
 from __future__ import annotations
@@ -28,6 +30,8 @@ CALM_S = 10.0  # reads must succeed for at least this long before the hold-down 
 
 
 class Phase(StrEnum):
+    """Where a tier is on its way back into service. The module docstring shows the transitions."""
+
     IN_USE = "in_use"
     HOLDING = "holding"
     PROBING = "probing"
@@ -70,8 +74,20 @@ Step = ProbeNow | ProposeRecovering | ProposeRecovered | ProposeFailed
 
 @dataclass(slots=True)
 class _Probing:
-    """The state of one tier. Each ``level`` doubles the hold-down; ``due`` is the earliest time for
-    the next probe."""
+    """The recovery state of one tier.
+
+    Attributes:
+        level: How often the hold-down has been doubled.
+        has_recovered: Whether the tier has returned recently, so that a failure is a relapse.
+        due: The earliest time for the next probe.
+        asked_at: When the unanswered probe was ordered; None if there is none.
+        streak: The number of successful probes in a row, since ``first_success_at``.
+        failure: Why the last probe failed; empty if it did not.
+        relapses: The times of recent relapses.
+        calm_since: When the tier returned, or its hold-down last shrank.
+        hits: The tier's count of hits in the shard's last report.
+        health: As in the tier's last record in the map, like ``since_version``.
+    """
 
     tier: Tier
     phase: Phase = Phase.IN_USE
@@ -90,7 +106,10 @@ class _Probing:
 
 
 class Prober:
-    """``tick`` returns the actions due now, and repeats each proposal until the map shows it."""
+    """Schedules the probes of this node's failed tiers, and keeps a flapping tier out of service.
+
+    `tick` returns the steps that are due, and repeats each proposal until the map shows it.
+    """
 
     def __init__(self, settings: RecoverySettings) -> None:
         self._settings = settings
@@ -112,8 +131,11 @@ class Prober:
     # --- events ---------------------------------------------------------------------------------
 
     def use_record(self, record: TierRecord, is_tripped: bool, now: float, jitter: float) -> None:
-        """``record``: our tier in the map. ``is_tripped``: whether the shard avoids it. ``jitter``:
-        a random number from 0 to 1."""
+        """Update a tier's phase from its record in the map.
+
+        ``is_tripped`` says that the shard avoids the tier, whatever the map says. ``jitter`` is a
+        random number from 0 to 1.
+        """
         probing = self._probings[record.tier]
         was, is_new = probing.health, record.since_version != probing.since_version
         probing.health, probing.since_version = record.health, record.since_version
@@ -127,21 +149,24 @@ class Prober:
         elif probing.phase is Phase.IN_USE:
             self._go_out(probing, now, jitter)
         elif is_new and probing.streak and record.health is Health.DOWN and was is not Health.UP:
-            # It came back and failed again between two maps: earlier probes no longer count.
+            # The tier returned and failed again between two maps: earlier probes no longer count.
             self._fail(probing, "", now, jitter)
         elif probing.phase is Phase.LATCHED and record.suspect:
             self._hold(probing, now, jitter)
 
     def tripped(self, tier: Tier, now: float) -> None:
-        """Requests failed in the tier. If it is being probed already, as a suspect one is while it
-        serves, the probes so far prove nothing and the hold-down begins again."""
+        """Restart the hold-down if requests fail in a tier that is already recovering.
+
+        That happens to a suspect tier, which serves while it is probed. The failed requests show
+        that the successful probes so far prove nothing.
+        """
         probing = self._probings[tier]
         if probing.phase in (Phase.HOLDING, Phase.PROBING):
             probing.phase, probing.asked_at, probing.streak = Phase.HOLDING, None, 0
             probing.due = max(probing.due, now + self.hold_down_s(tier))
 
     def probed(self, tier: Tier, failure: str, now: float, jitter: float) -> None:
-        """The result of a probe; ``failure`` is empty if it succeeded."""
+        """Count the result of a probe that `tick` ordered. ``failure`` is empty after a success."""
         probing = self._probings[tier]
         if probing.asked_at is None or probing.phase is not Phase.PROBING:
             return
@@ -155,8 +180,8 @@ class Prober:
         probing.due = now + self._settings.probe_interval_s
 
     def denied(self, tier: Tier, wait_s: float, now: float) -> None:
-        """The probe did not run: the tier's breaker is open for another ``wait_s``. Some other
-        probe must have failed, so successes are counted from zero again."""
+        """Postpone a probe that did not run, because the breaker is open for another ``wait_s``.
+        Some other probe must have failed, so successes are counted from zero again."""
         probing = self._probings[tier]
         if probing.asked_at is None or probing.phase is not Phase.PROBING:
             return
@@ -165,7 +190,8 @@ class Prober:
         probing.due = now + wait_s
 
     def traffic(self, tier: Tier, hits: int, now: float) -> None:
-        """``hits``: the number of reads that the tier has answered since the start."""
+        """Halve the hold-down of a recovered tier that has been answering reads for a while.
+        ``hits`` is the tier's total since the start."""
         probing = self._probings[tier]
         grew, probing.hits = hits > probing.hits, hits
         if probing.phase is not Phase.IN_USE or not probing.has_recovered or not grew:
@@ -176,7 +202,7 @@ class Prober:
             probing.level = max(0, probing.level - 1)
 
     def tick(self, now: float, jitter: float) -> tuple[Step, ...]:
-        """The actions due now, in the order of the tiers."""
+        """Fail the probes that have timed out, and return the steps that are due for all tiers."""
         steps: list[Step] = []
         for probing in self._probings.values():
             if probing.asked_at is not None and now - probing.asked_at > PROBE_TIMEOUT_S:
@@ -187,6 +213,7 @@ class Prober:
     # --- decisions ------------------------------------------------------------------------------
 
     def _steps(self, probing: _Probing, now: float) -> list[Step]:
+        """End a tier's hold-down if it is over, and return the proposals and probe now due."""
         steps: list[Step] = []
         if probing.phase is Phase.HOLDING and now >= probing.due:
             probing.phase = Phase.PROBING
@@ -205,6 +232,7 @@ class Prober:
         return steps
 
     def _come_back(self, probing: _Probing, now: float) -> None:
+        """Stop probing a tier that is in service again. Its next failure counts as a relapse."""
         if probing.phase is Phase.IN_USE:
             return
         probing.phase = Phase.IN_USE
@@ -222,6 +250,7 @@ class Prober:
         self._forget_probes(probing)
 
     def _go_out(self, probing: _Probing, now: float, jitter: float) -> None:
+        """Begin the hold-down of a tier that has just failed, unless this relapse latches it."""
         self._forget_probes(probing)
         if probing.has_recovered:
             self._relapse(probing, now)
@@ -229,6 +258,7 @@ class Prober:
             self._hold(probing, now, jitter)
 
     def _fail(self, probing: _Probing, failure: str, now: float, jitter: float) -> None:
+        """Restart the hold-down after a failed probe. After earlier successes, count a relapse."""
         if probing.streak:
             self._relapse(probing, now)
         self._forget_probes(probing)
@@ -237,6 +267,7 @@ class Prober:
             self._hold(probing, now, jitter)
 
     def _relapse(self, probing: _Probing, now: float) -> None:
+        """Double the hold-down, up to its limit, and latch a tier that relapses too often."""
         probing.level += self.hold_down_s(probing.tier) < self._settings.hold_down_max_s
         probing.relapses.append(now)
         while probing.relapses[0] <= now - self._settings.latch_window_s:
@@ -246,6 +277,7 @@ class Prober:
             probing.phase = Phase.LATCHED
 
     def _hold(self, probing: _Probing, now: float, jitter: float) -> None:
+        """Begin a hold-down. Jitter keeps tiers that failed together from returning together."""
         probing.phase = Phase.HOLDING
         probing.due = now + self.hold_down_s(probing.tier) * (1 + self._settings.jitter * jitter)
 

@@ -1,6 +1,6 @@
 """The commands this node wants committed, proposed until their outcome is known. Pure.
 
-    WANTED --proposed--> IN FLIGHT --outcome applied--> SETTLED --a pause, still wanted--> WANTED
+    WANTED --proposed--> IN FLIGHT --outcome applied--> DECIDED --a pause, still wanted--> WANTED
     IN FLIGHT --no longer wanted, or superseded--> dropped (its conditions make it harmless)
 
 Each subject has at most one command in flight. It is proposed again under the same id, so a late
@@ -27,8 +27,14 @@ PAUSE_S: dict[OutcomeCode, float] = {  # until the same command is proposed unde
 
 @dataclass(frozen=True, slots=True)
 class Proposal:
-    """A command wanted for ``subject``; a different ``key`` makes it a different proposal.
-    ``command`` has no id or time yet."""
+    """A command that a part of the coordinator wants committed, and repeats at every tick.
+
+    Attributes:
+        subject: What the command is about, such as a tier. A subject has one command in flight.
+        key: Identifies the intent. While the key stays the same, the command in flight is kept,
+            even if details such as its evidence have changed.
+        command: The command, still without an id or a time.
+    """
 
     subject: str
     key: Hashable
@@ -46,6 +52,9 @@ class Decided:
 
 @dataclass(slots=True)
 class _InFlight:
+    """A command without an outcome. It is sent next at ``again_at``; ``is_new`` until first
+    sent."""
+
     key: Hashable
     command: Command
     again_at: float
@@ -53,7 +62,10 @@ class _InFlight:
 
 
 class Proposer:
-    """``new_id`` returns command ids that never repeat in the cluster."""
+    """Turns the proposals of every tick into commands with ids, at a rate that spares the log.
+
+    ``new_id`` returns command ids that never repeat in the cluster.
+    """
 
     def __init__(self, new_id: Callable[[], str]) -> None:
         self._new_id = new_id
@@ -63,13 +75,14 @@ class Proposer:
 
     @property
     def reports_in_flight(self) -> frozenset[str]:
-        """Members about whom a report is in flight."""
+        """The members that this node has reported as unreachable, with no outcome yet."""
         commands = (p.command for p in self._in_flight.values())
         reports = (c for c in commands if isinstance(c, ReportUnreachable))
         return frozenset(node for report in reports for node, _ in report.about)
 
     def applied(self, state: MapState, now: float) -> list[Decided]:
-        """The wanted commands whose outcome this state shows."""
+        """Return the commands in flight that this state has decided. Each is paused for PAUSE_S, so
+        that a refused command is not proposed again at every tick."""
         subjects = {p.command.id: subject for subject, p in self._in_flight.items()}
         decided = []
         for outcome in _newer(state.outcomes, self._last_seen):
@@ -85,8 +98,11 @@ class Proposer:
     def due(
         self, proposals: Iterable[Proposal], now: float, wall: float
     ) -> list[tuple[Command, bool]]:
-        """The commands to propose now, each at most once in AGAIN_S, and whether each is new.
-        ``proposals``: everything wanted now."""
+        """Return the commands to send now, each with whether this is its first time.
+
+        ``proposals`` must list everything that is still wanted. A command is sent at most once in
+        AGAIN_S.
+        """
         wanted = {proposal.subject: proposal for proposal in proposals}
         self._drop_unwanted(wanted)
         self._pauses = {s: p for s, p in self._pauses.items() if now < p[1]}
@@ -97,6 +113,7 @@ class Proposer:
         return [self._proposed(p, now) for p in self._in_flight.values() if now >= p.again_at]
 
     def _drop_unwanted(self, wanted: dict[str, Proposal]) -> None:
+        """Stop repeating commands that are no longer wanted, except `ReportUnreachable`."""
         for subject, flight in list(self._in_flight.items()):
             proposal = wanted.get(subject)
             is_wanted = proposal is not None and proposal.key == flight.key
@@ -108,10 +125,12 @@ class Proposer:
                 del self._in_flight[subject]
 
     def _is_paused(self, proposal: Proposal) -> bool:
+        """Whether the same proposal was decided too recently to be made again."""
         pause = self._pauses.get(proposal.subject)
         return pause is not None and pause[0] == proposal.key
 
     def _proposed(self, flight: _InFlight, now: float) -> tuple[Command, bool]:
+        """Mark a command as sent. Return it, and whether this is the first time."""
         is_new, flight.is_new, flight.again_at = flight.is_new, False, now + AGAIN_S
         return flight.command, is_new
 

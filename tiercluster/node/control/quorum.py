@@ -1,7 +1,10 @@
 """This node's part in the consensus: the leader, the quorum, and where its maps come from. Pure.
 
-    its own Raft worker --sick, left behind or overruled--> the feed of another member
-             ^---------------it takes part again-----------------+
+    its own Raft worker --sick, left behind, lost a split brain--> the feed of another member
+             ^---------------it takes part again------------------------+
+
+A Raft worker is *sick* if it cannot use its log, and *left behind* if it has no quorum while other
+members may have one. The *feed* is a subscription to another member's map (`map_source`).
 
 A node without a vote always uses the feed. After a start, a node has *caught up* once a barrier has
 gone through the log: before that its map may be arbitrarily old.
@@ -29,15 +32,25 @@ from .actions import Action, ControlEvent, LeaveFeed, SubscribeToFeed, log
 from .proposals import Proposal
 
 BARRIER_AGAIN_S = 5.0
-LEFT_BEHIND_S = 0.5  # an election is faster, and delivers the missing entries
-ALONE_S = 5.0  # without a quorum; the voters may have changed while this one was away
+# Wait before using a feed; an election is faster, and delivers the missing maps.
+LEFT_BEHIND_S = 0.5
+ALONE_S = 5.0  # without a quorum for this long, the voters may have changed without this node
 
-MEND_S = 10.0  # for a Raft worker that counts other voters than the map to be replaced
+MEND_S = 10.0  # how long the Raft worker's voters may differ from the map's before `status` says so
 
 
 class QuorumStatus:
-    """``join``: the address through which a follower joins, empty for a voter. ``seed``: a member's
-    address, if one is known before the map."""
+    """Tracks whether this node has a quorum and a current map, and decides when it needs a feed.
+
+    Args:
+        token: Unique to this process; the prefix of its barriers' tokens.
+        join: The address through which a non-voter joins; empty for a voter.
+        seed: A member's address, for use before there is a map; may be empty.
+
+    Attributes:
+        sick: Why the Raft worker cannot take part; empty if it can.
+        split_brain: The last conflicting history that this node was asked to resolve.
+    """
 
     def __init__(self, token: str, join: str, now: float, seed: str = "") -> None:
         self._token = token
@@ -48,13 +61,13 @@ class QuorumStatus:
         self._barriers = 0
         self._barrier_due = now
         self.sick = ""
-        self.counted: RaftCounters | None = None  # a follower has nothing to count
+        self.counted: RaftCounters | None = None  # None until a Raft worker has reported
         self.is_caught_up = False
         self._newest_heard, self._newest_from = 0, ""
         self._behind_since: float | None = None
         self.is_left_behind = self._is_alone = False
-        self._is_stalled = False  # the Raft worker
-        self.lost_split_brain_in = 0  # the version of a recovery that we lack
+        self._is_stalled = False  # whether the Raft worker's loop hangs
+        self.lost_split_brain_in = 0  # the version of a forced reconfiguration not yet applied
         self._obeyed_at = -math.inf
         self.split_brain: SplitBrainDetected | None = None
         self._differs_since: float | None = None
@@ -96,7 +109,8 @@ class QuorumStatus:
     def _split_brain_lost(
         self, address: str, version: int, state: MapState, now: float
     ) -> list[Action]:
-        """Follow that member, even if our Raft worker has a quorum: its log was given up."""
+        """Subscribe at the member that has the surviving history, at most once in ALONE_S. A quorum
+        of this node's Raft worker no longer counts, because its log was abandoned."""
         if now - self._obeyed_at < ALONE_S:
             return []
         self.lost_split_brain_in, self._obeyed_at, self._barrier_due = version, now, now
@@ -104,7 +118,8 @@ class QuorumStatus:
         return [line, SubscribeToFeed(state, address, anew=True)]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
-        """Note for `report` if the Raft worker counts other voters than the map, and that lasts."""
+        """Detect, for `report`, a Raft worker whose voters differ from the map's for over
+        MEND_S."""
         counted, voters = self.counted or RaftCounters(), tuple(dict(tier_map.raft_voters))
         fits = (counted.group, counted.voters) == (tier_map.voters_since, voters)
         if fits or not (self.is_voter and voters and counted.voters):
@@ -115,8 +130,8 @@ class QuorumStatus:
             self._other_voters = f"{', '.join(counted.voters)} (since version {counted.group})"
 
     def _leader_reported(self, leader_status: LeaderStatus, now: float) -> None:
-        """A status from the Raft worker has a term, one from the feed has none. The feed may still
-        report after the Raft worker takes part again; that is ignored."""
+        """Record a status from the Raft worker, which has a term, or from the feed, which has none.
+        Late reports from a feed that is no longer in use are ignored."""
         if leader_status.term:
             self._own = leader_status
         elif not self._uses_feed:
@@ -125,7 +140,7 @@ class QuorumStatus:
 
     def note_commit(self, now: float) -> None:
         """A barrier or a join of this process was committed, which proves a quorum."""
-        if self._uses_feed:  # its next report, within seconds, confirms or corrects this
+        if self._uses_feed:  # the feed's next report, within seconds, confirms or corrects this
             self._use(replace(self._leader_status, quorum=True), now)
         elif self._quorum_lost_at is not None:
             # A Raft worker reports only changes, so it would never repeat that it has no quorum.
@@ -146,18 +161,17 @@ class QuorumStatus:
         return self.is_voter and not is_out and self._own.quorum
 
     def use_role(self, has_vote: bool) -> None:
-        """The voters have changed. A voter starts a new Raft worker, and uses no feed unless that
-        Raft worker is out or left behind."""
+        """Become a voter or a non-voter, and forget the troubles of the replaced Raft worker."""
         self._join = "" if has_vote else self._join or "the voters"
         self.sick, self.is_left_behind, self._behind_since = "", False, None
 
     def _healed(self, now: float) -> None:
-        """The Raft worker takes part again. Use its last status, as it only reports changes."""
+        """Go back to the recovered Raft worker's last status, since it reports only changes."""
         self.sick = ""
         self._use(self._own, now)
 
     def _stalled(self, is_stalled: bool, now: float) -> None:
-        """The Raft worker's last status does not count while its loop is stalled."""
+        """Assume no quorum while the Raft worker hangs, since its last status may be outdated."""
         self._is_stalled = is_stalled
         if not self.sick:
             self._use(LeaderStatus(None, False, False, 0) if is_stalled else self._own, now)
@@ -165,12 +179,16 @@ class QuorumStatus:
     # --- left behind: the others decide, but the Raft worker does not hear of it ----------------
 
     def peer_has(self, version: int, node: str) -> None:
-        """A member's ping shows this version."""
+        """Remember which member's ping showed the newest map, as the first place to subscribe."""
         if version >= self._newest_heard:
             self._newest_heard, self._newest_from = version, node
 
     def subscribe_if_behind(self, state: MapState, now: float) -> list[Action]:
-        """Follow a member for as long as the Raft worker is left behind."""
+        """Start a feed when the Raft worker is left behind, and end it when the worker has a
+        quorum.
+
+        After a lost split brain, the feed stays until it has delivered the forced reconfiguration.
+        """
         version = state.map.version
         if self.lost_split_brain_in:
             if version < self.lost_split_brain_in:
@@ -189,10 +207,12 @@ class QuorumStatus:
         return [log("warning", "left_behind", map_version=version), SubscribeToFeed(state, first)]
 
     def _update_left_behind(self, version: int, now: float) -> bool:
-        """True if `is_left_behind` changes. It becomes true when a member has a newer map than
-        ours (``version``) and our Raft worker has had no quorum for LEFT_BEHIND_S: it hangs, or its
-        link to the leader is cut. It also becomes true after ALONE_S without a quorum, as the
-        voters may have changed."""
+        """Update `is_left_behind`, and return whether it changed.
+
+        A Raft worker that hangs or has no quorum is left behind LEFT_BEHIND_S after either sign: a
+        member has a map newer than ``version``, or the quorum has been missing for ALONE_S, so that
+        the voters may have changed.
+        """
         if self._join or self.sick or (self._own.quorum and not self._is_stalled):
             self._behind_since = None
             return self._set_left_behind(False, now)
@@ -204,6 +224,8 @@ class QuorumStatus:
         return not self.is_left_behind and self._set_left_behind(now - since > LEFT_BEHIND_S, now)
 
     def _set_left_behind(self, is_left_behind: bool, now: float) -> bool:
+        """Set the flag, and return whether it changed. Once clear, the worker's status counts
+        again."""
         if is_left_behind == self.is_left_behind:
             return False
         self.is_left_behind = is_left_behind
@@ -212,6 +234,7 @@ class QuorumStatus:
         return True
 
     def _use(self, leader_status: LeaderStatus, now: float) -> None:
+        """Make this status the current one, and note when the quorum was lost."""
         self._leader_status = leader_status
         if leader_status.quorum:
             self._quorum_lost_at = None
@@ -223,7 +246,7 @@ class QuorumStatus:
         return self._quorum_lost_at is None
 
     def held_up(self, seconds: float) -> None:
-        """This worker did not run for so long, which does not count as time without a quorum."""
+        """Exclude a time in which the control worker did not run from the time without a quorum."""
         if self._quorum_lost_at is not None:
             self._quorum_lost_at += seconds
 
@@ -232,7 +255,8 @@ class QuorumStatus:
         return 0.0 if self._quorum_lost_at is None else now - self._quorum_lost_at
 
     def barrier_done(self, token: str, ok: bool, now: float) -> bool:
-        """True if this barrier is the first to succeed: the map has caught up."""
+        """Record a barrier's result, and return True if the node has caught up just now. After a
+        failure the next barrier is due at once."""
         if token != self._barrier_token or self.is_caught_up:
             return False
         self._barrier_due = now
@@ -265,7 +289,8 @@ class QuorumStatus:
         )
 
     def report(self, map_mismatches: int) -> ConsensusReport:
-        """For `status`. ``map_mismatches``: how often another member's map differed."""
+        """Summarize the consensus for `status`. ``map_mismatches`` counts the versions at which
+        another member had a different map."""
         note = self.sick or (f"following through {self._join}" if self._join else "")
         if not note and self.is_left_behind and not self._is_alone:
             note = "no contact with the leader, following another member"
@@ -287,7 +312,7 @@ class QuorumStatus:
 def split_brain_proposals(
     node: str, split_brain: SplitBrainDetected | None, tier_map: TierMap
 ) -> list[Proposal]:
-    """ResolveSplitBrain, until the map has leapt past the rival history that this node has met."""
+    """Propose `ResolveSplitBrain` until the map's version has jumped past a conflicting history."""
     if split_brain is None or split_brain.since != tier_map.recovered_in:
         return []
     since, known = split_brain.since, min(split_brain.version, MAX_COUNT)
@@ -297,19 +322,23 @@ def split_brain_proposals(
 
 
 class NextVoters:
-    """This node's part in a pending change of the voters: it says whether it can vote.
+    """Tells the map whether this node is ready to vote, while a change of the voters is pending.
 
-    A voter can if it has learned of the change from its own Raft worker, with a quorum: its disk
-    has just taken that entry. It says so only after the learner, if there is one, so that this
-    proof is fresh. A learner can once its links would give it a majority; ``reached`` is the last
-    report of those."""
+    The change waits for that, because voters that cannot form a quorum could never undo it. The
+    *learner*, the member that is to gain a vote, is ready once its Raft links reach a majority of
+    the next voters. A current voter is ready if its own Raft worker has a quorum: its disk has just
+    stored the change. Voters answer after the learner, so that their proof is fresh.
+
+    Attributes:
+        reached: The last report of the voters that this node reaches as a learner.
+    """
 
     def __init__(self, node: str) -> None:
         self._node = node
         self.reached = LearnerStatus(0)
 
     def proposals(self, tier_map: TierMap, is_voting: bool) -> list[Proposal]:
-        """VoterReady, if the map does not show whether this node can vote."""
+        """Propose `VoterReady` if this node's readiness differs from what the map shows."""
         change, me = tier_map.voter_change, tier_map.member(self._node)
         if not change.since or me is None or me not in tier_map.next_voters:
             return []
@@ -331,7 +360,7 @@ class NextVoters:
         return [Proposal("vote", command, command)]
 
     def obstacle(self, tier_map: TierMap) -> str:
-        """Why this node cannot get the vote that it is to get; empty otherwise."""
+        """Why this learner cannot vote yet; empty if it can, or if this node is not the learner."""
         change = tier_map.voter_change
         if change.learner != self._node:
             return ""

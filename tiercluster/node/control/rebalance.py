@@ -1,13 +1,13 @@
 """When keys may move to their next owners, which need copies first. Pure.
 
-    old_ring in the map --all serving and new members are whole--> Rebalanced
-    this node stops, or is drained --all other serving members are whole--> HandedOver
+    old_ring in the map --all serving and new members are fully synced--> Rebalanced
+    this node stops, or is drained --all other serving members are fully synced--> HandedOver
 
-A member is *whole* under a map if it has all entries that this map assigns to it. Members say so
-with their pings. The first serving member proposes `Rebalanced`.
+A member is fully synced under a map if it has all entries that this map assigns to it. Members
+report that in their pings. The first serving member proposes `Rebalanced`.
 
-Members of one machine that stop together, or are drained together, hand over in one step. One by
-one, each would wait until the last one's keys had been copied again (decision 0044).
+Members of one machine that stop together, or are drained together, hand over in one step. Otherwise
+each would wait until the previous member's keys had been copied again (decision 0044).
 """
 
 from __future__ import annotations
@@ -21,17 +21,22 @@ from .proposals import Proposal
 
 
 def is_newcomer(tier_map: TierMap, member: Member) -> bool:
-    """Whether the member is still waiting for its first keys."""
+    """Whether a member is backfilling and not in the ring yet, so that it awaits a rebalance."""
     return member.is_backfilling and all(node != member.id for node, *_ in tier_map.ring)
 
 
 class Rebalancer:
-    """``node`` is this node's id."""
+    """Delays rebalances and handovers until the next owners are fully synced, so no entry is lost.
+
+    ``node`` is this node's id.
+    """
 
     def __init__(self, node: str) -> None:
         self._node = node
-        self._fully_synced: dict[str, tuple[str, int]] = {}  # incarnation, version when complete
-        self._leaving: dict[str, str] = {}  # incarnations
+        # For each member: its incarnation, and the map version under which it is fully synced, or
+        # 0.
+        self._fully_synced: dict[str, tuple[str, int]] = {}
+        self._leaving: dict[str, str] = {}  # the incarnation of each member that announced its exit
 
     def note(
         self,
@@ -41,15 +46,18 @@ class Rebalancer:
         is_fully_synced: bool,
         is_leaving: bool = False,
     ) -> None:
-        """``is_fully_synced``: the member has all copies that the map of ``version`` assigns to it.
-        The copies of a leaving member do not count."""
+        """Record whether a member is fully synced under the map of ``version``. A leaving member
+        never counts as fully synced, because its copies are about to disappear."""
         self._fully_synced[node] = incarnation, version if is_fully_synced and not is_leaving else 0
         if is_leaving:
             self._leaving[node] = incarnation
 
     def proposals(self, tier_map: TierMap) -> list[Proposal]:
-        """`Rebalanced`, if it is due and this node has to propose it. Not while a member is
-        reported: right after the move, a new owner has the only valid copy of some keys."""
+        """Propose `Rebalanced` once all serving members and newcomers are fully synced.
+
+        Only the first serving member proposes it. It waits while any of them is reported or out of
+        sync: right after the move, a new owner has the only valid copy of some keys.
+        """
         serving = tier_map.serving
         if not tier_map.old_ring or not serving or serving[0].id != self._node:
             return []
@@ -65,33 +73,35 @@ class Rebalancer:
         return [Proposal("rebalance", version, command)]
 
     def serving_have_all(self, tier_map: TierMap) -> bool:
+        """Whether every serving member is fully synced under this map."""
         return all(self._has_all(member, tier_map.version) for member in tier_map.serving)
 
     def _has_all(self, member: Member, version: int) -> bool:
-        """Whether it has reported all copies that this map version assigns to it."""
+        """Whether the member's current incarnation is fully synced under this very map version."""
         return self._fully_synced.get(member.id) == (member.incarnation, version)
 
     def has_to_hand_over(self, tier_map: TierMap) -> bool:
-        """Whether this node has keys to hand over, or soon will, and another member that stays can
-        take them, if necessary once it has recovered."""
+        """Whether this node can hold entries, and another member stays that could take them. That
+        member need not be serving yet."""
         me = tier_map.member(self._node)
         has_keys = me is not None and me.has_tier
         return has_keys and self.others_stay(tier_map)
 
     def others_stay(self, tier_map: TierMap) -> bool:
+        """Whether any other member is UP and has not announced its exit."""
         up = [m for m in tier_map.members if m.state is NodeState.UP and m.id != self._node]
         return any(self._leaving.get(m.id) != m.incarnation for m in up)
 
     def hand_over_proposals(self, tier_map: TierMap, is_stopping: bool) -> list[Proposal]:
-        """`HandedOver`, if this node is stopping or drained and others have its keys."""
+        """Propose `HandedOver` if this node is stopping or drained, and others have its entries."""
         me = tier_map.member(self._node)
         if me is None or not (is_stopping or me.is_going) or not self.has_to_hand_over(tier_map):
             return []
         along = _going_along(me, tier_map, is_stopping)
         # If this node gave up its keys first, and let the others catch up afterwards:
-        # 1. A replica of ours is still being refilled, so we have the only copy of some keys.
+        # 1. A replica of ours is still being backfilled, so we have the only copy of some keys.
         # 2. We hand over. The replica owns those keys now, and we keep nothing.
-        # 3. Its refill has no source any more, and planned work has lost acknowledged values.
+        # 3. Its backfill has no source any more, and planned work has lost acknowledged values.
         if me.serves and not self._others_have_all([me, *along], tier_map):
             return []
         command = HandedOver(
@@ -106,7 +116,8 @@ class Rebalancer:
         return [Proposal("hand over", tier_map.version, command)]
 
     def _others_have_all(self, going: list[Member], tier_map: TierMap) -> bool:
-        """Whether other members serve and have all copies that this map version assigns to them."""
+        """Whether serving members remain besides ``going``, and all of them are fully synced, and
+        in sync with the members that go."""
         names, version = {m.id for m in going}, tier_map.version
         others = [m for m in tier_map.serving if m.id not in names]
         are_fully_synced = all(
@@ -116,15 +127,18 @@ class Rebalancer:
 
 
 def _going_along(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
-    """The others of this machine that go for the same reason. None if they have all copies of some
-    slot: then they go one by one, and its keys are copied in between."""
+    """The other members of this machine that can hand over in the same command as ``me``.
+
+    They must be leaving for the same reason. The list is empty if together they have all copies of
+    some slot: then they go one by one, and the slot is copied in between.
+    """
     here = (m for m in tier_map.serving if m is not me and m.machine == me.machine)
     along = [m for m in here if (m.stopping if is_stopping else m.is_going)]
     return along if along and me.serves and _can_do_without([me, *along], tier_map) else []
 
 
 def _can_do_without(going: list[Member], tier_map: TierMap) -> bool:
-    """Whether each slot keeps a holder that serves."""
+    """Whether every slot would keep one of its serving holders if these members left at once."""
     names = {m.id for m in going}
     members = (replace(m, handed_over=True) if m.id in names else m for m in tier_map.members)
     after = replace(tier_map, members=tuple(members))

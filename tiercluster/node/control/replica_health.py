@@ -1,8 +1,9 @@
-"""This node's proposals about replicas. Pure and level-triggered.
+"""This node's proposals about backfills and out-of-sync replicas. Pure and level-triggered.
 
-A node serves once it has copies of all keys that it will own. A peer that does not confirm our
-writes is dropped as our replica until it has been responsive for a while. It then says itself
-when it has caught up.
+A backfilling node proposes `NodeBackfilled`, and so begins to serve, once it has copies of all keys
+that it will own. An owner proposes `ReplicaOutOfSync` for a replica that does not confirm its
+writes, which would otherwise keep waiting. It proposes `ReplicaInSync` once the replica has been
+responsive for a while. The replica then catches up, and reports the end with `NodeBackfilled`.
 """
 
 from __future__ import annotations
@@ -25,30 +26,32 @@ from .proposals import Proposal
 from .rebalance import is_newcomer
 
 BACKFILL_TIMEOUT_S = 900.0  # then a member serves, and asks its replicas for what it lacks
-SPARED_S = 3.0  # a silent replica, while it may have entries that this node lacks
+SPARED_S = 3.0  # extra time for a silent replica that may have entries that this node lacks
 IN_SYNC_AFTER_S = 1.0  # contact needed before a peer gets copies again; doubles per relapse
 MAX_IN_SYNC_AFTER_S = 60.0
 CALM_S = 300.0  # contact after which a peer's relapses are forgotten
 
 
 class ReplicaHealth:
-    """``node`` is this node's id."""
+    """Turns the shard's reports about replication into proposals. ``node`` is this node's id."""
 
     def __init__(self, node: str) -> None:
         self._node = node
         self._unreachable: frozenset[str] = frozenset()
         self._silent_since: dict[str, float] = {}
         self._seen_at: dict[str, float] = {}  # when a peer was last unreachable
-        self._in_sync_after_s: dict[str, float] = {}  # of peers that were apart
-        self._out_of_sync: frozenset[str] = frozenset()  # from this node, in the last map seen
+        self._in_sync_after_s: dict[str, float] = {}  # required contact, by peer once out of sync
+        # The members that are out of sync with this node, in the last map seen.
+        self._out_of_sync: frozenset[str] = frozenset()
         self._damper = ReplicaDamper()
         self._is_fully_synced = self._is_full = False
         self._timeout_multiplier = 1.0
         self._shard_version = 0  # of the map in the shard's last report
-        self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is filling
+        self._phase: tuple[str, bool] = ("", False)  # incarnation, and whether it is backfilling
         self._phase_version, self._phase_at = 0, 0.0
 
     def shard_turned(self, turn: ShardTurn) -> None:
+        """Record which peers the shard cannot reach, and whether this node is fully synced."""
         self._shard_version = turn.version
         self._unreachable, self._is_fully_synced = turn.unreachable, turn.fully_synced
         self._is_full, self._timeout_multiplier = turn.is_full, turn.timeout_multiplier
@@ -56,7 +59,8 @@ class ReplicaHealth:
         self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
     def without_quorum(self, now: float) -> None:
-        """All may have stalled together. Their silence counts from when the quorum is back."""
+        """Restart the timers of silent peers while there is no quorum. All members may have stalled
+        together, so silence counts only from when the quorum is back."""
         self._silent_since = dict.fromkeys(self._silent_since, now)
         self._damper.without_quorum()
 
@@ -68,31 +72,34 @@ class ReplicaHealth:
         timeout_multiplier: float = 1.0,
         others_have_all: bool = True,
     ) -> list[Proposal]:
-        """The commands that the map lacks; ``incarnation`` is this node's. A node that cannot be
-        filled serves only if ``others_have_all``: two such nodes might push the only complete
-        holder out of a slot."""
+        """Return the commands about this node's backfill and its replicas that the map lacks.
+
+        ``incarnation`` is this node's. A node whose backfill runs out of room or time serves
+        anyway, but only if all serving members are fully synced (``others_have_all``). Otherwise
+        two such nodes might push the only complete holder out of a slot.
+        """
         me = tier_map.member(self._node)
         if me is None or me.incarnation != incarnation:
             return []
         self._note_phase((incarnation, me.backfilling), tier_map.version, now)
         # The shard's last report must be of this phase:
         # 1. This node joins. Its shard has not got that map, keeps no slots, and so lacks nothing.
-        # 2. It reports that it is whole, and we propose NodeBackfilled.
+        # 2. It reports that it is fully synced, and we propose NodeBackfilled.
         # 3. The node owns keys of which it has no copy.
         if self._shard_version < self._phase_version:
             return []
         self._note_out_of_sync(tier_map, now)
         found, changes = [], self._changes(tier_map, me, now)
         is_backfilled = me.backfilling and not is_newcomer(tier_map, me)
-        # Without replicas, the present owners would give up the only copies of what is to come.
+        # Never give up without replicas: the present owners would drop the only copies of the rest.
         gives_up = tier_map.copies > 1 and (
             self._is_full or now > self._phase_at + BACKFILL_TIMEOUT_S
         )
         if is_backfilled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
             found.append(self._backfilled(tier_map, me))
         # Only a node that serves may say that it has caught up:
-        # 1. This node is drained, holds no slots, and so is whole. Its proposal is delayed.
-        # 2. It is restored, and begins to fill.
+        # 1. This node is drained, holds no slots, and so is fully synced. Its proposal is delayed.
+        # 2. It is restored, and begins its backfill.
         # 3. The proposal is committed, and it would own its keys without their entries.
         if me.catching_up and me.serves and self._has_all(me, tier_map):
             changes.append(self._backfilled(tier_map, me))
@@ -101,9 +108,10 @@ class ReplicaHealth:
         )
 
     def _backfilled(self, tier_map: TierMap, me: Member) -> Proposal:
+        """Build `NodeBackfilled`, which ends this node's backfilling or catching up."""
         # The command names the version of which it is true:
-        # 1. This node is whole, and says so. The proposal is delayed.
-        # 2. An owner puts this node apart, and acknowledges writes without it.
+        # 1. This node is fully synced, and says so. The proposal is delayed.
+        # 2. An owner marks this node out of sync, and acknowledges writes without it.
         # 3. The proposal is committed, and this node would own those keys without the writes.
         backfilled = NodeBackfilled(
             id="",
@@ -118,7 +126,7 @@ class ReplicaHealth:
         )
 
     def _changes(self, tier_map: TierMap, me: Member, now: float) -> list[Proposal]:
-        """The replicas to replace, and those to reinstate."""
+        """Propose silent replicas as out of sync, and those that answer again as in sync."""
         found, incarnation, is_cut_off = [], me.incarnation, self._is_cut_off(tier_map, me)
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
@@ -150,23 +158,28 @@ class ReplicaHealth:
         return found
 
     def _has_all(self, me: Member, tier_map: TierMap) -> bool:
-        """Whether this node has all copies that this map assigns to it. Never while it is apart
-        from an owner, because copies from that owner are not counted as missing."""
+        """Whether this node has all copies that this map assigns to it.
+
+        Never while it is out of sync with a serving owner, because the shard does not count that
+        owner's entries as missing.
+        """
         is_cut_off = any(m.serves and m.id in me.out_of_sync for m in tier_map.members)
         is_now = self._shard_version >= tier_map.version
         return self._is_fully_synced and is_now and not is_cut_off
 
     def _note_phase(self, phase: tuple[str, bool], version: int, now: float) -> None:
+        """Record the map version and the time at which this node joined, or began or ended a
+        backfill. Older reports of the shard are ignored, and the backfill's timeout starts here."""
         if phase != self._phase:
             self._phase, self._phase_version, self._phase_at = phase, version, now
 
     def _is_cut_off(self, tier_map: TierMap, me: Member) -> bool:
-        """Whether this node, not its peers, is probably the one cut off."""
+        """Whether this node is probably the isolated one, and so must not blame its replicas."""
         # 1. This node is isolated, so all its replicas are silent, and they report it.
-        # 2. It reaches the leader again before it reaches them, and puts them apart.
+        # 2. It reaches the leader again before it reaches them, and marks them out of sync.
         # 3. They discard their copies, it is voted out, and its keys are lost.
         # With Raft the map shows their reports by step 2. On etcd it can commit before they do.
-        # Only the observers tell: the members of our own host would answer anyway.
+        # Only the grantors are counted: members on this node's own host would answer anyway.
         grantors = set(tier_map.grantors) - {self._node}
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id in grantors]
         is_suspected = tier_map.is_on_etcd or bool(me.unreachable_by)
@@ -177,14 +190,17 @@ class ReplicaHealth:
         return member.id in self._unreachable and self._shard_version >= member.since_version
 
     def _is_spared(self, node: str, now: float) -> bool:
-        """A replica that is replaced discards its entries, which may be the only ones."""
+        """Whether to keep a silent replica a little longer, because this node lacks entries. An
+        out-of-sync replica discards its copies, which may be the only ones."""
         return not self._is_fully_synced and now < self._silent_since[node] + SPARED_S
 
     def _is_back(self, node: str, now: float) -> bool:
+        """Whether an out-of-sync peer has been reachable for long enough to be a replica again."""
         return now - self._seen_at.get(node, 0.0) > self._in_sync_after_s[node]
 
     def _note_out_of_sync(self, tier_map: TierMap, now: float) -> None:
-        """A flapping peer waits longer each time, as each change costs every node work."""
+        """Double a peer's waiting time whenever it goes out of sync again, and forget that after
+        CALM_S. Each change costs every node work, so a flapping peer has to be slowed down."""
         out_of_sync = frozenset(m.id for m in tier_map.members if self._node in m.out_of_sync)
         for node in out_of_sync - self._out_of_sync:
             was = self._in_sync_after_s.get(node)
@@ -204,19 +220,20 @@ class ReplicaHealth:
 # another version. Waiting breaks this loop. It also lets the vote on a dead member finish, after
 # which no owner has to replace it.
 
-REST_S = 0.5  # without a new map, times the patience
+REST_S = 0.5  # how long the map must be unchanged, times the timeout multiplier
 MAX_RESTS = 8  # then a change is proposed even if the map keeps changing
 
 
 class ReplicaDamper:
-    """Times are monotonic seconds."""
+    """Delays replica changes in a large cluster until the map is stable, as explained above."""
 
     def __init__(self) -> None:
         self._version, self._version_at = 0, 0.0
         self._wanted_at: dict[tuple[str, Hashable], float] = {}
 
     def without_quorum(self) -> None:
-        """The map does not rest while it cannot change: the votes on dead members are to come."""
+        """Restart all delays. Without a quorum the map only looks stable: the reports about dead
+        members are still to be committed."""
         self._wanted_at.clear()
 
     def due(
@@ -236,5 +253,7 @@ class ReplicaDamper:
         ]
 
     def _due_at(self, proposal: Proposal, rest_s: float) -> float:
+        """When a change may be proposed: after ``rest_s`` without a new map, or MAX_RESTS of those
+        after it was first wanted."""
         wanted_at = self._wanted_at[proposal.subject, proposal.key]
         return min(max(wanted_at, self._version_at) + rest_s, wanted_at + MAX_RESTS * rest_s)

@@ -2,16 +2,17 @@
 
     stopped --all awaited members are back, or `start_wait_s` is over--> ResumeCluster
 
-A stop cannot be committed after the quorum has gone, as when voters are stopped one by one. The
-last members close their disks all the same, and still serve in the map. So a starting node that may
-have found such a map listens first, before it votes anybody out or takes its own old place:
+A cluster stop cannot be committed once the quorum is gone, as when voters are stopped one by one.
+The last members save their entries anyway, but the map still shows them as serving. Marking them
+DOWN, or replacing their incarnations, would invalidate those disks. So a starting node that may
+have found such a map first listens for pings, before it reports any member or rejoins:
 
     in doubt --a serving member pings--> the cluster is running
              --none does--> AwaitDisks --> stopped
 
-A few members may run on meanwhile. They must not give up the many either: whoever knows that a
-serving member has closed its disk proposes `AwaitDisks` at once. That is the member's next process,
-and any node that had no quorum when it heard the goodbye.
+A minority of the members may have kept running, and must not go on without the saved disks either.
+In that case any node that knows that a serving member has closed its disk proposes `AwaitDisks` at
+once: the member's next process, or a node that got the member's last ping without a quorum.
 """
 
 from __future__ import annotations
@@ -33,16 +34,20 @@ from .failure_detector import LOST
 from .proposals import Proposal
 
 LOG_EACH_S = 10.0  # between two log lines about the wait
-SUBJECT = "start"  # of its proposals
+SUBJECT = "start"  # of this module's proposals
 
 
 class Resumption:
-    """``is_in_doubt``: this node must report nobody yet; ``holds_join``: nor join."""
+    """Detects a cluster stop that was never committed, and decides when a stopped cluster resumes.
+
+    Attributes:
+        holds_join: Whether this node must not join yet, because that could invalidate its disk.
+    """
 
     def __init__(self, settings: NodeSettings) -> None:
         self._settings = settings
-        self._heard: dict[str, str] = {}  # incarnations
-        self._closed: dict[str, str] = {}  # those that said goodbye while there was no quorum
+        self._heard: dict[str, str] = {}  # the incarnation in each member's last ping
+        self._closed: dict[str, str] = {}  # incarnations that announced their exit without a quorum
         self._knows_of_disks = False
         self._doubts_since: float | None = None
         self._is_sure = self.holds_join = self._follows_stop = False
@@ -51,16 +56,19 @@ class Resumption:
 
     @property
     def is_in_doubt(self) -> bool:
+        """Whether the cluster may have stopped although the map does not say so. Meanwhile this
+        node must report no member."""
         return self._knows_of_disks or (self._doubts_since is not None and not self._is_sure)
 
     def held_up(self, seconds: float) -> None:
-        """Extend the waits for other members: this worker did not run for so long."""
+        """Extend the waits for other members by a time in which the control worker did not run."""
         if self._doubts_since is not None:
             self._doubts_since += seconds
         if self._waits_since is not None:
             self._waits_since += seconds
 
     def ping_received(self, ping: PingReceived, has_quorum: bool) -> None:
+        """Record that a member is alive, or that it exits while its stop cannot be committed."""
         self._heard[ping.node] = ping.incarnation
         if ping.leaving and not has_quorum:
             self._closed[ping.node] = ping.incarnation
@@ -73,8 +81,15 @@ class Resumption:
         timeout_multiplier: float,
         now: float,
     ) -> list[Proposal]:
-        """`AwaitDisks`, if it is due. Call it once the map has caught up. ``disk_of``: the
-        incarnation that closed this node's disk; None until that is open."""
+        """Propose `AwaitDisks` if the cluster has stopped without the map showing it.
+
+        Doubt begins if the map shows the incarnation that closed this node's disk as serving, or if
+        a voter has stopped and the other serving members are no quorum. A ping from a serving
+        member ends the doubt, and a long silence confirms the stop.
+
+        Call this only after catching up. ``disk_of`` is the incarnation that closed this node's
+        disk: empty if there is none, and None until the disk is open.
+        """
         node = self._settings.id
         self._knows_of_disks = _do_few_run_on(tier_map, self._closed | {node: disk_of or ""})
         if self._is_sure and not self._knows_of_disks:
@@ -92,7 +107,7 @@ class Resumption:
         may_doubt = self._follows_stop or self._doubts_since is not None
         # The last member must not be sure before it knows its disk:
         # 1. It has the map first. Nobody else serves, so there seems to be nothing to wait for.
-        # 2. Its disk opens, and it joins a running cluster, in which nobody is left to fill others.
+        # 2. Its disk opens, and it joins a running cluster, with no member left to backfill from.
         # 3. Those that are back serve at once, without the entries that are on that disk.
         may_have_disk = disk_of is None and me is not None and me.serves and not has_joined
         is_moot = not (others or has_disk or may_have_disk) if may_doubt else has_joined
@@ -108,14 +123,17 @@ class Resumption:
         return [Proposal(SUBJECT, ("await", tier_map.ring_version), command)]
 
     def resume(self, tier_map: TierMap, now: float) -> tuple[list[Proposal], list[Action]]:
-        """`ResumeCluster`, if it is due. Call it while this node is a member, and not stopping."""
+        """Propose `ResumeCluster` once all awaited members are back, or `start_wait_s` is over.
+
+        Call this only while this node is a member, and is not stopping.
+        """
         if not tier_map.is_stopped:
             self._waits_since = None
             return [], []
         late, back = tier_map.awaited, [m for m in tier_map.up if tier_map.is_back(m)]
-        # The few must not give up the many. One node that was started by mistake would end the
-        # stop, and no other disk would be valid any more. New members do not count.
-        # Nor does the time count in which others are still saving.
+        # The timeout does not run while fewer members are back than are missing; new members do not
+        # count. Otherwise one node that was started by mistake would end the stop, and invalidate
+        # all other disks. Nor does the timeout run while members are still saving.
         placed = {node for node, *_ in tier_map.ring}
         are_few = sum(bool(m.disk_of) or m.id in placed for m in back) < len(late)
         is_held = are_few or any(m.stopping for m in tier_map.members)
@@ -132,6 +150,7 @@ class Resumption:
         return [Proposal(SUBJECT, (tier_map.stop.since, late), command)], []
 
     def _log_wait(self, late: tuple[str, ...], left_s: float, now: float) -> list[Action]:
+        """Tell the operator, every LOG_EACH_S, which members the cluster is waiting for."""
         if now < self._log_at:
             return []
         self._log_at = now + LOG_EACH_S
@@ -139,21 +158,25 @@ class Resumption:
 
 
 def _has_stopped(member: Member) -> bool:
+    """Whether the member is DOWN after a clean stop, rather than a failure."""
     return member.state is NodeState.DOWN and member.reason == STOPPED
 
 
 def _do_few_run_on(tier_map: TierMap, closed: dict[str, str]) -> bool:
-    """Whether some serving members are among the ``closed`` incarnations, and the rest are fewer
-    than half of the cluster."""
+    """Whether the cluster must count as stopped, because only a minority still runs.
+
+    That is so if the map shows some of the ``closed`` incarnations as serving, and the other
+    serving members are fewer than half of the cluster.
+    """
     # If the rest went on without them:
     # 1. A and B hand over their keys to C and D, and stop. That was the quorum.
     # 2. C stops, with the only copies on its disk. D runs on.
-    # 3. All start again. C is DOWN or begins to fill, so D owns its keys, without their entries.
+    # 3. All start again. C is DOWN or backfilling, so D owns its keys, without their entries.
     rest = sum(closed.get(m.id) != m.incarnation for m in tier_map.serving)
     is_any_closed = rest < len(tier_map.serving)
     return is_any_closed and 2 * rest < len(tier_map.present) and not tier_map.is_stopped
 
 
 def _are_few(members: list[Member], tier_map: TierMap) -> bool:
-    """Whether these members could decide nothing by themselves."""
+    """Whether these members include no majority of the voters, and so could commit nothing."""
     return 2 * sum(m.votes for m in members) <= len(tier_map.raft_voters or tier_map.voters)

@@ -51,17 +51,19 @@ WORK = ("reads", "writes")
 
 @dataclass(frozen=True, slots=True)
 class Slow:
-    """The reads or writes of one of our tiers have been above the threshold for long enough."""
+    """A finding that a tier's reads or writes have been above the threshold ``bar_s`` for too
+    long."""
 
     tier: Tier
     work: str  # reads or writes
     mine: Pace
-    peers_s: float  # the median of their 95th percentiles
+    peers_s: float  # the median of the peers' 95th percentiles
     peers: int
     bar_s: float
 
     @property
     def may_act(self) -> bool:
+        """Whether enough peers were compared to justify taking the tier out of service."""
         return self.peers >= PEERS_TO_ACT
 
     @property
@@ -83,13 +85,20 @@ class Slow:
 
 @dataclass(slots=True)
 class _Measurement:
+    """The latest read and write latencies of one member's tier, and when they arrived."""
+
     incarnation: str
     paces: tuple[Pace, Pace]
     at: float
 
 
 class SlowTiers:
-    """``found`` and ``refused`` count findings since the start."""
+    """Finds this node's tiers that work, but too slowly. Without errors, no breaker would open.
+
+    Attributes:
+        found: The number of findings since the start.
+        refused: How many of those left the tier in service.
+    """
 
     def __init__(self, settings: NodeSettings) -> None:
         self._node = settings.id
@@ -97,7 +106,7 @@ class SlowTiers:
         self._measurements: dict[tuple[str, Tier], _Measurement] = {}
         self._above_since: dict[tuple[Tier, str], float] = {}
         self._refusals: dict[Tier, str] = {}  # the last one returned, for each SLOW tier
-        self._limits: dict[Tier, float] = {}  # seconds, for probes of tiers taken out
+        self._limits: dict[Tier, float] = {}  # the slowest acceptable probe of each ejected tier
         self._wanted: dict[Tier, Slow] = {}
         self.found = self.refused = 0
 
@@ -115,7 +124,7 @@ class SlowTiers:
         )
 
     def decided(self, command: Command, outcome: Outcome) -> tuple[Tier, Evidence] | None:
-        """The tier that our command has taken out, with the evidence; None if it took out none."""
+        """Return the tier and the evidence if this outcome has taken a slow tier out of service."""
         if not isinstance(command, TierFailed) or not command.is_slow:
             return None
         is_done = outcome.code is OutcomeCode.DONE and command.ref.tier in self._wanted
@@ -124,8 +133,11 @@ class SlowTiers:
     # --- decisions ------------------------------------------------------------------------------
 
     def tick(self, tier_map: TierMap, now: float) -> list[tuple[Slow, str]]:
-        """The tiers that have become SLOW, or whose refusal has changed. A refusal says why the
-        tier stays in service; it is empty if the tier must go."""
+        """Judge all tiers, and return the new or changed findings, for the log.
+
+        Each comes with a refusal, which says why the tier stays in service. If the refusal is
+        empty, `proposals` takes the tier out.
+        """
         slow = {s.tier: s for s in self.judge(tier_map, now)}
         before = self._refusals
         self._refusals = refusals = {tier: self._refusal(s, tier_map) for tier, s in slow.items()}
@@ -141,7 +153,11 @@ class SlowTiers:
         return findings
 
     def _update_limits(self, tier_map: TierMap, now: float) -> None:
-        """The evidence in the map has the threshold, so a restart does not forget it."""
+        """Set how fast probes must be for a tier that was taken out as slow.
+
+        Without a limit the tier would pass its probes and return as slow as before. The threshold
+        is also read from the evidence in the map, so a restart does not forget it.
+        """
         me = tier_map.member(self._node)
         for record in me.tiers if me is not None else ():
             tier = record.tier
@@ -154,6 +170,7 @@ class SlowTiers:
                 self._limits[tier] = max(self._limits.get(tier, 0.0), then_s, now_s)
 
     def _refusal(self, slow: Slow, tier_map: TierMap) -> str:
+        """Why a slow tier has to stay in service; empty if it may be taken out."""
         if not self._settings.eject:
             return "slowness.eject is off"
         if not slow.may_act:
@@ -188,7 +205,7 @@ class SlowTiers:
     # --- who is slow ----------------------------------------------------------------------------
 
     def judge(self, tier_map: TierMap, now: float) -> list[Slow]:
-        """Our SLOW tiers, each with its worst kind of work."""
+        """Return this node's SLOW tiers, each with the finding that exceeds its threshold most."""
         self._forget(tier_map)
         found: list[Slow] = []
         for tier in TIERS:
@@ -203,6 +220,8 @@ class SlowTiers:
         return self._bar(max((median(theirs) for theirs in paces if theirs), default=0.0))
 
     def _judge_work(self, tier_map: TierMap, tier: Tier, at: int, now: float) -> Slow | None:
+        """Return a finding if a tier's reads or writes have exceeded the threshold for `sustain_s`.
+        ``at`` selects which, as an index into WORK."""
         work, mine = WORK[at], self._pace(tier_map, self._node, tier, at, now)
         may_be_slow = mine is not None and mine.p95_s > self._settings.floor_s
         theirs = self._peer_latencies(tier_map, tier, at, now) if may_be_slow else []
@@ -216,15 +235,18 @@ class SlowTiers:
         return Slow(tier, work, mine, median(theirs), len(theirs), bar_s)
 
     def _bar(self, peers_s: float) -> float:
+        """The latency above which a tier is slow, given the median of its peers."""
         return max(self._settings.floor_s, self._settings.factor * peers_s)
 
     def _peer_latencies(self, tier_map: TierMap, tier: Tier, at: int, now: float) -> list[float]:
+        """The 95th percentiles of this tier on all other members that have a usable measurement."""
         others = (m.id for m in tier_map.members if m.id != self._node)
         paces = (self._pace(tier_map, node, tier, at, now) for node in others)
         return [pace.p95_s for pace in paces if pace is not None]
 
     def _pace(self, tier_map: TierMap, node: str, tier: Tier, at: int, now: float) -> Pace | None:
-        """None if the tier is out of service, silent, idle or of an earlier incarnation."""
+        """A member's latency for one tier and kind of work, if it is fit for comparison. None if
+        the tier is out of service or nearly idle, or the measurement is outdated."""
         measured, member = self._measurements.get((node, tier)), tier_map.member(node)
         if measured is None or member is None or member.state is not NodeState.UP:
             return None
@@ -235,6 +257,7 @@ class SlowTiers:
         return pace if is_in_use else None
 
     def _forget(self, tier_map: TierMap) -> None:
+        """Drop the measurements of nodes that the map no longer lists."""
         known = {m.id for m in tier_map.members}
         if any(node not in known for node, _ in self._measurements):
             self._measurements = {

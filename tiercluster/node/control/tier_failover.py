@@ -39,11 +39,13 @@ from tiercluster.tiermap import (
 from .prober import ProbeNow, Prober, ProposeFailed, ProposeRecovered, ProposeRecovering, Step
 from .proposals import Proposal
 
-OPEN_STATS = 3  # consecutive reports of an open breaker without a known trip
+OPEN_STATS = 3  # after this many reports of an open breaker in a row, assume a lost TierTripped
 
 
 @dataclass(frozen=True, slots=True)
 class TripReport:
+    """Why the shard stopped using a tier: the reason and evidence for `TierFailed`."""
+
     kind: str
     evidence: Evidence
     keeps_data: bool  # whether the tier's entries are still good
@@ -51,7 +53,11 @@ class TripReport:
 
 @dataclass(slots=True)
 class _Trip:
-    """The shard avoids this tier. ``record``: the tier's record in the map at that time."""
+    """A tier that the shard avoids until the map shows its recovery.
+
+    ``record`` and ``incarnation`` are from the map at the time of the trip. ``was_seen_out`` says
+    that this map or a later one showed the tier as not UP.
+    """
 
     report: TripReport
     record: TierRecord
@@ -69,7 +75,11 @@ class FailoverEnded:
 
 
 class TierFailover:
-    """``node`` is this node's id."""
+    """Proposes the failures, recoveries and finished drains of this node's tiers.
+
+    The shard avoids a failed tier at once, but other nodes and clients learn of it only through
+    these commands. ``node`` is this node's id.
+    """
 
     def __init__(self, node: str, settings: RecoverySettings) -> None:
         self._node = node
@@ -99,7 +109,8 @@ class TierFailover:
     # --- events ---------------------------------------------------------------------------------
 
     def use_member(self, member: Member | None, now: float, jitter: float) -> None:
-        """``member``: this node in the map, None while it takes no part."""
+        """Follow this node's tiers in the map, and forget the trips and drains that have ended.
+        ``member`` is None while this node has not joined, or has stopped serving."""
         self._member = member
         if member is None:
             return
@@ -114,7 +125,8 @@ class TierFailover:
                 self._drained.pop(record.tier, None)
 
     def tripped(self, report: TierTripped, now: float) -> None:
-        """The shard has stopped using the tier."""
+        """Begin the failover of a tier whose breaker has opened. Corrupt entries will not be
+        kept."""
         took_ms = round((now - report.first_error_at) * 1000, 1)
         known: dict[str, str | int | float] = {"kind": str(report.kind), "to_trip_ms": took_ms}
         facts = evidence(**known | dict(report.evidence))
@@ -122,6 +134,7 @@ class TierFailover:
         self._trip(report.tier, TripReport(str(report.kind), facts, keeps), now)
 
     def _trip(self, tier: Tier, report: TripReport, now: float) -> None:
+        """Record a trip, so that `tick` proposes `TierFailed`, and start timing the failover."""
         record = self._member.tier(tier) if self._member is not None else TierRecord(tier)
         incarnation = self._member.incarnation if self._member is not None else ""
         is_out = record.health is not Health.UP
@@ -132,8 +145,8 @@ class TierFailover:
         self.prober.tripped(tier, now)
 
     def stats(self, stats: ShardStats, now: float) -> None:
-        """Successful reads shrink the hold-down. A breaker that stays open without a known trip
-        means that its report was lost."""
+        """Use the shard's periodic statistics: hits shrink the hold-down, and a breaker that stays
+        open without a known trip starts the failover whose `TierTripped` was lost."""
         for tier, counted, breaker in zip(TIERS, stats.tiers, stats.breakers, strict=True):
             self.prober.traffic(tier, counted.hits, now)
             is_lost = breaker != "closed" and not self.is_tripped(tier) and self._is_up(tier)
@@ -146,12 +159,13 @@ class TierFailover:
         return self._member is not None and self._member.tier(tier).health is Health.UP
 
     def ejected(self, tier: Tier, facts: Evidence, now: float) -> None:
-        """Our TierFailed for a slow tier was applied. The tier worked until then, so its entries
-        are still valid."""
+        """Record that the map has taken a tier out as slow. The tier worked until then, so it may
+        keep its entries when it returns."""
         self._trip(tier, TripReport("slow", facts, keeps_data=True), now)
 
     def probed(self, report: Probed, now: float, jitter: float, too_slow: str = "") -> None:
-        """``too_slow``: why a successful probe counts as failed, else empty."""
+        """Pass a probe's result to the prober, and note if the tier has lost its entries.
+        ``too_slow`` says why a successful probe counts as failed, and is otherwise empty."""
         if report.is_emptied and (trip := self._trips.get(report.tier)):
             trip.report = replace(trip.report, keeps_data=False)
         failure = report.failure
@@ -162,11 +176,12 @@ class TierFailover:
         self.prober.denied(report.tier, report.wait_s, now)
 
     def drained(self, report: DrainDone) -> None:
+        """Record that the shard has finished a drain, so that `tick` proposes `Drained`."""
         facts = evidence(moved=report.moved, left_behind=report.left_behind)
         self._drained.update(dict.fromkeys(report.tiers, facts))
 
     def decided(self, command: Command, outcome: Outcome) -> None:
-        """Record the outcome of one of our commands."""
+        """Record the outcome of a `TierFailed`, by which `ended` judges the failover."""
         if isinstance(command, TierFailed):
             self._codes[command.ref.tier] = outcome.code
 
@@ -192,11 +207,13 @@ class TierFailover:
         return probes, [*proposals.values(), *self._drain_proposals(member)]
 
     def _failed(self, record: TierRecord, trip: _Trip) -> Proposal | None:
+        """Propose `TierFailed` for a tripped tier, unless the map has it out of service already."""
         if record.health is not Health.UP or record.admin is AdminState.OUT:
             return None
         return self._down(record, trip.report.kind, trip.report.evidence)
 
     def _down(self, record: TierRecord, reason: str, facts: Evidence) -> Proposal:
+        """Build `TierFailed` for the tier's current generation."""
         command = TierFailed(
             id="",
             by=self._node,
@@ -208,6 +225,7 @@ class TierFailover:
         return Proposal(str(command.ref), ("failed", record.generation), command)
 
     def _proposal(self, record: TierRecord, step: Step) -> Proposal | None:
+        """Translate a step of the prober into a proposal; None if the step is a probe."""
         node, ref, generation = self._node, TierRef(self._node, record.tier), record.generation
         command: Command
         match step:
@@ -229,14 +247,15 @@ class TierFailover:
         return Proposal(str(ref), (type(command).__name__, generation), command)
 
     def _keeps(self, tier: Tier) -> bool:
-        """Whether this incarnation knows every change to the tier's keys since the tier went
-        out."""
+        """Whether a recovered tier may keep its entries. They must be intact, and the outage must
+        have begun in this incarnation, which then knows every change to their keys since."""
         trip, member = self._trips.get(tier), self._member
         if trip is None or member is None:
             return False
         return trip.report.keeps_data and trip.incarnation == member.incarnation
 
     def _drain_proposals(self, member: Member) -> list[Proposal]:
+        """Propose `Drained` for each tier that is closed, but still DRAINING in the map."""
         return [
             Proposal(
                 f"drained:{tier}",

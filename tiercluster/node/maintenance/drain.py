@@ -2,13 +2,14 @@
 
     DRAINING in the map --> moving --> waiting for other copies --> closing --> closed, DrainDone
 
-Entries that stay behind, as all of cold do, live on in their other copies. So the drain waits until
-all other members say that they lack nothing, unless it is forced. Two members must not rely on each
-other for that. So a drain also waits for those that began earlier and for members that are leaving,
-and once it is its turn, this node no longer says that it is whole.
+Entries that are not moved, which includes all of cold, survive only as copies on other members. So
+a drain that is not forced waits until all other serving members are fully synced. Two members must
+not rely on each other's copies, so drains take turns: each waits for earlier drains and for leaving
+members. During its turn, this node no longer reports itself as fully synced.
 
-A tier that fails may have the only copies, too, and may come back. So it waits in the same way, but
-for at most OUTAGE_S, or a dead disk could not be replaced. What is given up counts as left behind.
+A failed tier may also have the only copies, and may recover. Its drain waits in the same way, but
+for at most OUTAGE_S, or a dead disk could never be replaced. Entries that are given up are reported
+as *left behind*.
 
 A closed tier is neither read nor written until the map shows another generation, or shows the tier
 in service with the same one: then the drain was cancelled just as it ended. DrainDone is repeated
@@ -41,26 +42,37 @@ from tiercluster.tiermap import FORCED, TIERS, AdminState
 DRAIN_BYTES_PER_S = 32 * 2**20
 DRAIN_STEP_BYTES = 2**20  # at most, per tick
 REPORT_AGAIN_S = 2.0
-AFTER_HAND_OVER_S = 1.0  # each drained tier makes a map, which would hold up the new owners
-FORGET_A_TICK = 2000  # entries left behind
+# Delay after a handover: each drained tier makes a new map, which would slow the new owners.
+AFTER_HAND_OVER_S = 1.0
+FORGET_A_TICK = 2000  # entries removed from a closed hot tier per tick
 
 _NOT_CARRIED_OUT = FailureKind.TIMEOUT, FailureKind.SHED
 
 
 @dataclass(slots=True)
 class _Drain:
+    """The progress of one tier's drain.
+
+    Attributes:
+        place: The tier, as an index into TIERS.
+        generation: The generation of the tier that is being drained.
+        work: Moves the entries; None for cold.
+        last: When entries were last moved, for the rate limit.
+        reported_at: When ``done`` was last sent to the control worker.
+    """
+
     place: int
     generation: int
     work: Evacuation | None
     began: float
     last: float
-    readable_at: float  # the last time, or when the drain began
-    done: DrainDone | None = None  # from when the tier is being closed
+    readable_at: float  # when the tier was last readable, or the drain began
+    done: DrainDone | None = None  # the result; set when the tier begins to close
     reported_at: float | None = None
 
 
 class Drains:
-    """The drains of this node's tiers, at most one for each."""
+    """Carries out, in the shard, the drains that the map orders for this node's tiers."""
 
     def __init__(
         self,
@@ -81,18 +93,23 @@ class Drains:
         self._replicas = replicas
         self._outbox = outbox
         self._drains: dict[int, _Drain] = {}
-        self._closed_with = 0  # entries, in all tiers that were closed
-        self._lost_reported: int | None = None  # `_lost` before the drains, and what they reported
+        self._closed_with = 0  # the number of entries that tiers still held when closed
+        # The part of `_lost` that predates the drains, or that they have reported; None without a
+        # drain.
+        self._lost_reported: int | None = None
         self._is_opening = False
-        self._is_forgetting = False  # entries left behind in a closed tier
+        self._is_forgetting = False  # whether a closed tier still has entries to remove
 
     @property
     def is_idle(self) -> bool:
         return not (self._drains or self._is_forgetting)
 
     def update(self, now: float) -> None:
-        """Begin the drains that the map asks for, and drop those that it has ended. While the whole
-        node is drained, its tiers keep everything until other nodes have it."""
+        """Begin the drains that the map asks for, and drop those that it has ended.
+
+        No drain runs while the entries are still needed here: before the handover of a fully
+        drained node, during a stop, or while the map describes an earlier process of this node.
+        """
         me = self._view.me
         is_needed = self._view.is_of_predecessor or (me is not None and me.is_going)
         is_needed |= self._view.map.is_stopped or self._store.is_sealed
@@ -108,13 +125,13 @@ class Drains:
             known = self._drains.get(place)
             if known is None or known.generation != record.generation:
                 if known and known.done and self._lost_reported is not None:
-                    self._lost_reported -= known.done.left_behind  # the map did not take it
+                    self._lost_reported -= known.done.left_behind  # never committed: report again
                 work = self._evacuation(place)
                 self._drains[place] = _Drain(place, record.generation, work, now, now, now)
 
     @property
     def _lost(self) -> int:
-        """The entries that failed tiers have cost this node so far."""
+        """The number of entries lost to tier failures so far, without those of drained tiers."""
         return self._store.left["unreadable"] + self._store.left["tier_lost"] - self._closed_with
 
     def _evacuation(self, place: int) -> Evacuation | None:
@@ -124,11 +141,13 @@ class Drains:
         return WarmEvacuation(self._store, self._writer) if place == WARM else None
 
     def held_up(self, seconds: float) -> None:
-        """Extend the wait for an unreadable tier: the shard did not run for so long."""
+        """Extend the wait for an unreadable tier by a time in which the shard did not run."""
         for drain in self._drains.values():
             drain.readable_at += seconds
 
     def tick(self, now: float) -> None:
+        """Advance all drains. Also close tiers that the map shows as drained, empty closed tiers,
+        and reopen those whose drain was cancelled."""
         for drain in list(self._drains.values()):
             self._advance(drain, now)
         self._is_forgetting = False
@@ -143,6 +162,7 @@ class Drains:
                 self._is_forgetting = True
 
     def _advance(self, drain: _Drain, now: float) -> None:
+        """Take a drain's next step: move entries, close the tier, or repeat the report."""
         if self._tier_health.tiers[drain.place].is_readable:
             drain.readable_at = now
         if drain.reported_at is not None:
@@ -154,6 +174,7 @@ class Drains:
                 self._close_if_due(drain, now)
 
     def _move(self, drain: _Drain, now: float) -> None:
+        """Move the next batch of entries, limited in size so that requests are still served."""
         if drain.work and self._tier_health.tiers[drain.place].is_draining:
             allowance = min((now - drain.last) * DRAIN_BYTES_PER_S, DRAIN_STEP_BYTES)
             drain.last = now
@@ -168,19 +189,23 @@ class Drains:
 
     @property
     def may_drop_entries(self) -> bool:
-        """Whether entries may be left behind at any moment, so others must not rely on them."""
+        """Whether a drain may discard entries at any moment. This node must then not report itself
+        as fully synced, or other members would rely on its copies."""
         return any(
             drain.done is None and self._needs_copies(drain) and self._has_turn(drain)
             for drain in self._drains.values()
         )
 
     def _needs_copies(self, drain: _Drain) -> bool:
+        """Whether entries remain after the move that other members must have before the tier
+        closes. False if this node does not serve, or the cluster keeps no replicas."""
         me = self._view.me
         if me is None or not me.serves or self._view.map.copies == 1:
             return False
         return self._is_moved(drain) and self._store.count(drain.place) > 0
 
     def _has_turn(self, drain: _Drain) -> bool:
+        """Whether this drain is next: no other serving member is leaving or began one earlier."""
         me, leaving = self._view.me, self._replicas.contact.handing_over
         assert me is not None
         # 1. A and B have the only two copies of x, on their disks. Both disks are drained.
@@ -199,6 +224,8 @@ class Drains:
         )
 
     def _others_have_all(self, drain: _Drain) -> bool:
+        """Whether the tier's entries are safe elsewhere: replication is running, all other serving
+        members are fully synced and in sync with this node, and it is this drain's turn."""
         me, fully_synced_in = self._view.me, self._replicas.contact.fully_synced_in
         others = [member for member in self._view.map.serving if member is not me]
         are_fully_synced = all(
@@ -211,6 +238,11 @@ class Drains:
         return is_copying and bool(others) and are_fully_synced and self._has_turn(drain)
 
     def _close_if_due(self, drain: _Drain, now: float) -> None:
+        """Close the tier if that is safe, is forced, or the tier has been unreadable for OUTAGE_S.
+
+        In the report, the remaining entries count as moved after a handover, or if they are cold's
+        and safe on replicas. Otherwise they are left behind, as are those lost during the drain.
+        """
         record = self._tier_health.tiers[drain.place].record
         is_forced = record is not None and record.reason == FORCED
         is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
@@ -222,13 +254,14 @@ class Drains:
         moved, left = drain.work.moved if drain.work else 0, self._store.count(drain.place)
         if is_handed_over or (drain.place == COLD and self._replicas.is_on and is_safe):
             moved, left = moved + left, 0
-        cold = self._drains.get(COLD, drain)  # reports the losses, if it is still to close
+        cold = self._drains.get(COLD, drain)  # an unfinished drain of cold reports the losses
         if self._lost_reported is not None and (cold is drain or cold.done):
             left, self._lost_reported = left + self._lost - self._lost_reported, self._lost
         drain.done = DrainDone((TIERS[drain.place],), moved, left)
         self._close_tier(drain.place, partial(self._report, drain), now)
 
     def _close_tier(self, place: int, then: Callable[[float], None], now: float) -> None:
+        """Give up a tier's entries and stop using it. ``then`` is called once it is closed."""
         self._closed_with += self._store.count(place)
         self._store.abandon(place)
         self._tier_health.close(place)
@@ -239,8 +272,12 @@ class Drains:
             then(now)
 
     def _close_store(self, then: Callable[[float], None], now: float) -> None:
-        """Empty the store before closing it, so that its data stays invisible if the disk comes
-        back. A process that hangs at the disk lets go of its files only when it ends."""
+        """Wipe and close the cold store, so that the operator can remove the disk.
+
+        The wipe keeps old entries invisible if the disk comes back. If the close is not carried
+        out, the cold process is killed: a process that hangs at the disk releases its files only
+        then.
+        """
 
         def closed(outcome: ColdResult, now: float) -> None:
             if isinstance(outcome, Failure) and outcome.kind in _NOT_CARRIED_OUT:
@@ -252,11 +289,13 @@ class Drains:
         self._queue.submit(ColdClose, closed, now)
 
     def _report(self, drain: _Drain, now: float) -> None:
+        """Send the drain's result to the control worker, which proposes `Drained`."""
         drain.reported_at = now
         assert drain.done is not None
         self._outbox.control(drain.done)
 
     def _reopen_if_called_off(self, place: int, now: float) -> None:
+        """Put a closed tier back into use, empty, if its drain was cancelled just as it ended."""
         if not self._tier_health.is_called_off(place):
             return
         if place != COLD:
@@ -266,6 +305,7 @@ class Drains:
             self._queue.submit(lambda token: ColdOpen(token, wipe=True), self._opened, now)
 
     def _opened(self, outcome: ColdResult, now: float) -> None:
+        """Finish reopening the cold tier, and trip its breaker if the store did not open."""
         self._is_opening = False
         if not self._tier_health.is_called_off(COLD):
             return  # another drain has begun meanwhile
@@ -274,7 +314,8 @@ class Drains:
             self._tier_health.trip(COLD, outcome, now)
 
     def _is_forgotten(self, place: int) -> bool:
-        """Drop a batch of a closed tier's entries; True if none are left."""
+        """Remove a batch of a closed tier's entries, and return True if none are left. Only hot
+        needs this; removing all its entries at once would stall the shard."""
         if place != HOT:
             return True
         policy = self._store.hot.policy
@@ -287,14 +328,15 @@ class Drains:
 
 
 def _ignore(outcome: ColdResult, now: float) -> None:
-    """Close the store even if it could not be emptied: without a marker it is not trusted."""
+    """Ignore the result of a wipe: a store that is closed without a marker is never trusted."""
 
 
 class Evacuation(Protocol):
-    """Moves the entries of a tier in memory to the next one, in slices and under a limit."""
+    """Moves the entries of a memory tier down, step by step, for a drain or a clean stop."""
 
     @property
-    def moved(self) -> int: ...  # entries
+    def moved(self) -> int:
+        """The number of entries moved so far."""
 
     def step(self, allowance: int, now: float) -> None:
         """Begin to move about ``allowance`` bytes."""
@@ -305,7 +347,7 @@ class Evacuation(Protocol):
 
 
 class HotEvacuation:
-    """Packs the entries of hot, most frequently read first."""
+    """Demotes the entries of hot, most frequently read first, in case time or room runs out."""
 
     def __init__(self, store: EntryStore, tiering: Tiering) -> None:
         self._store = store
@@ -315,11 +357,13 @@ class HotEvacuation:
         self.moved = 0
 
     def step(self, allowance: int, now: float) -> None:
+        """Demote about ``allowance`` bytes, or fewer if the lower tiers cannot take more now."""
         while self._order is not None and allowance > 0 and not self._tiering.is_full:
             key = next(self._order, None)
             if key is None:
                 self._order = None
-            elif entry := self._store.directory.get(key, slot := slot_of(key)):  # else it has left
+            # None if it left hot.
+            elif entry := self._store.directory.get(key, slot := slot_of(key)):
                 allowance -= entry.cost
                 if not self._store.clean(entry.key, slot, now):
                     self.moved += self._tiering.demote(entry, slot, now)
@@ -344,6 +388,7 @@ class WarmEvacuation:
         return self._writer.written - self._written_before
 
     def step(self, allowance: int, now: float) -> None:
+        """Offer all blocks to the writer, including the open one. ``allowance`` is not used."""
         self._blocks.seal()
         self._writer.write(self._blocks.size_bytes, now)
 

@@ -1,19 +1,21 @@
 """A clean restart: one process saves its entries and locks on disk, and the next one adopts them.
 
-    Shutdown: sweeping --> moving --all moved, or the grace is over--> settling --> closing --> over
+    Shutdown: sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
     Startup:  opening --> waiting to be in a running map --it names our disk--> adopted
                                                          --another of this cluster--> unchecked
                                                          --no marker, or a stranger's--> wiped
 
-The store is closed with a marker, which says that the index beside it is valid. The index has the
-slots that the node owned or replicated when its store was *sealed*: just before a map took them
-away, or when it stopped serving. From then on no entry changes, and none is given up.
+The cold store is closed with a *marker*: an incarnation and a generation, which vouch for the
+*index* saved with them. The index locates the entries on disk. It covers the slots that the node
+held when its store was *sealed*: just before a map took the slots away, or when the node stopped
+serving. After the seal no entry changes, and none is given up.
 
-The map says whether a disk is still valid (`Member.disk_of`). It is so for all its slots if no map
-between the seal and the stop of the cluster has taken any away, and replication goes on where it
-ended. Otherwise it is valid only for the slots that it owned.
+The map says whether a disk is still valid (`Member.disk_of`). If no map between the seal and the
+cluster stop took slots from the node, the disk is valid for all its slots, and replication
+continues where it ended. Otherwise the disk is valid only for the slots that the node owned.
 
-A process that the others took for stopped seals its store too, and later goes on in the same way.
+A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
+in the same way, from memory.
 """
 
 from __future__ import annotations
@@ -65,19 +67,27 @@ from tiercluster.tiermap import Tier, TierMap, decode_map, encode_map
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
 
-SWEEP_A_TICK = 128  # slots
+SWEEP_A_TICK = 128  # slots swept for expired entries per tick
 STOP_STEP_BYTES = 4 * 2**20  # per tick
-OPEN_S = 60.0  # for a store with a marker to check its files, beside the time to read the marker
+OPEN_S = 60.0  # time for a store with a marker to check its files, on top of reading the marker
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 
 Unreplicated = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unreplicated`
-Unpacked = dict[str, Any]  # the items of a saved index, in the form in which a store has them
+Unpacked = dict[str, Any]  # a decoded index, ready for `restore`
 
 
 @dataclass(frozen=True, slots=True)
 class Holding:
-    """The slots that an incarnation owned or replicated under ``map``, when its store was sealed.
-    It lacks entries of those that are ``incomplete``. ``entries``: how many are on the disk."""
+    """What a node held when its store was sealed, from which its next incarnation resumes.
+
+    Attributes:
+        map: The map in force at the seal.
+        incarnation: The node's incarnation at the seal.
+        slots: The slots that the node owned or replicated.
+        owned: The slots that it owned.
+        incomplete: The slots of which it may lack entries.
+        entries: The number of entries on the disk.
+    """
 
     map: TierMap
     incarnation: str
@@ -88,6 +98,8 @@ class Holding:
 
 
 class _Phase(Enum):
+    """The steps of a `Shutdown`, in order."""
+
     SERVING = auto()
     SWEEPING = auto()
     MOVING = auto()
@@ -96,11 +108,15 @@ class _Phase(Enum):
     OVER = auto()
 
 
-_SERVING, _OVER = _Phase.SERVING, _Phase.OVER  # asked for in each turn
+_SERVING, _OVER = _Phase.SERVING, _Phase.OVER  # read in every turn; globals are faster
 
 
 class Shutdown:
-    """Moves the entries in memory to cold, and closes the store. ``closed``: its report."""
+    """Saves a stopping node's entries: moves them from memory to cold, and closes the store.
+
+    Attributes:
+        closed: How many entries were saved and lost; None until the store is closed.
+    """
 
     def __init__(
         self,
@@ -146,7 +162,9 @@ class Shutdown:
         return COLD in self._store.tier_health.writable
 
     def seal(self, tier_map: TierMap, incarnation: str, unreplicated: Unreplicated) -> None:
-        """Keep the entries that this node has under this map, whatever later maps say."""
+        """Freeze the store and record its slots, so that later maps cannot discard the entries.
+        ``unreplicated`` has the changes that other holders may lack, to be resent after the
+        start."""
         store, directory = self._store, self._store.directory
         slots = frozenset(
             slot for slot, min_epoch in enumerate(directory.min_epochs) if min_epoch != NOBODYS
@@ -158,27 +176,31 @@ class Shutdown:
         store.seal()
 
     def unseal(self) -> None:
-        """The cluster resumes, and this process has not stopped after all."""
+        """Undo the seal, because the cluster resumes while this process is still running. `Startup`
+        then resumes from the entries in memory."""
         self._store.is_sealed = False
         self._startup.in_memory = self._holding, self._unreplicated
 
     def begin(self, now: float, grace_s: float) -> None:
-        """Call `seal` first. The grace begins anew whenever entries have moved."""
+        """Start saving; call `seal` first. Saving ends after ``grace_s`` without progress."""
         if self._phase is _Phase.SERVING:
             self._deadline, self._grace_s = now + grace_s, grace_s
             self._phase = _Phase.SWEEPING
 
     def held_up(self, seconds: float) -> None:
-        """Extend the grace: the shard did not run for so long."""
+        """Extend the deadline by a time in which the shard did not run."""
         self._deadline += seconds
 
     def _is_late(self, now: float) -> bool:
+        """Whether saving has made no progress for the grace period. Progress restarts it."""
         moved = sum(work.moved for work in self._work), self._writer.written
         if moved != (self._moved, self._written):
             (self._moved, self._written), self._deadline = moved, now + self._grace_s
         return now >= self._deadline
 
     def tick(self, now: float) -> None:
+        """Do the next step of the shutdown. If the cold store is still opening, wait for it first,
+        so that the entries already on its disk are not lost."""
         match self._phase:
             case _Phase.SERVING | _Phase.CLOSING | _Phase.OVER:
                 pass
@@ -194,6 +216,7 @@ class Shutdown:
                 self._flush(now)
 
     def _sweep_some(self, now: float) -> None:
+        """Remove expired entries from the next slots, so that no time is spent on saving them."""
         for _ in range(SWEEP_A_TICK):
             self._sweep.sweep_slot(now)
         self._swept += SWEEP_A_TICK
@@ -210,6 +233,7 @@ class Shutdown:
         ]
 
     def _move_some(self, now: float) -> None:
+        """Move the next batch towards the disk, until all have left memory or no more can."""
         for work in self._work:
             work.step(STOP_STEP_BYTES, now)
         is_done = all(work.is_done for work in self._work)
@@ -217,15 +241,17 @@ class Shutdown:
             self._phase = _Phase.FLUSHING
 
     def _flush(self, now: float) -> None:
+        """Close the store once all pending writes are on disk, or can no longer be expected."""
         store = self._store
         if self._is_late(now) or not self._cold_is_usable:
             self._close(now)
-        elif store.count(HOT) or store.packed.warm.blocks.size_bytes:  # a late read has moved it up
+        elif store.count(HOT) or store.packed.warm.blocks.size_bytes:  # a late read promoted one
             self._begin_to_move()
         elif self._writer.is_idle and self._queue.is_idle:
             self._close(now)
 
     def _close(self, now: float) -> None:
+        """Close the cold store with its marker and index, and report what was saved and lost."""
         self._phase = _Phase.CLOSING
         store = self._store
         marker, index = self._to_save(now)
@@ -244,12 +270,17 @@ class Shutdown:
         self._queue.submit(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
 
     def _to_save(self, now: float) -> tuple[tuple[str, int] | None, bytes]:
-        """The marker and the index. That does not know the blocks of a write under way."""
+        """Return the marker and the index to close the store with; neither if cold is unreadable.
+
+        The index leaves out blocks that are still being written. If any entry has not reached the
+        disk, all slots are saved as incomplete.
+        """
         store, holding = self._store, self._holding
         cold, locks = store.tier_health.tiers[COLD], self._locks.saved(now, self._wall)
         found = self._startup.undecided
         if found is not None and found.marker is not None and not cold.is_barred:
-            return found.marker, _with_locks(found.index, locks)  # stopped while it was starting
+            # Stopped before the disk was adopted, so keep the previous process's index.
+            return found.marker, _with_locks(found.index, locks)
         if not cold.is_readable:
             return None, b""
         on_disk = store.packed.disk.count
@@ -264,9 +295,13 @@ class Shutdown:
 
 
 class Startup:
-    """Opens the cold store, and adopts its entries if they are known to be fresh. ``undecided``:
-    what it found there, until then; ``entries``: how many. ``in_memory``: what an earlier
-    incarnation of this process has kept through a stop of the cluster."""
+    """Opens the cold store, and decides whether the entries saved there may be served.
+
+    Attributes:
+        undecided: What the store found on disk, until `adopt_or_wipe` has decided.
+        entries: The number of entries in ``undecided``.
+        in_memory: What an earlier incarnation of this process has kept through a cluster stop.
+    """
 
     def __init__(
         self,
@@ -293,16 +328,18 @@ class Startup:
         self.in_memory: tuple[Holding, Unreplicated] | None = None
 
     def begin(self) -> None:
+        """Ask the cold process to open the store, keeping its contents."""
         self.is_opening = True
         self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False))
 
     def marker_found(self, size_bytes: int, now: float) -> None:
-        """The disk answers, and has entries to lose, so the join waits for it."""
+        """Make the join wait while the store reads its saved index. The disk evidently works, and
+        joining without it would lose its entries."""
         self._reads_until = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
         self._outbox.control(ColdAwaited(self._reads_until))
 
     def held_up(self, seconds: float) -> None:
-        """Extend the time to read the marker: the shard did not run for so long."""
+        """Extend the time to read the marker by a time in which the shard did not run."""
         self._reads_until += seconds
 
     def is_reading(self, now: float) -> bool:
@@ -310,7 +347,10 @@ class Startup:
         return self.is_opening and now < self._reads_until
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
-        """Handle the answer to `begin`. Its locks count, whatever becomes of its entries."""
+        """Handle the answer to `begin`, and tell the control worker that the node can join.
+
+        Saved locks are restored at once, even if the entries are discarded later.
+        """
         self.is_opening = False
         if isinstance(answer, ColdFailed):
             self._outbox.control(ColdReady(False, "", 0, answer.failure))
@@ -329,11 +369,12 @@ class Startup:
         self._outbox.control(ColdReady(answer.marker is not None, incarnation, generation, None))
 
     def found_empty(self) -> bool:
-        """A probe has found no blocks. True if the undecided index has entries in some."""
+        """Discard the undecided index, because a probe has found the disk empty. Return whether the
+        index listed any entries."""
         # That index must be neither adopted nor saved again:
         # 1. The cluster is stopped. A drain empties our disk, and an operator restores it.
         # 2. It resumes. We offer the versions in the index, so the owners do not send them.
-        # 3. The refill ends, and we own keys whose values are nowhere.
+        # 3. The backfill ends, and we own keys whose values are nowhere.
         if not self.entries:
             return False
         self.undecided = ColdOpened(OPEN_TOKEN, None, b"", 0, 0)
@@ -341,14 +382,17 @@ class Startup:
         return True
 
     def adopt_or_wipe(self, ownership: SlotOwnership, now: float) -> None:
-        """Decide, once the store is open and this incarnation is in a map that is not stopped. Call
-        this before the slots of that map are taken."""
+        """Adopt the saved entries, keep them as unchecked, or wipe them, according to the map.
+
+        The decision waits until the store is open and this incarnation is in a map that is not
+        stopped. Call this before the shard takes over the slots of that map.
+        """
         opened, me = self.undecided, self._view.me
         kept, self.in_memory = self.in_memory, None
         if kept and me and me.disk_of == kept[0].incarnation != "" and self._counts(kept[0]):
             self._go_on(*kept, self._store.directory.min_epochs)
-        # A process that has not joined has no incarnation, and nor has a member that was taken
-        # back, in one of the old maps that a starting node applies.
+        # Two empty incarnations are no match. A process that has not joined has none, and neither
+        # has a restored member in one of the old maps that a starting node applies.
         if opened is None or me is None or not me.incarnation == ownership.incarnation != "":
             return
         if self._view.map.is_stopped or self._store.is_sealed:
@@ -360,19 +404,23 @@ class Startup:
             self._not_trusted(opened, now)
 
     def _not_trusted(self, opened: ColdOpened, now: float) -> None:
-        """The disk has no marker, or its entries may have changed since it was closed."""
+        """Handle a disk whose entries may be outdated. If the owners can check them, keep them as
+        unchecked, which shortens the backfill. Otherwise wipe the disk."""
         store, every = self._store, range(SLOTS)
         is_of_use = self._may_be_checked(opened) and store.tier_health.tiers[COLD].is_usable
-        # A key that is in hot must have no row. One may be there if the disk has opened late.
+        # A key in hot must not also be in the packed index. If the disk opened late, the store may
+        # hold keys already, so the index cannot be restored.
         if is_of_use and not store.held and self._restore(opened, every, now):
             store.doubt(every)
         else:
             self.wipe(now)
 
     def _may_be_checked(self, opened: ColdOpened) -> bool:
-        """Whether a refill is to come, and the versions on the disk mean what they mean to the
-        owners. A cluster that was founded anew, whose voters were recovered, or whose map comes
-        from a backup, may give them out a second time."""
+        """Whether a backfill is coming whose check can rely on the versions on this disk.
+
+        The disk must be from an earlier map of the same history. A cluster that was founded anew,
+        reconfigured by force or restored from a backup may reuse a version for another value.
+        """
         if opened.marker is None or self._view.me is None or not self._view.me.is_backfilling:
             return False
         then, now = holding_in(opened.index).map, self._view.map
@@ -380,6 +428,8 @@ class Startup:
         return is_same_history and then.version < now.version
 
     def _resume(self, opened: ColdOpened, now: float) -> None:
+        """Adopt a disk that the map names as valid. Entries outside `_valid_slots` become
+        unchecked."""
         holding, store = holding_in(opened.index), self._store
         slots = self._valid_slots(holding)
         if not slots or not self._counts(holding):
@@ -387,21 +437,26 @@ class Startup:
             return
         self.adopt(opened, range(SLOTS), now)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
-        store.packed.unchecked |= holding.incomplete & store.packed.index.parts.keys()  # as before
+        # Incomplete slots may have had unchecked entries at the seal.
+        store.packed.unchecked |= holding.incomplete & store.packed.index.parts.keys()
         self._go_on(holding, _unreplicated_in(opened.index, self._wall, now), [0] * SLOTS)
 
     def _counts(self, holding: Holding) -> bool:
-        """False if this node had to begin anew after the seal, in a map that it has skipped."""
+        """Whether the sealed entries still count: no map since the seal has made this node start
+        empty, including maps that this process never saw."""
         return self._view.me is not None and self._view.me.emptied_in <= holding.map.version
 
     def _is_unbroken(self, holding: Holding) -> bool:
-        """Whether this node has held those slots until the stop that has just ended."""
+        """Whether this node held the sealed slots up to the cluster stop that has just ended. If
+        so, it has missed no acknowledged write to them."""
         stopped, then = self._view.previous, holding.map
         is_last = stopped.stop.since == then.version + 1
         has_held = is_last or stopped.leaves_slots_with(self._view.node, then)
         return has_held and stopped.is_stopped and self._view.map.follows(stopped)
 
     def _valid_slots(self, holding: Holding) -> frozenset[int]:
+        """The slots whose saved entries may be served without a check: all of them if there was no
+        gap, else those that this node owned at the seal and still owns."""
         if self._is_unbroken(holding):
             return holding.slots
         table = holders(self._view.map)
@@ -410,14 +465,19 @@ class Startup:
     def _go_on(
         self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
     ) -> None:
-        """Take up the slots of an earlier incarnation, as if this one had held them all along."""
+        """Resume replication for an earlier incarnation's slots, as if this one had always held
+        them.
+
+        Members that are back with their disks get their new incarnations in the sealed map.
+        Otherwise their restarts would look like gaps, and hide the saved entries.
+        """
         store, state, new = self._store, self._replica_state, self._view.map
         names = {m.disk_of: m.incarnation for m in new.members if m.disk_of}
         members = tuple(
             replace(m, incarnation=names.get(m.incarnation, m.incarnation))
             for m in holding.map.members
         )
-        # To `ReplicaState`, the new map follows that one at once, or after a gap.
+        # The version tells `ReplicaState` whether there was a gap before the new map.
         version = new.version - 1 if self._is_unbroken(holding) else 0
         saved = {slot: min_epochs[slot] for slot in self._valid_slots(holding)}
         state.resume(
@@ -438,37 +498,40 @@ class Startup:
         self._sender.uncommitted.pop(set(range(SLOTS)) - saved.keys())
 
     def adopt(self, opened: ColdOpened, slots: Container[int], now: float) -> None:
-        """Restore the index of the entries on disk, in these slots. Call this before anything is
-        stored."""
+        """Make the saved entries of these slots readable, or wipe the disk if none can be restored.
+        Call this before anything is stored."""
         if self._restore(opened, slots, now):
             self._close_if_drained(now)
         else:
             self.wipe(now)
 
     def _restore(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
+        """Load the saved index for these slots into the store; False if nothing was restored."""
         found, self._unpacked = self._unpacked or unpacked(self._store, opened.index), None
         if not restore(self._store, found, slots, self._wall.shift_s(Stamp(*found["stamp"]), now)):
             return False
         disk = self._store.packed.disk
-        if disk.oldest < opened.oldest <= disk.end:  # those blocks have made room for the marker
+        if disk.oldest < opened.oldest <= disk.end:  # blocks evicted to make room for the marker
             disk.evict(opened.oldest)
             disk.size_bytes = opened.size_bytes
         return True
 
     def wipe(self, now: float) -> None:
+        """Discard everything on the disk, and reopen the cold store empty."""
         self._unpacked = None
         if self._store.count(COLD):
             self._store.abandon(COLD)
         self._queue.submit(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
 
     def _wiped(self, outcome: ColdResult, now: float) -> None:
+        """Handle the result of `wipe`. An error counts as a failed write of the cold tier."""
         if isinstance(outcome, Failure):
             self._store.tier_health.failed(COLD, outcome, now, is_write=True)
         self._close_if_drained(now)
 
     def _close_if_drained(self, now: float) -> None:
-        """Close the tier if an operator had drained it before this start: its disk may be removed,
-        as if this process had drained it."""
+        """Close the cold tier if it was drained before this start, so that its disk can be
+        removed."""
         if self._store.tier_health.is_drained(COLD):
             self._store.tier_health.close(COLD)
             self._queue.close_store(now)
@@ -485,11 +548,15 @@ _FIGURES = *_SIZES, "count", "first", "oldest", "hand"
 def saved(
     store: EntryStore, holding: Holding, unreplicated: Unreplicated, stamp: Stamp, locks: bytes
 ) -> bytes:
-    """The serialized index. ``stamp``: the present time, by which the next process translates
-    expiry times. ``locks``: kept with it, for `locks_in`.
+    """Serialize the index, with everything that the next process needs to use the disk.
 
-    It is a map in CBOR, followed by all columns. So they are copied only once, which sets how long
-    the shard stands still, and how much memory a stop needs."""
+    The format is a CBOR map followed by the raw bytes of all columns (arrays). The columns are thus
+    copied only once, which limits the shard's pause and the memory that a stop needs.
+
+    Args:
+        stamp: The present time, by which the next process translates expiry times.
+        locks: The serialized locks, which `locks_in` reads back.
+    """
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
     dead = [*packed.unreleased, *(part for mark in store.clears for part in mark.cut)]
     table = [getattr(disk, name) for name in _COLUMNS]
@@ -530,6 +597,8 @@ def holding_in(data: bytes) -> Holding:
 
 
 def _unreplicated_in(data: bytes, wall: WallClock, now: float) -> Unreplicated:
+    """Read the unreplicated changes from a saved index, with expiry times on this process's
+    clock."""
     shift_s = wall.shift_s(Stamp(*_early(data, "stamp")), now)
     plain, gapped = _early(data, "unsettled")
     changes: list[Change] = [
@@ -544,14 +613,14 @@ def _unreplicated_in(data: bytes, wall: WallClock, now: float) -> Unreplicated:
 
 
 def _with_locks(data: bytes, locks: bytes) -> bytes:
-    """A saved index with other locks. They are its first item."""
+    """Replace the locks, the first item of a saved index, without decoding the rest."""
     name = cbor2.dumps("locks")
     end = 1 + len(name) + len(cbor2.dumps(locks_in(data)))
     return b"".join((data[:1], name, cbor2.dumps(locks), memoryview(data)[end:]))
 
 
 def _early(data: bytes, name: str) -> Any:
-    """One of the first items of a saved index, so that the rest need not be decoded."""
+    """Read one of the first items of a saved index, without decoding the large remainder."""
     stream = BytesIO(data)
     stream.seek(1)  # past the head of a map of fewer than 24 items
     decoder = cbor2.CBORDecoder(stream)
@@ -561,7 +630,8 @@ def _early(data: bytes, name: str) -> Any:
 
 
 def unpacked(store: EntryStore, data: bytes) -> Unpacked:
-    """All the work for `restore` that grows with the number of entries. The store is unchanged."""
+    """Decode a saved index for `restore`, without changing the store. This is the part whose time
+    grows with the number of entries, so that it can be done before the node joins."""
     stream = BytesIO(data)
     found: Unpacked = cbor2.CBORDecoder(stream).decode()
     stream.seek(len(data) - found["column_bytes"])
@@ -580,8 +650,11 @@ def unpacked(store: EntryStore, data: bytes) -> Unpacked:
 
 
 def restore(store: EntryStore, found: Unpacked, slots: Container[int], shift_s: float) -> bool:
-    """Restore the previous process's entries in these slots. False, with nothing restored, if there
-    are none. ``shift_s``: see `WallClock.shift_s`."""
+    """Install a decoded index in the store, keeping only the entries of these slots.
+
+    Return False, with no entry restored, if those slots have none or the store has already made
+    blocks of its own. ``shift_s`` translates expiry times (`WallClock.shift_s`).
+    """
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
     store.directory.version = max(store.directory.version, found["version"])
     others = [slot for slot in found["parts"] if slot not in slots]
@@ -606,12 +679,15 @@ def restore(store: EntryStore, found: Unpacked, slots: Container[int], shift_s: 
 
 
 def _plain_holding(holding: Holding) -> tuple[object, ...]:
+    """Convert a `Holding` for CBOR; `holding_in` is the inverse."""
     slots = holding.slots, holding.owned, holding.incomplete
     plain = list(map(sorted, slots))
     return encode_map(holding.map), holding.incarnation, plain, holding.entries
 
 
 def _plain_unreplicated(unreplicated: Unreplicated) -> tuple[object, ...]:
+    """Convert unreplicated changes for CBOR; `_unreplicated_in` is the inverse."""
+
     def plain(op: Op) -> tuple[object, ...]:
         return tuple(op._replace(value=bytes(op.value)))
 
@@ -622,14 +698,17 @@ def _plain_unreplicated(unreplicated: Unreplicated) -> tuple[object, ...]:
 
 
 def _plain(part: Part) -> tuple[object, ...]:
+    """The header of one part of the packed index. Its columns are saved separately."""
     return part.first, part.earliest, len(part.words)
 
 
 def _columns_of(part: Part) -> tuple[array[Any], ...]:
+    """A part's arrays, in the order in which they are saved and read."""
     return part.words, part.locations, part.expiries, part.sizes
 
 
 def _part(plain: list[Any], fill: Callable[[array[Any], int], None]) -> Part:
+    """Rebuild a part of the packed index from its header. ``fill`` reads each of its columns."""
     first, earliest, rows = plain
     part = Part(first, earliest)
     for column in _columns_of(part):
