@@ -24,7 +24,6 @@ ORDER = (
     "scenario/",
     "fuzz/",
     "simulation/test_simulation.py",
-    "chaos/test_planned_work.py",
     "integration/",
     "contrib/",
     "chaos/",
@@ -32,7 +31,11 @@ ORDER = (
     "integration/client/",
 )
 # The tests below these paths are marked `processes`. Elsewhere, a test carries that mark itself.
-WITH_PROCESSES = ("chaos/", "contrib/", "fuzz/", "harness/", "integration/", "test_tools.py")
+WITH_PROCESSES = (
+    *("chaos/", "cli/", "contrib/", "fuzz/", "harness/", "integration/", "test_tools.py"),
+    *("unit/common/test_interpreter.py", "unit/node/test_heap.py", "unit/node/workers/"),
+    *("unit/tiermap/raft/test_transport", "unit/tiermap/raft/test_worker.py"),
+)
 
 # Only a soak tries new examples, so that a merge repeats the tested run.
 settings.register_profile(

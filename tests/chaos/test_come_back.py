@@ -146,6 +146,7 @@ def freeze(
     assert old == 0
 
 
+@pytest.mark.slow
 def test_a_thawed_node_serves_nothing_old(cluster: ClusterUnderTest) -> None:
     freeze(cluster, 1, 1.5, 100, "freeze_fast")
 
@@ -247,6 +248,7 @@ def filling(key: str, number: int) -> str:
     return random.Random(f"{key}/{number}").randbytes(VALUE_BYTES // 2).hex()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("away", "rounds"),
     [("failed", 1), *(pytest.param(away, 20, marks=pytest.mark.slow) for away in AWAY)],

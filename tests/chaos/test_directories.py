@@ -275,6 +275,7 @@ def test_a_stopped_cluster_is_recovered_after_all_have_lost_their_raft_files(
     grown.write()
 
 
+@pytest.mark.slow
 def test_a_copy_of_a_running_node_does_not_start(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         wait_until((cluster.data("n1") / "cluster").exists, "the map is saved")

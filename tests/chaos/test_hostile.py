@@ -84,6 +84,7 @@ def noisy(cluster: ClusterUnderTest, seconds: float, timeout_s: float, scenario:
     return decisions
 
 
+@pytest.mark.slow
 def test_noise_on_every_port_harms_no_node_or_client(cluster: ClusterUnderTest) -> None:
     noisy(cluster, 2.0, WAIT_TIMEOUT_S, "noise_fast")
 

@@ -135,6 +135,7 @@ def moved(cluster: ClusterUnderTest) -> None:
     assert cluster.order("node", "restore", "n2", "--wait").code == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "faults",
     [
@@ -155,6 +156,7 @@ def test_near_copies_end_with_their_node_or_its_lease_or_when_keys_move(
             cluster.wait_state("n2", "UP")
 
 
+@pytest.mark.slow
 def test_a_client_that_was_frozen_serves_no_old_near_copy(
     cluster: ClusterUnderTest, tmp_path: Path
 ) -> None:

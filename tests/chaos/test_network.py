@@ -24,18 +24,21 @@ from tests.harness.seeds import seeds
 TIMEOUT_S = 180.0
 
 
-def run(name: str, seed: int, directory: Path, kind: str) -> None:
-    """``kind``: the first half of the name under which the figures are reported."""
+@pytest.mark.slow
+@pytest.mark.root
+@pytest.mark.parametrize("seed", seeds(0, 1, first=1))
+@pytest.mark.parametrize("name", SCENARIOS)
+def test_no_fault_makes_anything_old_visible(name: str, seed: int, tmp_path: Path) -> None:
     if reason := missing():
         pytest.skip(reason)
-    command = [sys.executable, "-m", "tests.harness.lab", name, str(seed), str(directory)]
-    log = directory / "lab"
+    command = [sys.executable, "-m", "tests.harness.lab", name, str(seed), str(tmp_path)]
+    log = tmp_path / "lab"
     code = run_inside(command, log, TIMEOUT_S)
     assert code == 0, log.with_suffix(".err").read_text()[-4000:]
-    outcome: dict[str, Any] = json.loads((directory / OUTCOME).read_text())
+    outcome: dict[str, Any] = json.loads((tmp_path / OUTCOME).read_text())
     verdict = outcome["verdict"]
     report(
-        f"{kind}/{name}",
+        f"lab/{name}",
         seed=seed,
         ops=verdict["ops"],
         errors=verdict["errors"],
@@ -47,17 +50,4 @@ def run(name: str, seed: int, directory: Path, kind: str) -> None:
     )
     assert outcome["violations"] == 0, (verdict["clash"], verdict["examples"])
     assert outcome["broken"] == []
-    shutil.rmtree(directory / "data", ignore_errors=True)
-
-
-def test_a_partition_makes_nothing_old_visible(tmp_path: Path) -> None:
-    """In the default suite, where the machine allows it."""
-    run("partition_fence", 1, tmp_path, "lab_fast")
-
-
-@pytest.mark.slow
-@pytest.mark.root
-@pytest.mark.parametrize("seed", seeds(0, 1, first=1))
-@pytest.mark.parametrize("name", SCENARIOS)
-def test_no_fault_makes_anything_old_visible(name: str, seed: int, tmp_path: Path) -> None:
-    run(name, seed, tmp_path, "lab")
+    shutil.rmtree(tmp_path / "data", ignore_errors=True)

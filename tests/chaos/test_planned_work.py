@@ -78,11 +78,10 @@ def remove(site: Site, node: str, heir: str) -> None:
     site.wait("status")
 
 
-def steps(site: Site, is_short: bool) -> Iterator[tuple[str, Callable[[], None]]]:
-    """``is_short``: one step of each kind."""
-    for node in ("n1",) if is_short else ("n1", "n2", "n3"):
+def steps(site: Site) -> Iterator[tuple[str, Callable[[], None]]]:
+    for node in ("n1", "n2", "n3"):
         yield f"restart {node}", partial(restart, site, node)
-    for ref in ("n3/cold",) if is_short else ("n1/hot", "n2/warm", "n3/cold"):
+    for ref in ("n1/hot", "n2/warm", "n3/cold"):
         for verb in ("drain", "restore"):
             yield f"{verb} {ref}", partial(site.wait, "tier", verb, ref)
     yield "join n4", partial(join, site, "n4")
@@ -119,7 +118,7 @@ class Log:
         assert stock.oracle.is_kept, (name, stock.oracle.breaches)
 
 
-def planned_work(site: Site, total_mb: int, scenario: str, is_short: bool = False) -> None:
+def planned_work(site: Site, total_mb: int, scenario: str) -> None:
     with site:
         site.wait("status")
         stock = Stock(site.addresses, total_mb * MB)
@@ -127,16 +126,16 @@ def planned_work(site: Site, total_mb: int, scenario: str, is_short: bool = Fals
         log.step("load", stock.load)
         with stock:
             site.wait("status")
-            for name, work in steps(site, is_short):
+            for name, work in steps(site):
                 log.step(name, work)
         log.step("read all", stock.verify)
         stock.verify_touches()
         assert stock.forgotten_touches == []
 
 
-@pytest.mark.parametrize("length", ["short", pytest.param("full", marks=pytest.mark.slow)])
-def test_planned_work_on_tiny_tiers_loses_nothing(tmp_path: Path, length: str) -> None:
-    planned_work(Site(tmp_path, TINY_MEMORY, 0), 10, "planned_work_tiny", length == "short")
+@pytest.mark.slow
+def test_planned_work_on_tiny_tiers_loses_nothing(tmp_path: Path) -> None:
+    planned_work(Site(tmp_path, TINY_MEMORY, 0), 10, "planned_work_tiny")
 
 
 @pytest.mark.slow

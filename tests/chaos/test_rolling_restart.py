@@ -1,7 +1,6 @@
 """A rolling restart under load, beside busy programs: no call fails, and no value is lost.
 
-TIERCLUSTER_ROLLING_BUSY=0 TIERCLUSTER_ROLLING_ROUNDS=1 \\
-    pytest -m slow -s tests/chaos/test_rolling_restart.py        a small run
+TIERCLUSTER_ROLLING_ROUNDS=3 pytest -m slow -s tests/chaos/test_rolling_restart.py     a longer run
 """
 
 from __future__ import annotations

@@ -86,6 +86,7 @@ def opened() -> Iterator[Callable[[Client], Client]]:
         yield stack.enter_context
 
 
+@pytest.mark.slow
 def test_all_keys_are_rotated_and_no_call_fails(
     cluster: ClusterUnderTest,
     keys: Path,
@@ -151,6 +152,7 @@ def test_a_revoked_key_loses_its_open_connections(
                 client.get(key)
 
 
+@pytest.mark.slow
 def test_a_call_says_when_only_its_node_rejects_the_key(
     cluster: ClusterUnderTest, keys: Path, tmp_path: Path
 ) -> None:

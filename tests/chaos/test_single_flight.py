@@ -107,6 +107,7 @@ def lock_keys(client: Client, node: str, count: int) -> list[str]:
     return names
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, pytest.param(3, marks=pytest.mark.slow)])
 def test_there_is_one_loader_and_one_holder_while_owners_are_killed(
     tmp_path: Path, kills: int

@@ -34,6 +34,7 @@ def grow(cluster: ClusterUnderTest, node: str) -> None:
     change(cluster, "add", node)
 
 
+@pytest.mark.slow
 def test_a_dead_voter_is_replaced_and_then_another_one_may_die(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path) as cluster, working(cluster, tmp_path) as clients:
         cluster.kill("n3")

@@ -41,6 +41,7 @@ def with_a_pipe_that_nobody_reads() -> None:
     os.dup2(writer, 1)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("careless", [without_stdout, with_a_pipe_that_nobody_reads])
 def test_a_node_whose_ready_line_nobody_reads_serves_all_the_same(
     tmp_path: Path, careless: Callable[[], None]
@@ -60,6 +61,7 @@ def test_a_node_whose_ready_line_nobody_reads_serves_all_the_same(
         node.wait()
 
 
+@pytest.mark.slow
 def test_a_node_whose_log_cannot_be_written_serves_all_the_same(tmp_path: Path) -> None:
     with open("/dev/full", "wb") as full:
         node = subprocess.Popen(
@@ -84,6 +86,7 @@ def test_a_command_without_standard_streams_does_its_work() -> None:
     assert (shell.returncode, shell.stderr) == (0, b"")
 
 
+@pytest.mark.slow
 def test_a_port_that_is_lost_at_the_last_moment_is_reported_in_one_line(tmp_path: Path) -> None:
     """Each port is free when checked, so two spellings of one address are not caught earlier."""
     (port,) = free_ports(1)

@@ -95,6 +95,7 @@ def _assert_made_once(website: Website) -> None:
     assert website.ask("/report/2027") != first
 
 
+@pytest.mark.slow
 @_started_by("flask", "--port PORT")
 def test_the_flask_example_makes_a_report_once(website: Website) -> None:
     _assert_made_once(website)
@@ -109,6 +110,7 @@ def test_the_django_example_caches_pages_and_sessions(website: Website) -> None:
     assert re.fullmatch(r"1 of \d+ visits\n", website.ask("/")[1])
 
 
+@pytest.mark.slow
 @_started_by("uvicorn", "--port PORT")
 def test_the_fastapi_example_makes_a_report_once(website: Website) -> None:
     _assert_made_once(website)
@@ -131,6 +133,7 @@ print(browser.get("/").text + browser.get("/").text, browser.get("/report/2026")
 """
 
 
+@pytest.mark.slow
 def test_the_django_example_keeps_its_pages_and_sessions_without_the_cluster() -> None:
     pytest.importorskip("django")
     example, url = ROOT / "examples/django_app.py", "tier://127.0.0.1:1/?timeout=0.1&on_error=miss"

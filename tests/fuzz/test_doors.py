@@ -44,6 +44,7 @@ def fuzzed(directory: Path, seed: int, turns: int, nodes: int, has_keys: bool) -
     return +doors.tally
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_keys", [False, True])
 def test_requests_at_their_edges_leave_a_node_serving(tmp_path: Path, has_keys: bool) -> None:
     tally = fuzzed(tmp_path, 1, 25, 1, has_keys)

@@ -23,6 +23,7 @@ def test_seeds_and_corpus_inputs_are_decoded_or_refused(name: str) -> None:
         TARGETS[name].run(data)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", TARGETS)
 def test_mutated_inputs_raise_nothing_but_a_refusal(name: str) -> None:
     target, rng = TARGETS[name], random.Random(f"short/{name}")
@@ -44,6 +45,7 @@ def test_frames_come_back_as_they_were_packed() -> None:
         assert frames_of(packed(frames)) == frames
 
 
+@pytest.mark.slow
 def test_bad_bytes_on_every_port_leave_a_cluster_serving(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, faults=False) as cluster:
         ports, health = LivePorts(cluster, 1), Health(cluster)

@@ -203,6 +203,8 @@ class ClusterUnderTest(Cluster):
 
         def is_answered() -> bool:
             tries.append(self.cli(*arguments, at=at))
+            if tries[-1].code == NOBODY:  # a later try may fail because this one was half done
+                print(*arguments, tries[-1].err)
             return tries[-1].code != NOBODY
 
         wait_until(is_answered, " ".join(arguments))

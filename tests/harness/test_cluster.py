@@ -45,6 +45,7 @@ with ClusterUnderTest(Path(sys.argv[1]), nodes=1) as cluster:
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux ends them by itself")
 def test_a_node_does_not_outlive_tests_that_were_killed(tmp_path: Path) -> None:
     command = [sys.executable, "-c", KILLED, str(tmp_path)]

@@ -162,6 +162,7 @@ def test_large_results_does_not_save_a_run_that_lacks_a_peer(
         large_results.main()
 
 
+@pytest.mark.slow
 def test_the_peers_benchmark_measures_every_verb() -> None:
     document = json.loads(python_output(BENCHMARKS / "peers.py", *SHORT["peers"], "--json"))
     ours = [f for f in document["figures"] if f["client"] == "tiercluster"]

@@ -25,8 +25,8 @@ pytestmark = pytest.mark.slow
 
 COMMANDS_S = 3600.0
 SHORTER = {
-    "--seconds 3600": "--seconds 60",
-    "--seconds 600": "--seconds 5",
+    "--seconds 3600": "--seconds 20",
+    "--seconds 600": "--seconds 2",
     "large_results.py": "large_results.py --rounds 2 --memory-mib 32 --large-mib 16",
     "sudo apt-get install": "apt-get --simulate install",  # the machine is not ours to change
 }

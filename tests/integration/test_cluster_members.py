@@ -47,6 +47,7 @@ def test_cold_data_survives_a_clean_restart_and_not_a_crash(tmp_path: Path) -> N
             assert client.get_many(list(values)) == {}
 
 
+@pytest.mark.slow
 def test_tags_stay_invalidated_when_nodes_die_and_come_back(cluster: ClusterUnderTest) -> None:
     """Each entry has its own tag: some lose the owner of the entry, some that of the tag."""
     keys = [f"tagged{i}" for i in range(60)]
@@ -65,6 +66,7 @@ def test_tags_stay_invalidated_when_nodes_die_and_come_back(cluster: ClusterUnde
         assert len(found) > 20, "the others have outlived it"
 
 
+@pytest.mark.slow
 def test_a_node_with_a_wiped_disk_rejoins_and_serves(cluster: ClusterUnderTest) -> None:
     assert cluster.order("tier", "drain", "n1/cold", "--wait").code == 0
     cluster.kill("n3")
@@ -125,6 +127,7 @@ def test_five_voters_serve_with_two_of_them_gone(tmp_path: Path) -> None:
             assert len(client.get_many([f"k{i}" for i in range(100)])) == 100
 
 
+@pytest.mark.slow
 def test_the_last_node_that_was_removed_can_be_taken_back(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         assert cluster.order("node", "remove", "n1", "--force").code == 0

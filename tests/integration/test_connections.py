@@ -22,6 +22,7 @@ class Limited(ClusterUnderTest):
         return ["sh", "-c", f'ulimit -Sn 200 && ulimit -Hn {OPEN_FILES} && exec "$@"', "sh"]
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the limits of another")
 def test_a_client_over_the_connection_limit_is_told_why_and_served_once_others_leave(
     tmp_path: Path,

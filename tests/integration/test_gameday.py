@@ -51,6 +51,7 @@ def check(played: dict[str, Any]) -> None:
     assert played["seconds"]["to_recovery"] is not None
 
 
+@pytest.mark.slow
 def test_a_node_that_does_not_allow_faults_refuses_them(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1, faults=False) as cluster:
         ran = cluster.program("gameday", "--yes", "--target", "n1/cold")

@@ -33,6 +33,7 @@ class Ipv6Cluster(ClusterUnderTest):
         return "[::1]"
 
 
+@pytest.mark.slow
 def test_a_cluster_on_ipv6_serves_every_client(tmp_path: Path) -> None:
     async def read(addresses: str) -> object:
         async with AsyncClient(addresses, timeout=WAIT_TIMEOUT_S) as client:
@@ -86,6 +87,7 @@ def test_a_host_name_reaches_the_node_at_whichever_address_it_listens_on(
         subprocess.run([*there, sys.executable, "-c", CLIENT, *addresses], check=True)
 
 
+@pytest.mark.slow
 def test_an_ipv6_port_that_is_taken_is_reported(tmp_path: Path) -> None:
     cluster = Ipv6Cluster(tmp_path, nodes=1)
     (port,) = free_ports(1)

@@ -461,6 +461,7 @@ def test_a_directory_that_no_longer_names_its_cluster_begins_empty(place: Path) 
         assert cache.set("k", 2)
 
 
+@pytest.mark.slow
 def test_twenty_processes_at_once_start_one_node_which_ends_when_all_are_killed(
     place: Path,
 ) -> None:

@@ -7,12 +7,15 @@ import signal
 import urllib.request
 from pathlib import Path
 
+import pytest
+
 from tests.harness.cluster import wait_until, with_keys
 from tests.harness.forked import PROGRAM
 from tests.harness.ports import free_ports
 from tests.harness.process import NodeProcess, environment
 
 
+@pytest.mark.slow
 def test_a_new_key_is_asked_for_on_both_sides_and_then_lets_the_node_in(tmp_path: Path) -> None:
     with with_keys(tmp_path, nodes=1) as cluster:
         keys = tmp_path / "keys"

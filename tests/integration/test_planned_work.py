@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.harness.cluster import ClusterUnderTest
 
 VALUES = {f"k{i}": i for i in range(600)}
 
 
+@pytest.mark.slow
 def test_drains_and_restores_right_after_each_other_lose_nothing(cluster: ClusterUnderTest) -> None:
     with cluster.client(timeout=10) as client:
         assert client.set_many(VALUES) == []

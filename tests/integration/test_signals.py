@@ -67,6 +67,7 @@ def test_a_node_reloads_its_keys_and_stops_whichever_thread_gets_the_signal(
     assert process.wait(SOON_S) == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shards", [0, 1])
 def test_reloads_do_not_kill_a_node_that_is_starting(tmp_path: Path, shards: int) -> None:
     """The signals go to the whole group, from before the node's modules are imported."""

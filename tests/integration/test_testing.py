@@ -56,6 +56,7 @@ def passed(directory: Path, env: dict[str, str], *arguments: str) -> int:
     return int(re.findall(r"(\d+) passed", done.stdout)[-1])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "count"),
     [
@@ -123,6 +124,7 @@ def test_no_test_sees_the_keys_of_another(
         assert database_0.add("first", run)
 
 
+@pytest.mark.slow
 def test_a_node_that_cannot_start_is_reported_with_its_log_and_leaves_nothing() -> None:
     cluster = Cluster(1, flags=["--no-such-flag"])
     with pytest.raises(ClusterError, match=r"(?s)n1 exited with code 2 .*--no-such-flag"), cluster:

@@ -33,6 +33,7 @@ def test_the_audit_finds_that_replicas_match_their_owners() -> None:
     assert stale == 0
 
 
+@pytest.mark.slow
 def test_the_audit_finds_a_node_that_keeps_old_entries(monkeypatch: pytest.MonkeyPatch) -> None:
     put_in_hot = Tiering.put_in_hot
 

@@ -85,6 +85,7 @@ def digest(seed: int, hash_seed: str) -> int:
     return int(ran.stdout)
 
 
+@pytest.mark.slow
 def test_one_seed_is_one_history_whatever_the_order_of_sets() -> None:
     assert digest(2, "0") == digest(2, "4711")
     assert run(2).digest != run(3).digest

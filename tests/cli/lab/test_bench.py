@@ -194,7 +194,7 @@ def damaged(file: Path, kept: int, more: bytes) -> Path:
 
 
 @pytest.mark.parametrize("more", [b"", b"\xff" * 4000], ids=["cut off", "spoiled"])
-@pytest.mark.parametrize(("kept", "code"), [(12, 2), (30_000, 1)], ids=["at once", "later"])
+@pytest.mark.parametrize(("kept", "code"), [(12, 2), (6_000, 1)], ids=["at once", "later"])
 def test_a_damaged_trace_is_reported(
     run: Run, tmp_path: Path, kept: int, more: bytes, code: int
 ) -> None:

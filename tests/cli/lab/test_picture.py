@@ -179,6 +179,7 @@ def test_the_demo_without_matplotlib_only_says_how_to_get_its_picture(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
 def test_a_picture_is_drawn_whichever_backend_the_environment_names(tmp_path: Path) -> None:
     script = (
         "from pathlib import Path\n"

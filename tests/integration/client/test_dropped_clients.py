@@ -41,6 +41,7 @@ print("ended")
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["cycle", "failed", "late", "asyncio", "loops"])
 def test_a_client_that_is_dropped_does_not_hang_the_process(
     single: ServedCluster, kind: str

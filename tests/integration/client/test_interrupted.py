@@ -12,6 +12,7 @@ from tests.harness.served_cluster import ServedCluster
 PROGRAM = Path(__file__).with_name("interrupting.py")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", [17, pytest.param(1, marks=pytest.mark.slow)])
 @pytest.mark.parametrize("kind", ["cut", "again"])
 def test_a_client_stays_usable_wherever_it_was_interrupted(

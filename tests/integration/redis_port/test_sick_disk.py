@@ -16,6 +16,7 @@ from tests.harness.redis_cluster import RedisClusterUnderTest
 SMALL = {"hot": "1MiB", "warm": "1MiB"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["eio", "slow"])
 def test_a_value_that_getdel_did_not_find_does_not_come_back(tmp_path: Path, kind: str) -> None:
     """It is an error, or the tier is taken out and comes back without it."""

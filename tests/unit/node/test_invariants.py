@@ -17,6 +17,7 @@ from tiercluster.node.membership.serving_lease import ServingLease
 from tiercluster.node.replication.stream import HeldAnswer, HeldAnswers, Stream
 
 
+@pytest.mark.processes
 def test_an_invariant_is_checked_under_python_o() -> None:
     code = "from tiercluster.node.invariants import require; require(False, 'epochs rise')"
     ran = subprocess.run([sys.executable, "-Oc", code], capture_output=True, text=True, check=False)

@@ -54,6 +54,7 @@ def test_lines_wait_for_a_disk_that_hangs_and_too_many_are_counted(
     assert disk.getvalue() == 'a\nb\nc\n{"event": "log_lines_dropped", "count": 2}\n'
 
 
+@pytest.mark.processes
 def test_a_process_ends_although_nobody_reads_its_log() -> None:
     program = (
         "import logging; from tiercluster.node.workers.logs import log_to_stderr; "
@@ -66,6 +67,7 @@ def test_a_process_ends_although_nobody_reads_its_log() -> None:
         assert process.wait(FOREVER_S) == 0
 
 
+@pytest.mark.processes
 def test_every_line_is_json_whoever_logs_it() -> None:
     program = """
 import logging, structlog, threading, warnings
@@ -87,6 +89,7 @@ type("Dropped", (), {"__del__": lambda _: [][0]})()
     assert "IndexError" in dropped["exception"]
 
 
+@pytest.mark.processes
 def test_the_traceback_of_the_cold_process_is_a_line_of_json() -> None:
     program = (
         "from tiercluster.node.cold.__main__ import log_crash\n"

@@ -292,12 +292,14 @@ def wait_for_text(terminal: BinaryIO, text: bytes) -> None:
     wait_until(shows, f"the terminal shows {text!r}")
 
 
+@pytest.mark.slow
 def test_top_ends_when_its_terminal_is_gone_without_a_signal() -> None:
     with top_on_a_terminal() as (process, terminal):
         terminal.close()
         assert process.wait(10) == 128 + signal.SIGHUP
 
 
+@pytest.mark.slow
 def test_a_key_that_is_not_utf_8_is_passed_over() -> None:
     with top_on_a_terminal() as (_, terminal):
         terminal.write("äGd".encode("latin-1"))

@@ -66,6 +66,7 @@ def test_the_index_is_a_dict_whose_namespaces_can_be_cut(steps: list[tuple[str, 
     assert index.count == len(model)
 
 
+@pytest.mark.slow
 def test_an_entry_of_a_kibibyte_on_disk_takes_at_most_32_bytes_of_memory() -> None:
     index, disk = PackedIndex(numbers := Numbers()), ColdTier(2**30)
     block, count = Block(), 40_000

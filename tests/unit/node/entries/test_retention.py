@@ -42,6 +42,7 @@ def selective(world: World) -> World:
 # --- admission ----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_keys_that_are_missed_once_do_not_displace_others_from_a_full_disk() -> None:
     world = selective(World())
     read_through(world, range(5000, 5000 + 2 * ROOM))
@@ -70,6 +71,7 @@ def test_a_bulk_load_is_admitted() -> None:
     assert all(world.place(number) for number in range(5000, 5080))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("use", [World.get, World.incr, lambda w, name: w.get_meta(name, True)])
 def test_an_entry_that_was_used_in_hot_is_admitted(use: Callable[[World, str], object]) -> None:
     world = selective(World())
@@ -84,6 +86,7 @@ def test_an_entry_that_was_used_in_hot_is_admitted(use: Callable[[World, str], o
     assert (world.place("used"), world.place("unused")) == ("warm", None)
 
 
+@pytest.mark.slow
 def test_a_disk_with_room_admits_everything() -> None:
     world = selective(World(settings(cold=64 * MiB)))
     assert counter(world, "not_admitted") == counter(world, "second_chances") == 0
@@ -98,6 +101,7 @@ def test_a_disk_whose_keys_were_deleted_has_room() -> None:
     assert read_through(world, range(5000, 5150)) == 150
 
 
+@pytest.mark.slow
 def test_everything_is_admitted_again_when_new_keys_do_return() -> None:
     world = selective(World())
 
@@ -238,6 +242,7 @@ def test_dead_bytes_leave_the_disk_before_live_ones(size: int) -> None:
     assert all(world.get(number) == noise(number, size) for number in range(count))
 
 
+@pytest.mark.slow
 def test_small_entries_that_stay_do_not_count_for_the_dead_large_ones_in_their_blocks() -> None:
     world = only(Tier.WARM, Tier.COLD)
     for round_ in range(1500):

@@ -102,6 +102,7 @@ def test_a_page_whose_disk_goes_out_after_it_was_read_does_not_count_as_sent() -
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
+@pytest.mark.slow
 def test_a_backfill_is_never_far_ahead_of_the_confirmations() -> None:
     cluster, _ = backfilled(1500)
     cluster.recover("n2", Tier.COLD)
@@ -111,6 +112,7 @@ def test_a_backfill_is_never_far_ahead_of_the_confirmations() -> None:
     assert cluster["n1"].counter("slots_being_backfilled")
 
 
+@pytest.mark.slow
 def test_a_backfill_waits_for_the_receiver_s_disk_and_drops_nothing() -> None:
     cluster, values = backfilled(1500)
     cluster.recover("n2", Tier.COLD)
