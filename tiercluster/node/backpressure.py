@@ -19,6 +19,7 @@ SLOW_S = 30.0  # time for a client to read an answer, or to authenticate
 
 PORT_TURN_S = 0.004  # after this much of a turn, a port begins no more work
 MAX_OUTPUT_BYTES = 2**20  # above it, no more requests of the connection begin
+MAX_JOINED_BYTES = 2 * LARGE_BYTES  # copying so much output costs less than a second send
 MAX_HELD_BYTES = 256 * 2**20  # of requests, batches and unsent answers, of all clients of a port
 FAIR_BYTES = 2**18  # a client that holds less is never dropped for the others
 # Input that is read before its requests can begin; see `ConnectionLimits.may_read`.
@@ -75,8 +76,8 @@ class Output:
         return taken
 
     def take_view(self) -> bytes | memoryview:
-        """Like `take`, but of a large piece only the beginning is copied."""
-        if self.size_bytes <= LARGE_BYTES:
+        """Like `take`, but above MAX_JOINED_BYTES only a large piece's beginning is copied."""
+        if self.size_bytes <= MAX_JOINED_BYTES:
             return self.take()
         some = self._take_some(min(max(len(self._pieces[0]), LARGE_BYTES), MAX_OUTPUT_BYTES))
         return some[0] if len(some) == 1 else b"".join(some)
@@ -171,9 +172,10 @@ class Connection:
     def sent(self, output: bytes | memoryview, count: int, now: float) -> None:
         """The socket has accepted ``count`` bytes of this output. Refusals are output too, so they
         do not extend the time to authenticate."""
-        self.unsent = memoryview(output)[count:] if count < len(output) else b""
-        if not self.unsent:
-            self.is_stuck = False
+        if count < len(output):
+            self.unsent = memoryview(output)[count:]
+        else:
+            self.unsent, self.is_stuck = b"", False
         if count and self.protocol.is_identified:
             self.progress_at = now
 

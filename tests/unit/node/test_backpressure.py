@@ -57,6 +57,12 @@ def test_answers_do_not_extend_the_time_to_authenticate(is_identified: bool) -> 
     assert world.dropped == ([] if is_identified else [(connection, "unknown")])
 
 
+def test_the_answer_to_a_bulk_get_of_small_values_leaves_in_one_send() -> None:
+    output, pieces = Output(), (b"header", bytes(100 * 1024))
+    output.add(pieces)
+    assert output.take_view() == b"".join(pieces)
+
+
 def test_what_a_dropped_connection_still_holds_counts_until_it_is_freed() -> None:
     world, half = TcpWorld(), MAX_HELD_BYTES // 2
     world.running_bytes = half
