@@ -122,9 +122,8 @@ class EntryStore:
         tier, and from after its slot's last gap. Every judgement of a hot entry begins here."""
         by_slot, min_epochs = self.directory.rows, self.directory.min_epochs
         stamps, expires = self.hot.stamps, self.hot.expires
-        rows: list[int] = []
-        for key in keys:
-            slot = slots[len(rows)]
+        rows = []
+        for key, slot in zip(keys, slots):  # noqa: B905 - the keyword costs as much as a lookup
             row = by_slot[slot].get(key, 0)
             born, stored_in = stamps[row]
             # The minimum epoch keeps invariant I3. Without it:
@@ -132,8 +131,10 @@ class EntryStore:
             # 2. The next owner acknowledges x = 2.
             # 3. This node returns and owns the slot again. Its entry has not expired, and nobody
             #    has told it of the write, so it would serve x = 1.
-            is_current = born >= min_epochs[slot] and stored_in == generation and expires[row] > at
-            rows.append(row if is_current else 0)
+            if born >= min_epochs[slot] and stored_in == generation and expires[row] > at:
+                rows.append(row)
+            else:
+                rows.append(0)
         return rows
 
     def visible_rows(self, keys: Sequence[bytes], slots: Sequence[int], now: float) -> list[int]:
@@ -168,14 +169,15 @@ class EntryStore:
     ) -> tuple[list[int], list[int], list[bytes]]:
         """The size, flags and value of each key, counted as a hit. MISS, 0 and b"" for a key that
         is left to `find`: one that is not visible in hot, or any while a fault is injected."""
-        hot, freq = self.hot, self.hot.policy.freq
+        hot = self.hot
+        freq, all_flags, all_values = hot.policy.freq, hot.flags, hot.values
         sizes, flags, values = [], [], []
         rows = [0] * len(keys) if hot.faults.is_on else self.visible_rows(keys, slots, now)
         for row in rows:
-            if row and freq[row] < MAX_FREQ:
+            if freq[row] < MAX_FREQ and row:
                 freq[row] += 1
-            values.append(value := hot.values[row])
-            flags.append(hot.flags[row])
+            values.append(value := all_values[row])
+            flags.append(all_flags[row])
             sizes.append(len(value) if row else MISS)
         if any(rows):
             self._hot_breaker.record_success(now)

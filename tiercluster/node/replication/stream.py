@@ -403,7 +403,7 @@ class HeldAnswers:
 
     def is_dirty(self, keys: Sequence[bytes]) -> bool:
         """Whether any of these keys has unconfirmed changes."""
-        return not self._dirty.keys().isdisjoint(keys)
+        return not self._dirty.keys().isdisjoint(keys) if self._dirty else False
 
     def queued(self, keys: Iterable[bytes]) -> None:
         """Count one more unconfirmed change for each of these keys."""

@@ -160,8 +160,9 @@ class _DirectProtocol:
         except WireError:  # not one of our clients
             self.is_finished = True
         self.body = reader.body
-        self.held_bytes += len(data) + reader.held_bytes  # at most; exact once no request waits
         self.resume()
+        if self.is_paused:  # an upper bound; `resume` counts exactly once no request waits
+            self.held_bytes += len(data) + reader.held_bytes
 
     def _read_token(self, data: bytes) -> bytes:
         """What follows a valid token; otherwise nothing."""
