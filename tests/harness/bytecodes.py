@@ -1,0 +1,217 @@
+"""Counts the bytecode instructions of a call: `./dev python -m tests.harness.bytecodes [--record]`.
+
+A real `Client` calls three real `ShardWorker` threads over real sockets; this program takes the
+place of their control workers. Three things make the counts independent of the machine's load:
+
+- The package's clock stands still during a counted call, so no timer fires and no time slice ends.
+- The counts are read while all shards wait for input, so they cover whole turns.
+- The cheapest of several calls is taken, because ZeroMQ sometimes wakes a shard for nothing.
+
+Work inside C functions and the kernel is not counted: `benchmarks/peers.py --before` shows that.
+"""
+
+from __future__ import annotations
+
+import argparse
+import inspect
+import json
+import os
+import select
+import struct
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import redirect_stdout
+from dataclasses import replace
+from itertools import count, islice
+from pathlib import Path
+from types import FrameType
+from typing import Any
+from unittest.mock import patch
+
+from tiercluster import Client
+from tiercluster.common.clock import monotonic
+from tiercluster.node.messages import ConsensusReport, UseMap, Withhold
+from tiercluster.node.settings import NodeSettings
+from tiercluster.node.workers.shard import ShardWorker
+
+from .memory_cluster import MemoryCluster, joined
+from .ports import free_ports
+
+RECORDED = Path(__file__).with_suffix(".json")
+PYTHON = f"{sys.implementation.name} {sys.version_info.major}.{sys.version_info.minor}"
+SAMPLES = 30
+BULK = 100
+VALUE = bytes(100)  # so that the reply to a bulk get arrives in one piece
+WARM_UP_CALLS = 1500  # bulk gets, after which a node samples hot keys at its lowest rate
+WARM_UP_S = 3.0  # of the clock, for the backfills and probes of a new cluster
+STEP_S = 0.01
+STALL_S = 0.05
+TIMEOUT_S = 60
+
+Counts = Counter[str]  # instructions by function
+
+# Held by a shard except while it waits for input.
+turn_lock = threading.Lock()
+
+
+class Clock:
+    """Replaces the package's clock. It advances only while the client's calls make no progress, as
+    when they wait for the nodes' first leases."""
+
+    def __init__(self) -> None:
+        self.now = monotonic()
+        self.calls = 0
+
+    def install(self) -> None:
+        for name, module in tuple(sys.modules.items()):
+            if name.startswith("tiercluster.") and vars(module).get("monotonic") is monotonic:
+                vars(module)["monotonic"] = lambda: self.now
+        threading.Thread(target=self._advance_in_stalls, daemon=True).start()
+
+    def _advance_in_stalls(self) -> None:
+        while True:
+            before = self.calls
+            time.sleep(STALL_S)
+            if self.calls == before:
+                self.now += STEP_S
+
+
+class Tracer:
+    """Counts the instructions of one or more threads, except those of this module."""
+
+    def __init__(self) -> None:
+        self.counts = Counts()
+
+    def __call__(self, frame: FrameType, event: str, _: object) -> Tracer | None:
+        if event == "opcode":
+            self.counts[frame.f_code.co_qualname] += 1
+        elif frame.f_code.co_filename == __file__:
+            return None
+        elif event == "call":
+            self.attach(frame)
+        return self
+
+    def attach(self, frame: FrameType) -> None:
+        frame.f_trace = self
+        frame.f_trace_opcodes = True
+
+    def take(self) -> Counts:
+        taken, self.counts = self.counts, Counts()
+        return taken
+
+
+clock, in_client, in_nodes = Clock(), Tracer(), Tracer()
+is_counting = threading.Event()
+
+
+class Epoll:
+    """A shard's epoll. Its timeout follows `clock`, and it releases `turn_lock` while it waits."""
+
+    def __init__(self, real: Any) -> None:
+        self._real = real
+        self._has_lock = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._real, name)
+
+    def poll(self, timeout_s: float) -> Any:
+        if self._has_lock:
+            turn_lock.release()
+        until = clock.now + timeout_s
+        while not (ready := self._real.poll(min(timeout_s, STEP_S))) and clock.now < until:
+            pass
+        self._has_lock = turn_lock.acquire()
+        if sys.gettrace() is None and is_counting.is_set():
+            for frame, _ in traceback.walk_stack(inspect.currentframe()):
+                in_nodes(frame, "call", None)
+            sys.settrace(in_nodes)
+        return ready
+
+
+def start_shards(directory: Path) -> MemoryCluster:
+    """Start n1 to n3, which run until the process exits. The result only provides their map."""
+    joins = [
+        replace(joined(node), address=f"127.0.0.1:{port}", replicas=2)
+        for node, port in zip(("n1", "n2", "n3"), free_ports(3), strict=True)
+    ]
+    cluster, workers = MemoryCluster(joins), []
+    for member in cluster.map.members:
+        settings = NodeSettings(id=member.id, listen=member.address, data=directory / member.id)
+        with patch("select.epoll", return_value=Epoll(select.epoll())):
+            workers.append(ShardWorker(settings, member.process, lambda report: True))
+        workers[-1].bind()
+    for worker in workers:
+        worker.orders.tell(Withhold(frozenset(), True))
+        worker.orders.tell(ConsensusReport("n1", True, True, "", is_first_hand=True))
+        for state in cluster.log[1:]:
+            worker.orders.tell(UseMap(state))
+        worker.start()
+    return cluster
+
+
+def samples_of(call: Callable[[], object]) -> Iterator[tuple[Counts, Counts]]:
+    """The counts in the client and in the nodes, for each call that used the direct connection."""
+    while True:
+        sys.settrace(in_client)
+        call()
+        sys.settrace(None)
+        clock.calls += 1
+        with turn_lock:
+            client, nodes = in_client.take(), in_nodes.take()
+        if nodes["DirectPort.reply"]:
+            yield client, nodes
+        else:
+            clock.now += STEP_S
+
+
+def measure(directory: Path) -> Iterator[tuple[str, Counts]]:
+    clock.install()
+    cluster = start_shards(directory)
+    keys = list(islice((k for n in count() if cluster.owner(k := f"key{n}") == "n1"), BULK))
+    with Client(cluster.member("n1").address, timeout=TIMEOUT_S) as client:
+        client.set_many(dict.fromkeys(keys, VALUE))
+        for _ in range(WARM_UP_CALLS):
+            assert len(client.get_many(keys)) == BULK
+            clock.calls += 1
+            clock.now += WARM_UP_S / WARM_UP_CALLS
+        is_counting.set()
+        for name, call in (
+            ("get", lambda: client.get(keys[0])),
+            ("get_many", lambda: client.get_many(keys)),
+            ("replicated set", lambda: client.set(keys[0], VALUE)),
+        ):
+            in_clients, in_shards = zip(*islice(samples_of(call), SAMPLES), strict=True)
+            assert all(one["ShardWorker.send_peer"] for one in in_shards if "replicated" in name)
+            yield f"{name}, client", min(in_clients, key=Counter.total)
+            yield f"{name}, nodes", min(in_shards, key=Counter.total)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("--record", action="store_true", help=f"save the totals for {PYTHON}")
+    parser.add_argument("--functions", action="store_true", help="print each function's count")
+    asked = parser.parse_args()
+    # The kernel times the client's wait for a reply, and a traced node would always be too late.
+    long_wait = patch("tiercluster.cluster.net.direct._WAIT", struct.pack("@ll", TIMEOUT_S, 0))
+    with (
+        tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as directory,
+        redirect_stdout(sys.stderr),  # the nodes' log
+        long_wait,
+    ):
+        counted = dict(measure(Path(directory)))
+        turn_lock.acquire()  # stops the shards
+    totals = {name: counts.total() for name, counts in counted.items()}
+    if asked.record:
+        recorded = json.loads(RECORDED.read_text()) | {PYTHON: totals}
+        RECORDED.write_text(json.dumps(recorded, indent=2) + "\n")
+    print(json.dumps(counted if asked.functions else totals, indent=2), flush=True)
+    os._exit(0)  # the shards still own their sockets; the cold processes end with their parent
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,25 @@
+"""The most frequent calls do not become more expensive unnoticed, in the client or in the nodes."""
+
+from __future__ import annotations
+
+import json
+import select
+
+import pytest
+
+from tests import ROOT
+from tests.harness import bytecodes
+from tests.harness.process import python_output
+
+TOLERANCE = 0.05
+RECORD = f"./dev python -m {bytecodes.__name__} --record"
+
+
+@pytest.mark.slow
+def test_gets_and_sets_run_the_recorded_number_of_instructions() -> None:
+    """A count far below its record fails too, because that record would hide the next increase."""
+    recorded = json.loads(bytecodes.RECORDED.read_text()).get(bytecodes.PYTHON)
+    if recorded is None or not hasattr(select, "epoll"):
+        pytest.skip(f"needs Linux, and figures for {bytecodes.PYTHON}: {RECORD}")
+    output = python_output("-m", bytecodes.__name__, timeout_s=600, PYTHONPATH=str(ROOT))
+    assert json.loads(output) == pytest.approx(recorded, rel=TOLERANCE), f"if intended: {RECORD}"
