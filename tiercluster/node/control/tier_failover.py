@@ -12,6 +12,7 @@ from tiercluster.node.failover.recovery_table import (
     FailoverAttempt,
     attempt_recovery,
 )
+from tiercluster.node.failover.tier_health import is_trip_over
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.messages import DrainDone, Probed, ProbeDenied, ShardStats, TierTripped
 from tiercluster.node.settings import RecoverySettings
@@ -118,7 +119,7 @@ class TierFailover:
             trip = self._trips.get(record.tier)
             if trip is not None:
                 trip.was_seen_out |= record.health is not Health.UP
-                if _is_back(record, trip):
+                if is_trip_over(record, trip.record, trip.was_seen_out):
                     del self._trips[record.tier]
             self.prober.use_record(record, self.is_tripped(record.tier), now, jitter)
             if record.admin is not AdminState.DRAINING:
@@ -281,12 +282,3 @@ class TierFailover:
                 del self._attempts[tier]
                 ended.append(FailoverEnded(attempt.ref, verdict, now - attempt.started))
         return ended
-
-
-def _is_back(record: TierRecord, trip: _Trip) -> bool:
-    """Whether the map lets the shard use the tier again; the same rule as in `tier_health`."""
-    if record.health is not Health.UP or record.suspect:
-        return False
-    if trip.was_seen_out or record.generation != trip.record.generation:
-        return True
-    return record.since_version > trip.record.since_version and record.admin is trip.record.admin

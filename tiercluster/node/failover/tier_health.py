@@ -71,19 +71,30 @@ class LocalTier:
             self.closed_generation = None
         if self.tripped_in is not None:
             self.was_seen_out |= record.health is not Health.UP
-            if self._is_back(record, self.tripped_in):
+            if is_trip_over(record, self.tripped_in, self.was_seen_out):
                 self.tripped_in = None
                 self.breaker.reset(now)
                 # A join makes a tier usable without any probe, even if its store did not open.
                 self.is_doubted = not self.was_seen_out
 
-    def _is_back(self, record: TierRecord, then: TierRecord) -> bool:
-        if record.health is not Health.UP or record.suspect:
-            return False
-        if self.was_seen_out or record.generation != then.generation:
-            return True
-        # A DOWN may have come and gone between two maps. A drain in between is not a recovery.
-        return record.since_version > then.since_version and record.admin is then.admin
+
+def is_trip_over(record: TierRecord, tripped_in: TierRecord, was_seen_out: bool) -> bool:
+    """Whether the map has put a tier back into service since its breaker opened.
+
+    UP alone does not prove that, because the failure may not be committed yet. The shard and the
+    control worker must agree on this rule, or one would use a tier that the other reports failed.
+
+    Args:
+        record: The tier in the current map.
+        tripped_in: The tier in the map when the breaker opened.
+        was_seen_out: Whether some map since then showed the tier as not UP.
+    """
+    if record.health is not Health.UP or record.suspect:
+        return False
+    if was_seen_out or record.generation != tripped_in.generation:
+        return True
+    # A DOWN may have come and gone between two maps. A drain in between is not a recovery.
+    return record.since_version > tripped_in.since_version and record.admin is tripped_in.admin
 
 
 class TierHealth:
