@@ -199,6 +199,11 @@ class NodeSettings:
         """This node and its peers; empty if it does not vote."""
         return tuple(sorted([(self.id, self.raft_address), *self.peers])) if self.has_vote else ()
 
+    def is_sole_voter(self, known: Voters = ()) -> bool:
+        """Whether only this node votes, and so could run a cluster without any other node.
+        ``known`` are the voters of a map; if there are none, these settings decide."""
+        return [node for node, _ in known or self.voters] == [self.id]
+
     def __post_init__(self) -> None:
         if not self.id or len(self.id.encode()) > 64 or not _is_name(self.id):
             raise ValueError(f"node id {self.id!r}: 1 to 64 letters, digits, '-', '_' or '.'")

@@ -169,7 +169,7 @@ def _with_stored_voters(settings: NodeSettings, found: DataFound, saved: TierMap
     assert found.peers is not None
     if found.group:
         return replace(settings, peers=found.peers, join=settings.join if found.peers else "")
-    if settings.peers and not saved.voters_since and list(dict(saved.raft_voters)) == [settings.id]:
+    if settings.peers and not saved.voters_since and settings.is_sole_voter(saved.raft_voters):
         # The nodes that --peer names would form a second cluster, while this one ran on alone.
         peers = listed(dict(settings.peers))
         raise ValueError(OTHER_VOTERS.format(data=settings.data, node=settings.id, peers=peers))
@@ -245,14 +245,9 @@ class Identity:
         """
         if self._check or (self.rollback and self.rollback.since == tier_map.recovered_in):
             return False
-        if self._is_sole_voter(tier_map):
+        if self._settings.is_sole_voter(tier_map.raft_voters):
             return now >= self._started_at + self._settings.discovery_wait_s
         return bool(tier_map.members) or not self._settings.joins_through
-
-    def _is_sole_voter(self, tier_map: TierMap) -> bool:
-        """Whether only this node votes: by the map, or by its flags if the map names no voters."""
-        voters = tier_map.raft_voters or self._settings.voters
-        return [node for node, _ in voters] == [self._settings.id]
 
     def use_map(self, tier_map: TierMap) -> None:
         """Forget the strangers whose member has joined again, or was removed."""
@@ -336,7 +331,9 @@ class Identity:
         """Judge a cluster that claims this address, and return any barrier or log line now due."""
         # A node without a map may be a member that lags. Only the sole voter can be sure that its
         # log is empty, once it has caught up with that.
-        is_known = bool(tier_map.founded) or (is_caught_up and self._is_sole_voter(tier_map))
+        is_known = bool(tier_map.founded) or (
+            is_caught_up and self._settings.is_sole_voter(tier_map.raft_voters)
+        )
         if self._sender is not None and is_known:
             self._judge(self._sender, tier_map)
             self._sender = None

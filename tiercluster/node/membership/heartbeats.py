@@ -436,7 +436,7 @@ class Heartbeats:
         mine, theirs = ours.history, History(other.recovered_in, other.recovery, other.version)
         is_stranger = are_strangers(other.founded, ours.founded)
         # A node without a map may be meant for a new cluster: if it has another id, or no flags.
-        is_meant = other.expects == self._settings.id and len(self._settings.voters) != 1
+        is_meant = other.expects == self._settings.id and not self._settings.is_sole_voter()
         is_ours = not is_stranger and (bool(ours.founded) or is_meant)
         if is_ours and mine.must_resolve_split_brain(theirs):
             self._outbox.append(ToControl(SplitBrainDetected(mine.recovered_in, theirs.version)))
