@@ -162,9 +162,11 @@ class AdminRequests:
             overdue = [w.token for w in self._commands.values() if now >= w.until]
             late = [_refused(token, Status.NO_QUORUM, text) for token in overdue]
         answers += self._remove(late)
-        return [self._again(w, now) for w in self._commands.values() if now >= w.again_at], answers
+        return [
+            self._schedule_repeat(w, now) for w in self._commands.values() if now >= w.again_at
+        ], answers
 
-    def _again(self, waiting: _Waiting, now: float) -> bytes:
+    def _schedule_repeat(self, waiting: _Waiting, now: float) -> bytes:
         """Schedule the next repetition of a command, and return its frame."""
         waiting.again_at = now + AGAIN_S
         return waiting.frame

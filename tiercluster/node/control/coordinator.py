@@ -184,7 +184,7 @@ class Coordinator:
         self._discount_pause(now)
         if isinstance(event, PingReceived):  # frequent, and needs no action at once
             self._ping_received(event)
-            return self._drain_actions()
+            return self._take_actions()
         if not isinstance(event, ShardTurn) or event.is_news:
             self._rests_until = 0.0
         if isinstance(event, ShardTurn):
@@ -195,10 +195,10 @@ class Coordinator:
             self._rebalance.note(self._settings.id, mine, event.version, event.fully_synced)
             if not self._consensus.is_voting:
                 self._actions += map(Suspect, sorted(event.unreachable))
-            return self._drain_actions()
+            return self._take_actions()
         if isinstance(event, PeerLatency):
             self._slow.peer_measured(event, now)
-            return self._drain_actions()
+            return self._take_actions()
         if isinstance(event, TierTripped | RecoveryAttempted | DrainDone | ServingChanged):
             self._actions.append(_log_line(event))
         match event:
@@ -390,7 +390,7 @@ class Coordinator:
         self._hand_over(now)
         self._update_shard()
         if now < self._rests_until and self._detector.is_idle:
-            return self._drain_actions()
+            return self._take_actions()
         self._consensus.compare_voters(self._state.map, now)
         jitter = self._jitter()
         map_, takes_part = self._state.map, self._lifecycle.takes_part
@@ -406,7 +406,7 @@ class Coordinator:
         self._actions += [TellShard(RunProbe(tier)) for tier in dict.fromkeys(probes)]
         is_caught_up, incarnation = self._consensus.is_caught_up, self._lifecycle.incarnation
         if is_caught_up:
-            proposals += self._start_proposals(now)
+            proposals += self._resumption_proposals(now)
         if takes_part and is_caught_up and not (map_.is_stopped or self._resumption.is_in_doubt):
             proposals += self._detector.proposals
             have_all = self._rebalance.serving_have_all(map_)
@@ -427,14 +427,14 @@ class Coordinator:
         proposals += own_proposals
         self._actions += actions
         is_starting = map_.is_stopped or self._resumption.is_in_doubt
-        self._note_calm(bool(proposals) or self.is_stopping or is_starting, now)
+        self._choose_tick_rate(bool(proposals) or self.is_stopping or is_starting, now)
         self._propose(proposals, now, wall)
         self._end_attempts(now)
         self._tick_admin(now)
         self._ask_barrier(now)
         self._actions += self._lifecycle.become_ready(is_caught_up, self._serving.serving, now)
         self._actions += self._lifecycle.finish(now)
-        return self._drain_actions()
+        return self._take_actions()
 
     def _discount_pause(self, now: float) -> None:
         """Extend the timeouts by the time in which the control worker did not run.
@@ -448,7 +448,7 @@ class Coordinator:
             self._resumption.held_up(paused_s)
             self._consensus.held_up(paused_s)
 
-    def _start_proposals(self, now: float) -> list[Proposal]:
+    def _resumption_proposals(self, now: float) -> list[Proposal]:
         """The proposals that detect an uncommitted cluster stop, or resume a stopped cluster.
 
         Silent members are reported during a stop, too: a dead member that stayed UP would keep the
@@ -471,7 +471,7 @@ class Coordinator:
             self._actions += actions
         return proposals + (self._detector.proposals if map_.is_stopped else [])
 
-    def _note_calm(self, is_busy: bool, now: float) -> None:
+    def _choose_tick_rate(self, is_busy: bool, now: float) -> None:
         """Save CPU on an idle node. With nothing pending, ticks come less often (CALM_S). If the
         tiers are also healthy and no keys are moving, ticks skip most checks (REST_S)."""
         self._is_calm = self._lifecycle.is_ready and self._detector.is_idle and not is_busy
@@ -486,7 +486,7 @@ class Coordinator:
             return TICK_S
         return min(max(0.0, self._detector.next_silence() - now), CALM_S)
 
-    def _drain_actions(self) -> list[Action]:
+    def _take_actions(self) -> list[Action]:
         """Return the collected actions, and start a new list."""
         actions, self._actions = self._actions, []
         return actions

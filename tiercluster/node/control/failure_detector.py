@@ -164,7 +164,7 @@ class FailureDetector:
         self.withheld = frozenset(m.id for m in withheld)
         found = (self._command(m, now) for m in withheld if m.id not in in_flight)
         commands = [command for command in found if command is not None]
-        if commands and self._expects_more(commands, now):
+        if commands and self._awaits_more_reports(commands, now):
             commands = [c for c in commands if not isinstance(c, ReportUnreachable) or c.lost]
         self.proposals = [self._proposal(command) for command in _merged(commands)]
         return stalled_s
@@ -187,7 +187,7 @@ class FailureDetector:
             if node in self._peers and self._peers[node].incarnation == peer.incarnation:
                 self._peers[node] = peer
 
-    def _expects_more(self, commands: list[_Command], now: float) -> bool:
+    def _awaits_more_reports(self, commands: list[_Command], now: float) -> bool:
         """Whether to delay new reports briefly, because another member is about to time out.
 
         The members of a dead host were last heard at slightly different times. One command for all

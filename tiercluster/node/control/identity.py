@@ -228,13 +228,15 @@ class Identity:
             self._check = _Check(own, saved.voters_since)
         self._barriers = 0
         self._log_at = now + WAITING_S
-        self._met_as: dict[str, str] = {}  # each of `strangers`, with its incarnation then
+        self._stranger_incarnations: dict[
+            str, str
+        ] = {}  # each of `strangers`, with its incarnation then
         self.refusal = ""
         self.rollback: SplitBrainDetected | None = None
 
     @property
     def strangers(self) -> tuple[str, ...]:
-        return tuple(sorted(self._met_as))
+        return tuple(sorted(self._stranger_incarnations))
 
     def allows_join(self, tier_map: TierMap, now: float) -> bool:
         """Whether the node may join, which requires that its log is not in doubt.
@@ -251,9 +253,9 @@ class Identity:
 
     def use_map(self, tier_map: TierMap) -> None:
         """Forget the strangers whose member has joined again, or was removed."""
-        self._met_as = {
+        self._stranger_incarnations = {
             node: incarnation
-            for node, incarnation in self._met_as.items()
+            for node, incarnation in self._stranger_incarnations.items()
             if (member := tier_map.member(node))
             and member.incarnation == incarnation
             and member.state is not NodeState.LEFT
@@ -296,9 +298,9 @@ class Identity:
     def _stranger_answered(self, node: str, tier_map: TierMap) -> list[Action]:
         """Record and log, once, that another cluster answers at this member's address."""
         member = tier_map.member(node)
-        if member is None or member.state is NodeState.LEFT or node in self._met_as:
+        if member is None or member.state is NodeState.LEFT or node in self._stranger_incarnations:
             return []
-        self._met_as[node] = member.incarnation
+        self._stranger_incarnations[node] = member.incarnation
         return [log("critical", "stranger_met", member=node, address=member.address)]
 
     def barrier_done(self, done: BarrierDone, tier_map: TierMap) -> list[Action]:

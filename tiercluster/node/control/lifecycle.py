@@ -135,7 +135,7 @@ class Lifecycle:
         self._leave_by: float | None = None
         self._is_finished = False
         self._refusal = ""  # the advice that was logged for the current removal
-        self._dismissal = ""  # the error to exit with, if the cluster rejects this node
+        self._exit_error = ""  # the error to exit with, if the cluster rejects this node
         self._stays = settings.has_vote  # whether the process keeps running after a removal
 
     @property
@@ -209,14 +209,19 @@ class Lifecycle:
         is_ours = me is not None and me.incarnation == self.incarnation
         if me is not None and me.state is NodeState.LEFT:
             self.stage = JoinStage.REMOVED
-        elif me is not None and is_ours and me.state is NodeState.UP and not self._is_left_over(me):
+        elif (
+            me is not None
+            and is_ours
+            and me.state is NodeState.UP
+            and not self._was_declared_stopped(me)
+        ):
             self.stage = JoinStage.JOINED
         elif is_ours or before is not JoinStage.OUTSIDE:
             self.stage = JoinStage.OUTSIDE
             self._joins += 1
         return [] if self.stage is before else self._stage_changed(tier_map, now)
 
-    def _is_left_over(self, me: Member) -> bool:
+    def _was_declared_stopped(self, me: Member) -> bool:
         """Whether the cluster was declared stopped (`AwaitDisks`) while this process kept running.
         The process then has to join again."""
         return me.since_version < self._map.stop.since and not (me.stopping or self.is_stopping)
@@ -357,7 +362,7 @@ class Lifecycle:
         if self._stays:
             return [removed]
         # The stop continues even if the node is restored meanwhile, and must end with an error.
-        self._dismissal = self._refusal
+        self._exit_error = self._refusal
         return [removed, *self.stop(now)]
 
     def superseded(self, voters: str, now: float) -> list[Action]:
@@ -377,14 +382,14 @@ class Lifecycle:
     @property
     def is_superseded(self) -> bool:
         """Whether the node is exiting because the cluster rejects it, and so must not serve."""
-        return bool(self._dismissal)
+        return bool(self._exit_error)
 
     def end(self, remedy: str, now: float) -> list[Action]:
         """Stop serving at once, and exit with ``remedy`` as the error."""
-        if self._dismissal:
+        if self._exit_error:
             return []
-        self._dismissal = remedy
-        return [log("critical", "superseded", remedy=self._dismissal), *self.stop(now)]
+        self._exit_error = remedy
+        return [log("critical", "superseded", remedy=self._exit_error), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
         """Announce readiness once: when the node serves, or READY_TIMEOUT_S after its join."""
@@ -585,7 +590,7 @@ class Lifecycle:
             return []
         self._is_finished = True
         ok = not self._counters["shard_failures"]
-        return [log("info", "stopped", told_the_cluster=has_left), Finish(ok, self._dismissal)]
+        return [log("info", "stopped", told_the_cluster=has_left), Finish(ok, self._exit_error)]
 
 
 def _stopping(tier_map: TierMap) -> set[str]:
@@ -610,8 +615,8 @@ def hold_down_s(losses: Sequence[Event], wall: float, longest_s: float) -> float
     recent = sum(abs(present - loss.time) < LATELY_S for loss in losses)
     if recent <= FREE_LOSSES:
         return 0.0
-    whole_s = min(2.0 ** (recent - FREE_LOSSES - 1), longest_s)
-    return max(0.0, whole_s - (present - last))
+    total_s = min(2.0 ** (recent - FREE_LOSSES - 1), longest_s)
+    return max(0.0, total_s - (present - last))
 
 
 def losses_of(node: str, events: Iterable[Event]) -> list[Event]:

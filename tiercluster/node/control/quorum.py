@@ -56,7 +56,7 @@ class QuorumStatus:
         self._token = token
         self._started_at = now
         self._join, self._seed = join, seed
-        self._leader_status = self._own = LeaderStatus(None, False, False, 0)
+        self._leader_status = self._worker_status = LeaderStatus(None, False, False, 0)
         self._quorum_lost_at: float | None = now
         self._barriers = 0
         self._barrier_due = now
@@ -68,7 +68,7 @@ class QuorumStatus:
         self.is_left_behind = self._is_alone = False
         self._is_stalled = False  # whether the Raft worker's loop hangs
         self.lost_split_brain_in = 0  # the version of a forced reconfiguration not yet applied
-        self._obeyed_at = -math.inf
+        self._resubscribed_at = -math.inf
         self.split_brain: SplitBrainDetected | None = None
         self._differs_since: float | None = None
         self._other_voters = ""
@@ -111,9 +111,9 @@ class QuorumStatus:
     ) -> list[Action]:
         """Subscribe at the member that has the surviving history, at most once in ALONE_S. A quorum
         of this node's Raft worker no longer counts, because its log was abandoned."""
-        if now - self._obeyed_at < ALONE_S:
+        if now - self._resubscribed_at < ALONE_S:
             return []
-        self.lost_split_brain_in, self._obeyed_at, self._barrier_due = version, now, now
+        self.lost_split_brain_in, self._resubscribed_at, self._barrier_due = version, now, now
         line = log("warning", "voters_were_recovered", map_version=version, at=address)
         return [line, SubscribeToFeed(state, address, anew=True)]
 
@@ -133,15 +133,15 @@ class QuorumStatus:
         """Record a status from the Raft worker, which has a term, or from the feed, which has none.
         Late reports from a feed that is no longer in use are ignored."""
         if leader_status.term:
-            self._own = leader_status
+            self._worker_status = leader_status
         elif not self._uses_feed:
             return
-        self._use(leader_status, now)
+        self._use_status(leader_status, now)
 
     def note_commit(self, now: float) -> None:
         """A barrier or a join of this process was committed, which proves a quorum."""
         if self._uses_feed:  # the feed's next report, within seconds, confirms or corrects this
-            self._use(replace(self._leader_status, quorum=True), now)
+            self._use_status(replace(self._leader_status, quorum=True), now)
         elif self._quorum_lost_at is not None:
             # A Raft worker reports only changes, so it would never repeat that it has no quorum.
             self._quorum_lost_at = now
@@ -158,7 +158,7 @@ class QuorumStatus:
     def is_voting(self) -> bool:
         """Whether this node's own Raft worker works, and has a quorum."""
         is_out = bool(self.sick) or self._is_stalled or self.is_left_behind
-        return self.is_voter and not is_out and self._own.quorum
+        return self.is_voter and not is_out and self._worker_status.quorum
 
     def use_role(self, has_vote: bool) -> None:
         """Become a voter or a non-voter, and forget the troubles of the replaced Raft worker."""
@@ -168,13 +168,15 @@ class QuorumStatus:
     def _healed(self, now: float) -> None:
         """Go back to the recovered Raft worker's last status, since it reports only changes."""
         self.sick = ""
-        self._use(self._own, now)
+        self._use_status(self._worker_status, now)
 
     def _stalled(self, is_stalled: bool, now: float) -> None:
         """Assume no quorum while the Raft worker hangs, since its last status may be outdated."""
         self._is_stalled = is_stalled
         if not self.sick:
-            self._use(LeaderStatus(None, False, False, 0) if is_stalled else self._own, now)
+            self._use_status(
+                LeaderStatus(None, False, False, 0) if is_stalled else self._worker_status, now
+            )
 
     # --- left behind: the others decide, but the Raft worker does not hear of it ----------------
 
@@ -193,7 +195,7 @@ class QuorumStatus:
         if self.lost_split_brain_in:
             if version < self.lost_split_brain_in:
                 return []
-            self.lost_split_brain_in, self._obeyed_at = 0, -math.inf
+            self.lost_split_brain_in, self._resubscribed_at = 0, -math.inf
             return [] if self.sick or self.is_left_behind else [LeaveFeed()]
         if not self._update_left_behind(version, now) or self.sick:
             return []
@@ -213,7 +215,7 @@ class QuorumStatus:
         member has a map newer than ``version``, or the quorum has been missing for ALONE_S, so that
         the voters may have changed.
         """
-        if self._join or self.sick or (self._own.quorum and not self._is_stalled):
+        if self._join or self.sick or (self._worker_status.quorum and not self._is_stalled):
             self._behind_since = None
             return self._set_left_behind(False, now)
         can_ask = version > 0 or bool(self._seed)
@@ -230,10 +232,10 @@ class QuorumStatus:
             return False
         self.is_left_behind = is_left_behind
         if not is_left_behind and not self.sick:
-            self._use(self._own, now)
+            self._use_status(self._worker_status, now)
         return True
 
-    def _use(self, leader_status: LeaderStatus, now: float) -> None:
+    def _use_status(self, leader_status: LeaderStatus, now: float) -> None:
         """Make this status the current one, and note when the quorum was lost."""
         self._leader_status = leader_status
         if leader_status.quorum:

@@ -63,7 +63,9 @@ class Rebalancer:
             return []
         names, version = {m.id for m in serving}, tier_map.version
         has_all = all(
-            self._has_all(m, version) and names.isdisjoint(m.out_of_sync) and not m.unreachable_by
+            self._is_fully_synced(m, version)
+            and names.isdisjoint(m.out_of_sync)
+            and not m.unreachable_by
             for m in tier_map.members
             if m.serves or is_newcomer(tier_map, m)
         )
@@ -74,9 +76,9 @@ class Rebalancer:
 
     def serving_have_all(self, tier_map: TierMap) -> bool:
         """Whether every serving member is fully synced under this map."""
-        return all(self._has_all(member, tier_map.version) for member in tier_map.serving)
+        return all(self._is_fully_synced(member, tier_map.version) for member in tier_map.serving)
 
-    def _has_all(self, member: Member, version: int) -> bool:
+    def _is_fully_synced(self, member: Member, version: int) -> bool:
         """Whether the member's current incarnation is fully synced under this very map version."""
         return self._fully_synced.get(member.id) == (member.incarnation, version)
 
@@ -97,7 +99,7 @@ class Rebalancer:
         me = tier_map.member(self._node)
         if me is None or not (is_stopping or me.is_going) or not self.has_to_hand_over(tier_map):
             return []
-        along = _going_along(me, tier_map, is_stopping)
+        along = _leaving_together(me, tier_map, is_stopping)
         # If this node gave up its keys first, and let the others catch up afterwards:
         # 1. A replica of ours is still being backfilled, so we have the only copy of some keys.
         # 2. We hand over. The replica owns those keys now, and we keep nothing.
@@ -121,12 +123,12 @@ class Rebalancer:
         names, version = {m.id for m in going}, tier_map.version
         others = [m for m in tier_map.serving if m.id not in names]
         are_fully_synced = all(
-            self._has_all(m, version) and names.isdisjoint(m.out_of_sync) for m in others
+            self._is_fully_synced(m, version) and names.isdisjoint(m.out_of_sync) for m in others
         )
         return bool(others) and are_fully_synced
 
 
-def _going_along(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
+def _leaving_together(me: Member, tier_map: TierMap, is_stopping: bool) -> list[Member]:
     """The other members of this machine that can hand over in the same command as ``me``.
 
     They must be leaving for the same reason. The list is empty if together they have all copies of

@@ -39,7 +39,7 @@ class ReplicaHealth:
         self._node = node
         self._unreachable: frozenset[str] = frozenset()
         self._silent_since: dict[str, float] = {}
-        self._seen_at: dict[str, float] = {}  # when a peer was last unreachable
+        self._unreachable_at: dict[str, float] = {}  # when a peer was last unreachable
         self._in_sync_after_s: dict[str, float] = {}  # required contact, by peer once out of sync
         # The members that are out of sync with this node, in the last map seen.
         self._out_of_sync: frozenset[str] = frozenset()
@@ -56,7 +56,7 @@ class ReplicaHealth:
         self._unreachable, self._is_fully_synced = turn.unreachable, turn.fully_synced
         self._is_full, self._timeout_multiplier = turn.is_full, turn.timeout_multiplier
         self._silent_since = {n: self._silent_since.get(n, turn.at) for n in turn.unreachable}
-        self._seen_at.update(dict.fromkeys(turn.unreachable, turn.at))
+        self._unreachable_at.update(dict.fromkeys(turn.unreachable, turn.at))
 
     def without_quorum(self, now: float) -> None:
         """Restart the timers of silent peers while there is no quorum. All members may have stalled
@@ -131,7 +131,7 @@ class ReplicaHealth:
         for member in tier_map.members:
             if member.state is not NodeState.UP or member.id == self._node:
                 continue
-            is_out_of_sync, is_out = self._node in member.out_of_sync, self._is_out(member)
+            is_out_of_sync, is_out = self._node in member.out_of_sync, self._is_unreachable(member)
             wanted = is_out and not (
                 is_out_of_sync or is_cut_off or self._is_spared(member.id, now)
             )
@@ -144,7 +144,7 @@ class ReplicaHealth:
                     by_incarnation=incarnation,
                     evidence=evidence(reason="confirms no writes"),
                 )
-            elif is_out_of_sync and self._is_back(member.id, now):
+            elif is_out_of_sync and self._is_reachable_again(member.id, now):
                 command = ReplicaInSync(
                     id="",
                     by=self._node,
@@ -183,9 +183,9 @@ class ReplicaHealth:
         grantors = set(tier_map.grantors) - {self._node}
         others = [m for m in tier_map.members if m.state is NodeState.UP and m.id in grantors]
         is_suspected = tier_map.is_on_etcd or bool(me.unreachable_by)
-        return is_suspected and 2 * sum(map(self._is_out, others)) > len(others)
+        return is_suspected and 2 * sum(map(self._is_unreachable, others)) > len(others)
 
-    def _is_out(self, member: Member) -> bool:
+    def _is_unreachable(self, member: Member) -> bool:
         """Whether the shard reports the member's current incarnation unreachable."""
         return member.id in self._unreachable and self._shard_version >= member.since_version
 
@@ -194,9 +194,9 @@ class ReplicaHealth:
         out-of-sync replica discards its copies, which may be the only ones."""
         return not self._is_fully_synced and now < self._silent_since[node] + SPARED_S
 
-    def _is_back(self, node: str, now: float) -> bool:
+    def _is_reachable_again(self, node: str, now: float) -> bool:
         """Whether an out-of-sync peer has been reachable for long enough to be a replica again."""
-        return now - self._seen_at.get(node, 0.0) > self._in_sync_after_s[node]
+        return now - self._unreachable_at.get(node, 0.0) > self._in_sync_after_s[node]
 
     def _note_out_of_sync(self, tier_map: TierMap, now: float) -> None:
         """Double a peer's waiting time whenever it goes out of sync again, and forget that after
@@ -206,7 +206,7 @@ class ReplicaHealth:
             was = self._in_sync_after_s.get(node)
             longer = IN_SYNC_AFTER_S if was is None else min(2 * was, MAX_IN_SYNC_AFTER_S)
             self._in_sync_after_s[node] = longer
-        calm = [n for n in self._in_sync_after_s if now - self._seen_at.get(n, 0.0) > CALM_S]
+        calm = [n for n in self._in_sync_after_s if now - self._unreachable_at.get(n, 0.0) > CALM_S]
         for node in set(calm) - out_of_sync:
             del self._in_sync_after_s[node]
         self._out_of_sync = out_of_sync

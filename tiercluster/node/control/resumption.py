@@ -91,7 +91,9 @@ class Resumption:
         disk: empty if there is none, and None until the disk is open.
         """
         node = self._settings.id
-        self._knows_of_disks = _do_few_run_on(tier_map, self._closed | {node: disk_of or ""})
+        self._knows_of_disks = _is_only_minority_running(
+            tier_map, self._closed | {node: disk_of or ""}
+        )
         if self._is_sure and not self._knows_of_disks:
             self.holds_join = False
             return []
@@ -99,7 +101,7 @@ class Resumption:
         has_joined = me is not None and me.process == process_of(incarnation)
         has_disk = me is not None and me.serves and me.incarnation == disk_of
         self._follows_stop |= node in tier_map.grantors and any(map(_has_stopped, tier_map.voters))
-        lacked_quorum = self._follows_stop and bool(others) and _are_few(others, tier_map)
+        lacked_quorum = self._follows_stop and bool(others) and _lack_quorum(others, tier_map)
         if self._doubts_since is None and (has_disk or lacked_quorum):
             self._doubts_since = now
         is_running = any(self._heard.get(m.id) == m.incarnation for m in others)
@@ -162,7 +164,7 @@ def _has_stopped(member: Member) -> bool:
     return member.state is NodeState.DOWN and member.reason == STOPPED
 
 
-def _do_few_run_on(tier_map: TierMap, closed: dict[str, str]) -> bool:
+def _is_only_minority_running(tier_map: TierMap, closed: dict[str, str]) -> bool:
     """Whether the cluster must count as stopped, because only a minority still runs.
 
     That is so if the map shows some of the ``closed`` incarnations as serving, and the other
@@ -177,6 +179,6 @@ def _do_few_run_on(tier_map: TierMap, closed: dict[str, str]) -> bool:
     return is_any_closed and 2 * rest < len(tier_map.present) and not tier_map.is_stopped
 
 
-def _are_few(members: list[Member], tier_map: TierMap) -> bool:
+def _lack_quorum(members: list[Member], tier_map: TierMap) -> bool:
     """Whether these members include no majority of the voters, and so could commit nothing."""
     return 2 * sum(m.votes for m in members) <= len(tier_map.raft_voters or tier_map.voters)

@@ -211,9 +211,9 @@ class TierFailover:
         """Propose `TierFailed` for a tripped tier, unless the map has it out of service already."""
         if record.health is not Health.UP or record.admin is AdminState.OUT:
             return None
-        return self._down(record, trip.report.kind, trip.report.evidence)
+        return self._failure_proposal(record, trip.report.kind, trip.report.evidence)
 
-    def _down(self, record: TierRecord, reason: str, facts: Evidence) -> Proposal:
+    def _failure_proposal(self, record: TierRecord, reason: str, facts: Evidence) -> Proposal:
         """Build `TierFailed` for the tier's current generation."""
         command = TierFailed(
             id="",
@@ -233,21 +233,23 @@ class TierFailover:
             case ProbeNow():
                 return None
             case ProposeFailed(reason=reason):
-                return self._down(record, f"a probe failed: {reason}", evidence(probe=reason))
+                return self._failure_proposal(
+                    record, f"a probe failed: {reason}", evidence(probe=reason)
+                )
             case ProposeRecovering():
                 facts = evidence(probe="succeeded")
                 command = TierRecovering(
                     id="", by=node, ref=ref, generation=generation, evidence=facts
                 )
             case ProposeRecovered(successes=successes, stable_s=stable_s):
-                keep = self._keeps(record.tier)
+                keep = self._may_keep_entries(record.tier)
                 facts = evidence(probes=successes, stable_s=round(stable_s, 3), keep=int(keep))
                 command = TierRecovered(
                     id="", by=node, ref=ref, generation=generation, keep=keep, evidence=facts
                 )
         return Proposal(str(ref), (type(command).__name__, generation), command)
 
-    def _keeps(self, tier: Tier) -> bool:
+    def _may_keep_entries(self, tier: Tier) -> bool:
         """Whether a recovered tier may keep its entries. They must be intact, and the outage must
         have begun in this incarnation, which then knows every change to their keys since."""
         trip, member = self._trips.get(tier), self._member

@@ -156,7 +156,7 @@ class Drains:
                 if self._tier_health.is_drained(place) and not self._view.is_of_predecessor:
                     self._close_tier(place, lambda at: None, now)
                 continue
-            if self._is_forgotten(place):
+            if self._remove_closed_entries(place):
                 self._reopen_if_called_off(place, now)
             else:
                 self._is_forgetting = True
@@ -313,7 +313,7 @@ class Drains:
         if isinstance(outcome, Failure):
             self._tier_health.trip(COLD, outcome, now)
 
-    def _is_forgotten(self, place: int) -> bool:
+    def _remove_closed_entries(self, place: int) -> bool:
         """Remove a batch of a closed tier's entries, and return True if none are left. Only hot
         needs this; removing all its entries at once would stall the shard."""
         if place != HOT:

@@ -389,8 +389,8 @@ class Startup:
         """
         opened, me = self.undecided, self._view.me
         kept, self.in_memory = self.in_memory, None
-        if kept and me and me.disk_of == kept[0].incarnation != "" and self._counts(kept[0]):
-            self._go_on(*kept, self._store.directory.min_epochs)
+        if kept and me and me.disk_of == kept[0].incarnation != "" and self._is_seal_valid(kept[0]):
+            self._resume_replication(*kept, self._store.directory.min_epochs)
         # Two empty incarnations are no match. A process that has not joined has none, and neither
         # has a restored member in one of the old maps that a starting node applies.
         if opened is None or me is None or not me.incarnation == ownership.incarnation != "":
@@ -401,9 +401,9 @@ class Startup:
         if me.disk_of and opened.marker == (me.disk_of, me.tier(Tier.COLD).generation):
             self._resume(opened, now)
         else:
-            self._not_trusted(opened, now)
+            self._check_or_wipe(opened, now)
 
-    def _not_trusted(self, opened: ColdOpened, now: float) -> None:
+    def _check_or_wipe(self, opened: ColdOpened, now: float) -> None:
         """Handle a disk whose entries may be outdated. If the owners can check them, keep them as
         unchecked, which shortens the backfill. Otherwise wipe the disk."""
         store, every = self._store, range(SLOTS)
@@ -432,16 +432,18 @@ class Startup:
         unchecked."""
         holding, store = holding_in(opened.index), self._store
         slots = self._valid_slots(holding)
-        if not slots or not self._counts(holding):
-            self._not_trusted(opened, now)
+        if not slots or not self._is_seal_valid(holding):
+            self._check_or_wipe(opened, now)
             return
         self.adopt(opened, range(SLOTS), now)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
         # Incomplete slots may have had unchecked entries at the seal.
         store.packed.unchecked |= holding.incomplete & store.packed.index.parts.keys()
-        self._go_on(holding, _unreplicated_in(opened.index, self._wall, now), [0] * SLOTS)
+        self._resume_replication(
+            holding, _unreplicated_in(opened.index, self._wall, now), [0] * SLOTS
+        )
 
-    def _counts(self, holding: Holding) -> bool:
+    def _is_seal_valid(self, holding: Holding) -> bool:
         """Whether the sealed entries still count: no map since the seal has made this node start
         empty, including maps that this process never saw."""
         return self._view.me is not None and self._view.me.emptied_in <= holding.map.version
@@ -462,7 +464,7 @@ class Startup:
         table = holders(self._view.map)
         return frozenset(slot for slot in holding.owned if table[slot][:1] == (self._view.node,))
 
-    def _go_on(
+    def _resume_replication(
         self, holding: Holding, unreplicated: Unreplicated, min_epochs: Sequence[int]
     ) -> None:
         """Resume replication for an earlier incarnation's slots, as if this one had always held
@@ -575,9 +577,9 @@ def saved(
             "figures": [getattr(disk, name) for name in _FIGURES],
             "columns": list(map(len, table)),
             "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
-            "parts": {slot: list(map(_plain, parts)) for slot, parts in index.parts.items()},
+            "parts": {slot: list(map(_part_header, parts)) for slot, parts in index.parts.items()},
             "chunks": store.chunks.saved(),
-            "dead": list(map(_plain, dead)),
+            "dead": list(map(_part_header, dead)),
             "column_bytes": sum([len(column) * column.itemsize for column in columns]),
         }
     )
@@ -586,12 +588,12 @@ def saved(
 
 def locks_in(data: bytes) -> bytes:
     """The locks of a saved index."""
-    return bytes(_early(data, "locks")) if data else b""
+    return bytes(_leading_item(data, "locks")) if data else b""
 
 
 def holding_in(data: bytes) -> Holding:
     """The slots of a saved index, and the map under which they were held."""
-    encoded, incarnation, slots, entries = _early(data, "holding")
+    encoded, incarnation, slots, entries = _leading_item(data, "holding")
     held, owned, incomplete = map(frozenset, slots)
     return Holding(decode_map(encoded), incarnation, held, owned, incomplete, entries)
 
@@ -599,8 +601,8 @@ def holding_in(data: bytes) -> Holding:
 def _unreplicated_in(data: bytes, wall: WallClock, now: float) -> Unreplicated:
     """Read the unreplicated changes from a saved index, with expiry times on this process's
     clock."""
-    shift_s = wall.shift_s(Stamp(*_early(data, "stamp")), now)
-    plain, gapped = _early(data, "unsettled")
+    shift_s = wall.shift_s(Stamp(*_leading_item(data, "stamp")), now)
+    plain, gapped = _leading_item(data, "unsettled")
     changes: list[Change] = [
         (
             source,
@@ -619,7 +621,7 @@ def _with_locks(data: bytes, locks: bytes) -> bytes:
     return b"".join((data[:1], name, cbor2.dumps(locks), memoryview(data)[end:]))
 
 
-def _early(data: bytes, name: str) -> Any:
+def _leading_item(data: bytes, name: str) -> Any:
     """Read one of the first items of a saved index, without decoding the large remainder."""
     stream = BytesIO(data)
     stream.seek(1)  # past the head of a map of fewer than 24 items
@@ -697,7 +699,7 @@ def _plain_unreplicated(unreplicated: Unreplicated) -> tuple[object, ...]:
     )
 
 
-def _plain(part: Part) -> tuple[object, ...]:
+def _part_header(part: Part) -> tuple[object, ...]:
     """The header of one part of the packed index. Its columns are saved separately."""
     return part.first, part.earliest, len(part.words)
 
