@@ -60,7 +60,7 @@ class AsyncClient(Handle[Loops]):
     Calls made in the same iteration of the event loop are sent together. Close the client with
     `aclose`, or use it in an ``async with`` block."""
 
-    _followers: tuple[asyncio.Task[None], ...] = ()
+    _event_tasks: tuple[asyncio.Task[None], ...] = ()
 
     def _connect(self, options: Options, curve: CurveKeys | None) -> Loops:
         return Loops(options.seeds, curve)
@@ -69,10 +69,10 @@ class AsyncClient(Handle[Loops]):
         """Close all connections. Calls that are still waiting raise `Unavailable`.
 
         Unconfirmed invalidations (see `Stats`) are retried for up to 2 more seconds."""
-        followers, self._followers = self._followers, ()
-        for task in followers:
+        event_tasks, self._event_tasks = self._event_tasks, ()
+        for task in event_tasks:
             task.cancel()
-        await asyncio.gather(*followers, return_exceptions=True)
+        await asyncio.gather(*event_tasks, return_exceptions=True)
         await self._run(self._close())
 
     async def close(self) -> None:
@@ -321,7 +321,7 @@ class AsyncClient(Handle[Loops]):
         See `Client.on_event`."""
         since = (await self._run(cluster.fetch_map())).version
         task = asyncio.create_task(self._follow(callback, since))
-        self._followers = (*self._followers, task)
+        self._event_tasks = (*self._event_tasks, task)
 
     async def _follow(self, callback: Callable[[Event], object], since: int) -> None:
         seen = -1

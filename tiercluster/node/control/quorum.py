@@ -293,9 +293,9 @@ class QuorumStatus:
     def report(self, map_mismatches: int) -> ConsensusReport:
         """Summarize the consensus for `status`. ``map_mismatches`` counts the versions at which
         another member had a different map."""
-        note = self.sick or (f"following through {self._join}" if self._join else "")
+        note = self.sick or (f"getting the map from {self._join}" if self._join else "")
         if not note and self.is_left_behind and not self._is_alone:
-            note = "no contact with the leader, following another member"
+            note = "no contact with the leader, getting the map from another member"
         is_voting = not note
         mismatches = map_mismatches + (self.counted.digest_mismatches if self.counted else 0)
         leader, quorum = self._leader_status.leader, self._leader_status.quorum

@@ -481,7 +481,7 @@ class Completeness:
     all the same, as they lack more than what no tier took; each with the number of that loss.
 
     ``oversized``: slots that lack an entry too large for this node, with the number of that loss.
-    They count as complete, so that no backfill or hand-over waits for the entry. But another holder
+    They count as complete, so that no backfill or handover waits for the entry. But another holder
     may have it, so a miss there still asks the replicas."""
 
     def __init__(self) -> None:

@@ -37,7 +37,7 @@ PROBE_KEY = b"\xfeprobe"  # no wire key begins like this
 PROBE_VALUE = bytes(range(256)) * 4
 SYNC_S = 2.0  # for a probe to open the store and to sync, on top of the deadline of an operation
 CLOSING_S = 1.0  # until a probe is tried again, of a tier that a drain is closing
-TRIM_AFTER_S = 30.0  # as long as a refill waits for a tier that is out
+TRIM_AFTER_S = 30.0  # as long as a backfill waits for a tier that is out
 
 _LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
 _BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
@@ -114,7 +114,7 @@ class Probes:
             case ColdDone(_, took_s, is_empty):
                 had_blocks = self._store.packed.disk.size_bytes > 0
                 is_emptied = is_empty and (self._found_empty() or had_blocks)
-                if is_emptied:  # another disk, or another process: the slots need a refill
+                if is_emptied:  # another disk, or another process: the slots need a backfill
                     self._store.abandon(COLD)
                 failure = _LATE if took_s > self._deadline_s else None
                 if failure is None:
@@ -304,7 +304,7 @@ class ReadOnlyProber:
 
 def trim(store: EntryStore, queue: ColdQueue, capacity_bytes: int, now: float) -> None:
     """Have the cold store evict down to this size, in service or not. No write has asked for the
-    room, and it may take far more than a write would, so what goes is lost and refilled."""
+    room, and it may take far more than a write would, so what goes is lost and backfilled."""
     disk, end = store.packed.disk, store.packed.disk.end
 
     def trimmed(answer: ColdResult, now: float) -> None:

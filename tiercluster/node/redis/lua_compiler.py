@@ -1,8 +1,8 @@
 """Compiles a script, and makes it pay before each instruction that can take long.
 
 Counting instructions does not limit time. One `a < b` of two long strings takes 50 ms, and so does
-a loop of a few thousand lookups in a table whose keys collide. So such instructions get a *toll*
-in front of them: an assignment of the operand to a global that no script can name.
+a loop of a few thousand lookups in a table whose keys collide. So such instructions are *metered*:
+each is preceded by an assignment of its operand to a global that no script can name.
 
     LT 0 a b     ->     SETGLOBAL a "2";  SETGLOBAL b "2";  LT 0 a b
 
@@ -29,7 +29,7 @@ from .resp import CommandError
 # Lua's compiler takes quadratic time for some programs. At this size none can have the SETLIST
 # that is followed by a number in place of an instruction, either.
 MAX_SCRIPT_BYTES = 16 * 1024
-# Tolls take time for each instruction, of which `a<a<a` has five for two bytes. Ordinary code of
+# Metering takes time per instruction, of which `a<a<a` has five for two bytes. Ordinary code of
 # the longest size compiles to a fifth of this.
 MAX_BYTECODE_BYTES = 160 * 1024
 # Lua 5.1 writes beyond its stack if a function with `...` lacks many arguments (CVE-2014-5461).
@@ -121,7 +121,7 @@ def compile_script(source: bytes) -> Script:
 
 
 def bytecode(text: bytes, name: bytes) -> bytes:
-    """What Lua makes of a text, without tolls; CommandError if it is no Lua."""
+    """What Lua makes of a text, without metering; CommandError if it is no Lua."""
     code, why = lua().LuaRuntime(encoding=None).execute(_COMPILE, text, name)
     if code is None:
         raise _not_compiled(why.decode(errors="replace"))
@@ -190,7 +190,7 @@ class _Dump:
 
 
 def _function(dump: _Dump, out: bytearray) -> None:
-    """Append the next function of the dump and those within it, with tolls. A script may have a
+    """Append the next function of the dump and those within it, with metering. A script may have a
     thousand functions or 40,000 instructions, and must be compiled within a turn."""
     out += dump.string() + dump.take(2 * _INT.size)  # its source, and its first and last line
     upvalues, parameters, has_dots, registers = dump.take(4)
@@ -228,7 +228,7 @@ _FORLOOP, _FORPREP, _TFORLOOP, _SETLIST, _CLOSURE, _VARARG = 31, 32, 33, 34, 36,
 _IS_CONSTANT = 256  # a bit of B and C
 _FREE_NILS = 16  # so many take no longer than any instruction
 
-# What a toll pays for: a pass over all memory; comparing a string, or reading a number from it;
+# What is metered: a pass over all memory; comparing a string, or reading a number from it;
 # copying a string, or writing a number; storing a value in a table.
 _PASS, _READ, _COPY, _STORE = range(4)
 _METER_NAMES = [bytes([_STRING]) + _SIZE.pack(2) + b"%d\0" % (meter + 1) for meter in range(4)]
@@ -261,7 +261,7 @@ def _metering_code(code: Sequence[int], constants: Sequence[bytes], spare: int) 
 
 
 def _meters_of(instruction: int) -> list[tuple[int, int]]:
-    """The tolls of an instruction, each with its operand."""
+    """The charges for an instruction, each with its operand."""
     operation, a = instruction & 63, instruction >> 6 & 255
     c, b = instruction >> 14 & 511, instruction >> 23
     if operation in _READS_B_AND_C:
@@ -280,7 +280,7 @@ def _meters_of(instruction: int) -> list[tuple[int, int]]:
 
 
 def _move(code: array[int], starts: Sequence[int]) -> None:
-    """Fit the instructions to their new places. ``starts``: where each one's tolls begin."""
+    """Fit the instructions to their new places. ``starts``: where each one's metering begins."""
     zero = 2**17 - 1  # Bx of a jump to the next instruction
     for after, instruction in enumerate(code, 1):
         operation = instruction & 63

@@ -1,7 +1,7 @@
 -- What a script sees, and what each thing costs; lua_sandbox.py runs this anew for every script.
 --
 -- Work is counted in estimated nanoseconds: instructions by a hook, the long ones among them by the
--- tolls of lua_compiler.py, and library functions here. Scripts get a function of Lua's own only if
+-- meters of lua_compiler.py, and library functions here. Scripts get a function of Lua's own only if
 -- it takes no longer than a pass over the memory in use, which every call pays for.
 -- No function in this file has more than two parameters before `...`: see lua_compiler.py.
 
@@ -11,7 +11,7 @@ local python_command, python_sha1, MAX_MEMORY_BYTES, MAX_DEPTH, MAX_ERROR_BYTES,
 local INSTRUCTION_NS, HOOK_INSTRUCTIONS = 10, 1000
 local READ_NS = 10 -- for each byte that is compared, read as a number, or built one by one
 local NUMBER_NS = 1500 -- to write a number
-local METER_NS = 100 -- for the call of a toll
+local METER_NS = 100 -- for the call of a meter
 local FUNCTION_NS = 200 -- for each argument of a library function
 local ERROR_NS, ERROR_PASSES = 2000, 20 -- to name a variable, Lua reads the function from its start
 local COLLISION_NS = 2 -- for each pair of keys
@@ -489,7 +489,7 @@ local globals = setmetatable({
 
 getmetatable("").__index = globals.string
 
--- It stays empty, so that every toll arrives here. No script can get hold of it.
+-- It stays empty, so that every charge arrives here. No script can get hold of it.
 local environment = setmetatable({}, {
   __index = globals,
   __newindex = function(_, name, operand)

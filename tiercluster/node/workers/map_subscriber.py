@@ -1,7 +1,7 @@
-"""The thread and the connection of a follower, in the place of a voter's Raft worker.
+"""The thread and the connection of a subscriber, in the place of a voter's Raft worker.
 
 `node/control/map_subscription.py` decides. It uses the client's connection but not its session,
-which follows any member that answers.
+which subscribes at any member that answers.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ class MapSubscriberWorker:
                 reply = link.receive(now)
             except OtherProtocol as error:
                 why = other_protocol(link.address, error.version, "this node")
-                log.error("cannot follow this member: %s", why)
+                log.error("cannot subscribe at this member: %s", why)
                 continue
             except (ValueError, ProtocolError):  # ignore an invalid reply
                 continue
@@ -151,7 +151,7 @@ class MapSubscriberWorker:
     def _is_cut_off(self) -> bool:
         return monotonic() < self._cut_until
 
-    # --- the follower's `MemberLink` --------------------------------------------------------------
+    # --- the subscriber's `MemberLink` ------------------------------------------------------------
 
     def resolve(self, address: str) -> tuple[str, ...]:
         return NAMES.endpoints(address)

@@ -6,7 +6,7 @@ heartbeat falls due or was received before the queue is read. So that queue is l
 connecting side sends heartbeats. They also tell the other side after how much silence it may
 consider the connection lost.
 
-Only the links to the observers, and a few more, have quick heartbeats, or an idle member's work
+Only the links to the grantors, and a few more, have quick heartbeats, or an idle member's work
 would grow with the cluster. The kernel ends the others when what they carry is not acknowledged.
 """
 

@@ -112,7 +112,7 @@ class RaftWorkers:
         self._part = replace(self._part, is_voter=True)
         settings = self._raft_settings()
         known = _known_before(settings)
-        if known is not None:  # it names the members to follow until this one has its vote
+        if known is not None:  # it names the members to subscribe at until this one votes
             self._deliver(Applied(known))
         return self._make_worker(settings, has_vote=known is None)
 
@@ -171,7 +171,7 @@ class RaftWorkers:
 
         def enter() -> None:
             wait()
-            # Drop the outcomes, which differ on followers; a waiting proposer will propose again.
+            # Drop the outcomes, which differ on non-voters; a waiting proposer proposes again.
             groups.enter(settings, encode_state(replace(state, outcomes=())), part.may_begin)
             groups.forget_earlier(self._settings.data, settings.group)
 

@@ -2,7 +2,7 @@
 
 It writes to its disk, opens its Raft port, and greets the voters. Each answers at the address that
 the map has for the learner, with the keys that the two will use. So an answer proves both ways.
-It needs no log: it follows the map, from which the next log begins (groups.py).
+It needs no log: it subscribes to the map, from which the next log begins (groups.py).
 """
 
 from __future__ import annotations

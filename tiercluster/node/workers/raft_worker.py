@@ -32,7 +32,7 @@ S = TypeVar("S")
 
 class RaftWorker(Generic[S]):
     """``deliver`` is called from the worker's thread and must only enqueue. ``no_vote_yet``: why
-    the node should follow others until this member has its vote; empty if it has one. ``prepare``
+    the node should use a feed until this member has its vote; empty if it has one. ``prepare``
     runs in that thread before anything else, and again while it raises JournalError."""
 
     def __init__(

@@ -18,7 +18,7 @@ const WORDS = {
   node_drained: "drained",
   tier_drained: "drained",
 };
-const MOST_WORDS = 5; // parts of the headline
+const MAX_WORDS = 5; // parts of the headline
 const ROLES = ["VOTER", "NON_VOTER"]; // their events say nothing about a node's health
 
 /** A tier's state for readers: DOWN with its node, unless an operator took it out. */
@@ -118,8 +118,8 @@ export function headline(findings, tiers) {
     const named = names.size > 3 ? `${names.size} nodes or tiers` : listed([...names]);
     return `${named} ${names.size > 1 ? "are" : "is"} ${word}`;
   });
-  const more = words.length > MOST_WORDS ? [`${words.length - MOST_WORDS} more`] : [];
-  if (words.length) return [...words.slice(0, MOST_WORDS), ...more].join(", ");
+  const more = words.length > MAX_WORDS ? [`${words.length - MAX_WORDS} more`] : [];
+  if (words.length) return [...words.slice(0, MAX_WORDS), ...more].join(", ");
   return tiers === 0 ? "No node has joined yet" : `All ${tiers} tiers are up`;
 }
 

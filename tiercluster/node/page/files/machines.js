@@ -4,7 +4,7 @@ import { h, put } from "./dom.js";
 import { aside, count, isTold, nodeOf, percent, recent, sampled, size, subjects } from "./history.js";
 import { NodeRow, WINDOW_S, cells } from "./rows.js";
 
-const MOST_UNASKED = 2; // members that are shown without a click, because they are not well
+const MAX_UNASKED = 2; // members that are shown without a click, because they are not well
 
 /** What the rows of all machines look up: by id, each node and the findings about it. */
 export function indexed(told) {
@@ -75,7 +75,7 @@ export class MachineRow {
     // What holds for all members is said in the machine's own row.
     const partial = found.filter((one) => subjects(one).length < nodes.length);
     const unwell = new Set(partial.flatMap(subjects).map(nodeOf));
-    const shown = this.isOpen ? nodes : nodes.filter((n) => unwell.has(n.id)).slice(0, MOST_UNASKED);
+    const shown = this.isOpen ? nodes : nodes.filter((n) => unwell.has(n.id)).slice(0, MAX_UNASKED);
     const ids = shown.map((node) => node.id);
     if (ids.join("/") !== [...this.rows.keys()].join("/")) {
       this.rows = new Map(ids.map((id) => [id, this.rows.get(id) ?? new NodeRow(id, this.card)]));
