@@ -25,7 +25,7 @@ from servers import cluster_of, make_keys, resident, server
 
 from tiercluster import Client
 
-FIXED_MB, FACTOR = 110, 1.15  # the formula of docs/deployment.md
+FIXED_MB, HOT_FACTOR, WARM_FACTOR = 110, 1.9, 1.15  # the formula of docs/deployment.md
 ENTRY_BYTES = 270  # what hot counts beside key and value
 BATCH_BYTES = 2**19
 READS = 6  # of the popular entries, during the shift
@@ -48,6 +48,7 @@ def exactly(size: int) -> range:
 SHIFTS = {
     "small-large": Shift(exactly(200), exactly(20_000), 0.02),
     "small-large-dense": Shift(exactly(200), exactly(20_000), 0.3),
+    "pooled-large": Shift(exactly(470), exactly(20_000), 0.02),  # fills CPython's pools most
     "mixed-large": Shift(range(10, 1000), range(5000, 50_000), 0.1),
     "medium-large": Shift(exactly(1500), exactly(50_000), 0.25),
     "large-small": Shift(exactly(20_000), exactly(200), 0.02),
@@ -148,7 +149,8 @@ def main() -> None:
     args = parser.parse_args()
     if unknown := set(args.shifts) - SHIFTS.keys():
         parser.error(f"no such shift: {min(unknown)}")
-    print(f"the formula: {FIXED_MB + FACTOR * (args.hot + args.warm) * MIB / 1e6:.0f} MB")
+    tiers_mib = HOT_FACTOR * args.hot + WARM_FACTOR * args.warm
+    print(f"the formula: {FIXED_MB + tiers_mib * MIB / 1e6:.0f} MB")
     print(f"{'shift':<18} {'before':>7} {'highest':>8} {'settled':>8} {'get ms':>7} {'lost':>5}")
     for name in args.shifts or SHIFTS:
         print(f"{name:<18} {measure(SHIFTS[name], args)}", flush=True)

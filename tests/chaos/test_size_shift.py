@@ -21,7 +21,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reas
 
 HOT_MIB = int(os.environ.get("TIERCLUSTER_SHIFT_MIB", "128"))
 WARM_MIB = HOT_MIB // 4
-TIERS_BYTES = 1.15 * (HOT_MIB + WARM_MIB) * 2**20
 FIXED_BYTES, AT_WORK_BYTES = 110e6, 13e6  # as documented; of that, what an empty node does not need
 
 
@@ -41,16 +40,22 @@ def fill(client: Client, size: int, popular: list[str]) -> list[str]:
     return keys
 
 
+@pytest.mark.parametrize(
+    ("value_sizes", "hot_factor"),
+    [((200, 20_000, 300), 1.9), ((2000, 20_000, 300), 1.15)],
+    ids=["small values leave", "only larger values leave"],
+)
 def test_memory_returns_to_its_formula_after_each_shift_and_no_value_is_lost(
-    tmp_path: Path,
+    tmp_path: Path, value_sizes: tuple[int, ...], hot_factor: float
 ) -> None:
     sizes = {"hot": f"{HOT_MIB}MiB", "warm": f"{WARM_MIB}MiB", "cold": f"{8 * HOT_MIB}MiB"}
     program = (sys.executable, "-u", "-m", "tiercluster")  # not forked: it shares no pages
     node = ClusterUnderTest(tmp_path, nodes=1, sizes=sizes, program=program)
     with node, node.client(timeout=30) as client:
         pid, popular, written = node.processes["n1"].pid, list[str](), list[str]()
-        max_bytes = min(FIXED_BYTES, resident_bytes(pid) + AT_WORK_BYTES) + TIERS_BYTES
-        for size in (200, 20_000, 300):
+        tiers_bytes = (hot_factor * HOT_MIB + 1.15 * WARM_MIB) * 2**20
+        max_bytes = min(FIXED_BYTES, resident_bytes(pid) + AT_WORK_BYTES) + tiers_bytes
+        for size in value_sizes:
             keys = fill(client, size, popular)
             wait_until(lambda: resident_bytes(pid) <= max_bytes, f"it fits, at {size} B", 90)
             popular, written = keys[::-20], written + keys

@@ -74,7 +74,7 @@ def return_holes(max_heap_bytes: int) -> Iterator[None]:
     for size_bytes in HOLE_BYTES:
         while (hole := allocate(size_bytes)) and hole + size_bytes in heap:
             taken.append(hole)
-            discard_pages(hole, size_bytes)
+            _discard_pages(hole, size_bytes)
             yield
         free(hole)
     for hole in taken:
@@ -82,7 +82,7 @@ def return_holes(max_heap_bytes: int) -> Iterator[None]:
         yield
 
 
-def discard_pages(address: int, size_bytes: int) -> None:
+def _discard_pages(address: int, size_bytes: int) -> None:
     """Return the pages that lie wholly in this memory, which must be ours. They read as zeros."""
     first, end = address + -address % mmap.PAGESIZE, address + size_bytes
     if (whole_bytes := end - end % mmap.PAGESIZE - first) > 0:

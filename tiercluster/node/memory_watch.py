@@ -1,9 +1,9 @@
-"""Keeps the node's process within its documented memory, and says when to work for that.
+"""Decides when a node returns fragmented memory to the system, and does that in short slices.
 
-    look --above the limit--> trim the heap --still above--> defragment, retire empty pools, trim
-      '--small entries come back--> revive pools                 ^---- while that helps ----'
+    look --above the limit--> trim the heap --still above--> defragment, trim
+                                                             ^-- while that helps --'
 
-The process may be above its limit for a reason that none of this cures, such as a slow disk. So the
+Neither step helps against a slow disk's buffers, or the arenas that CPython keeps. So the
 next try waits until a pause is over, or until hot has a very different number of entries: that
 is how a shift of their sizes shows. docs/decisions/0048-memory-after-a-shift.md
 """
@@ -13,11 +13,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator
 
-from .entries.defrag import defragment, pooled_bytes
+from .entries.defrag import defragment
 from .entries.store import EntryStore
-from .pools import RetiredPools
 
-FACTOR = 1.15  # times hot and warm, as in docs/deployment.md; the fixed part is measured
+FACTOR = 1.15  # times hot and warm: their memory without fragmentation; the fixed part is measured
 SLACK_BYTES = 4 * 2**20  # for what a node allocates after its start, whatever it holds
 LOOK_S = 0.25
 SLICE_S, MAX_SLICE_S = 0.001, 0.004  # of work in one turn; more after a long turn
@@ -36,12 +35,11 @@ class MemoryWatch:
     def __init__(
         self,
         store: EntryStore,
-        pools: RetiredPools,
         resident: Callable[[], int],
         trim: Callable[[int], Iterator[None]],
         clock: Callable[[], float],
     ) -> None:
-        self._store, self._pools = store, pools
+        self._store = store
         self._resident, self._trim, self._clock = resident, trim, clock
         tiers_bytes = store.hot.capacity + store.packed.warm.capacity
         self._limit_bytes = resident() + SLACK_BYTES + int(FACTOR * tiers_bytes)
@@ -49,7 +47,6 @@ class MemoryWatch:
         self._trim_at = self._defragment_at = self.due = clock()
         self._spent_s = 0.0
         self._entries = 0  # in hot, when the last try began
-        self._hot_bytes = self._pooled_bytes = self._max_pooled_bytes = 0
 
     def turn(self) -> None:
         now = self._clock()
@@ -62,7 +59,6 @@ class MemoryWatch:
         self._work, self.due = None, now + LOOK_S
 
     def _look(self, now: float) -> Iterator[None]:
-        yield from self._pools.revive(self._vacated_bytes())
         entries = self._store.directory.count
         if abs(entries - self._entries) > max(SHIFT_SHARE * self._entries, SHIFT_ENTRIES):
             self._trim_at = self._defragment_at = now
@@ -78,15 +74,5 @@ class MemoryWatch:
         while self._limit_bytes < (size_bytes := self._resident()) < before - GAIN_BYTES:
             before = size_bytes
             yield from defragment(self._store)
-            yield from self._pools.retire(self._vacated_bytes())
             yield from self._trim(HEAP_TIMES * self._limit_bytes)
         self._defragment_at = self._clock() + PAUSE_TIMES * self._spent_s
-
-    def _vacated_bytes(self) -> int:
-        """How much less hot has in pools than it once had. No more than that is kept retired, or
-        each shift would leave pools behind that nobody can use."""
-        hot = self._store.hot
-        if hot.size_bytes != self._hot_bytes:
-            self._hot_bytes, self._pooled_bytes = hot.size_bytes, pooled_bytes(hot)
-            self._max_pooled_bytes = max(self._max_pooled_bytes, self._pooled_bytes)
-        return self._max_pooled_bytes - self._pooled_bytes

@@ -9,7 +9,6 @@ import pytest
 from tiercluster.node import memory_watch
 from tiercluster.node.changes import Batch
 from tiercluster.node.memory_watch import MAX_SLICE_S, PAUSE_S, MemoryWatch
-from tiercluster.node.pools import RetiredPools
 from tiercluster.node.tiers.blocks import Record
 
 from .shard_world import MiB, World, key, settings
@@ -18,16 +17,16 @@ STEP_S, ROUND_STEPS = 0.0005, 1000
 LIMIT = (40 + 4 + 1.15 * 100) * MiB
 
 
-class Process(RetiredPools):
+class Process:
     """Its ``holes`` go with a trim, and ``gain`` of what is ``pinned`` with each round."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now, self.longest_s = 100.0, 0.0
         self.used, self.holes, self.pinned, self.gain = 40 * MiB, 0, 0, 0
-        self.trims = self.rounds = self.retired = 0
+        self.trims = self.rounds = 0
         self.store = World(settings(hot=80 * MiB, warm=20 * MiB)).shard.store
         monkeypatch.setattr(memory_watch, "defragment", self._defragment)
-        self.watch = MemoryWatch(self.store, self, self.resident, self._trim, lambda: self.now)
+        self.watch = MemoryWatch(self.store, self.resident, self._trim, lambda: self.now)
         self.used = 140 * MiB
 
     def resident(self) -> int:
@@ -42,14 +41,6 @@ class Process(RetiredPools):
             self.now += STEP_S
             yield
         self.rounds, self.pinned = self.rounds + 1, max(0, self.pinned - self.gain)
-
-    def retire(self, max_bytes: int) -> Iterator[None]:
-        self.retired = max_bytes
-        yield
-
-    def revive(self, max_bytes: int) -> Iterator[None]:
-        self.retired = min(self.retired, max_bytes)
-        yield
 
     def run(self, seconds: float, turn_s: float = 0.0) -> None:
         until = self.now + seconds
@@ -107,19 +98,3 @@ def test_a_shift_ends_the_pause(process: Process) -> None:
     process.fill(1100)
     process.run(3)
     assert process.rounds == 2
-
-
-def test_pools_stay_retired_only_while_hot_has_less_in_them_than_it_had(process: Process) -> None:
-    process.fill(1000)
-    process.run(1)
-    for number in range(1000):
-        process.store.forget(key(number), 0)
-    process.pinned = 45 * MiB
-    process.run(3)
-    assert process.retired == pytest.approx(1000 * 320, rel=0.05)
-    process.fill(500)
-    process.run(1)
-    assert process.retired == pytest.approx(500 * 320, rel=0.05)
-    process.fill(1000)
-    process.run(1)
-    assert process.retired == 0

@@ -15,25 +15,14 @@ import sys
 from collections.abc import Iterator
 
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.tiers.hot import CROWDED_KEYS, HotTier
+from tiercluster.node.tiers.hot import CROWDED_KEYS
 
 from .store import EntryStore
 
 SMALL = 512 - sys.getsizeof(b"")  # the longest bytes in a pool
 LARGE = 2**16  # from here on, the holes beside a value are nearly all whole pages
-HEAD_BYTES = sys.getsizeof(b"") + 8  # of a bytes object, with the allocator's mean rounding
-ROW_BYTES = 32  # of the integer
-SAMPLED_ROWS = 1024
 HELD_BYTES = 2**19  # of originals: the C library hands out the last freed places first
 STEP_KEYS = 16  # between two yields
-
-
-def pooled_bytes(hot: HotTier) -> int:
-    """How much of hot is in CPython's pools, estimated from a sample."""
-    stride = len(hot.values) // SAMPLED_ROWS | 1
-    lengths = map(len, hot.values[::stride] + hot.policy.keys[::stride])
-    sampled = sum([length + HEAD_BYTES for length in lengths if 0 < length <= SMALL])
-    return stride * sampled + ROW_BYTES * hot.policy.count
 
 
 def defragment(store: EntryStore) -> Iterator[None]:

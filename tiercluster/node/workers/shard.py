@@ -39,7 +39,6 @@ from tiercluster.node.messages import (
     UseRedisSecrets,
 )
 from tiercluster.node.node_faults import NodeFaults
-from tiercluster.node.pools import RetiredPools
 from tiercluster.node.redis.lua_runtime import load_lua
 from tiercluster.node.resources import tcp_places
 from tiercluster.node.security import NodeKeys
@@ -148,9 +147,7 @@ class ShardWorker:
         direct = self._direct.tcp
         orders, links = self.orders.fileno(), self._peers.receivers.keys()
         router, monitor = self._clients.socket, self._clients.connections.monitor
-        memory = MemoryWatch(
-            core.engine.store, RetiredPools(), resident_bytes, return_holes, monotonic
-        )
+        memory = MemoryWatch(core.engine.store, resident_bytes, return_holes, monotonic)
         loop.start(boot_id())
         while not core.is_stopped:
             due = self._redis_due = redis.due if redis is not None else math.inf

@@ -9,7 +9,7 @@ import pytest
 
 from tests.unit.node.shard_world import MiB, World, key, settings
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.entries.defrag import LARGE, defragment, pooled_bytes
+from tiercluster.node.entries.defrag import LARGE, defragment
 
 SIZES = 0, 1, 100, 479, 480, 3000, 50_000
 
@@ -90,10 +90,3 @@ def test_the_tables_of_keys_that_have_left_become_small() -> None:
     list(defragment(store))
     (part,) = store.packed.index.parts[5]
     assert max(map(sys.getsizeof, (store.directory.rows[5], part.words, part.expiries))) < 300
-
-
-def test_only_small_objects_count_as_pooled() -> None:
-    world = World(is_alone=True)
-    for number in range(100):
-        world.store(number, bytes(200 if number % 2 else 2000))
-    assert pooled_bytes(world.shard.store.hot) == pytest.approx(100 * (32 + 48) + 50 * 240, rel=0.1)
