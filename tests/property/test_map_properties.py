@@ -31,6 +31,7 @@ from tiercluster.tiermap import (
     encode_state,
     patch,
 )
+from tiercluster.tiermap.lifecycle import violations
 from tiercluster.tiermap.machine import Guard, unavailable
 
 from .map_plans import STARTS, Plan, applied, history, plans
@@ -61,6 +62,7 @@ def check_step(before: MapState, command: Command, after: MapState) -> None:
     assert outcome.reason
     check_outcome(changed, command, outcome.code)
     check_ring_version(before.map, after.map)
+    assert not list(violations(before.map, command, after.map))
     check_events(before, after)
     check_generations(before.map, after.map)
     check_out_of_sync(before.map, after.map)

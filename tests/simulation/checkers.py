@@ -49,6 +49,7 @@ from tiercluster.tiermap import (
     TierRef,
     process_of,
 )
+from tiercluster.tiermap.lifecycle import violations
 
 from .copies import EACH, ReplicationReceiver
 from .excuses import Excuses
@@ -137,6 +138,8 @@ class Checkers:
                 raise Violation("generations grow", text)
             if record.health is Health.UP and was.health is not Health.UP:
                 self._judge_return(ref, command)
+        if illegal := "; ".join(violations(old, command, new)):
+            raise Violation("members follow their lifecycle", illegal)
 
     def _judge_holders(self, old: TierMap, new: TierMap) -> None:
         """A node that skips this map will trust that it took no slot from a serving member."""

@@ -80,6 +80,7 @@ from .types import (
     Health,
     MapState,
     Member,
+    MemberState,
     NodeState,
     Outcome,
     OutcomeCode,
@@ -1102,7 +1103,7 @@ def _member_to_hand_over(
         return unknown(node)
     if member.incarnation != incarnation or member.state is not NodeState.UP:
         return stale(f"{member.id} has joined as {member.incarnation}, and is {member.state}")
-    if member.handed_over:
+    if member.lifecycle is MemberState.HANDED_OVER:
         return noop(f"{member.id} has handed over already")
     if not stops and not member.is_going:
         return stale(f"{member.id} is in service again")

@@ -180,6 +180,33 @@ class NodeState(StrEnum):
     LEFT = "LEFT"
 
 
+class MemberState(StrEnum):
+    """Where a member is in its lifecycle. The first five states divide `NodeState.UP`.
+    `lifecycle.py` has the diagram and the table of transitions.
+
+    Attributes:
+        BACKFILLING: Receives copies of the slots that it will hold, and owns no slot yet.
+        SERVING: Owns and replicates slots.
+        LEAVING: Is stopping or being drained, and serves until other members have its entries.
+        HANDED_OVER: Has given up its slots in a planned exit, and holds none.
+        NO_TIER: Holds no slots, because each of its tiers has failed or is drained.
+        DOWN: Has stopped or was reported unreachable. Keeps its place in the ring.
+        LEFT: Was removed by an operator, and may not join until it is restored.
+    """
+
+    BACKFILLING = "BACKFILLING"
+    SERVING = "SERVING"
+    LEAVING = "LEAVING"
+    HANDED_OVER = "HANDED_OVER"
+    NO_TIER = "NO_TIER"
+    DOWN = "DOWN"
+    LEFT = "LEFT"
+
+
+_OWNING = MemberState.SERVING, MemberState.LEAVING
+_HOLDING = (*_OWNING, MemberState.BACKFILLING)
+
+
 class TierState(StrEnum):
     """Health and admin state in one word, for display."""
 
@@ -336,10 +363,23 @@ class Member:
         )
 
     @property
+    def lifecycle(self) -> MemberState:
+        """The member's named state, derived from its stored fields and its tiers."""
+        if self.state is not NodeState.UP:
+            return MemberState.DOWN if self.state is NodeState.DOWN else MemberState.LEFT
+        if self.handed_over:
+            return MemberState.HANDED_OVER
+        has_usable = self.has_usable
+        if not has_usable and not any(t.is_readable for t in self.tiers):
+            return MemberState.NO_TIER
+        if self.backfilling:
+            return MemberState.BACKFILLING
+        return MemberState.SERVING if has_usable and not self.stopping else MemberState.LEAVING
+
+    @property
     def has_tier(self) -> bool:
         """Whether it can hold entries: UP with at least one readable tier."""
-        is_here = self.state is NodeState.UP and not self.handed_over
-        return is_here and any(t.is_readable for t in self.tiers)
+        return self.lifecycle in _HOLDING
 
     @property
     def is_going(self) -> bool:
@@ -349,7 +389,7 @@ class Member:
     @property
     def is_leaving(self) -> bool:
         """Whether it serves only until it has handed over its keys."""
-        return self.serves and (self.stopping or self.is_going)
+        return self.lifecycle is MemberState.LEAVING
 
     @property
     def has_usable(self) -> bool:
@@ -358,12 +398,12 @@ class Member:
     @property
     def serves(self) -> bool:
         """Whether it may own keys: it can hold entries, and its backfill is complete."""
-        return not self.backfilling and self.has_tier
+        return self.lifecycle in _OWNING
 
     @property
     def is_backfilling(self) -> bool:
         """Whether it is receiving copies of the keys that it will own."""
-        return self.backfilling and self.has_tier
+        return self.backfilling and self.lifecycle is MemberState.BACKFILLING
 
 
 def _check_order(members: tuple[Member, ...]) -> None:
@@ -580,7 +620,7 @@ class TierMap:
         """Whether slots may have replicas now. Without others, a slot has those to which it is
         about to move."""
         is_moving = bool(self.old_ring) or any(
-            m.is_backfilling or m.is_leaving for m in self.members
+            m.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING) for m in self.members
         )
         return self.copies > 1 or is_moving
 
