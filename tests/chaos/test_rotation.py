@@ -86,7 +86,7 @@ def opened() -> Iterator[Callable[[Client], Client]]:
         yield stack.enter_context
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_all_keys_are_rotated_and_no_call_fails(
     cluster: ClusterUnderTest,
     keys: Path,
