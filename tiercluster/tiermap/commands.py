@@ -55,16 +55,19 @@ class CommandHeader:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeJoined(CommandHeader):
-    """A node starts, restarts, or comes back after it was voted out.
+    """A node starts, restarts, or returns after it was marked DOWN.
 
-    Conditional: the map's incarnation of the node is ``expected`` ("" if it has none). Raises the
-    generation of hot and warm. Cold keeps its generation only if ``disk_of``, the incarnation that
-    closed the disk, was the last to hold these keys: the cluster is stopped and awaits that disk,
-    or that incarnation still serves in the map. If it is one of this very process, which was taken
-    for stopped, all tiers keep theirs.
+    Hot and warm get new generations. Cold keeps its generation only if ``disk_of`` was the last
+    incarnation to hold these keys: the stopped cluster awaits that disk, or that incarnation still
+    serves in the map. If that incarnation also belongs to the joining process, memory is intact
+    too, and all tiers keep their generations.
 
-    ``voters``: as this node was configured, if it is one of them. The first such list becomes the
-    map's. From then on the map says who votes, and ``raft`` only says where."""
+    Attributes:
+        expected: The node's incarnation in the map, or "" for none. The command is stale otherwise.
+        disk_of: The incarnation that closed the node's disk cleanly.
+        voters: The configured voters, if this node is one. The map adopts the first such list. From
+            then on the map decides who votes, and ``raft`` only gives a voter's address.
+    """
 
     node: NodeId
     cluster: Name  # becomes the cluster's id if it has none yet; otherwise must match
@@ -84,7 +87,7 @@ class NodeJoined(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeStopping(CommandHeader):
-    """The node was asked to stop. Once all members that are UP were, the cluster stops."""
+    """The node was asked to stop. Once all UP members are stopping, the cluster stops."""
 
     node: NodeId
     incarnation: Id
@@ -97,16 +100,16 @@ class StopCluster(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AwaitDisks(CommandHeader):
-    """A starting node finds that the last serving members have gone while there was no quorum to
-    say so. The cluster counts as stopped. Stale if the ring has changed since version ``known``."""
+    """Records a cluster stop after the fact: a starting node has found that the last serving
+    members exited without a quorum. Stale if the ring has changed since version ``known``."""
 
     known: Count
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSaved(CommandHeader):
-    """The node has closed its disk while the cluster is stopped, with ``entries`` on it and without
-    ``lost`` others. The stopping members go DOWN together when all have."""
+    """The node has closed its disk during a cluster stop. ``entries`` counts the saved entries, and
+    ``lost`` the unsaved ones. The stopping members go DOWN together once all have saved."""
 
     node: NodeId
     incarnation: Id
@@ -116,8 +119,8 @@ class NodeSaved(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResumeCluster(CommandHeader):
-    """Ends the stop of version ``since``. Stale if any awaited member is not back, other than the
-    ``late`` ones. Those are given up."""
+    """Ends the cluster stop that began in version ``since``, and gives up the disks of the ``late``
+    members. Stale if any other awaited member is not back."""
 
     since: Count
     late: NodeIds = ()
@@ -133,13 +136,16 @@ class NodeStopped(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportUnreachable(CommandHeader):
-    """The observer ``by`` has not heard from ``node`` for the detector's timeout, nor ``also`` from
-    those members. Each is judged by itself.
+    """The grantor ``by`` has not heard from ``node`` within the failure detector's timeout. Reports
+    by half of the grantors make a member DOWN.
 
-    Reports by half of the observers make a node DOWN. ``by_incarnation`` is the reporter's own
-    incarnation: a report sent before the reporter restarted does not count. "" skips the check.
-    ``lost``: the silence has lasted several times the timeout. Such reports count even if as many
-    members are out as the guard allows."""
+    Attributes:
+        by_incarnation: The reporter's incarnation, so that a report from before the reporter's
+            restart does not count. "" skips the check.
+        lost: The silence has lasted several timeouts. Such reports count even beyond the guard's
+            limit.
+        also: Further silent members, each judged separately.
+    """
 
     node: NodeId
     incarnation: Id
@@ -155,7 +161,7 @@ class ReportUnreachable(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReportReachable(CommandHeader):
-    """``by`` withdraws its report, and ``also`` those about other members."""
+    """The grantor ``by`` withdraws its reports about ``node`` and the members in ``also``."""
 
     node: NodeId
     incarnation: Id
@@ -178,9 +184,10 @@ class RemoveNode(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ChangeVoters(CommandHeader):
-    """An operator asks that a node vote, with its Raft port at ``raft``, or that it not (""). This
-    replaces a change that still waits, and takes effect through VoterReady. Voters change one at a
-    time, so that any old majority overlaps any new one."""
+    """An operator gives a node a vote at the address ``raft``, or removes its vote (``raft=""``).
+
+    The request replaces any pending change, and takes effect through VoterReady. Voters change one
+    at a time, so that every old majority overlaps every new majority."""
 
     node: NodeId
     raft: Address = ""
@@ -188,8 +195,8 @@ class ChangeVoters(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VoterReady(CommandHeader):
-    """One of the voters that would result from the change asked for in version ``since`` can vote,
-    or no longer can. The voters change once a majority of them can, a new one among them."""
+    """A future voter reports whether it can vote after the change requested in version ``since``.
+    The change takes effect once a majority of the future voters can, including any new voter."""
 
     node: NodeId
     incarnation: Id
@@ -199,9 +206,11 @@ class VoterReady(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RecoverVoters(CommandHeader):
-    """An operator declares a majority of the voters lost. No log can commit this: ``node`` applies
-    it to its map of version ``known``, and is the only voter, at ``raft``. ``survivors`` keep their
-    entries; all other members go DOWN."""
+    """An operator forces a reconfiguration, because a majority of the voters is lost.
+
+    No quorum can commit this command. ``node`` applies it to its own map of version ``known``, and
+    becomes the only voter, at ``raft``. The ``survivors`` keep their entries; all other members go
+    DOWN."""
 
     node: NodeId
     raft: Address
@@ -211,10 +220,16 @@ class RecoverVoters(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ResolveSplitBrain(CommandHeader):
-    """The history that was recovered in version ``since`` (0: never) has met a rival, whose map has
-    version ``known``. It leaps past both. Each has missed the other's writes, so all members go
-    DOWN, and join again empty. The rival is another recovery, or what the cluster had decided
-    before its voters' files were put back from an older copy."""
+    """Ends a split brain, by raising the map's version past both histories.
+
+    Each side has missed the other's writes, so all members go DOWN and rejoin empty. The other
+    history stems from another forced reconfiguration, or from the time before the voters' files
+    were restored from a backup.
+
+    Attributes:
+        since: This history's `TierMap.recovered_in`. The command is stale under any other.
+        known: The version of the other history's map.
+    """
 
     since: Count
     known: Count
@@ -292,9 +307,9 @@ class Restore(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeBackfilled(CommandHeader):
-    """The node has received all entries that it is to hold, or has waited long enough for them: it
-    is no longer filling or catching up. Conditional on its incarnation. Stale if an owner has
-    declared it apart, or the ring has changed, since version ``known``."""
+    """Ends a node's backfill or catching up: the node has received all its entries, or has timed
+    out. Stale under another incarnation, or if the node fell out of sync or the ring changed after
+    version ``known``."""
 
     node: NodeId
     incarnation: Id
@@ -304,8 +319,8 @@ class NodeBackfilled(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Rebalanced(CommandHeader):
-    """All serving members have the entries that the ring of the present members assigns to them, as
-    of version ``known``, or have waited long enough. Keys are placed by that ring from now on."""
+    """Ends a rebalance, so that the new ring places the keys. As of version ``known``, all serving
+    members have the entries that the new ring assigns to them, or the wait has timed out."""
 
     known: Count
     evidence: Evidence = ()
@@ -313,12 +328,15 @@ class Rebalanced(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class HandedOver(CommandHeader):
-    """The node is about to stop (``stops``) or is drained, and all other serving members have the
-    entries that they are to keep, as of version ``known``. From now on this node owns and
-    replicates nothing. Conditional on its incarnation.
+    """Ends a handover: from now on the node owns and replicates nothing. Stale under another
+    incarnation.
 
-    ``along``: members of its machine, with their incarnations, that go for the same reason and in
-    the same step. Each slot has a holder that stays."""
+    Attributes:
+        known: The version in which all other serving members were fully synced.
+        stops: True if the node is stopping, False if it is being drained.
+        along: Members of the same machine that leave in the same step for the same reason. Each
+            slot must have a holder that stays.
+    """
 
     node: NodeId
     incarnation: Id
@@ -340,7 +358,7 @@ class ReplicaOutOfSync(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ReplicaInSync(CommandHeader):
-    """``by`` reaches ``node`` again, which begins to catch up."""
+    """The owner ``by`` reaches its replica ``node`` again, and the replica begins to catch up."""
 
     node: NodeId
     incarnation: Id
@@ -349,7 +367,7 @@ class ReplicaInSync(CommandHeader):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Barrier(CommandHeader):
-    """Changes nothing. Once it is applied, this member is known to be up to date."""
+    """Changes nothing. A proposer that has applied its barrier has applied all earlier commits."""
 
 
 Command = (

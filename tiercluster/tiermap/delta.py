@@ -1,4 +1,4 @@
-"""The difference between two maps, for feeds: small for a small change, and safe to apply late."""
+"""The difference between two maps, so that subscribers need not receive every member again."""
 
 from __future__ import annotations
 
@@ -24,8 +24,11 @@ from .types import (
 
 @dataclass(frozen=True, slots=True)
 class MapDelta:
-    """The changes that turn the map of ``base_version`` and ``base_digest`` into a later one.
-    It has all fields of that map but its members."""
+    """The changes that turn one map into a later map.
+
+    ``base_version`` and ``base_digest`` identify the earlier map, so that a delayed delta is never
+    applied to another map. ``changed`` and ``gone`` list the members that differ. All other fields
+    are copied from the later map."""
 
     base_version: Count
     base_digest: Name
@@ -49,7 +52,7 @@ class MapDelta:
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:
-    """``patch(old, diff(old, new)) == new`` for any two maps."""
+    """Compute the delta between any two maps, such that ``patch(old, diff(old, new)) == new``."""
     before = {member.id: member for member in old.members}
     after = {member.id for member in new.members}
     return MapDelta(
@@ -62,7 +65,7 @@ def diff(old: TierMap, new: TierMap) -> MapDelta:
 
 
 def patch(old: TierMap, delta: MapDelta) -> TierMap:
-    """The later map; ValueError if ``old`` is not the map that the delta starts from."""
+    """Apply a delta to its base map; ValueError if ``old`` is not that map."""
     if (old.version, old.digest) != (delta.base_version, delta.base_digest):
         raise ValueError(
             f"delta from version {delta.base_version} ({delta.base_digest[:8]}) "

@@ -37,19 +37,20 @@ _COMMANDS: dict[str, type[Command]] = {kind: cls for cls, kind in _KIND_OF.items
 
 
 def encode_command(command: Command) -> bytes:
-    """ValueError if a field is outside its limits."""
+    """Encode a command for the log; ValueError if a field is outside its limits."""
     return _encode(_KIND_OF[type(command)], command, MAX_COMMAND_BYTES)
 
 
 def decode_command(frame: bytes) -> Command:
-    kind, fields = _open(frame, MAX_COMMAND_BYTES)
+    """Decode a command of any kind; ValueError for an unknown kind or an invalid field."""
+    kind, fields = _parse_frame(frame, MAX_COMMAND_BYTES)
     if kind not in _COMMANDS:
         raise ValueError(f"unknown command {kind[:40]!r}")
     return from_plain(_COMMANDS[kind], fields)
 
 
 def encode_state(state: MapState) -> bytes:
-    """A snapshot; ValueError past MAX_STATE_BYTES."""
+    """Encode a snapshot of the state machine; ValueError if it exceeds MAX_STATE_BYTES."""
     return _encode("state", state, MAX_STATE_BYTES)
 
 
@@ -58,7 +59,7 @@ def decode_state(frame: bytes) -> MapState:
 
 
 def encode_map(tier_map: TierMap) -> bytes:
-    """The map alone, as clients and followers get it."""
+    """Encode the map without events and outcomes, for clients and non-voters."""
     return _encode("map", tier_map, MAX_STATE_BYTES)
 
 
@@ -97,6 +98,7 @@ def event_to_json(event: Event) -> dict[str, object]:
 
 
 def _encode(kind: str, value: object, max_bytes: int) -> bytes:
+    """Build a frame. Runs the decoder's checks too, so that no unreadable frame enters the log."""
     fields = to_plain(value)
     from_plain(type(value), fields)  # for its checks
     frame = dumps([PROTOCOL, kind, *fields])
@@ -106,14 +108,15 @@ def _encode(kind: str, value: object, max_bytes: int) -> bytes:
 
 
 def _decode(expected: str, cls: type[T], frame: bytes, max_bytes: int) -> T:
-    kind, fields = _open(frame, max_bytes)
+    """Decode a frame that must be of the ``expected`` kind."""
+    kind, fields = _parse_frame(frame, max_bytes)
     if kind != expected:
         raise ValueError(f"a frame of kind {kind[:40]!r} where {expected!r} was expected")
     return from_plain(cls, fields)
 
 
-def _open(frame: bytes, max_bytes: int) -> tuple[str, list[Any]]:
-    """The kind of a frame, and its plain fields."""
+def _parse_frame(frame: bytes, max_bytes: int) -> tuple[str, list[Any]]:
+    """Check a frame's size and protocol version, and return its kind and its unchecked fields."""
     match loads(frame, max_bytes):
         case [version, str(kind), *fields] if type(version) is int:
             if version != PROTOCOL:

@@ -8,11 +8,11 @@ members hold the same map. ``digest``, a hash chain over the effective commands,
 
     judge     one function for each command checks its conditions, and returns a `Verdict` with the
               new map; the `Guard` refuses what would take too many tiers out of service
-    settle    what follows from the change: members are voted out, begin to fill, or serve
+    normalize derive the consequences: members go DOWN, begin to backfill, or begin to serve
     commit    version and digest advance, changed members and tiers are stamped with version and
               proposer, events record the changes, and an outcome records the result
 
-A proposal may be lost, late or doubled. So a command names the incarnation, generation or version
+A proposal may be lost, late or repeated. So a command names the incarnation, generation or version
 for which it is true, and is stale under any other.
 """
 
@@ -98,19 +98,21 @@ from .types import (
 )
 
 DIGEST_CHARS = 32
-SLOW_LEAVES = 2  # tiers of the class that stay in service when a slow one is taken out
-MIN_DOMAINS = 3  # for a majority of the observers to outlive any one of them
+MIN_OTHER_TIERS = 2  # tiers of the class that stay in service when a slow one is taken out
+MIN_DOMAINS = 3  # for a majority of the grantors to survive the loss of any one domain
 _ROUNDING = 1e-9  # a third of three is one, however the setting was rounded
-_MOVED_ON = "keys changed owner in version {}"
+_OWNERS_CHANGED = "keys changed owner in version {}"
 _MOVE_KEYS = Drain, Drained, NodeBackfilled, Rebalanced, HandedOver, ReplicaOutOfSync, ReplicaInSync
 
 _ForSeveral = TypeVar("_ForSeveral", Restore, RemoveNode)
 
 
 def apply(state: MapState, command: Command) -> MapState:
-    """The state after ``command``; the same state if the command's id is among the outcomes
-    already. Otherwise it has one more outcome and, if the command takes effect, the next version of
-    the map and its events."""
+    """Apply one committed command, and return the next state.
+
+    A command whose id is already among the outcomes is a duplicate, and changes nothing. Any other
+    command adds an outcome. If it takes effect, it also makes the next version of the map, and adds
+    the events of that change."""
     if any(outcome.command_id == command.id for outcome in state.outcomes):
         return state
     verdict = _judge(state.map, command)
@@ -132,6 +134,7 @@ def outcome_of(state: MapState, command_id: str) -> Outcome | None:
 
 
 def _judge(tier_map: TierMap, command: Command) -> Verdict:
+    """Dispatch the command to its rule. While the cluster is stopped, no command may move keys."""
     if tier_map.is_stopped and isinstance(command, _MOVE_KEYS):
         return stale(tier_map.why_stopped)
     match command:
@@ -192,7 +195,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
 
 
 def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
-    """The next version of the map, or the same map if the verdict changes nothing."""
+    """Normalize the verdict's map, and stamp it as the next version. Returns ``before`` if the
+    verdict changes nothing."""
     if verdict.after is None or verdict.after == before:
         return before
     version = max(before.version + 1, verdict.after.recovered_in)
@@ -213,9 +217,12 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
 
 
 def _may_displace(before: TierMap, after: TierMap) -> bool:
-    """Whether a member that goes on serving may lose a slot in this step. While others only go, or
-    begin to fill, it moves up in each preference list. That is not so simple for those that hold a
-    slot because of a domain, a partition or the next ring."""
+    """Whether this step may take a slot from a member that keeps serving.
+
+    The answer sets `TierMap.displaced_in`, which lets a node that skipped maps keep its entries. If
+    other members only go DOWN or begin to backfill, a serving member can only move up in each
+    preference list, and loses nothing. That argument fails for slots held because of a failure
+    domain, an out-of-sync replica or a rebalance, so those cases always count as displacing."""
     if before.recovered_in != after.recovered_in:
         return True
     if before.is_stopped or after.is_stopped:
@@ -231,14 +238,16 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
 
 
 def _stamped(before: Member | None, after: Member, version: int, by: str) -> Member:
-    """Stamp a new incarnation or state with the version, and changed tiers with version and
-    proposer."""
+    """Record when the member changed: stamp a new incarnation or `NodeState` with the version, and
+    each changed tier with the version and the proposer."""
     if before == after:
         return after
     olds = before.tiers if before else (None,) * len(after.tiers)
     return replace(
         after,
-        since_version=version if _is_new_incarnation(before, after) else after.since_version,
+        since_version=version
+        if _has_new_state_or_incarnation(before, after)
+        else after.since_version,
         tiers=tuple(
             new if old == new else replace(new, since_version=version, by=by)
             for old, new in zip(olds, after.tiers, strict=True)
@@ -246,7 +255,7 @@ def _stamped(before: Member | None, after: Member, version: int, by: str) -> Mem
     )
 
 
-def _is_new_incarnation(before: Member | None, after: Member) -> bool:
+def _has_new_state_or_incarnation(before: Member | None, after: Member) -> bool:
     return before is None or (before.state, before.incarnation) != (after.state, after.incarnation)
 
 
@@ -255,13 +264,14 @@ def _serving(members: tuple[Member, ...]) -> list[tuple[str, str]]:
 
 
 def _digest(previous: str, command: Command, version: int) -> str:
+    """Extend the hash chain by one command. Nodes compare digests to detect diverging maps."""
     chained = previous.encode() + encode_command(command) + str(version).encode()
     return hashlib.sha256(chained).hexdigest()[:DIGEST_CHARS]
 
 
 def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event]:
-    """One event per new incarnation or state of a node, and per new state or suspicion of a
-    tier."""
+    """Describe a step for `tiercluster events`: a stop or resumption of the cluster, and each
+    change of a member's incarnation, state or vote, or of a tier's state or suspicion."""
     if before.version == after.version:
         return
     earlier = {member.id: member for member in before.members}
@@ -270,7 +280,7 @@ def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event
         yield _stop_event(before, after, command)
     for member in after.members:
         old = earlier.get(member.id)
-        if _is_new_incarnation(old, member):
+        if _has_new_state_or_incarnation(old, member):
             was, saved = old.state if old else NodeState.LEFT, after.stop.report_of(member)
             facts = (("saved", saved.entries), ("lost", saved.lost)) if saved else evidence
             yield _event(after, command, member.id, was, member.state, member.reason, facts)
@@ -282,6 +292,7 @@ def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event
 
 
 def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
+    """The event for a cluster that has just stopped or resumed."""
     if after.is_stopped:
         why = "asked to stop" if after.stop.ordered else "all members have stopped, or are stopping"
         return _event(after, command, CLUSTER, "RUNNING", "STOPPED", why, ())
@@ -328,8 +339,14 @@ def _event(
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """``after`` is the new map, still with the old version and digest. None or an equal map means
-    that nothing changes."""
+    """What a command's rule has decided, before the map is normalized and stamped.
+
+    Attributes:
+        code: The result that the proposer will see.
+        reason: The explanation that goes with the result.
+        after: The new map, still with the old version and digest. None, or an equal map, means that
+            nothing changes.
+    """
 
     code: OutcomeCode
     reason: str = ""
@@ -337,7 +354,7 @@ class Verdict:
 
 
 def done(after: TierMap, reason: str = "") -> Verdict:
-    """``reason`` is needed only if the changes do not explain themselves."""
+    """Accept a command. Without a ``reason``, the outcome lists the command's events."""
     return Verdict(OutcomeCode.DONE, reason, after)
 
 
@@ -360,7 +377,8 @@ def unknown(node: str) -> Verdict:
 def for_all(
     tier_map: TierMap, command: _ForSeveral, judge: Callable[[TierMap, _ForSeveral], Verdict]
 ) -> Verdict:
-    """The verdict on a command for its node and those ``along`` with it: for all, or for none."""
+    """Judge a command for its node and each node in ``along``, atomically: if one node's verdict is
+    a failure, no node changes."""
     after = tier_map
     for node in (*command.along, command.node):
         verdict = judge(after, replace(command, node=node, along=()))
@@ -381,6 +399,7 @@ def current_member(tier_map: TierMap, node: str, incarnation: str) -> Member | V
 
 
 def present_member(tier_map: TierMap, node: str) -> Member | Verdict:
+    """The member, or the verdict on a command about a node that is unknown or has LEFT."""
     member = tier_map.member(node)
     if member is None:
         return unknown(node)
@@ -412,11 +431,11 @@ def with_record(tier_map: TierMap, ref: TierRef, record: TierRecord) -> TierMap:
 
 # --- Nodes ----------------------------------------------------------------------------------------
 #
-#     (none) --NodeJoined--> UP --NodeStopped, or enough reports------> DOWN --RemoveNode--> LEFT
-#                            ^--------------------NodeJoined--------------+ ^-Restore of the node--+
+# lifecycle.py has the diagram of a member's states, and the table of their transitions.
 
 
 def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
+    """Admit a new member, or start a new incarnation of a known member."""
     if tier_map.cluster and command.cluster != tier_map.cluster:
         return refused(f"this is cluster {tier_map.cluster}, not {command.cluster or 'a new one'}")
     if not tier_map.raft_voters:
@@ -438,12 +457,14 @@ def node_joined(tier_map: TierMap, command: NodeJoined) -> Verdict:
 
 
 def _joined_already(member: Member) -> Verdict:
+    """Answer a repeated join. An incarnation that went DOWN never comes back."""
     if member.state is NodeState.UP:
         return noop(f"{member.id} has joined as {member.incarnation} already")
     return stale(f"{member.incarnation} of {member.id} is over; it needs a new incarnation")
 
 
 def _join_first(tier_map: TierMap, command: NodeJoined) -> Verdict:
+    """Admit a node that the map does not list, if the map has room."""
     if command.expected:
         return stale(f"{command.node} is not a member, so it has no earlier incarnation")
     roomy = _make_room(tier_map)
@@ -455,7 +476,8 @@ def _join_first(tier_map: TierMap, command: NodeJoined) -> Verdict:
 
 
 def _raft_address_of(tier_map: TierMap, command: NodeJoined) -> str:
-    """A voter may move when it joins. But whatever its flags are, no node gets or loses a vote."""
+    """The Raft address to record for a joining node. A voter may change its address, but once the
+    map has voters, a node's own settings can neither give it a vote nor take its vote away."""
     voters = dict(tier_map.raft_voters)
     if not voters:
         return command.raft
@@ -463,6 +485,8 @@ def _raft_address_of(tier_map: TierMap, command: NodeJoined) -> str:
 
 
 def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
+    """Put the joining member into the map. The first member founds the cluster, and fixes the
+    shared settings; a later member with different settings is told that they are ignored."""
     if not command.expected and _is_shard_of_drained_node(tier_map, member):
         why = f"{member.first_shard} is drained"
         out = tuple(replace(r, admin=AdminState.OUT, reason=why) for r in member.tiers)
@@ -475,7 +499,10 @@ def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
             founded=command.incarnation,
         )
         return done(_with_joined(founded, member, command))
-    unused = [*_unused_limit(tier_map, command), *_unused_replicas(tier_map, command)]
+    unused = [
+        *_ignored_limit_notice(tier_map, command),
+        *_ignored_replicas_notice(tier_map, command),
+    ]
     if not unused:
         return done(_with_joined(tier_map, member, command))
     noted = replace(member, reason="; ".join((member.reason, *unused)))
@@ -483,8 +510,10 @@ def _join(tier_map: TierMap, member: Member, command: NodeJoined) -> Verdict:
 
 
 def _is_shard_of_drained_node(tier_map: TierMap, member: Member) -> bool:
-    """Whoever has drained a machine counts on it to hold nothing, also once it has more shards.
-    Shards that were taken back, and have not joined yet, do not count."""
+    """Whether a new member must start drained, because its node's other shards are drained.
+
+    An operator who drained a machine expects it to hold nothing, even after shards are added.
+    Readmitted shards that have not joined yet are ignored."""
     node_of = with_member(tier_map, member).started_as()
     node = node_of[member.id]
     others = [m for m in tier_map.present if node_of[m.id] == node and m.incarnation]
@@ -498,7 +527,7 @@ def _with_joined(tier_map: TierMap, member: Member, command: NodeJoined) -> Tier
     return replace(after, cluster=tier_map.cluster or command.cluster)
 
 
-def _unused_replicas(tier_map: TierMap, command: NodeJoined) -> list[str]:
+def _ignored_replicas_notice(tier_map: TierMap, command: NodeJoined) -> list[str]:
     """The notice for a node whose ``replicas`` differs from the cluster's."""
     agreed = tier_map.replicas
     if agreed == command.replicas:
@@ -506,7 +535,7 @@ def _unused_replicas(tier_map: TierMap, command: NodeJoined) -> list[str]:
     return [f"the cluster uses replicas = {agreed}; this node's {command.replicas} is ignored"]
 
 
-def _unused_limit(tier_map: TierMap, command: NodeJoined) -> list[str]:
+def _ignored_limit_notice(tier_map: TierMap, command: NodeJoined) -> list[str]:
     """The notice for a node whose ``max_unavailable`` differs from the cluster's."""
     # Compare as printed: a third may be written with more or fewer digits.
     agreed, offered = f"{tier_map.max_unavailable:g}", f"{command.max_unavailable:g}"
@@ -539,6 +568,8 @@ def _newcomer(command: NodeJoined) -> Member:
 
 
 def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
+    """The record of a known member's new incarnation. Each tier whose contents can no longer be
+    trusted gets a new generation."""
     keeps_cold = command.disk_of == _valid_disk(tier_map, member) != ""
     keeps_all = keeps_cold and process_of(command.disk_of) == process_of(command.incarnation)
     return replace(
@@ -566,7 +597,7 @@ def _valid_disk(tier_map: TierMap, member: Member) -> str:
     # A disk that was closed cleanly may still be out of date:
     #   1. A stops, with a key on its disk. B owns the key from then on, and overwrites it.
     #   2. A comes back, and gets the key back. If it kept its disk, the old value would be there.
-    # While A serves in the map, B waits for A's word before it takes over, and A has given none.
+    # While A serves in the map, no other member has taken over A's keys, so the disk is current.
     if tier_map.is_stopped:
         return member.disk_of
     return member.incarnation if member.serves else ""
@@ -582,6 +613,7 @@ def _after_restart(record: TierRecord, keeps_cold: bool) -> TierRecord:
 
 
 def _emptied(record: TierRecord) -> TierRecord:
+    """The tier as healthy and empty: the new generation hides all earlier entries."""
     return replace(
         record,
         health=Health.UP,
@@ -593,16 +625,19 @@ def _emptied(record: TierRecord) -> TierRecord:
 
 
 def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:
+    """Mark a member DOWN after its clean stop. If no running member would remain, stop the cluster
+    first, so that this member's disk is awaited."""
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
     if member.state is not NodeState.UP:
         return noop(f"{member.id} is already {member.state}")
-    after = with_member(tier_map, _gone(member, NodeState.DOWN, STOPPED))
+    after = with_member(tier_map, _taken_out(member, NodeState.DOWN, STOPPED))
     return node_stopped(_stopped(tier_map), command) if _must_stop_first(after) else done(after)
 
 
 def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
+    """Mark a member LEFT, and cancel a change of voters that cannot complete without the member."""
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
@@ -612,17 +647,19 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
         return refused(f"{member.id} is UP: stop it first, or force the removal")
     removed = REMOVED_BY_FORCE if member.has_tier else "removed"
     reason = brief(f"{removed} by {command.by}" if command.by else removed)
-    after = with_member(tier_map, _gone(member, NodeState.LEFT, reason))
-    return done(replace(after, voter_change=NO_CHANGE) if _is_change_hopeless(after) else after)
+    after = with_member(tier_map, _taken_out(member, NodeState.LEFT, reason))
+    return done(
+        replace(after, voter_change=NO_CHANGE) if _is_voter_change_blocked(after) else after
+    )
 
 
-def _is_change_hopeless(tier_map: TierMap) -> bool:
+def _is_voter_change_blocked(tier_map: TierMap) -> bool:
     """Whether the change of the voters needs a VoterReady from members that have LEFT."""
     left = [m.id for m in tier_map.next_voters if m.state is NodeState.LEFT]
     return tier_map.voter_change.learner in left or 2 * len(left) >= len(tier_map.next_voters)
 
 
-def _take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
+def _readmit(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
     """Let a member that LEFT join again, as if it were new: its old entries are invalid, and there
     is no incarnation for a join to expect."""
     reason = brief(f"readmitted by {command.by}" if command.by else "readmitted")
@@ -639,6 +676,7 @@ def _take_back(tier_map: TierMap, member: Member, command: Restore) -> Verdict:
 
 
 def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict:
+    """Record a grantor's reports. `normalize_reports` then decides which members go DOWN."""
     reporter = tier_map.member(command.by)
     refusal = _refusal_of_reporter(tier_map, reporter, command)
     # A report counts only against the incarnation that was silent:
@@ -646,7 +684,7 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
     #   2. A starts again, joins, and serves.
     #   3. The reports are committed. Unchecked, they would vote out a healthy member.
     named = (current_member(tier_map, *one) for one in command.about)
-    verdict = _each(tier_map, [_reported(member, refusal, command) for member in named])
+    verdict = _combined_verdict(tier_map, [_reported(member, refusal, command) for member in named])
     if verdict.after and _must_stop_first(normalize_reports(verdict.after)):
         return report_unreachable(_stopped(tier_map), command)
     return verdict
@@ -655,6 +693,8 @@ def report_unreachable(tier_map: TierMap, command: ReportUnreachable) -> Verdict
 def _refusal_of_reporter(
     tier_map: TierMap, reporter: Member | None, command: ReportUnreachable
 ) -> Verdict | None:
+    """Why the reporter's reports do not count; None for the current incarnation of an UP
+    grantor."""
     if reporter is None or reporter.state is not NodeState.UP:
         return stale(f"{command.by or 'nobody'} is not another member that is UP")
     if command.by_incarnation not in ("", reporter.incarnation):
@@ -665,6 +705,7 @@ def _refusal_of_reporter(
 def _reported(
     member: Member | Verdict, refusal: Verdict | None, command: ReportUnreachable
 ) -> Member | Verdict:
+    """The member with the report added, or the verdict that explains why nothing changes."""
     if isinstance(member, Verdict):
         return member
     if member.state is not NodeState.UP:
@@ -680,10 +721,11 @@ def _reported(
 
 def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
     named = (current_member(tier_map, *one) for one in command.about)
-    return _each(tier_map, [_withdrawn(member, command.by) for member in named])
+    return _combined_verdict(tier_map, [_withdrawn(member, command.by) for member in named])
 
 
 def _withdrawn(member: Member | Verdict, by: str) -> Member | Verdict:
+    """The member without the report of grantor ``by``, or a verdict if there is no such report."""
     if isinstance(member, Verdict):
         return member
     if by not in member.unreachable_by:
@@ -691,8 +733,9 @@ def _withdrawn(member: Member | Verdict, by: str) -> Member | Verdict:
     return _without_reports_by({by}, member)
 
 
-def _each(tier_map: TierMap, results: list[Member | Verdict]) -> Verdict:
-    """The map with the members that have changed; the first verdict if none has."""
+def _combined_verdict(tier_map: TierMap, results: list[Member | Verdict]) -> Verdict:
+    """Combine the results of a command about several members: the map with all changed members, or
+    the first verdict if no member has changed."""
     changed = {one.id: one for one in results if isinstance(one, Member)}
     if not changed and isinstance(results[0], Verdict):
         return results[0]
@@ -700,7 +743,8 @@ def _each(tier_map: TierMap, results: list[Member | Verdict]) -> Verdict:
 
 
 def normalize_grantors(before: TierMap, after: TierMap) -> TierMap:
-    """On etcd, choose the observers anew when members come or go for good, or move."""
+    """On etcd, choose the grantors again when a member is added, removed, or changes its host or
+    zone. With Raft the voters are the grantors, and there is nothing to choose."""
     were, are = ([(m.id, m.host, m.zone) for m in one.present] for one in (before, after))
     if were == are or not after.is_on_etcd:
         return after
@@ -711,8 +755,10 @@ def normalize_grantors(before: TierMap, after: TierMap) -> TierMap:
 
 
 def _chosen_grantors(members: Sequence[Member]) -> set[str]:
-    """Up to MAX_GRANTORS, spread over zones or else hosts. Those that observe already come first.
-    If there are enough domains, none gets half of the seats."""
+    """Choose up to MAX_GRANTORS members, so that leases survive the loss of one failure domain.
+
+    Seats are spread over zones, or over hosts if there are too few zones. Current grantors are
+    preferred. With at least MIN_DOMAINS domains, no domain gets half of the seats."""
     has_zones = len({m.domain for m in members}) >= MIN_DOMAINS
     domain: Callable[[Member], str] = attrgetter("domain" if has_zones else "machine")
     rest = sorted(members, key=lambda m: (not m.grants_leases, m.state is not NodeState.UP))
@@ -729,9 +775,10 @@ def _chosen_grantors(members: Sequence[Member]) -> set[str]:
 
 
 def normalize_reports(tier_map: TierMap) -> TierMap:
-    """Forget the reports of all but the observers that are UP. Then vote out each member that half
-    of all observers report, one at a time in the order of ids. If as many members are out as the
-    guard allows, only ``lost`` reports count: a busy host must not empty the cluster."""
+    """Mark DOWN each member that half of the grantors report unreachable.
+
+    Only reports by UP grantors count. Members therefore go DOWN one at a time, in the order of
+    their ids, and each loses its own reports before the next is judged."""
     grantors = tier_map.grantors
     while True:
         others = {
@@ -747,6 +794,8 @@ def normalize_reports(tier_map: TierMap) -> TierMap:
 
 
 def _is_voted_out(member: Member, grantors: int, tier_map: TierMap) -> bool:
+    """Whether the reports suffice to mark the member DOWN. Once the guard's limit is reached, only
+    ``lost`` reports count: a busy host must not empty the cluster."""
     needed = half_of(grantors)
     if member.state is not NodeState.UP or len(member.unreachable_by) < needed:
         return False
@@ -756,8 +805,8 @@ def _is_voted_out(member: Member, grantors: int, tier_map: TierMap) -> bool:
 
 
 def _is_room_for(member: Member, tier_map: TierMap) -> bool:
-    """Whether the guard allows one more member to be out. Others that are drained or still filling
-    count as out: this member may have the only copy of entries that they lack."""
+    """Whether the guard allows this member to go DOWN. Drained and backfilling members count as
+    already out, because this member may have the only copy of entries that they lack."""
     present = tier_map.present
     out = [m for m in present if m is member or not m.serves]
     return len(out) <= Guard.of(tier_map).allowed_out(len(present)) or is_one_fault(tier_map, out)
@@ -766,10 +815,11 @@ def _is_room_for(member: Member, tier_map: TierMap) -> bool:
 def _voted_out(member: Member, grantors: tuple[str, ...]) -> Member:
     by, others = member.unreachable_by, len(grantors) - (member.id in grantors)
     reason = f"unreachable from {len(by)} of its {others} observers ({', '.join(by)})"
-    return _gone(member, NodeState.DOWN, brief(reason))
+    return _taken_out(member, NodeState.DOWN, brief(reason))
 
 
 def _without_reports_of(nodes: set[str], tier_map: TierMap) -> TierMap:
+    """The map without the reports that ``nodes`` have made."""
     if not any(nodes.intersection(m.unreachable_by) for m in tier_map.members):
         return tier_map
     kept = tuple(_without_reports_by(nodes, m) for m in tier_map.members)
@@ -784,7 +834,7 @@ def _without_reports_by(nodes: set[str], member: Member) -> Member:
     )
 
 
-def _gone(member: Member, state: NodeState, reason: str) -> Member:
+def _taken_out(member: Member, state: NodeState, reason: str) -> Member:
     """The member once it is DOWN or LEFT. Its draining tiers count as drained: nothing can be moved
     off them any more."""
     records = (
@@ -800,6 +850,7 @@ def _gone(member: Member, state: NodeState, reason: str) -> Member:
 
 
 def tier_failed(tier_map: TierMap, command: TierFailed) -> Verdict:
+    """Mark a tier DOWN. If the guard refuses, mark the tier as suspect, unless it is only slow."""
     record = _current_record(tier_map, command)
     if isinstance(record, Verdict):
         return record
@@ -829,6 +880,7 @@ def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
 def _suspected(
     tier_map: TierMap, record: TierRecord, command: TierFailed, reason: str
 ) -> TierMap | None:
+    """The map with the tier marked as suspect; None if the tier is already marked."""
     if record.suspect:
         return None
     marked = replace(record, suspect=True, reason=reason, evidence=command.evidence)
@@ -836,6 +888,7 @@ def _suspected(
 
 
 def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
+    """Move a DOWN tier to RECOVERING after its first successful probe."""
     record = _current_record(tier_map, command)
     if isinstance(record, Verdict):
         return record
@@ -853,6 +906,7 @@ def tier_recovering(tier_map: TierMap, command: TierRecovering) -> Verdict:
 
 
 def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
+    """Mark a failed or suspect tier healthy, in a new generation unless its entries are intact."""
     record = _current_record(tier_map, command)
     if isinstance(record, Verdict):
         return record
@@ -883,6 +937,7 @@ def _current_record(
 
 
 def drain(tier_map: TierMap, command: Drain) -> Verdict:
+    """Begin to drain the tiers of all named members. The guard judges the combined change."""
     after, changed = tier_map, []
     for node in (command.node, *command.along):
         member = present_member(after, node)
@@ -900,6 +955,7 @@ def drain(tier_map: TierMap, command: Drain) -> Verdict:
 
 
 def _draining(member: Member, command: Drain) -> Member:
+    """The member with the drain begun. Forcing out its last usable tier skips the handover."""
     changed = _with_each_tier(member, command.tiers, lambda record: _drain(record, member, command))
     if changed.is_going and command.force:
         return replace(changed, handed_over=True)  # entries that only this node has are lost
@@ -907,6 +963,8 @@ def _draining(member: Member, command: Drain) -> Member:
 
 
 def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) -> str:
+    """Why the drain is unsafe: the guard objects, or the only member would lose all entries. Empty
+    if the drain is allowed."""
     reasons = [Guard.of(before).refusal(before, after, is_planned=True)]
     member = next((member for member in changed if member.is_going), None)
     if member is not None and len(before.present) == 1:
@@ -917,6 +975,7 @@ def _refusal_of_drain(before: TierMap, after: TierMap, changed: list[Member]) ->
 
 
 def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
+    """One tier after a Drain: DRAINING, or OUT at once if its node is not UP."""
     if record.admin is AdminState.DRAINING and command.force:
         return replace(record, reason=FORCED)
     if record.admin is not AdminState.IN:
@@ -931,6 +990,7 @@ def _drain(record: TierRecord, member: Member, command: Drain) -> TierRecord:
 
 
 def drained(tier_map: TierMap, command: Drained) -> Verdict:
+    """Complete a drain: mark the named tiers OUT, unless they were restored meanwhile."""
     member = present_member(tier_map, command.node)
     if isinstance(member, Verdict):
         return member
@@ -951,12 +1011,13 @@ def _drained(record: TierRecord, command: Drained) -> TierRecord:
 
 
 def restore(tier_map: TierMap, command: Restore) -> Verdict:
+    """Put tiers back into service. Restoring all tiers of a LEFT member readmits the member."""
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
     if member.state is NodeState.LEFT:
-        is_whole = set(command.tiers) == set(TIERS)
-        return _take_back(tier_map, member, command) if is_whole else _has_left(member.id)
+        names_all_tiers = set(command.tiers) == set(TIERS)
+        return _readmit(tier_map, member, command) if names_all_tiers else _has_left(member.id)
     changed = _with_each_tier(member, command.tiers, lambda record: _restore(record, member))
     if changed == member:
         return noop(f"{_subject(command.node, command.tiers)} already in service or recovering")
@@ -964,11 +1025,13 @@ def restore(tier_map: TierMap, command: Restore) -> Verdict:
 
 
 def _restore(record: TierRecord, member: Member) -> TierRecord:
+    """One tier after a Restore. A tier that may have been closed starts a new generation, and any
+    tier that is not known to work must pass its probes first."""
     match record.admin, record.health:
         case AdminState.OUT, _:
             return _put_back(record, Health.RECOVERING, record.generation + 1)
         case AdminState.DRAINING, _ if member.handed_over:
-            # It may be closed by now.
+            # After the handover, the node may already have closed the tier.
             return _put_back(record, Health.RECOVERING, record.generation + 1)
         case AdminState.DRAINING, Health.UP:
             return _put_back(record, Health.UP, record.generation)
@@ -997,21 +1060,21 @@ def _with_each_tier(
 
 
 def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
+    """The start of a sentence about these tiers, such as ``n1/hot, n1/warm are``."""
     names = ", ".join(f"{node}/{tier}" for tier in tiers) or f"no tier of {node}"
     return f"{names} {'are' if len(tiers) > 1 else 'is'}"
 
 
 # --- Replication, and planned moves of keys, which copy first whatever `replicas` says -----------
 #
-#     (out) --its first readable tier--> filling --NodeBackfilled--> serves
+# A new member backfills: it receives copies of its keys, and owns them once it has them all.
 #
-# A new member first receives copies of its keys, and owns them once it has them all. If no member
-# serves, there is nothing to copy, and all filling members serve at once.
+# Independently of its lifecycle, a replica is in one of three states towards each owner:
 #
-#     reached --ReplicaOutOfSync by an owner--> apart from it --ReplicaInSync--> catching up
-#        ^-------------------------- NodeBackfilled, or a restart of either -------------'
+#     in sync --ReplicaOutOfSync--> out of sync --ReplicaInSync, or the owner dies--> catching up
+#        ^---------------------- NodeBackfilled, or the replica restarts ------------------'
 #
-# The next node on the list stands in for a replica until that has caught up.
+# Until the replica has caught up, the next node on the preference list is a temporary replica.
 #
 # When members join or leave for good, keys move between the other members too
 # (`cluster/protocol/routing.py`). ``old_ring`` keeps them with their old owners until the new
@@ -1019,15 +1082,14 @@ def _subject(node: str, tiers: tuple[Tier, ...]) -> str:
 #
 #     placed --a member is new, LEFT, or changes weight or domain--> old_ring --Rebalanced--> placed
 #
-# New members serve from then on, too.
+# Rebalanced also ends the backfill of the new members.
 #
-# In a planned exit (a clean stop, or a drain of all tiers), a member owns its keys until other
-# members have them:
-#
-#     serves --HandedOver--> keeps nothing --a new incarnation, or a tier is put back--> filling
+# In a planned exit (a clean stop, or a drain of all tiers), a member is LEAVING: it owns its keys
+# until other members have copies, and HandedOver is committed.
 
 
 def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
+    """End a member's backfill or catching up, unless the member may have missed writes since."""
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -1044,19 +1106,21 @@ def node_backfilled(tier_map: TierMap, command: NodeBackfilled) -> Verdict:
             f"{member.id} was cut off from an owner in version {member.out_of_sync_version}"
         )
     if tier_map.ring_version > command.known:
-        return stale(_MOVED_ON.format(tier_map.ring_version))
+        return stale(_OWNERS_CHANGED.format(tier_map.ring_version))
     after = with_member(tier_map, replace(member, backfilling=False, catching_up=()))
     return done(after, f"{member.id} {'serves' if member.backfilling else 'has caught up'}")
 
 
 def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
+    """End a rebalance: switch to the new ring, and let the new members serve. Stale if a member or
+    the ring has changed since the proposer saw that all copies were complete."""
     if not tier_map.old_ring:
         return noop("all keys are already placed by the current ring")
     late = next((m.id for m in tier_map.members if m.changed_in > command.known), None)
     if late is not None:
         return stale(f"{late} has changed since version {command.known}")
     if tier_map.ring_version > command.known:
-        return stale(_MOVED_ON.format(tier_map.ring_version))
+        return stale(_OWNERS_CHANGED.format(tier_map.ring_version))
     placed = {node for node, *_ in tier_map.old_ring}
     members = tuple(
         m if m.id in placed else replace(m, backfilling=False) for m in tier_map.members
@@ -1066,7 +1130,8 @@ def rebalanced(tier_map: TierMap, command: Rebalanced) -> Verdict:
 
 
 def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
-    after, serving = tier_map, set[str]()  # of those that go
+    """Release leaving members from their slots, if the remaining members have all their entries."""
+    after, serving = tier_map, set[str]()  # the named members that still serve
     for node, incarnation in ((command.node, command.incarnation), *command.along):
         member = _member_to_hand_over(tier_map, node, incarnation, command.stops)
         if isinstance(member, Verdict):
@@ -1075,7 +1140,7 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         after = with_member(after, replace(member, handed_over=True, stopping=stopping))
         serving |= {member.id} if member.serves else set()
     who = command.node + (f" and {len(command.along)} more" if command.along else "")
-    if not serving:  # it has nothing that others lack
+    if not serving:  # members that own no keys have nothing to hand over
         return done(after, f"{who} is leaving")
     others = after.serving
     if not others:
@@ -1084,7 +1149,7 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
         return stale(f"writes of {who} do not reach all others")
     newest = max(tier_map.ring_version, *(m.out_of_sync_version for m in others))
     if newest > command.known:
-        return stale(_MOVED_ON.format(newest))
+        return stale(_OWNERS_CHANGED.format(newest))
     # Without replicas, the next owners have copies only for as long as the member is leaving:
     #   1. A is drained. B has copied its entries, and A proposes this.
     #   2. A is restored, so B gives them up. A is drained again, and B begins anew.
@@ -1098,6 +1163,7 @@ def handed_over(tier_map: TierMap, command: HandedOver) -> Verdict:
 def _member_to_hand_over(
     tier_map: TierMap, node: str, incarnation: str, stops: bool
 ) -> Member | Verdict:
+    """The member, or a verdict if this incarnation has no handover to complete."""
     member = tier_map.member(node)
     if member is None:
         return unknown(node)
@@ -1111,6 +1177,8 @@ def _member_to_hand_over(
 
 
 def replica_out_of_sync(tier_map: TierMap, command: ReplicaOutOfSync) -> Verdict:
+    """Record that an owner cannot reach a replica, so that writes no longer wait for the
+    replica."""
     member = _replica_of_proposer(tier_map, command)
     if isinstance(member, Verdict):
         return member
@@ -1124,15 +1192,16 @@ def replica_out_of_sync(tier_map: TierMap, command: ReplicaOutOfSync) -> Verdict
 
 
 def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
+    """Record that an owner reaches a replica again. The replica starts catching up."""
     member = _replica_of_proposer(tier_map, command)
     if isinstance(member, Verdict):
         return member
     if command.by not in member.out_of_sync:
         return noop(f"{member.id} is not apart from {command.by}")
-    # Its stand-in must stay until it has caught up:
-    #   1. The owner acknowledges writes that only it and the stand-in have.
-    #   2. The replica is taken back, without entries. The stand-in would give up its own.
-    #   3. The owner dies before the refill, and its keys are lost although they had two copies.
+    # The temporary replica must stay until this replica has caught up:
+    #   1. The owner acknowledges writes that only it and the temporary replica have.
+    #   2. The replica returns, without entries. The temporary replica would drop its copies.
+    #   3. The owner dies before the backfill, and keys that had two copies are lost.
     out_of_sync = tuple(a for a in member.out_of_sync if a != command.by)
     catching_up = tuple(sorted((*member.catching_up, command.by)))
     in_sync = replace(member, out_of_sync=out_of_sync, catching_up=catching_up)
@@ -1144,7 +1213,8 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
 def _replica_of_proposer(
     tier_map: TierMap, command: ReplicaOutOfSync | ReplicaInSync
 ) -> Member | Verdict:
-    """The member that the command is about, or the verdict if the two nodes do not fit this map."""
+    """The replica that the command names, or a verdict unless owner and replica are two different
+    UP members with the named incarnations."""
     replica = _up_member(tier_map, command.node, command.incarnation)
     if isinstance(replica, Verdict):
         return replica
@@ -1155,6 +1225,7 @@ def _replica_of_proposer(
 
 
 def _up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
+    """The member, or a verdict unless the member is UP with this incarnation."""
     member = tier_map.member(node)
     if member is None or member.state is not NodeState.UP:
         return stale(f"{node or 'nobody'} is not a member that is UP")
@@ -1162,18 +1233,20 @@ def _up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdi
 
 
 def normalize_replicas(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """Update ``backfilling``, ``out_of_sync`` and ``catching_up`` of all members, and the ring by
-    which keys are placed. If nobody serves, the filling members serve. ``version`` is that of
-    ``after``."""
+    """Derive what a change means for replication: which members must backfill or catch up, and
+    whether a rebalance begins. ``version`` is the version that ``after`` will get.
+
+    If no member serves, there is no source to copy from, so backfilling members serve at once."""
     earlier = {m.id: m for m in before.members}
-    joined = {m.id for m in after.members if _has_joined(earlier.get(m.id), m)}
+    joined = {m.id for m in after.members if _starts_afresh(earlier.get(m.id), m)}
     back = tuple(_end_hand_over(earlier.get(m.id), m, joined) for m in after.members)
-    is_on = {m.id: m.state is NodeState.UP and m.id not in joined for m in back}
+    is_still_up = {m.id: m.state is NodeState.UP and m.id not in joined for m in back}
     members = tuple(
-        _with_replication_state(earlier.get(m.id), m, m.id in joined, is_on, version) for m in back
+        _with_replication_state(earlier.get(m.id), m, m.id in joined, is_still_up, version)
+        for m in back
     )
     if not any(m.serves for m in members):
-        # One that serves from its join on may go on with its disk (`_valid_disk`).
+        # A member that serves as soon as it joins may keep its disk (`_valid_disk`).
         members = tuple(
             replace(m, backfilling=False, emptied_in=(was if m.id in joined else m).emptied_in)
             for was, m in zip(back, members, strict=True)
@@ -1198,26 +1271,33 @@ def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Memb
     return member
 
 
-def _has_joined(was: Member | None, member: Member) -> bool:
+def _starts_afresh(was: Member | None, member: Member) -> bool:
+    """Whether the member's replication state starts afresh: it has a new incarnation, or is
+    LEFT."""
     is_same = was is not None and was.incarnation == member.incarnation
     return not is_same or member.state is NodeState.LEFT
 
 
 def _with_replication_state(
-    was: Member | None, member: Member, has_joined: bool, is_on: dict[str, bool], version: int
+    was: Member | None, member: Member, is_fresh: bool, is_still_up: dict[str, bool], version: int
 ) -> Member:
-    """``is_on``: by member, whether its incarnation goes on. Whoever was apart from one that is
-    over still lacks its entries, and catches up."""
-    begins = member.has_tier and (has_joined or was is None or not was.has_tier)
-    owners = () if has_joined else sorted(is_on.keys() & {*member.out_of_sync, *member.catching_up})
-    out_of_sync = tuple(a for a in owners if a in member.out_of_sync and is_on[a])
-    is_further = bool(set(out_of_sync) - set(was.out_of_sync if was is not None else ()))
+    """Update one member's replication fields after a change of the map.
+
+    A member starts to backfill when it joins, or regains a readable tier. When an owner dies or
+    restarts, its out-of-sync replicas move to ``catching_up``: they still lack its entries.
+    ``is_still_up`` says for each member whether it is UP with an unchanged incarnation."""
+    begins = member.has_tier and (is_fresh or was is None or not was.has_tier)
+    owners = (
+        () if is_fresh else sorted(is_still_up.keys() & {*member.out_of_sync, *member.catching_up})
+    )
+    out_of_sync = tuple(a for a in owners if a in member.out_of_sync and is_still_up[a])
+    is_newly_out_of_sync = bool(set(out_of_sync) - set(was.out_of_sync if was is not None else ()))
     return replace(
         member,
         backfilling=member.has_tier and (begins or member.backfilling),
         out_of_sync=out_of_sync,
         catching_up=tuple(a for a in owners if a not in out_of_sync),
-        out_of_sync_version=version if is_further else member.out_of_sync_version,
+        out_of_sync_version=version if is_newly_out_of_sync else member.out_of_sync_version,
         emptied_in=version if begins else member.emptied_in,
     )
 
@@ -1229,10 +1309,11 @@ def _with_replication_state(
 #
 # While the cluster is stopped, members go and come, but their roles and the ring stay as they were.
 # So the stop and the start are one step from one running map to the next. Members that bring their
-# disks go on in it as if nothing had happened, and the others as if they had crashed.
+# disks continue as if nothing had happened; the other members are treated as if they had crashed.
 
 
 def node_stopping(tier_map: TierMap, command: NodeStopping) -> Verdict:
+    """Record that a member was asked to stop. A serving member serves on until its handover."""
     member = _up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -1242,6 +1323,7 @@ def node_stopping(tier_map: TierMap, command: NodeStopping) -> Verdict:
 
 
 def stop_cluster(tier_map: TierMap) -> Verdict:
+    """Stop the cluster on an operator's order, and mark each UP member as stopping."""
     if tier_map.stop.ordered and all(m.stopping for m in tier_map.up):
         return noop("the cluster is already stopping")
     after = _stopped(tier_map)
@@ -1251,15 +1333,18 @@ def stop_cluster(tier_map: TierMap) -> Verdict:
 
 
 def await_disks(tier_map: TierMap, command: AwaitDisks) -> Verdict:
+    """Record a cluster stop that the members could not commit before they exited."""
     if tier_map.is_stopped:
         return noop(tier_map.why_stopped)
     if tier_map.ring_version > command.known:
-        return stale(_MOVED_ON.format(tier_map.ring_version))
+        return stale(_OWNERS_CHANGED.format(tier_map.ring_version))
     return done(_stopped(tier_map))
 
 
 def _stopped(tier_map: TierMap) -> TierMap:
-    """The map, stopped in the next version unless it is already."""
+    """The map with a cluster stop that begins in the next version, unless one is in force. Each
+    member that holds entries records its incarnation in ``disk_of``, so that its disk is
+    awaited."""
     if tier_map.is_stopped:
         return tier_map
     members = (replace(m, disk_of=m.incarnation if m.has_tier else "") for m in tier_map.members)
@@ -1267,14 +1352,16 @@ def _stopped(tier_map: TierMap) -> TierMap:
 
 
 def _must_stop_first(after: TierMap) -> bool:
-    """Whether the members that go DOWN in this running map leave none that stays."""
-    # Nobody takes over from them, so they are awaited. If they went first and the cluster next:
+    """Whether the cluster must stop before members go DOWN, because the resulting map ``after``
+    would have no UP member that is not stopping."""
+    # No member can take over, so the disks must be awaited. If the members went DOWN first:
     #   1. A and B are stopping. C is held up for a moment, and they vote it out.
     #   2. The cluster stops without C, which gives up its entries. They may be the only copies.
     return not after.is_stopped and all(m.stopping for m in after.up)
 
 
 def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
+    """Record what a member has saved to disk during a cluster stop."""
     member = _up_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -1288,33 +1375,40 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
 
 
 def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
+    """End a cluster stop. Members with valid disks keep their roles; other UP members backfill."""
     if not tier_map.is_stopped or tier_map.stop.since != command.since:
         return stale("that stop is over")
-    # A process from before the stop may not know of it, and serve. It has to be voted out first.
+    # A process from before the stop may have missed the stop and still serve: it must go DOWN.
     missing = {m.id for m in tier_map.up if not tier_map.is_back(m)}
     if missing := missing | set(tier_map.awaited).difference(command.late):
         return stale(f"{min(missing)} is not back")
     members = tuple(map(_at_resumption, tier_map.members))
-    # To the rules of replication, the members without their disks join now, and no others.
-    earlier = (m if m.disk_of or m.state is not NodeState.UP else _unknown(m) for m in members)
+    # Make `normalize_replicas` treat exactly the members without valid disks as newly joined.
+    earlier = (
+        m if m.disk_of or m.state is not NodeState.UP else _without_incarnation(m) for m in members
+    )
     after = replace(tier_map, members=members, stop=NO_STOP)
     before = replace(after, members=tuple(earlier))
     return done(normalize_replicas(before, after, tier_map.version + 1))
 
 
 def _at_resumption(member: Member) -> Member:
+    """Give up the disk of a member that is not back: writes will now make that disk outdated."""
     if member.state is NodeState.UP:
         return member
     reason = "not back in time when the cluster started" if member.disk_of else member.reason
-    return _gone(replace(member, disk_of=""), member.state, reason)
+    return _taken_out(replace(member, disk_of=""), member.state, reason)
 
 
-def _unknown(member: Member) -> Member:
+def _without_incarnation(member: Member) -> Member:
     return replace(member, incarnation="")
 
 
 def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
-    """`normalize_replicas` while the cluster runs. It stops when all that are UP are stopping."""
+    """Derive the consequences of a change, for a running or a stopped cluster.
+
+    A running cluster updates its replication state, and stops once all UP members are stopping. A
+    stopped cluster keeps its ring; its stopping members go DOWN together once all have saved."""
     if not after.is_stopped:
         after = normalize_replicas(before, after, version)
         if not after.up or not all(m.stopping for m in after.up):
@@ -1325,13 +1419,16 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
     earlier = {m.id: m for m in before.members}
     are_done = all(after.stop.report_of(m) for m in after.members if m.stopping)
     members = (
-        _gone(m, NodeState.DOWN, STOPPED) if m.stopping and are_done else m for m in after.members
+        _taken_out(m, NodeState.DOWN, STOPPED) if m.stopping and are_done else m
+        for m in after.members
     )
     return replace(after, members=tuple(_while_stopped(earlier.get(m.id), m) for m in members))
 
 
 def _while_stopped(was: Member | None, member: Member) -> Member:
-    """Drains go on after the start, and a disk counts only while it is in service."""
+    """Adjust a member's change during a cluster stop. Going DOWN with a valid disk does not
+    complete a drain, which continues after the resumption. A disk stops being valid when the cold
+    tier becomes unreadable or changes its generation, or the member is removed."""
     if was is None:
         return member
     if (was.state, member.state) == (NodeState.UP, NodeState.DOWN) and member.disk_of:
@@ -1354,6 +1451,7 @@ def _while_stopped(was: Member | None, member: Member) -> Member:
 
 
 def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
+    """Begin or cancel a change of the voters. `voter_ready` completes the change."""
     member = tier_map.member(command.node)
     if member is None:
         return unknown(command.node)
@@ -1375,6 +1473,7 @@ def change_voters(tier_map: TierMap, command: ChangeVoters) -> Verdict:
 
 
 def _refusal_of_change(waiting: TierMap) -> str:
+    """Why the pending change would leave an unworkable set of voters; empty if it is allowed."""
     voters = waiting.next_voters
     down = [m.id for m in voters if m.state is not NodeState.UP]
     if len(voters) > MAX_VOTERS:
@@ -1393,6 +1492,7 @@ def _refusal_of_change(waiting: TierMap) -> str:
 
 
 def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
+    """Record whether a future voter can vote, and change the voters once enough of them can."""
     member = current_member(tier_map, command.node, command.incarnation)
     if isinstance(member, Verdict):
         return member
@@ -1413,6 +1513,7 @@ def voter_ready(tier_map: TierMap, command: VoterReady) -> Verdict:
 
 
 def _are_enough_ready(waiting: TierMap) -> bool:
+    """Whether a majority of the future voters can vote, including the new voter if there is one."""
     # If a vote counted as soon as it was asked for:
     #   1. The only voter, A, commits a vote for B, whose Raft port A cannot reach.
     #   2. That ends A's log. The next one needs both A and B for a majority.
@@ -1423,6 +1524,7 @@ def _are_enough_ready(waiting: TierMap) -> bool:
 
 
 def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
+    """Make one node the only voter, by a forced reconfiguration after the quorum was lost."""
     member = tier_map.member(command.node)
     if member is None or member.state is NodeState.LEFT:
         return unknown(command.node)
@@ -1439,6 +1541,7 @@ def recover_voters(tier_map: TierMap, command: RecoverVoters) -> Verdict:
 
 
 def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdict:
+    """Make this history supersede the other one of a split brain. All members rejoin empty."""
     if not tier_map.raft_voters or command.since != tier_map.recovered_in:
         return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
     if command.known > MAX_SPLIT_BRAIN_VERSION:
@@ -1452,16 +1555,17 @@ def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdic
 def _force_reconfiguration(
     tier_map: TierMap, past: int, recovery: str, survivors: tuple[str, ...], why: str
 ) -> Verdict:
-    """Begin a new log, far above version ``past``, and give up all members but the survivors."""
+    """Begin a new log, far above version ``past``, so that all nodes and clients prefer its maps.
+    All members but the ``survivors`` go DOWN, and lose their entries."""
     version = past + FORCED_RECONFIGURATION_GAP
-    members = tuple(m if m.id in survivors else _given_up(m, why) for m in tier_map.members)
+    members = tuple(m if m.id in survivors else _abandoned(m, why) for m in tier_map.members)
     after = replace(tier_map, members=members, recovered_in=version, recovery=recovery)
     return done(_with_new_voters(after, version), _voters_text(after))
 
 
-def _given_up(member: Member, why: str) -> Member:
+def _abandoned(member: Member, why: str) -> Member:
     member = replace(member, disk_of="")
-    return _gone(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
+    return _taken_out(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
 
 
 def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:
@@ -1513,9 +1617,10 @@ class Guard:
         """The reason to refuse the step from ``before`` to ``after``; empty if it is allowed."""
         reasons = (self._refusal_in(tier, before, after) for tier in TIERS)
         found = next((reason for reason in reasons if reason), "")
-        return found or (_nothing_left(before, after) if is_planned else "")
+        return found or (_refusal_of_last_tier(before, after) if is_planned else "")
 
     def _refusal_in(self, tier: Tier, before: TierMap, after: TierMap) -> str:
+        """Check rules 1 and 2 for one class of tiers; empty if the step is allowed."""
         were_out, are_out = unavailable(before, tier), unavailable(after, tier)
         if not set(are_out) - set(were_out):
             return ""
@@ -1524,8 +1629,8 @@ class Guard:
             return ""
         allowed = self.allowed_out(len(members))
         if len(are_out) > allowed:
-            return _too_many(tier, were_out, len(members), allowed)
-        share = _share(members, are_out)
+            return _too_many_out_text(tier, were_out, len(members), allowed)
+        share = _weight_share(members, are_out)
         if len(are_out) > 1 and share > self.max_unavailable + _ROUNDING:
             return (
                 f"{share:.0%} of the weight of all {tier} tiers would be out; "
@@ -1535,8 +1640,8 @@ class Guard:
 
 
 def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
-    """Whether these members share a host or a zone that the cluster can do without, because it has
-    fewer than half of the observers. However many they are, they then count as one."""
+    """Whether the loss of these members counts as a single fault, however many they are: they share
+    a host or zone that has fewer than half of the grantors, so the cluster can do without it."""
     ids = tier_map.grantors
     grantors = [m for m in tier_map.members if m.id in ids]
     for level in attrgetter("machine"), attrgetter("domain"):
@@ -1547,28 +1652,29 @@ def is_one_fault(tier_map: TierMap, members: Sequence[Member]) -> bool:
 
 
 def refusal_of_slow(tier_map: TierMap, ref: TierRef) -> str:
-    """The reason to keep a slow tier in service; empty if it may be taken out. A slow tier is
-    better than none. So only one of a class is taken out at a time, only while no other of the
-    class is out for any reason, and only if at least two others are left. A member that is still
-    filling counts as out: the slow tier may have the only copies of what it lacks. Members of
-    the same host, which may share the disk, do not count if the cluster can do without that."""
+    """The reason to keep a slow tier in service; empty if the tier may be taken out.
+
+    A slow tier is better than none. It is taken out only if all other tiers of its class are in
+    service, and at least two remain. A backfilling member counts as out, because the slow tier may
+    have the only copies of entries that the member lacks. Members on the slow tier's host may share
+    its disk, and are ignored if the cluster can do without that host."""
     slow = tier_map.member(ref.node)
-    beside = [m for m in tier_map.present if slow is not None and m.machine == slow.machine]
-    in_sync = {m.id for m in beside} if is_one_fault(tier_map, beside) else {ref.node}
-    others = [member for member in tier_map.present if member.id not in in_sync]
+    same_host = [m for m in tier_map.present if slow is not None and m.machine == slow.machine]
+    ignored = {m.id for m in same_host} if is_one_fault(tier_map, same_host) else {ref.node}
+    others = [member for member in tier_map.present if member.id not in ignored]
     for member in others:
-        if lack := _lack_of(member, ref.tier):
+        if lack := _why_no_substitute(member, ref.tier):
             return (
                 f"{member.id}/{ref.tier} is {lack}; a slow tier stays in service unless all "
                 "others are"
             )
-    if len(others) < SLOW_LEAVES:
-        return f"fewer than {SLOW_LEAVES} other {ref.tier} tiers would be left"
+    if len(others) < MIN_OTHER_TIERS:
+        return f"fewer than {MIN_OTHER_TIERS} other {ref.tier} tiers would be left"
     return ""
 
 
-def _lack_of(member: Member, tier: Tier) -> str:
-    """Why this tier cannot stand in for a slow one; empty if it can."""
+def _why_no_substitute(member: Member, tier: Tier) -> str:
+    """Why this member's tier cannot take over from a slow tier; empty if it can."""
     if not is_available(member, tier):
         return "already out"
     if member.tier(tier).suspect:
@@ -1586,18 +1692,19 @@ def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:
     return tuple(m.id for m in tier_map.present if not is_available(m, tier))
 
 
-def _share(members: Sequence[Member], out: tuple[str, ...]) -> float:
+def _weight_share(members: Sequence[Member], out: tuple[str, ...]) -> float:
     return sum(m.weight for m in members if m.id in out) / sum(m.weight for m in members)
 
 
-def _too_many(tier: Tier, were_out: tuple[str, ...], members: int, allowed: int) -> str:
+def _too_many_out_text(tier: Tier, were_out: tuple[str, ...], members: int, allowed: int) -> str:
     verb = "is" if len(were_out) == 1 else "are"
     named = listed(f"{node}/{tier}" for node in were_out)
     already = f"{len(were_out)} of {members} {tier} tiers {verb} already out"
     return f"{already} ({named}); max_unavailable allows {allowed}"
 
 
-def _nothing_left(before: TierMap, after: TierMap) -> str:
+def _refusal_of_last_tier(before: TierMap, after: TierMap) -> str:
+    """Check the guard's rule 3; empty unless the step removes the cluster's last usable tier."""
     if _count_usable(after) or not _count_usable(before):
         return ""
     return "no usable tier would be left in the whole cluster"

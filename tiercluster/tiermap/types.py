@@ -46,12 +46,10 @@ DEFAULT_REPLICAS = 2
 MIN_MEMBERS_FOR_COPIES = 3  # members
 ON_ETCD = "etcd"  # in place of the consensus port, if the map is kept there
 FORCED = "drain forced"  # reason of a DRAINING tier that waits for no other copies
-FORCED_RECONFIGURATION_GAP = (
-    10_000  # versions, at a recovery: more than the lost voters can have decided unseen
-)
-CLUSTER = "cluster"  # in place of a node, in the events of a stop and a start of all
+FORCED_RECONFIGURATION_GAP = 10_000  # more versions than lost voters can have committed unseen
+CLUSTER = "cluster"  # in place of a node, in the events of a cluster stop and resumption
 STOPPED = "stopped"  # reason of a member that is DOWN after a clean stop
-REMOVED_BY_FORCE = "removed while UP"  # so begins the reason of one that may have had a lease
+REMOVED_BY_FORCE = "removed while UP"  # prefix of the reason, if a lease may still run
 
 T = TypeVar("T")
 
@@ -101,7 +99,7 @@ WallTime = Annotated[float, Range(-MAX_COUNT, MAX_COUNT)]  # seconds
 Weight = Annotated[float, Range(MIN_WEIGHT, MAX_WEIGHT)]
 Share = Annotated[float, Range(0, 1)]
 DomainNumber = Annotated[int, Range(0, MAX_MEMBERS)]
-Place = tuple[NodeId, Weight, DomainNumber, DomainNumber]  # in a ring; then its zone and its host
+Place = tuple[NodeId, Weight, DomainNumber, DomainNumber]  # the numbers are of zone and host
 Places = Annotated[tuple[Place, ...], Size(MAX_MEMBERS)]  # sorted
 Voters = Annotated[tuple[tuple[NodeId, Address], ...], Size(MAX_MEMBERS)]  # with Raft ports, sorted
 Fact = tuple[str, str | int | float | bool]
@@ -117,7 +115,7 @@ def brief(text: str, limit: int = MAX_REASON_BYTES) -> str:
 
 
 def listed(names: Iterable[str], most: int = 3, between: str = ", ") -> str:
-    """The first of these, and how many more there are."""
+    """Join the first ``most`` names for a message, and say how many more there are."""
     names = list(names)
     more = [f"and {len(names) - most} more"] if len(names) > most else []
     return between.join([*names[:most], *more])
@@ -129,7 +127,7 @@ def evidence(**facts: str | int | float) -> Evidence:
     kept: list[Fact] = []
     room = MAX_EVIDENCE_BYTES
     for key, value in list(facts.items())[:MAX_EVIDENCE_ITEMS]:
-        fact = (brief(key, 64), _fitting(value))
+        fact = (brief(key, 64), _within_limits(value))
         room -= _fact_bytes(*fact)
         if room < 0:
             break
@@ -142,7 +140,8 @@ def _fact_bytes(key: str, value: str | int | float) -> int:
     return len(key.encode()) + (len(value.encode()) if isinstance(value, str) else 9)
 
 
-def _fitting(value: str | int | float) -> str | int | float:
+def _within_limits(value: str | int | float) -> str | int | float:
+    """The value, truncated or turned into a string if it exceeds the limits of evidence."""
     if isinstance(value, str):
         return brief(value, 256)
     return value if math.isfinite(value) and abs(value) <= MAX_COUNT else brief(str(value), 32)
@@ -163,18 +162,24 @@ TIERS: tuple[Tier, ...] = (Tier.HOT, Tier.WARM, Tier.COLD)
 
 
 class Health(StrEnum):
+    """Whether a tier works, according to its own node."""
+
     UP = "UP"
     DOWN = "DOWN"
     RECOVERING = "RECOVERING"
 
 
 class AdminState(StrEnum):
+    """Whether the operator wants a tier in service."""
+
     IN = "IN"
     DRAINING = "DRAINING"
     OUT = "OUT"
 
 
 class NodeState(StrEnum):
+    """A member's stored state. `MemberState` divides UP further."""
+
     UP = "UP"
     DOWN = "DOWN"
     LEFT = "LEFT"
@@ -285,7 +290,8 @@ def process_of(incarnation: str) -> str:
 
 
 def first_shard_of(node: str) -> str:
-    """``n1`` for ``n1.3``, by the ids that `start --shards` gives; any other id as it is."""
+    """The id of a node's first shard: ``n1`` for ``n1.3``, as `start --shards` names them. Any
+    other id is returned unchanged."""
     first, _, number = node.rpartition(".")
     return first if first and number.isdigit() else node
 
@@ -300,31 +306,32 @@ TierRecords = Annotated[tuple[TierRecord, ...], Size(len(TIERS)), _check_tiers]
 
 @dataclass(frozen=True, slots=True)
 class Member:
-    """One node: its addresses, its state, and its three tiers in the order of TIERS."""
+    """One node as the map records it: its addresses, its state, and its three tiers in the order of
+    TIERS. `lifecycle` combines the stored flags into one named state."""
 
     id: NodeId
     address: Address  # host:port that clients and members connect to
-    raft: Address = ""  # host:port of its consensus port, or ON_ETCD; empty for a follower
+    raft: Address = ""  # host:port of its consensus port, or ON_ETCD; empty for a non-voter
     weight: Weight = 1.0
     state: NodeState = NodeState.UP
     incarnation: Name = ""  # unique for each start and each rejoin
-    unreachable_by: NodeIds = ()  # observers that report it unreachable, sorted
+    unreachable_by: NodeIds = ()  # grantors that report the member unreachable, sorted
     lost_by: NodeIds = ()  # the subset that reports it ``lost``
     reason: Reason = ""
     since_version: Count = 0
     tiers: TierRecords = tuple(TierRecord(t) for t in TIERS)
-    backfilling: bool = False  # it receives copies of its future keys, and owns nothing yet
+    backfilling: bool = False  # receives copies of its future keys, and owns nothing yet
     out_of_sync: NodeIds = ()  # owners whose writes do not reach it, sorted
-    out_of_sync_version: Count = 0  # the last version that added one
+    out_of_sync_version: Count = 0  # the last version that added an owner to ``out_of_sync``
     handed_over: bool = False  # after a planned exit: it no longer owns or replicates keys
-    catching_up: NodeIds = ()  # owners that it was apart from, and whose entries it still lacks
-    host: DomainName = ""  # its machine; empty: one of its own
+    catching_up: NodeIds = ()  # owners whose writes it missed while out of sync, and still lacks
+    host: DomainName = ""  # its machine; if empty, the member shares no machine
     zone: DomainName = ""  # the hosts that may fail together with its own; empty: not known
     redis_port: Port = 0  # for Redis Cluster clients, at the host of ``address``; 0: none
     stopping: bool = False  # it is UP, and was asked to stop
     disk_of: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
     grants_leases: bool = False  # on etcd: it is one of `TierMap.grantors`
-    emptied_in: Count = 0  # the last version in which it had to begin without what it held before
+    emptied_in: Count = 0  # the last version in which its earlier entries became invalid
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -336,28 +343,30 @@ class Member:
 
     @property
     def machine(self) -> str:
-        """Equal for the members of one machine: ``host h1``, or ``node n1`` without a host."""
+        """A label shared by the members of one machine: ``host h1``, or ``node n1`` if the host is
+        unknown."""
         return f"host {self.host}" if self.host else f"node {self.id}"
 
     @property
     def domain(self) -> str:
-        """Equal for members that may fail together: ``zone a``, or `machine` without a zone."""
+        """The label of the member's failure domain: ``zone a``, or `machine` without a zone."""
         return f"zone {self.zone}" if self.zone else self.machine
 
     @property
     def first_shard(self) -> str:
-        """Judged by its id alone; see `TierMap.started_as`."""
+        """The first shard of this member's node, guessed from the id. `TierMap.started_as` verifies
+        the guess."""
         return first_shard_of(self.id) if self.host else self.id
 
     @property
     def votes(self) -> bool:
-        """Whether it is a Raft voter."""
+        """Whether the member is a Raft voter."""
         return self.raft not in ("", ON_ETCD)
 
     @property
     def changed_in(self) -> int:
-        """The last version that changed its incarnation, state or tiers, or cut it off from an
-        owner."""
+        """The last version that changed the member's incarnation, `NodeState` or tiers, or marked
+        the member out of sync."""
         return max(
             self.since_version, self.out_of_sync_version, *(t.since_version for t in self.tiers)
         )
@@ -378,36 +387,39 @@ class Member:
 
     @property
     def has_tier(self) -> bool:
-        """Whether it can hold entries: UP with at least one readable tier."""
+        """Whether the member can hold entries: it is BACKFILLING, SERVING or LEAVING."""
         return self.lifecycle in _HOLDING
 
     @property
     def is_going(self) -> bool:
-        """Whether all its tiers are being drained: it serves until other nodes have its keys."""
+        """Whether the member holds entries only in draining tiers. Unlike `is_leaving`, this
+        ignores a request to stop, and may be true during a backfill."""
         return self.has_tier and not self.has_usable
 
     @property
     def is_leaving(self) -> bool:
-        """Whether it serves only until it has handed over its keys."""
+        """Whether the member is stopping or being drained, and serves only until its handover."""
         return self.lifecycle is MemberState.LEAVING
 
     @property
     def has_usable(self) -> bool:
+        """Whether any tier is healthy and in service, whatever the member's own state."""
         return any(t.is_usable for t in self.tiers)
 
     @property
     def serves(self) -> bool:
-        """Whether it may own keys: it can hold entries, and its backfill is complete."""
+        """Whether the member may own keys: it is SERVING or LEAVING."""
         return self.lifecycle in _OWNING
 
     @property
     def is_backfilling(self) -> bool:
-        """Whether it is receiving copies of the keys that it will own."""
+        """Whether the member is BACKFILLING. The stored flag alone does not tell, because a cluster
+        stop preserves the flag of a member that is DOWN."""
         return self.backfilling and self.lifecycle is MemberState.BACKFILLING
 
 
 def _check_order(members: tuple[Member, ...]) -> None:
-    """Routing and deltas rely on it."""
+    """ValueError unless the ids are unique and sorted, as routing and deltas require."""
     ids = [member.id for member in members]
     if ids != sorted(set(ids)):
         raise ValueError("members are not in the order of their ids")
@@ -417,9 +429,11 @@ Members = Annotated[tuple[Member, ...], Size(MAX_MEMBERS), _check_order]
 
 
 def places_of(members: Sequence[Member]) -> Places:
-    """The members as a ring. Their zones and hosts are numbered, because only who shares one
-    matters: no key moves when a container or a machine gets another name. A host that is in no
-    zone counts as one. All numbers are 0 if no two members are closer than any other two."""
+    """Describe the members as the input of a ring: id, weight, zone number and host number.
+
+    Zones and hosts are numbered because placement depends only on which members share one; renaming
+    a machine therefore moves no key. A host without a zone counts as its own zone. All numbers are
+    0 if the domains make no difference to placement."""
     known = {m.host: m.domain for m in members if m.host and m.zone}
     zones = [m.domain if m.zone else known.get(m.host, m.domain) for m in members]
     hosts = [f"{zone}/{m.machine}" for zone, m in zip(zones, members, strict=True)]
@@ -434,6 +448,7 @@ def _without_domains(members: Sequence[Member]) -> Places:
 
 
 def _numbers(names: list[str]) -> list[int]:
+    """Replace each name by a number, in the order of first appearance."""
     numbers: dict[str, int] = {}
     return [numbers.setdefault(name, len(numbers)) for name in names]
 
@@ -442,21 +457,26 @@ def _numbers(names: list[str]) -> list[int]:
 
 
 def are_strangers(founded: str, other: str) -> bool:
-    """Whether two maps, given by `TierMap.founded`, are of different clusters. A map that nobody
-    has joined may become any."""
+    """Whether two values of `TierMap.founded` belong to different clusters. An empty value, from a
+    map that no node has joined, matches every cluster."""
     return bool(founded and other) and founded != other
 
 
 def half_of(grantors: int) -> int:
-    """The fewest observers that include one of every majority."""
+    """The smallest number of grantors that overlaps every majority."""
     return (grantors + 1) // 2
 
 
 @dataclass(frozen=True, slots=True)
 class VoterChange:
-    """A change that was asked for in version ``since`` and waits for the resulting voters: ``node``
-    is to vote at ``raft``, or to lose its vote (""). ``ready``: the incarnations that have shown
-    that they can vote, sorted. All fields are empty while no change waits."""
+    """A pending change of the voters. All fields are empty while no change is pending.
+
+    Attributes:
+        since: The version in which the change was requested.
+        node: The member that gains or loses a vote.
+        raft: The member's Raft address; empty if the member loses its vote.
+        ready: The incarnations of the future voters that have shown that they can vote, sorted.
+    """
 
     since: Count = 0
     node: Name = ""
@@ -484,9 +504,14 @@ class Saved:
 
 @dataclass(frozen=True, slots=True)
 class ClusterStop:
-    """From version ``since`` until the cluster resumes, nobody serves and no slot changes its
-    holders. ``ordered``: the last version in which an operator asked for it. ``saved``: the last
-    report of each member, sorted. All fields are empty while the cluster runs."""
+    """A stop of the entire cluster, during which no member serves and no slot changes its holders.
+    All fields are empty while the cluster runs.
+
+    Attributes:
+        since: The version in which the stop began.
+        ordered: The last version in which an operator asked for the stop.
+        saved: Each member's last report of what it saved, sorted by node.
+    """
 
     since: Count = 0
     ordered: Count = 0
@@ -501,28 +526,32 @@ NO_STOP = ClusterStop()
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Where a map comes from; the fields are those of TierMap. A recovery does not end the log that
-    it gives up, so one cluster may have several histories, whose versions overlap."""
+    """Identifies the line of maps to which a map belongs, to detect and resolve a split brain.
+
+    A forced reconfiguration cannot stop the lost voters from continuing their log, so one cluster
+    may have several histories with overlapping versions. The fields are those of `TierMap`."""
 
     recovered_in: int
     recovery: str
     version: int
 
     def gives_way_to(self, other: History) -> bool:
-        """Whether the other has leapt past all of this one, so that every node and client takes its
-        maps for newer. That holds for all earlier maps of its own."""
+        """Whether a forced reconfiguration took ``other`` past all versions of this history, so
+        that nodes and clients accept its maps as newer. The maps that led up to that
+        reconfiguration always give way."""
         return (
             other.recovered_in > self.version
             and other.recovered_in >= self.recovered_in + FORCED_RECONFIGURATION_GAP
         )
 
     def must_resolve_split_brain(self, other: History) -> bool:
-        """Whether the two are rivals, and this is the one that has to leap past the other."""
+        """Whether the two histories form a split brain that this side must resolve. The side with
+        the later forced reconfiguration does so, by proposing ResolveSplitBrain."""
         is_later = (self.recovered_in, self.recovery) > (other.recovered_in, other.recovery)
         return is_later and not other.gives_way_to(self)
 
 
-class _Kept(Generic[T]):
+class _CachedProperty(Generic[T]):
     """A property that each map computes once. Before Python 3.12, `functools.cached_property` takes
     a lock, which a client's forked child may inherit in the locked state."""
 
@@ -536,27 +565,29 @@ class _Kept(Generic[T]):
         return value
 
 
-@dataclass(frozen=True)  # no slots, for `_Kept`
+@dataclass(frozen=True)  # no slots, for `_CachedProperty`
 class TierMap:
-    """The state that the cluster has agreed on, at one version.
+    """The state that the cluster has agreed on, at one version. docs/protocol.md compares the
+    version stamps.
 
-    ``cluster`` is the configured name. ``founded`` is the incarnation of the first node that ever
-    joined. It distinguishes clusters of the same name, such as one whose nodes were wiped and set
-    up again. ``ring_version`` is the last version that changed who may own keys (the serving
-    members, their weights or incarnations). ``displaced_in`` is the last that may have taken a slot
-    from a member that went on serving.
-
-    ``max_unavailable`` is the guard's limit, ``replicas`` the number of nodes that hold each entry
-    (0 until a node joins). Both come from the first node that joined, so they cannot differ between
-    members.
-
-    ``voters_since``: the version that set the current voters (the members with a Raft address); 0
-    while the configured voters are in force. ``first_voters``: those, until they are changed.
-    ``recovered_in``: the last version that RecoverVoters or ResolveSplitBrain made, at least
-    FORCED_RECONFIGURATION_GAP above the one before it. ``recovery``: the id of that command.
-
-    ``old_ring``: after members have joined or left for good, or changed their weights or domains,
-    keys are still placed by this ring until all members have their entries; empty otherwise.
+    Attributes:
+        cluster: The configured name.
+        version: Rises with each command that changes the map.
+        ring_version: The last version that changed who may own keys: the ring, the serving members
+            or their incarnations.
+        members: All members, including LEFT ones, sorted by id.
+        max_unavailable: The guard's limit. Set by the first node that joined, so that all members
+            use the same value.
+        founded: The incarnation of that first node. Distinguishes clusters of the same name, such
+            as one that was wiped and set up again.
+        replicas: How many nodes should hold each entry. Also set by the first node; 0 before.
+        old_ring: The ring that still places keys during a rebalance; empty otherwise.
+        voters_since: The version that set the current voters; 0 for the configured voters.
+        first_voters: The configured voters, until the voters are changed.
+        recovered_in: The version of the last forced reconfiguration, at least
+            FORCED_RECONFIGURATION_GAP above its predecessor.
+        recovery: The id of the command that made that reconfiguration.
+        displaced_in: The last version that may have taken a slot from a member that kept serving.
     """
 
     cluster: Name = ""
@@ -580,7 +611,7 @@ class TierMap:
     def is_stopped(self) -> bool:
         return self.stop.since > 0
 
-    @_Kept
+    @_CachedProperty
     def up(self) -> tuple[Member, ...]:
         return tuple([m for m in self.members if m.state is NodeState.UP])
 
@@ -603,7 +634,7 @@ class TierMap:
         names = listed(self.awaited, 5)
         return "the cluster is starting" + (f", waiting for {names}" if names else "")
 
-    @_Kept
+    @_CachedProperty
     def copies(self) -> int:
         """How many nodes hold each entry, including its owner. It is one in a cluster of fewer than
         three: one node of two cannot know whether it is the only one left."""
@@ -615,21 +646,21 @@ class TierMap:
         """Whether another member may have, or have had, a copy of an entry."""
         return len(self.members) > 1
 
-    @_Kept
+    @_CachedProperty
     def is_replicating(self) -> bool:
-        """Whether slots may have replicas now. Without others, a slot has those to which it is
-        about to move."""
+        """Whether any slot may have replicas now. Even with one copy of each entry, a slot that is
+        about to move is replicated to its next owners."""
         is_moving = bool(self.old_ring) or any(
             m.lifecycle in (MemberState.BACKFILLING, MemberState.LEAVING) for m in self.members
         )
         return self.copies > 1 or is_moving
 
-    @_Kept
+    @_CachedProperty
     def present(self) -> tuple[Member, ...]:
         """The members that have not LEFT, UP or not."""
         return tuple([m for m in self.members if m.state is not NodeState.LEFT])
 
-    @_Kept
+    @_CachedProperty
     def voters(self) -> tuple[Member, ...]:
         """The voting members, UP or not. Excludes configured voters that never joined."""
         return tuple([m for m in self.members if m.votes])
@@ -644,16 +675,17 @@ class TierMap:
         """Whether the member has shown that it can vote after `voter_change`."""
         return member.state is NodeState.UP and member.incarnation in self.voter_change.ready
 
-    @_Kept
+    @_CachedProperty
     def raft_voters(self) -> Voters:
-        """All that Raft counts, joined or not. Empty until a voter has joined, and on etcd."""
+        """The ids and addresses of all voters, including those that never joined. Empty until a
+        voter has joined, and on etcd."""
         if not self.voters_since and not self.first_voters:
             return ()
         return tuple(
             sorted((dict(self.first_voters) | {m.id: m.raft for m in self.voters}).items())
         )
 
-    @_Kept
+    @_CachedProperty
     def grantors(self) -> tuple[str, ...]:
         """The nodes that grant leases and report silent members, UP or not: the voters, or on etcd
         a few members in their place. All members, in a map that names neither."""
@@ -661,12 +693,12 @@ class TierMap:
         named = voters or [m.id for m in self.members if m.votes or m.grants_leases]
         return tuple(named or [m.id for m in self.present])
 
-    @_Kept
+    @_CachedProperty
     def serving(self) -> tuple[Member, ...]:
         """The members that may own keys."""
         return tuple([m for m in self.members if m.serves])
 
-    @_Kept
+    @_CachedProperty
     def new_ring(self) -> Places:
         """The members that have not LEFT, with their weights and, if there are copies to spread,
         their domains. Keys are placed among them as soon as all have received their entries."""
@@ -686,21 +718,21 @@ class TierMap:
     def history(self) -> History:
         return History(self.recovered_in, self.recovery, self.version)
 
-    @_Kept
+    @_CachedProperty
     def is_on_etcd(self) -> bool:
         """Whether the map is kept in etcd: no majority of members is needed to change it."""
         return any(m.raft == ON_ETCD for m in self.members)
 
     def follows(self, earlier: TierMap) -> bool:
-        """Whether there is no map between the two."""
+        """Whether no version lies between ``earlier`` and this map, so that none was skipped."""
         step = self.version - earlier.version
         return step <= 1 or (
             step == FORCED_RECONFIGURATION_GAP and self.version == self.recovered_in
         )
 
     def started_as(self) -> dict[str, str]:
-        """For each member, the id that was given to `start`: the same for all shards of a node. An
-        id like 10.0.0.2 only looks like that of a shard."""
+        """Map each member to the id that was given to `start`, which all shards of a node share. An
+        id such as 10.0.0.2 counts as a shard only if 10.0.0 is a member on the same host."""
         hosts = {m.id: m.host for m in self.members}
         return {
             m.id: m.first_shard if hosts.get(m.first_shard) == m.host else m.id
@@ -708,15 +740,15 @@ class TierMap:
         }
 
     def leaves_slots_with(self, node: str, earlier: TierMap) -> bool:
-        """Whether ``node``, unless it was emptied since, has held its slots of the earlier map in
-        all maps up to this one. Then no write was acknowledged without it."""
+        """Whether ``node`` kept its slots in every map from ``earlier`` to this one, and so missed
+        no acknowledged write. The caller must also check `Member.emptied_in`."""
         was = earlier.member(node)
         return was is not None and was.serves and 0 < self.displaced_in <= earlier.version
 
     def member(self, node: str) -> Member | None:
         return self._by_id.get(node)
 
-    @_Kept
+    @_CachedProperty
     def _by_id(self) -> dict[str, Member]:
         return {m.id: m for m in self.members}
 
@@ -760,6 +792,8 @@ class Event:
 
 
 class OutcomeCode(StrEnum):
+    """Whether a command took effect, and if not, why."""
+
     DONE = "done"  # applied, the map changed
     NOOP = "noop"  # already in that state
     STALE = "stale"  # its condition no longer holds; nothing changed

@@ -5,12 +5,12 @@
 The preference list of a slot depends on which nodes exist, never on which of them are up. Its
 owner is the first node on it that serves. So after a failure a slot moves only to its next choice,
 which has a replica. When a node joins or leaves for good, a few slots also move between the other
-nodes: `TierMap.old_ring` says until when the old order holds. Zones and hosts take turns on the
-list (`domains`).
+nodes: `TierMap.old_ring` keeps the old order until the rebalance ends. Zones and hosts take turns
+on the list (`domains`).
 
 If a tier is not usable, its work goes to the next lower usable tier of the owner; if there is no
 such tier, only the replicas have its entries. While all remaining tiers of an owner are draining,
-they keep their work: it stays the owner until they are drained.
+they keep their work: the node stays the owner until they are drained.
 """
 
 from __future__ import annotations
@@ -54,14 +54,14 @@ _BRACE = ord("{")  # searching bytes for an int is five times as fast as for a b
 _FIRST_KEYS = 4  # usually enough to detect that a batch has several owners
 
 Choices = tuple[tuple[str, ...], ...]  # for every slot some nodes, best first
-OutOfSync = tuple[tuple[str, tuple[str, ...]], ...]  # members, and the owners they are apart from
+OutOfSync = tuple[tuple[str, tuple[str, ...]], ...]  # replicas, and the owners they lag behind
 
 
 # --- From a key to its slot -----------------------------------------------------------------------
 
 
 def slot_of(key: bytes) -> int:
-    """The slot of a wire key, 0 to SLOTS - 1, the same in every process.
+    """The slot of an encoded key, 0 to SLOTS - 1, the same in every process.
 
     It is the CRC16 of the key, or of the text in its first braces, as in Redis Cluster: keys with
     the same ``{tag}`` share a slot. The zero byte before a key without a namespace does not change
@@ -135,8 +135,9 @@ class Ring:
         return _owners(self.nodes, frozenset(serving))
 
     def best(self, among: Iterable[str], count: int) -> Choices:
-        """For every slot the best ``count`` of the nodes ``among``, or all if there are fewer.
-        If those share a domain, and one of the next EXTRA_HOLDERS is in another: all up to it."""
+        """For every slot, the first ``count`` nodes of its preference list that are in ``among``.
+        If these nodes share a failure domain, the result is extended by up to EXTRA_HOLDERS nodes,
+        provided that this reaches another domain."""
         return _best(self.nodes, frozenset(among), count)
 
 
@@ -147,6 +148,8 @@ def ring_of(tier_map: TierMap) -> Ring:
 
 @lru_cache(CACHED_RINGS)
 def _choices(nodes: Places) -> Choices:
+    """Compute every slot's preference list: rank the nodes by score, then adjust the first ranks to
+    bound each node's load and to alternate failure domains."""
     if not nodes:
         return ((),) * SLOTS
     names, weights = [n[0] for n in nodes], [n[1] for n in nodes]
@@ -164,7 +167,7 @@ def _choices(nodes: Places) -> Choices:
 
 @lru_cache(CACHED_RINGS)
 def _domains(nodes: Places) -> Domains | None:
-    """None if there is nothing to spread over."""
+    """The ring's failure domains; None if they make no difference to placement."""
     return Domains(nodes) if any(host for _, _, _, host in nodes) else None
 
 
@@ -189,8 +192,9 @@ def _drawn(node: str, slots: int) -> Sequence[float]:
 
 
 def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
-    """In every slot's order, move the best remaining node that has room up to ``rank``. If none has
-    room, which takes very unequal weights, the best stays."""
+    """Bound the load at one rank: in each slot's list, move the best remaining node with room up to
+    ``rank``. ``room`` counts the slots that each node may still take. If no node has room, which
+    needs very unequal weights, the list is unchanged."""
     for order in ranked:
         if room[order[rank]] <= 0:
             best = next((at for at in range(rank, len(order)) if room[order[at]] > 0), rank)
@@ -200,10 +204,11 @@ def _choose(ranked: list[list[int]], rank: int, room: list[int]) -> None:
 
 @lru_cache(CACHED)
 def _best(nodes: Places, among: frozenset[str], count: int) -> Choices:
+    """`Ring.best`, cached across equal rings."""
     domains = _domains(nodes) if count > 1 else None
     most = count + EXTRA_HOLDERS if domains else count
     found = [tuple(islice(filter(among.__contains__, best), most)) for best in _choices(nodes)]
-    # Only a few are distinct.
+    # Many slots have the same nodes, so trim each distinct tuple only once.
     same = {one: one[: domains.needed(one, count)] if domains else one for one in set(found)}
     return tuple(map(same.__getitem__, found))
 
@@ -229,18 +234,18 @@ def backfilling_nodes(tier_map: TierMap) -> frozenset[str]:
 def holders(tier_map: TierMap) -> Choices:
     """For every slot its owner, then its replicas; () if no member serves.
 
-        serving, R best of the preference list ----------------------> owner, then replicas
-        serving, as far as it takes to reach other zones and hosts --> up to EXTRA_HOLDERS more
-        not yet among the R best, but once all members are filled ---> one more replica, until then
+    The holders are the first `TierMap.copies` serving members on the slot's preference list, and up
+    to EXTRA_HOLDERS more if needed to reach another failure domain.
 
-    The third kind are filling members and, while nodes join or leave for good, also serving ones.
-    A member that fills during such a change first serves by the old order and later by the new one,
-    so it takes copies for both. A member that an owner cannot reach (``Member.out_of_sync``) holds
-    no replicas for that owner; the next node on the list does. That stand-in stays while members
-    before it are ``catching_up``, with this owner or with one from which the slot came.
+    Future holders are replicas too, so that a slot's entries arrive before the slot moves. These
+    are the members that will hold the slot once all backfills end, by the current ring and, during
+    a rebalance, by the next ring. So is every possible next owner: each backfilling member ahead of
+    the owner and, with one copy of each entry, the members after a leaving owner, up to the first
+    member that stays.
 
-    All that may own a slot next replicate it: each filling member ahead of its owner and, where
-    each entry has one copy, those behind an owner that is leaving, up to one that stays."""
+    A member that is out of sync with the owner is left out, and the next member on the list becomes
+    a temporary replica. The temporary replica stays while a member ahead of it is catching up with
+    the slot's current owner or an earlier owner."""
     ring, serving, copies = ring_of(tier_map), serving_nodes(tier_map), tier_map.copies
     leaving = frozenset(m.id for m in tier_map.members if copies == 1 and m.is_leaving)
     backfilling, upcoming = backfilling_nodes(tier_map), Ring(tier_map.new_ring)
@@ -262,6 +267,8 @@ def _holders(
     catching_up: OutOfSync,
     copies: int,
 ) -> Choices:
+    """Compute `holders` while slots are moving or replicas lag. The arguments are the parts of the
+    map that matter, so that maps which agree in them share a cached table."""
     among = serving | backfilling
     returning = backfilling & {node for node, *_ in ring.nodes}  # new members all serve in one step
     soon = ring.best(among, copies), _in_line(ring, among, backfilling | leaving)
@@ -276,9 +283,9 @@ def _holders(
     domains, most = _domains(ring.nodes), copies + EXTRA_HOLDERS
     for slot, (nodes, order) in enumerate(zip(found, _choices(ring.nodes), strict=True)):
         # Earlier owners count, too:
-        # 1. A is cut off from B and C, the next on the list. D stands in, and has the only copy.
+        # 1. A is cut off from B and C, the next on the list. D, a temporary replica, has the copy.
         # 2. A dies. B owns the slot and C replicates it, both without entries.
-        # 3. D would give up its own before they have been refilled from it.
+        # 3. D would drop its entries before B and C have backfilled from D.
         owners = order[: order.index(nodes[0]) + 1] if nodes else ()
         behind = {node for owner in owners for node in lacking.get(owner, ())}
         if not behind.isdisjoint(nodes):
@@ -295,11 +302,12 @@ def _holders(
 
 @lru_cache(CACHED_RINGS)
 def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choices:
-    """For every slot the best nodes ``among``, up to the first that is not ``passing``."""
-    # Any of them may own the slot next, and may have nobody left to ask. With one copy:
-    # 1. A and B fill, and both are ahead of the owner C. Only A, the best, gets the slot's entries.
-    # 2. B is filled first, and owns the slot without them. C gives up the only complete copy.
-    # With two copies it takes four that fill: the last two are filled first, and push C out.
+    """For every slot its possible next owners: the nodes of ``among`` in order of preference, up to
+    and including the first that is not ``passing`` (backfilling or leaving)."""
+    # Each needs the entries in advance, because no source may remain later. With one copy:
+    # 1. A and B backfill, both ahead of the owner C. Only A, the first, gets the slot's entries.
+    # 2. B finishes first, and owns the slot without them. C gives up the only complete copy.
+    # With two copies it takes four backfilling members: the last two finish first, and displace C.
     # Members that are leaving may likewise hand over in any order.
 
     def line(order: Iterable[str]) -> Iterator[str]:
@@ -314,11 +322,12 @@ def _in_line(ring: Ring, among: frozenset[str], passing: frozenset[str]) -> Choi
 def _with_temporary_replicas(
     reached: Iterable[str], behind: set[str], copies: int
 ) -> Iterator[str]:
-    """The first nodes, until ``copies`` of them are not behind."""
+    """Choose holders from the ``reached`` nodes, in order, until ``copies`` of them have missed no
+    writes. ``behind`` names the nodes that are out of sync or catching up."""
     # Each node that is behind takes copies, not only the first:
-    # 1. A takes back B and C, and D stands in for both.
+    # 1. B and C are catching up with the owner A, and D is the temporary replica.
     # 2. C, which would hold nothing of this slot, says that it has caught up.
-    # 3. It takes the place of D, without entries, while B has none either.
+    # 3. C takes the place of D, without entries, while B has none either.
     for rank, node in enumerate(reached):
         if node not in behind or rank < CATCHING_UP:
             yield node
@@ -328,7 +337,7 @@ def _with_temporary_replicas(
 
 
 def _by_owner(out_of_sync: OutOfSync) -> dict[str, set[str]]:
-    """The members that name each owner."""
+    """Invert the pairs of replica and owners: for each owner, the replicas that lack its writes."""
     members: dict[str, set[str]] = {}
     for node, owners in out_of_sync:
         for owner in owners:
@@ -348,9 +357,12 @@ def prepare(tier_map: TierMap) -> None:
 
 @dataclass(frozen=True, slots=True)
 class SlotRoute:
-    """The routing of one slot. ``tiers``: where the work of each of the owner's tiers goes; None:
-    nowhere. ``skipped``: the nodes (``n1``) and tiers (``n2/cold``) that were passed over, with the
-    reason in words."""
+    """The routing of one slot, with the reasons for it.
+
+    Attributes:
+        tiers: For each of the owner's tiers, the tier that does its work; None if no tier can.
+        skipped: The nodes (``n1``) and tiers (``n2/cold``) that were passed over, and why.
+    """
 
     owner: str | None
     preference: tuple[str, ...]
@@ -377,8 +389,8 @@ class Router:
 
     @property
     def members(self) -> tuple[Member, ...]:
-        """The members that have not left. If all have, all of them: the last one to leave must be
-        reachable in order to be restored."""
+        """The members that a client may contact: those that are not LEFT. If all are LEFT, all are
+        returned, because an operator must reach one in order to restore it."""
         return self.tier_map.present or self.tier_map.members
 
     def owner_of(self, key: bytes) -> str | None:
@@ -431,6 +443,7 @@ def _open_tiers(member: Member) -> tuple[Tier, ...]:
 
 
 def _placement(member: Member) -> dict[Tier, TierRef | None]:
+    """Assign each tier's work to that tier, or else to the next lower tier that takes work."""
     open_tiers = _open_tiers(member)
 
     def place(tier: Tier) -> TierRef | None:
@@ -442,6 +455,7 @@ def _placement(member: Member) -> dict[Tier, TierRef | None]:
 
 
 def _skipped(tier_map: TierMap, preference: tuple[str, ...], member: Member) -> dict[str, str]:
+    """Explain each node ahead of the owner ``member``, and each unused tier of the owner."""
     nodes = preference[: preference.index(member.id)]
     skipped = {node: _why_not_owner(tier_map, node) for node in nodes}
     open_tiers = _open_tiers(member)
@@ -452,6 +466,7 @@ def _skipped(tier_map: TierMap, preference: tuple[str, ...], member: Member) -> 
 
 
 def _why_not_owner(tier_map: TierMap, node: str) -> str:
+    """Why the node does not serve, in words for an operator."""
     member = tier_map.member(node)
     if member is None:
         return "not in the map"
