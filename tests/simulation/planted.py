@@ -105,6 +105,13 @@ def _keeps_generation(original: Any) -> Any:
     return recovered
 
 
+def _skips_backfill(original: Any) -> Any:
+    def with_replication_state(*args: Any) -> Any:
+        return replace(original(*args), backfilling=False)
+
+    return with_replication_state
+
+
 def _no_hold_down(original: Any) -> Any:
     def hold(self: Any, watch: Any, now: float, jitter: float) -> None:
         original(self, watch, now, jitter)
@@ -269,6 +276,11 @@ BUGS: dict[str, Bug] = (
             only("alone is who hears nobody"),
             ("pause",),
             on_quorum_loss="serve",
+        ),
+        "a member serves without a backfill": Bug(
+            wrapped(machine, "_with_replication_state", _skips_backfill),
+            0,
+            only("members follow their lifecycle"),
         ),
         "generation kept": Bug(
             wrapped(machine, "tier_recovered", _keeps_generation), 2, only("generations grow")
