@@ -699,7 +699,7 @@ def _refusal_of_reporter(
         return stale(f"{command.by or 'nobody'} is not another member that is UP")
     if command.by_incarnation not in ("", reporter.incarnation):
         return stale(f"{reporter.id} has joined as {reporter.incarnation} meanwhile")
-    return None if reporter.id in tier_map.grantors else stale(f"{reporter.id} is no observer")
+    return None if reporter.id in tier_map.grantors else stale(f"{reporter.id} is not a grantor")
 
 
 def _reported(
@@ -814,7 +814,7 @@ def _is_room_for(member: Member, tier_map: TierMap) -> bool:
 
 def _voted_out(member: Member, grantors: tuple[str, ...]) -> Member:
     by, others = member.unreachable_by, len(grantors) - (member.id in grantors)
-    reason = f"unreachable from {len(by)} of its {others} observers ({', '.join(by)})"
+    reason = f"unreachable from {len(by)} of its {others} grantors ({', '.join(by)})"
     return _taken_out(member, NodeState.DOWN, brief(reason))
 
 
@@ -1183,7 +1183,7 @@ def replica_out_of_sync(tier_map: TierMap, command: ReplicaOutOfSync) -> Verdict
     if isinstance(member, Verdict):
         return member
     if command.by in member.out_of_sync:
-        return noop(f"{member.id} is apart from {command.by} already")
+        return noop(f"{member.id} is already out of sync with {command.by}")
     out_of_sync = replace(member, out_of_sync=tuple(sorted((*member.out_of_sync, command.by))))
     return done(
         with_member(tier_map, out_of_sync),
@@ -1197,7 +1197,7 @@ def replica_in_sync(tier_map: TierMap, command: ReplicaInSync) -> Verdict:
     if isinstance(member, Verdict):
         return member
     if command.by not in member.out_of_sync:
-        return noop(f"{member.id} is not apart from {command.by}")
+        return noop(f"{member.id} is not out of sync with {command.by}")
     # The temporary replica must stay until this replica has caught up:
     #   1. The owner acknowledges writes that only it and the temporary replica have.
     #   2. The replica returns, without entries. The temporary replica would drop its copies.
@@ -1221,7 +1221,7 @@ def _replica_of_proposer(
     owner = _up_member(tier_map, command.by, command.by_incarnation)
     if isinstance(owner, Verdict):
         return owner
-    return stale(f"{replica.id} cannot be apart from itself") if replica is owner else replica
+    return stale(f"{replica.id} cannot be out of sync with itself") if replica is owner else replica
 
 
 def _up_member(tier_map: TierMap, node: str, incarnation: str) -> Member | Verdict:
@@ -1545,7 +1545,7 @@ def resolve_split_brain(tier_map: TierMap, command: ResolveSplitBrain) -> Verdic
     if not tier_map.raft_voters or command.since != tier_map.recovered_in:
         return stale(f"the voters were last recovered in version {tier_map.recovered_in}")
     if command.known > MAX_SPLIT_BRAIN_VERSION:
-        return refused(f"no leap goes past version {MAX_SPLIT_BRAIN_VERSION}")
+        return refused(f"no forced reconfiguration goes past version {MAX_SPLIT_BRAIN_VERSION}")
     why = "emptied, because the cluster's history has forked (split brain, or a restored backup)"
     return _force_reconfiguration(
         tier_map, max(tier_map.version, command.known), command.id, (), why
