@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import sys
-from collections import Counter
 from collections.abc import Mapping
 from contextlib import suppress
 
@@ -25,7 +24,7 @@ def python_environment(environ: Mapping[str, str]) -> dict[str, str]:
     given = "" if sys.flags.ignore_environment else environ.get("PYTHONPATH", "")
     configured = [os.path.normpath(path) for path in given.split(os.pathsep) if os.path.isabs(path)]
     added, installed = _split_search_path()
-    implicit = _implicit_directories([*Counter(added) - Counter(set(configured))], given)
+    implicit = _implicit_directories([path for path in added if path not in configured], given)
     # Directories that the program has added come last: they may hold a dependency, but must not
     # hide Python's own modules.
     paths = [*configured, *installed, *(p for p in added if os.path.realpath(p) not in implicit)]

@@ -87,12 +87,12 @@ def test_a_change_of_directory_does_not_reveal_where_the_program_started(
     assert "/vendored" in paths
 
 
-def test_a_start_directory_in_pythonpath_does_not_cost_an_added_directory(tmp_path: Path) -> None:
+def test_a_repeated_entry_of_pythonpath_is_not_taken_for_the_start(tmp_path: Path) -> None:
     (tmp_path / "app.py").write_text(
-        "import os, sys; sys.path.insert(0, '/vendored')\n"
+        f"import os, sys; os.chdir('/'); sys.path.insert(0, {str(PACKAGE.parent)!r})\n"
         "from tiercluster.common.interpreter import python_environment\n"
         "print(python_environment(os.environ)['PYTHONPATH'])"
     )
-    env = {"PYTHONPATH": os.pathsep.join([str(tmp_path), str(PACKAGE.parent)])}
+    env = {"PYTHONPATH": str(PACKAGE.parent)}
     command = [sys.executable, "-m", "app"]
-    assert "/vendored" in subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
+    assert str(tmp_path) not in subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
