@@ -73,7 +73,7 @@ def main() -> None:
             for name, heaps in HEAPS.items()
         }
         began = time.monotonic()
-        while (passed := time.monotonic() - began) < seconds:
+        while (passed := time.monotonic() - began) < seconds or not early:
             for name, (pid, client) in nodes.items():
                 turn(client, rng, took[name])
                 if name not in early and passed >= seconds / 5:

@@ -453,7 +453,7 @@ def test_waiting_for_a_start_counts_towards_the_timeout_and_follows_on_error(pla
 def test_a_directory_that_no_longer_names_its_cluster_begins_empty(place: Path) -> None:
     with tiercluster.local(place, linger=0, timeout=WAIT_TIMEOUT_S) as cache:
         cache.set("k", 1)
-    wait_until(lambda: bool(list(place.glob("*/data-*/cold/clean"))), "the node has stopped")
+    wait_until(lambda: bool(list(place.glob("*/data-*/cold/clean"))))
     for pattern in ("*/data-*/cluster", "*/data-*/raft/member"):
         (path,) = place.glob(pattern)
         path.write_bytes(b"damaged")
