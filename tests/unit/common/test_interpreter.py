@@ -88,11 +88,12 @@ def test_a_change_of_directory_does_not_reveal_where_the_program_started(
 
 
 def test_a_repeated_entry_of_pythonpath_is_not_taken_for_the_start(tmp_path: Path) -> None:
-    (tmp_path / "app.py").write_text(
+    (tmp_path / "app").mkdir()
+    (tmp_path / "app/main.py").write_text(
         f"import os, sys; os.chdir('/'); sys.path.insert(0, {str(PACKAGE.parent)!r})\n"
         "from tiercluster.common.interpreter import python_environment\n"
         "print(python_environment(os.environ)['PYTHONPATH'])"
     )
     env = {"PYTHONPATH": str(PACKAGE.parent)}
-    command = [sys.executable, "-m", "app"]
+    command = [sys.executable, "-m", "app.main"]
     assert str(tmp_path) not in subprocess.check_output(command, cwd=tmp_path, env=env, text=True)
