@@ -80,8 +80,10 @@ class SingleFlightLock:
     longest_s: float
 
     def hold(self, loader: Loader) -> Hold:
-        """Create the `Hold` for one attempt to lock the loader's key, and attach it to the loader.
-        Nothing is sent yet."""
+        """Create the `Hold` for one attempt to lock the loader's key. Nothing is sent yet.
+
+        The hold is also saved in ``loader.hold``. The loader needs the hold to keep a recursive
+        call from waiting for its own lock, and to decide whether to retry a failed store."""
         holds, name = loader.api.holds, lock_name(loader.api, loader.encoded_key)
         if self.longest_s > self.ttl_s:
             loader.hold = RollingHold(holds, name, self.longest_s, loader.relies_on)

@@ -260,6 +260,7 @@ def _has_new_state_or_incarnation(before: Member | None, after: Member) -> bool:
 
 
 def _serving(members: tuple[Member, ...]) -> list[tuple[str, str]]:
+    """The id and incarnation of each serving member. Any change raises the ring version."""
     return [(m.id, m.incarnation) for m in members if m.serves]
 
 
@@ -302,6 +303,7 @@ def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
 
 
 def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:
+    """The event for a member that has gained or lost its vote."""
     was, is_now = ("VOTER" if member.raft else "NON_VOTER" for member in (old, new))
     return _event(after, command, new.id, was, is_now, _voters_text(after), ())
 
@@ -359,14 +361,18 @@ def done(after: TierMap, reason: str = "") -> Verdict:
 
 
 def noop(reason: str) -> Verdict:
+    """Answer a command whose effect the map already shows."""
     return Verdict(OutcomeCode.NOOP, reason)
 
 
 def stale(reason: str) -> Verdict:
+    """Reject a command that was proposed for a state of the map that no longer holds."""
     return Verdict(OutcomeCode.STALE, reason)
 
 
 def refused(reason: str, after: TierMap | None = None) -> Verdict:
+    """Reject a command that a rule forbids. ``after``: a map to commit nevertheless, such as one
+    that marks the failed tier as suspect."""
     return Verdict(OutcomeCode.REFUSED, reason, after)
 
 
@@ -425,6 +431,7 @@ def with_records(member: Member, *records: TierRecord) -> Member:
 
 
 def with_record(tier_map: TierMap, ref: TierRef, record: TierRecord) -> TierMap:
+    """The map with one tier's record replaced; unchanged if the node is unknown."""
     member = tier_map.member(ref.node)
     return with_member(tier_map, with_records(member, record)) if member else tier_map
 
@@ -604,8 +611,9 @@ def _valid_disk(tier_map: TierMap, member: Member) -> str:
 
 
 def _after_restart(record: TierRecord, keeps_cold: bool) -> TierRecord:
-    """A tier after its process restarted: memory is empty and works, a disk keeps its health, and
-    an operator's drain stays in force."""
+    """A tier's record after its node has restarted. Hot and warm come back empty and healthy. Cold
+    keeps its health, and starts a new generation, which hides the outdated entries, unless the disk
+    is still current (``keeps_cold``). An operator's drain stays in force."""
     if record.tier is not Tier.COLD:
         return _emptied(record)
     generation = record.generation + (0 if keeps_cold else 1)
@@ -720,6 +728,7 @@ def _reported(
 
 
 def report_reachable(tier_map: TierMap, command: ReportReachable) -> Verdict:
+    """Withdraw a grantor's reports, so that they no longer count toward marking members DOWN."""
     named = (current_member(tier_map, *one) for one in command.about)
     return _combined_verdict(tier_map, [_withdrawn(member, command.by) for member in named])
 
@@ -795,7 +804,7 @@ def normalize_reports(tier_map: TierMap) -> TierMap:
 
 def _is_voted_out(member: Member, grantors: int, tier_map: TierMap) -> bool:
     """Whether the reports suffice to mark the member DOWN. Once the guard's limit is reached, only
-    ``lost`` reports count: a busy host must not empty the cluster."""
+    ``lost`` reports (see `ReportUnreachable`) count: a busy host must not empty the cluster."""
     needed = half_of(grantors)
     if member.state is not NodeState.UP or len(member.unreachable_by) < needed:
         return False
@@ -1042,6 +1051,7 @@ def _restore(record: TierRecord, member: Member) -> TierRecord:
 
 
 def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord:
+    """The record of a tier that an operator has restored."""
     return replace(
         record,
         health=health,
@@ -1564,11 +1574,15 @@ def _force_reconfiguration(
 
 
 def _abandoned(member: Member, why: str) -> Member:
+    """A member that a forced reconfiguration leaves behind: no longer UP, and without a valid
+    disk."""
     member = replace(member, disk_of="")
     return _taken_out(member, NodeState.DOWN, why) if member.state is NodeState.UP else member
 
 
 def _with_new_voters(tier_map: TierMap, since: int) -> TierMap:
+    """Record that the map's voters start a new Raft log at version ``since``, which ends any
+    pending change of voters."""
     return replace(tier_map, voters_since=since, first_voters=(), voter_change=NO_CHANGE)
 
 

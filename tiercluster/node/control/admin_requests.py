@@ -137,7 +137,8 @@ class AdminRequests:
         return answers
 
     def probes_due(self, now: float) -> list[Tier]:
-        """The tiers whose denied probes are due now."""
+        """Remove and return the tiers to probe again now, for operators whose requested probe an
+        open breaker has postponed (`denied`)."""
         due = [tier for tier, at in self._probe_at.items() if now >= at]
         for tier in due:
             del self._probe_at[tier]

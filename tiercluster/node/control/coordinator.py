@@ -255,7 +255,7 @@ class Coordinator:
         return self.tick(now, wall)
 
     def _barrier_done(self, done: BarrierDone, now: float) -> None:
-        """Pass a barrier's result to both parts that ask for barriers."""
+        """Pass a barrier's result to `Identity` and `QuorumStatus`, which both request barriers."""
         self._actions += self._identity.barrier_done(done, self._state.map)
         self._actions += self._consensus.handle(done, self._state, now)
 
@@ -347,7 +347,9 @@ class Coordinator:
         )
 
     def _admin_requested(self, asked: AdminRequested, now: float) -> None:
-        """Start on a request from an operator or a subscriber."""
+        """Handle a request from an operator or a subscriber: start a probe, force a
+        reconfiguration, or answer at once. `_tick_admin` proposes any command that needs a
+        commit."""
         answer = self._admin.begin(asked, self._state, now)
         if isinstance(answer, Tier):
             self._actions.append(TellShard(RunProbe(answer)))
@@ -534,7 +536,8 @@ class Coordinator:
             self._actions.append(TellShard(leader_status))
 
     def _find_slow(self, now: float) -> None:
-        """Compare this node's tiers with those of its peers, and log and count the slow ones."""
+        """Decide which of this node's tiers are much slower than their peers, and log and count new
+        findings. `SlowTiers.proposals` relies on this decision to take a tier out of service."""
         for slow, refusal in self._slow.tick(self._state.map, now):
             self._log(
                 "warning",

@@ -151,10 +151,10 @@ class FailureDetector:
     # --- decisions ------------------------------------------------------------------------------
 
     def tick(self, now: float, tier_map: TierMap, in_flight: frozenset[str]) -> float:
-        """Update the attributes, and return how long the control worker was stalled, or 0.
+        """Decide which members get no more grants (`withheld`), and which reports to make or
+        withdraw (`proposals`). Return how long the control worker was stalled, or 0.
 
-        ``in_flight`` names the members for which a report by this node has no outcome yet.
-        """
+        ``in_flight`` names the members for which a report by this node has no outcome yet."""
         if tier_map is not self._map:
             self._use_map(tier_map, now)
         stalled_s = self._notice_stall(self._ticked_at, now)

@@ -26,7 +26,13 @@ class Source(Protocol):
 
 
 class Voter(Source, Protocol):
-    """A voter's Raft worker."""
+    """A voter's Raft worker, or the worker that keeps the map on etcd.
+
+    Attributes:
+        has_vote: Whether the worker may vote now. False while a new or wiped voter catches up
+            (`tiermap/raft/admission.py`), and always on etcd.
+        stalled_s: Seconds since the last turn of the worker's loop, to detect a hang.
+    """
 
     @property
     def has_vote(self) -> bool: ...

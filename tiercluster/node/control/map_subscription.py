@@ -166,7 +166,8 @@ class MapSubscriber:
         self._renewed_at, self._is_ours = -math.inf, not self._subscribed.map.members
 
     def _seeds(self) -> tuple[str, ...]:
-        """The seeds' addresses: one name may resolve to all members, including this node."""
+        """The configured addresses at which to look for an upstream. A DNS name with several
+        addresses is expanded so that each can be tried: the name alone might lead to this node."""
         seeds: tuple[str, ...] = self._first
         for seed in filter(None, self._seed.split(",")):
             found = self._link.resolve(seed)

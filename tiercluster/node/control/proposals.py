@@ -69,9 +69,10 @@ class Proposer:
 
     def __init__(self, new_id: Callable[[], str]) -> None:
         self._new_id = new_id
-        self._in_flight: dict[str, _InFlight] = {}
+        self._in_flight: dict[str, _InFlight] = {}  # by subject: commands without an outcome yet
+        # By subject: the key of the last decided proposal, and when it may be proposed again.
         self._pauses: dict[str, tuple[Hashable, float]] = {}
-        self._last_seen = ""
+        self._last_seen = ""  # the command id of the newest outcome that `applied` has read
 
     @property
     def reports_in_flight(self) -> frozenset[str]:

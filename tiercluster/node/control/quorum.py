@@ -148,10 +148,14 @@ class QuorumStatus:
 
     @property
     def _uses_feed(self) -> bool:
+        """Whether the map comes from a subscription at another member (the feed), instead of from
+        this node's Raft worker."""
         return bool(self._join or self.sick or self.is_left_behind)
 
     @property
     def is_voter(self) -> bool:
+        """Whether this node has the role of a voter, even if it cannot vote now (`is_voting`). Only
+        a non-voter has a member to join through."""
         return not self._join
 
     @property
@@ -161,7 +165,8 @@ class QuorumStatus:
         return self.is_voter and not is_out and self._worker_status.quorum
 
     def use_role(self, has_vote: bool) -> None:
-        """Become a voter or a non-voter, and forget the troubles of the replaced Raft worker."""
+        """Become a voter or a non-voter, and clear the failure state of the replaced Raft
+        worker."""
         self._join = "" if has_vote else self._join or "the voters"
         self.sick, self.is_left_behind, self._behind_since = "", False, None
 
@@ -226,8 +231,8 @@ class QuorumStatus:
         return not self.is_left_behind and self._set_left_behind(now - since > LEFT_BEHIND_S, now)
 
     def _set_left_behind(self, is_left_behind: bool, now: float) -> bool:
-        """Set the flag, and return whether it changed. Once clear, the worker's status counts
-        again."""
+        """Set `is_left_behind`, and return whether it changed. Once the flag is clear, the Raft
+        worker's status replaces the feed's."""
         if is_left_behind == self.is_left_behind:
             return False
         self.is_left_behind = is_left_behind

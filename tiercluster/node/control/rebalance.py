@@ -53,11 +53,11 @@ class Rebalancer:
             self._leaving[node] = incarnation
 
     def proposals(self, tier_map: TierMap) -> list[Proposal]:
-        """Propose `Rebalanced` once all serving members and newcomers are fully synced.
+        """Propose `Rebalanced`, which moves slots to their owners in the new ring, once all serving
+        members and newcomers are fully synced. Only the first serving member proposes.
 
-        Only the first serving member proposes it. It waits while any of them is reported or out of
-        sync: right after the move, a new owner has the only valid copy of some keys.
-        """
+        The move also waits while any of those members is reported as unreachable or is out of sync:
+        right after the move, a new owner has the only valid copy of some keys."""
         serving = tier_map.serving
         if not tier_map.old_ring or not serving or serving[0].id != self._node:
             return []

@@ -72,12 +72,12 @@ class ReplicaHealth:
         timeout_multiplier: float = 1.0,
         others_have_all: bool = True,
     ) -> list[Proposal]:
-        """Return the commands about this node's backfill and its replicas that the map lacks.
+        """Propose `NodeBackfilled` once this node has its copies, and `ReplicaOutOfSync` or
+        `ReplicaInSync` for replicas that have stopped or resumed answering.
 
         ``incarnation`` is this node's. A node whose backfill runs out of room or time serves
         anyway, but only if all serving members are fully synced (``others_have_all``). Otherwise
-        two such nodes might push the only complete holder out of a slot.
-        """
+        two such nodes might push the only complete holder out of a slot."""
         me = tier_map.member(self._node)
         if me is None or me.incarnation != incarnation:
             return []
@@ -90,6 +90,7 @@ class ReplicaHealth:
             return []
         self._note_out_of_sync(tier_map, now)
         found, changes = [], self._changes(tier_map, me, now)
+        # A newcomer's backfill is ended by `Rebalanced` instead.
         is_backfilled = me.backfilling and not is_newcomer(tier_map, me)
         # Never give up without replicas: the present owners would drop the only copies of the rest.
         gives_up = tier_map.copies > 1 and (

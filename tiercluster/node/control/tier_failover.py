@@ -94,10 +94,12 @@ class TierFailover:
         self._open_stats: dict[Tier, int] = dict.fromkeys(TIERS, 0)
 
     def is_tripped(self, tier: Tier) -> bool:
+        """Whether the shard has stopped using the tier, and the map shows no recovery yet."""
         return tier in self._trips
 
     def is_avoided(self, ref: str) -> bool:
-        """Whether ``ref`` is a tier of ours that the shard already avoids."""
+        """Like `is_tripped`, for a reference such as ``n1/cold``. The coordinator uses this so that
+        a tier that has already failed is not also proposed as slow."""
         return any(str(TierRef(self._node, tier)) == ref for tier in self._trips)
 
     @property

@@ -187,7 +187,8 @@ class Grants:
         holder.granted_until = max(holder.granted_until, until + DRIFT_S)
 
     def tick(self, now: float) -> None:
-        """Wait no longer for leases that have run out."""
+        """Stop awaiting processes that are no longer UP and whose leases have expired. Otherwise a
+        dead member would block the confirmation of the map, and so the lease handoff."""
         self._awaited = {process for process in self._awaited if self._is_awaited(process, now)}
 
     def begins_to_confirm(self) -> bool:

@@ -249,11 +249,10 @@ class Heartbeats:
     def _call_the_missing(self, now: float) -> None:
         """Tell whoever listens at the address of a missing member which cluster expects it there.
 
-        A node with an empty directory, an older copy, or a log that a recovery has abandoned can
-        run a cluster of its own, and would never contact us (`control/identity.py`). The grantors
-        call the members that are out or silent. A node without a lease calls the grantors, because
-        there may be none left to do the calling.
-        """
+        A node with an empty directory, an older copy, or a log that a forced reconfiguration has
+        abandoned can run a cluster of its own, and would never contact us (`control/identity.py`).
+        The grantors call the members that are out or silent. A node without a lease calls the
+        grantors, because there may be none left to do the calling."""
         missing = [*self._out, *sorted(self.withheld)] if self._grants.is_grantor else []
         if now >= self._lease.held_until:
             missing += (node for node in self._view.grantors if node != self._settings.id)
@@ -273,8 +272,9 @@ class Heartbeats:
             self._outbox.append(ToPeer(node, Kind.PEER_CLUSTER, info, b"", 0))
 
     def info(self, now: float, expects: str = "") -> ClusterInfo:
-        """Describe our cluster and the history of its map, for the receiver to compare with its
-        own."""
+        """Describe this node's cluster and map history, so that the receiver can detect a stranger,
+        a split brain or an outdated map (`info_received`). ``expects``: the id of the member that
+        should be at the receiver's address, if any."""
         mine, is_member = self._view.map, bool(self._view.incarnation)
         return ClusterInfo(
             self._settings.address,
@@ -401,7 +401,7 @@ class Heartbeats:
         if are_strangers(pong.founded, self._view.map.founded):
             return
         if pong.map_version >= self._view.version + FORCED_RECONFIGURATION_GAP:
-            # After a recovery our id may have another address, so nobody would tell us.
+            # After a forced reconfiguration our id may have another address: nobody would tell us.
             self._send_info(node, now)
         elif self._view.map.recovered_in and pong.digest != self._view.map.digest:
             self._announce_recovery(node, now)
@@ -423,7 +423,7 @@ class Heartbeats:
         self._sender.contact.note_clock(node, pong.incarnation, clock_ms / 1000, sent_at, now)
 
     def _announce_recovery(self, node: str, now: float) -> None:
-        """Tell a member whose map differs from ours that the voters were recovered. Abandoned
+        """Tell a member whose map differs from ours about the forced reconfiguration. Abandoned
         voters may come back with their old log, elect a leader in it, and never contact us."""
         if self._view.me is not None and self._view.me.votes:
             self._send_info(node, now)
@@ -457,8 +457,9 @@ class Heartbeats:
 
 
 def _is_missed(member: Member, tier_map: TierMap) -> bool:
-    """Whether to keep calling the address of a member that is not UP. A removed member is called
-    only after a recovery, because it may be one of the lost voters."""
+    """Whether `_call_the_missing` should keep contacting a member that is not UP. A removed member
+    is contacted only after a forced reconfiguration, because it may be one of the lost voters, and
+    return with its old log."""
     is_removed = member.state is NodeState.LEFT
     return member.state is NodeState.DOWN or (is_removed and tier_map.recovered_in > 0)
 
@@ -472,7 +473,8 @@ def neighbours(node: str, others: list[str]) -> list[str]:
 
 
 def _rarest(settings: DetectorSettings) -> int:
-    """The most heartbeats between two renewals: 2 if a lease then still survives one late ping."""
+    """The interval between lease renewals, in heartbeats, with which an idle node or a large
+    cluster saves pings: 2 if a lease then still survives one late ping, otherwise 1."""
     return 2 if 4 * settings.heartbeat_s <= settings.lease_s else 1
 
 
@@ -521,7 +523,7 @@ class Renewals:
         self._factors: dict[str, int] = {}  # each member's last grant, in multiples of lease_s
 
     def keep(self, nodes: set[str]) -> None:
-        """Forget all other members."""
+        """Forget all members except ``nodes``."""
         self.pinged_at = {node: at for node, at in self.pinged_at.items() if node in nodes}
         self._factors = {node: factor for node, factor in self._factors.items() if node in nodes}
 
@@ -529,6 +531,7 @@ class Renewals:
         self.pinged_at[node] = now
 
     def granted(self, node: str, lease_s: float) -> None:
+        """Record the length of the member's last grant, which sets the interval between pings."""
         self._factors[node] = int((lease_s + ROUNDED_S) / self._settings.lease_s)
 
     def due(

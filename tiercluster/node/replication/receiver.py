@@ -68,8 +68,8 @@ from .uncommitted_suffix import UncommittedSuffix
 
 REQUEST_AGAIN_S = 1.0  # for slots that are still incomplete
 REQUEST_SOON_S = 0.1  # while no messages arrive
-RESTART_S = 90.0  # for so long a member is expected after a clean stop
-BACKFILLED_S = 900.0  # and for so long if it is back, and backfilling
+RESTART_S = 90.0  # how long a member is expected back after a clean stop
+BACKFILLED_S = 900.0  # the same, for a member that has rejoined and is backfilling
 UNCHECKED_S = 900.0  # without a step of any backfill; then unchecked entries are given up
 
 _PUT, _DROP, _TOUCH, _ANSWER = map(int, OpKind)
@@ -152,8 +152,11 @@ class ReplicationReceiver:
             )
 
     def forget_torn(self) -> None:
-        """Remove the divergent writes of torn slots whose owner has gone, so that half of a
-        transaction is never served (`uncommitted_suffix`)."""
+        """Keep half of a transaction from being served after two changes of owner.
+
+        A slot is *torn* if its divergent writes may belong to one transaction, and the new owner
+        has changed the slot since (`uncommitted_suffix`). If that owner goes before its backfill
+        has ended, this method removes the slot's divergent writes."""
         # 1. A transaction writes x and y. It reaches us but not the other replica B, which takes
         #    over.
         # 2. B writes x, or its backfill brings us the earlier x. B dies before its y arrives.
@@ -295,8 +298,8 @@ class ReplicationReceiver:
         self._tiering.make_room(now)
 
     def _add_to_uncommitted(self, message: Replicate, ops: list[Op], clear: Clear | None) -> None:
-        """Remember the message's changes until the owner says that all replicas have them, and
-        forget the earlier ones of which this message says so."""
+        """Remember the message's changes, which another replica may lack if the owner dies. Forget
+        the earlier changes that, according to the message, have reached all replicas."""
         if self._store.completeness.incomplete:
             self._uncommitted.tear(message.incarnation, ops)
         self._uncommitted.add(message.incarnation, message.position, ops, clear)
@@ -483,9 +486,10 @@ class TemporaryReplicas:
 
 
 def _is_expected(member: Member, away_s: float) -> bool:
-    """Whether a stopped member is likely to take its slots back soon. One that cannot be backfilled
-    serves only once its temporary replicas are complete (`control/replica_health`), so they must
-    not wait for it in turn."""
+    """Whether a member that stopped ``away_s`` seconds ago is likely to take its slots back soon.
+
+    A member that cannot be backfilled serves only once its temporary replicas are complete
+    (`control/replica_health`). If those replicas waited for the member, neither would proceed."""
     if not member.is_backfilling:
         return away_s < RESTART_S
     return not member.out_of_sync and member.tier(Tier.COLD).is_usable and away_s < BACKFILLED_S

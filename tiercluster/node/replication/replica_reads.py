@@ -186,8 +186,11 @@ class ReplicaReads:
 
 
 def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
-    """Decode a replica's entries; empty if the reply is missing or malformed. Their TTLs count from
-    the time of the question, so that a delay cannot lengthen them."""
+    """Decode a replica's reply into an outcome for each of the ``count`` requested keys: the entry,
+    None for a miss, or LATER if the replica left the key out. The list is empty if the reply is
+    missing or malformed.
+
+    TTLs count from the time of the request (``sent_at``), so that a delay cannot lengthen them."""
     values = reply.fields if reply else None
     if reply is None or not isinstance(values, Values):
         return []
@@ -208,8 +211,11 @@ def _found(reply: Reply | None, count: int, sent_at: float) -> list[Outcome]:
 def _joined(
     pages: list[ReplicaPage | None], late: dict[bytes, bool], first: int
 ) -> tuple[list[bytes], int] | None:
-    """Merge the replicas' pages, and correct them by the unconfirmed changes in ``late``. The next
-    page starts where the shortest one ends. None if any replica gave no page."""
+    """Merge the replicas' pages into one list of keys and the position of the next page, which
+    starts where the shortest page ends. None if any replica gave no page.
+
+    ``late``: for each key with a change that the replicas may lack, whether the key exists now.
+    This overrides the pages. ``first``: the position at which the pages begin."""
     given = [page for page in pages if page is not None]
     if len(given) < len(pages):
         return None
@@ -220,8 +226,11 @@ def _joined(
 
 
 class ReplicaAnswers:
-    """The replica's side. ``may_answer`` is that of `ReplicationReceiver`, and ``gives_up`` that of
-    `Backfill`."""
+    """The replica's side: answers an owner's requests for entries and for lists of keys.
+
+    ``may_answer``: whether this node replicates the slots, in its own map and in the owner's
+    (`ReplicationReceiver.may_answer`). ``gives_up``: whether backfills have stopped waiting for
+    this node's failed tiers (`Backfill.gives_up`)."""
 
     def __init__(
         self,

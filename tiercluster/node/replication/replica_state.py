@@ -230,8 +230,8 @@ class ReplicaState:
         self.slots_lost += self._completeness.write_off(slots)
 
     def lacked_by_all(self, slots: Iterable[int]) -> None:
-        """Count a loss for those of these slots that lack entries here too. All their replicas have
-        reported that they lack entries for good."""
+        """Handle slots whose replicas have all reported that they permanently lack entries. Count
+        such a slot as lost if this node permanently lacks entries of it, too."""
         # The map cannot tell whether a remaining holder has all entries:
         # 1. A restarts. B is its temporary replica, and copies nothing. A returns, and backfills.
         # 2. The owner dies. A and B both lack entries, and each counts on the other.
@@ -275,8 +275,9 @@ class ReplicaState:
         return True
 
     def _compare(self, before: Choices, has_gap: bool, old: TierMap) -> None:
-        """Give each slot the event that follows from its old and new holders. ``has_gap``: this
-        node has skipped maps, under which it may not have held the slots that it replicates."""
+        """Update this node's copy of each slot after a change of holders: release the copy, start
+        it from scratch, or close its deduplication window. ``before``: the previous holders.
+        ``has_gap``: this node has skipped maps, under which it may not have been a replica."""
         if self.table is before and not has_gap:
             return
         epoch, has_skipped = self.epoch + 1, not self._map.follows(old)
@@ -331,13 +332,19 @@ class ReplicaState:
             self._completeness.complete((slot,))
 
     def _enter_epoch(self, slot: int, event: CopyEvent) -> None:
-        """Make the transition, and date it with the epoch that the caller has just begun."""
+        """Move the slot to its next `CopyState`, and record the current epoch in ``since``. The
+        caller must have raised the epoch first."""
         # In an epoch that the slot has been in before, old entries would pass for new ones.
         require(self.since[slot] < self.epoch, "each event of a slot has a higher epoch")
         self.states[slot], self.since[slot] = next_state(self.states[slot], event), self.epoch
 
     def _forget_writes(self, slot: int, event: CopyEvent) -> None:
-        """Keep the slot's entries, but no longer decide retries by the writes seen so far."""
+        """Apply the event to the slot, and close the slot's deduplication window. Entries are not
+        affected.
+
+        After the event, the copy may gain writes that this node never saw, or lose writes that it
+        saw. A retry that was judged by the earlier writes could be applied twice, or be
+        acknowledged although its write is gone."""
         self._enter_epoch(slot, event)
         self.dedup_window.begin(slot)
 
@@ -417,12 +424,12 @@ class ReplicaState:
 
 
 def _source(replicas: list[str], slot: int, owner: str, old: TierMap) -> str:
-    """Choose the replica of a lost owner whose copy the new owner will take.
+    """Choose the one replica that keeps its copy of a slot when the new owner was not a holder. The
+    replicas may differ, so all others start from scratch. ``owner``: the lost owner.
 
     Replicas that were out of sync or catching up, with that owner or with one before it on the
     slot's list, come last. Among the rest, those outside the owner's failure domain come first: the
-    others may be dead too, and not voted out yet.
-    """
+    others may be dead too, and not voted out yet."""
     order = ring_of(old).preference(slot)
     owners = set(order[: order.index(owner) + 1])
     behind = {m.id for m in old.members if not owners.isdisjoint(m.out_of_sync + m.catching_up)}
@@ -523,8 +530,9 @@ class DeduplicationWindow:
         self.message_from(self._node, now)
 
     def message_from(self, owner: str, now: float) -> None:
-        """Open the closed windows of this owner's slots. Its message was accepted, so it uses the
-        same table, and sends us every write from now on."""
+        """Open the closed windows of this owner's slots, after accepting a message from the owner.
+        The message proves that the owner uses the same table of holders, and so sends this node
+        every write from now on."""
         if owner in self._heard:
             return
         self._heard.add(owner)

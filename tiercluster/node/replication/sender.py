@@ -270,6 +270,7 @@ class ReplicationSender:
             self._answers.watches[id(entries)] = entries
 
     def unwatch(self, entries: ReplicaEntries) -> None:
+        """End a `watch`: changed keys are no longer removed from ``entries``."""
         self._answers.watches.pop(id(entries), None)
 
     def _strike(self, prefix: bytes) -> None:
@@ -350,8 +351,9 @@ class ReplicationSender:
         self._queue(_op((_PUT, slot, key, version, flags, expires, value, idempotency_key)))
 
     def put_all(self, batch: Batch, idempotency_key: bytes) -> None:
-        """Replicate the new values of a write: one part of it to each replica."""
-        if len(batch.keys) == 1:  # there is nothing to sort
+        """Replicate the new values of a write to one or more keys. Like `put` for each key, but
+        keys with the same replicas are queued together, which is faster."""
+        if len(batch.keys) == 1:  # there is nothing to group
             (slot,), (key,), (version,), (flags,), (expires,), (value,) = batch
             self.put(slot, key, version, flags, expires, value, idempotency_key)
             return
@@ -373,7 +375,8 @@ class ReplicationSender:
         was_there: bool = False,
         idempotency_key: bytes = NO_IDEMPOTENCY_KEY,
     ) -> None:
-        """Replicate the removal of the key."""
+        """Replicate the removal of the key. ``was_there``: the result of the delete, with which a
+        replica answers the client's retry after a failover."""
         self._queue(_op((_DROP, slot, key, 0, was_there, NEVER, b"", idempotency_key)))
 
     def touch(self, slot: int, key: bytes, version: int, expires: float) -> None:
@@ -400,7 +403,8 @@ class ReplicationSender:
             stream.is_pinned = False
 
     def _queue(self, op: Op, nodes: Sequence[str] = ()) -> None:
-        """Queue a change for these nodes; by default for all replicas of its slot."""
+        """Queue a change for ``nodes``, by default all replicas of the change's slot. The key
+        counts as unconfirmed (see `must_wait`) until those nodes confirm the change."""
         replicas = self.owned.replicas.get(op.slot, ())
         if len(replicas) > 1:
             self._position += cost_of((op,))
@@ -458,7 +462,8 @@ class ReplicationSender:
         return max(stream.size, self._position - self._replicated)
 
     def epoch(self, node: str) -> int:
-        """The epoch of the current stream to the node; 0 if there is none."""
+        """The epoch of the current stream to the node; 0 if there is none. A backfill compares
+        epochs to detect that its stream has ended."""
         stream = self._streams.get(node)
         return stream.epoch if stream is not None else 0
 
@@ -483,7 +488,8 @@ class ReplicationSender:
 
     @property
     def is_busy(self) -> bool:
-        """Whether anything is unconfirmed."""
+        """Whether any change or message is unconfirmed. The shard then ticks more often, so that
+        lost messages are resent promptly."""
         if self._answers.has_dirty:
             return True
         for stream in self._streams.values():  # noqa: SIM110 - asked for each request
@@ -507,6 +513,9 @@ class ReplicationSender:
                 self._send(stream, message, now)
 
     def _send(self, stream: Stream, message: Message, now: float) -> None:
+        """Send or resend one message. The message carries the time on the replica's clock, from
+        which TTLs count, and the queued and fully replicated positions, by which the replica trims
+        its uncommitted suffix."""
         stream.sent(message, now)
         self.sent += 1
         sent_ms = self.contact.clock_ms(stream.node, now)
@@ -545,7 +554,11 @@ class ReplicationSender:
             self._replicated = min(oldest, default=self._position)
 
     def tick(self, now: float) -> None:
-        """Send unconfirmed messages again. Ask a peer under pressure whether it still is."""
+        """Resend overdue messages, and poll replicas that have reported `Pressure`.
+
+        A replica reports its pressure in confirmations, so an idle stream gets an empty message.
+        Otherwise writes and backfills would keep waiting after the pressure has ended. NO_ROOM
+        alone needs no poll (`note_room`)."""
         for stream in self._streams.values():
             is_awaited = self.pressure_of(stream.node) > Pressure.NO_ROOM
             if is_awaited and not stream.unconfirmed and now >= stream.waiting_since + POLL_S:

@@ -189,6 +189,7 @@ class Stream:
         return self.open
 
     def _stays_open(self, message: Message) -> bool:
+        """Whether a full message must take more changes, to keep a transaction together."""
         return self.is_pinned and len(message.ops) < PINNED_OPS and message.size < PINNED_BYTES
 
     def put(self, op: Op, now: float) -> None:
@@ -422,8 +423,9 @@ class HeldAnswers:
                 dirty[key] = left
 
     def hold(self, origin: Origin, answer: Answer, waited: list[list[HeldAnswer]]) -> None:
-        """Hold the answer until some messages are confirmed; ``waited`` has their ``held``
-        lists."""
+        """Hold the answer until replicas have confirmed every message that it depends on (I4).
+        ``waited``: the `Message.held` list of each such message. With none, release the answer
+        now."""
         if not waited:
             self._outbox.append(Release(origin, answer, True))
             return

@@ -141,6 +141,8 @@ class UncommittedSuffix:
         return clears + [(of.source if of else "", (op,), None) for op, of in self._ops.values()]
 
     def is_divergent(self, key: bytes | int) -> bool:
+        """Whether the key's last change is a divergent write, which the new owner may lack. Given a
+        slot number instead of a key: whether the slot's last transaction is divergent."""
         return key in self._ops and self._ops[key][1] is None
 
     def slots_in_doubt(self, slots: Iterable[int]) -> set[int]:
@@ -152,8 +154,8 @@ class UncommittedSuffix:
         return {slot for slot in marked if counts[slot] > 1} | self._torn.keys()
 
     def tear(self, source: str, ops: Iterable[Op]) -> None:
-        """Mark the slots in doubt as torn that these changes of a new owner alter. A change that
-        only repeats one of ours does not count."""
+        """Mark as torn each slot in doubt (`slots_in_doubt`) that the new owner ``source`` changes
+        with ``ops``. A put that only repeats a remembered one does not count."""
         slots = {op.slot for op in ops if not self._has(op)}
         self._torn |= dict.fromkeys(slots & self.slots_in_doubt(slots), source)
 
