@@ -6,6 +6,9 @@
 Keys and entries are looked up as for a client, so an owner that is incomplete itself passes on what
 its other replicas have. Writes made meanwhile reach a replica through the same stream. The receiver
 sets the pace: a page waits while too much is unconfirmed, or the receiver's disk is busy.
+
+A *position* is a key's place in an order that all nodes share (`entries.walk`), and a *page* is the
+keys between two positions.
 """
 
 from __future__ import annotations
@@ -88,8 +91,8 @@ class Backfill:
         self.entries = self.bytes = 0
 
     def begin(self, node: str, slots: tuple[int, ...], ticket: int) -> None:
-        """Add these slots to a node's backfill. Slots that are partly sent keep their older
-        ticket."""
+        """Schedule the copying of these slots to ``node``; `tick` does the work. Slots that are
+        partly sent keep their older ticket."""
         epoch = self._sender.epoch(node)
         job = self._jobs.get(node)
         if job is None or job.epoch != epoch:
@@ -112,7 +115,7 @@ class Backfill:
         return not self._jobs
 
     def is_ready(self, now: float) -> bool:
-        """Whether `tick` would do something at once."""
+        """Whether a backfill can take a step now, so that the shard should not sleep."""
         return any(self._is_due(job, now) for job in self._jobs.values())
 
     def gives_up(self, now: float) -> bool:
@@ -121,6 +124,7 @@ class Backfill:
         return now > self._no_outage_at + OUTAGE_S
 
     def _pressure(self, job: _BackfillJob) -> int:
+        """The `Pressure` flags of the node that receives the copies: a replica, or this node."""
         return self._sender.pressure_of(job.node) if job.node else self._tiering.pressure
 
     def _is_due(self, job: _BackfillJob, now: float) -> bool:
@@ -157,8 +161,10 @@ class Backfill:
             self.begin(_SELF, tuple(due), self._completeness.ticket)
 
     def _list(self, job: _BackfillJob, now: float) -> None:
-        """Take the next step towards a page of keys. For this node, ask the replicas for theirs.
-        For a replica, ask what it has, compare that with our disk, and then list the remaining
+        """Take the next step in finding out which keys to copy.
+
+        To backfill this node, ask the replicas for a page of their keys. To backfill a replica, ask
+        which versions the replica has, compare those with our disk, and then list the remaining
         keys."""
         if not any(slot >= job.position >> WORD_BITS for slot in job.tickets):
             job.position, job.check = 0, None
@@ -177,7 +183,8 @@ class Backfill:
             self._walk.keys(listing, partial(self._listed, job, listing.fetched), now)
 
     def _offered(self, job: _BackfillJob, check: Check | None, now: float) -> None:
-        """Keep the replica's offer; without one, ask again after a pause."""
+        """Save the replica's list of the versions on its disk, so that those entries are not sent
+        again. If no list came, ask again after a pause."""
         job.check, job.is_busy, job.due = check, False, now if check else now + PAUSE_S
 
     def _compared(self, job: _BackfillJob, check: Check, same: list[Same], now: float) -> None:
@@ -200,7 +207,8 @@ class Backfill:
         self._fetch(job, now)
 
     def _fetch(self, job: _BackfillJob, now: float) -> None:
-        """Look up a portion of the page's remaining keys, in our tiers or at the replicas."""
+        """Read the values of the page's next keys, from our tiers or from the replicas, so that
+        `_deliver` can copy them."""
         if not job.node:
             job.keys = [(key, slot) for key, slot in job.keys if self._lacks(key, slot, now)]
         act, seen, job.seen = partial(self._deliver, job), job.seen, {}
@@ -244,6 +252,7 @@ class Backfill:
             job.due = now + PAUSE_S
 
     def _copy(self, node: str, key: bytes, slot: int, found: Found, now: float) -> None:
+        """Send one entry to the replica ``node``, or store the entry here if ``node`` is _SELF."""
         self.entries += 1
         self.bytes += len(found.value)
         if node:

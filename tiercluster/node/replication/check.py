@@ -118,8 +118,9 @@ class Checks:
             then(None, now)
 
     def compare(self, check: Check, then: Callable[[list[Same], float], None], now: float) -> None:
-        """Compare the next part of our disk with the offer. ``then`` gets the entries that both
-        nodes have at that moment. The backfill looks up all others by their keys."""
+        """Find the entries in the next part of our disk that the replica has too, so that the
+        backfill need not send their values. ``then`` gets the entries that both nodes have at that
+        moment. The backfill looks up all others by their keys."""
         slots = sorted(check.offered)
 
         def known(end: int, now: float) -> None:
@@ -154,7 +155,8 @@ class Checks:
         may_answer: Callable[[Sequence[int], int], bool],
         now: float,
     ) -> Answer | None:
-        """Answer `ask` with a page of the versions on our disk, once it has been read.
+        """Tell an owner (`ask`) which versions are on a page of our disk, so that its backfill can
+        skip them. None means that the answer follows through the outbox, once the page is read.
         ``may_answer`` is `ReplicationReceiver.may_answer`."""
         asked = request.fields
         assert isinstance(asked, ReplicaVersions)

@@ -167,7 +167,8 @@ class ReplicationReceiver:
             self._forget_divergent_writes(slots)
 
     def _source_of_slot(self) -> Callable[[int], str]:
-        """A function that gives the incarnation of a slot's current owner; "" for none."""
+        """A function that gives the incarnation of a slot's current owner; "" for none. The
+        uncommitted suffix uses the function to recognize the changes of previous owners."""
         sources = {member.id: member.incarnation for member in self._view.map.members}
         return lambda slot: sources.get(self._replica_state.owner_of(slot), "")
 
@@ -306,8 +307,8 @@ class ReplicationReceiver:
         self._uncommitted.mark_replicated(message.incarnation, message.replicated)
 
     def _forget_divergent_writes(self, slots: set[int]) -> None:
-        """Remove the entries in these slots that are still divergent: the owner has not replaced
-        them."""
+        """Remove the divergent writes in these slots that the owner has not overwritten. Otherwise
+        this node could later take over, and serve values that the owner never had."""
         for op in self._uncommitted.pop_divergent_writes(slots):
             self._store.forget(op.key, op.slot)
 
@@ -456,7 +457,8 @@ class TemporaryReplicas:
         self._held: set[int] = set()  # ever since the last of those stops
 
     def use_map(self, tier_map: TierMap, now: float) -> None:
-        """Note when each member stopped, and which slots this node has held since the last stop."""
+        """Track what `slots` needs to postpone backfills: when each member made its planned stop,
+        and which slots this node has held ever since the last such stop."""
         before = self._stopped_at
         self._stopped_at = {
             m.id: before.get(m.id, now)

@@ -82,9 +82,11 @@ class ReplicaReads:
         return bool(self._sender.replicas_of(slot))
 
     def get(self, keys: Keys, query: Query, then: Callable[[float], None], now: float) -> bool:
-        """Ask all replicas of these keys, and collect the outcomes in ``query.from_replicas``.
-        ``then`` is called when all have answered or timed out. False if there is no replica to
-        ask."""
+        """Fetch entries that this owner may lack from all their replicas, so that a local loss does
+        not become a miss.
+
+        The outcomes are collected in ``query.from_replicas``. ``then`` is called when all replicas
+        have answered or timed out. False if there is no replica to ask."""
         entries, by_node = query.from_replicas, defaultdict[str, list[bytes]](list)
         for key, slot in keys:
             for node in self._sender.replicas_of(slot):
@@ -133,8 +135,9 @@ class ReplicaReads:
         return bool(batches)
 
     def _adopt(self, key: bytes, divergent_write: Found, now: float) -> None:
-        """Store and replicate a replica's divergent write as our own. Like any change, this removes
-        the key from the pending answers, so it is looked up again."""
+        """Store and replicate a replica's divergent write as our own, so that the older value
+        cannot return after a client has read this one. Like any change, this removes the key from
+        the pending answers, so the key is looked up again."""
         slot = slot_of(key)
         self._tiering.place_copy(divergent_write.record(key), slot, divergent_write.expires, now)
         self._sender.put(slot, key, *divergent_write[:4])

@@ -349,7 +349,8 @@ class ReplicaState:
         self.dedup_window.begin(slot)
 
     def _begin(self, slot: int, event: CopyEvent) -> None:
-        """Start the copy from scratch, after a GAINED event or WRITES_MISSED."""
+        """Start the copy from scratch, after a GAINED event or WRITES_MISSED: hide the entries that
+        may be stale (I3), and mark the slot for a backfill if other holders may have entries."""
         # The entries that this node still has of the slot must not come back:
         # 1. We replicate a key, and then stop keeping its slot. The entry stays in a tier.
         # 2. The key is deleted, and nobody tells us.
@@ -365,7 +366,8 @@ class ReplicaState:
     # --- what the node knows of earlier writes --------------------------------------------------
 
     def was_never_complete(self, slot: int) -> bool:
-        """Whether this node has lacked entries of the slot ever since it began to keep it."""
+        """Whether this node has lacked entries of the slot ever since gaining the slot. Such an
+        owner may adopt even the divergent writes of a transaction (`replica_reads`)."""
         return slot in self._completeness.never_complete
 
     def note_time(self, now: float) -> None:
@@ -507,17 +509,22 @@ class DeduplicationWindow:
 
     def is_sure(self, slots: Iterable[int], began: float) -> bool:
         """Whether only the last owner of these slots can have applied a write that was first sent
-        at ``began``, and this node was getting that owner's stream by then."""
+        at ``began``, and this node was getting that owner's stream by then.
+
+        If so, an unknown retry is safe to apply even just after a change of owner, when
+        `shard.retries` would otherwise refuse it."""
         return all(began > max(self._sure_since[slot], self.since[slot]) for slot in slots)
 
     def begin(self, slot: int) -> None:
-        """Close the slot's window. The next message from its owner opens a new one."""
+        """Close the slot's window, because the copy may now hold writes that this node has not
+        seen. The next message from the slot's owner opens a new window."""
         self.since[slot] = math.inf
         self._heard.clear()
 
     def use_table(self, table: Choices, now: float) -> None:
-        """Take the current holders. Where the owner has changed, the window starts no earlier than
-        the change before this one. Slots that this node owns need no message to open theirs."""
+        """Shorten the windows of slots whose owner has changed, so that no window covers more than
+        one change of owner. Also open the windows of the slots that this node owns, which need no
+        message from another node."""
         if table is not self._table:
             for slot, (was, kept_by) in enumerate(zip(self._table, table, strict=True)):
                 if was[:1] != kept_by[:1]:

@@ -11,6 +11,10 @@ peer (`suspend`). When replication resumes, the peer discards its copies of our 
 (`ReplicaState.missed_writes`).
 
 A pure core. Times are monotonic seconds.
+
+The sender's *position* counts the bytes queued in slots that have several replicas. Each message
+says up to which position all replicas have confirmed, so that they can trim their uncommitted
+suffixes. A *clear* is a prefix delete.
 """
 
 from __future__ import annotations
@@ -149,8 +153,9 @@ class ReplicationSender:
         self._check_invariants()
 
     def _check_invariants(self) -> None:
-        """A replica without a stream would silently miss writes (I4), and an answer that waits for
-        no message would wait forever."""
+        """Raise `InvariantError` if the streams do not fit the map. A replica without a stream
+        would silently miss writes (I4), and an answer that waits for no message would wait
+        forever."""
         require(
             sorted([*self._streams, *self._suspended]) == sorted(self.owned.peers),
             "each replica either has a stream or is suspended",
@@ -232,8 +237,9 @@ class ReplicationSender:
         )
 
     def _forget_moved(self) -> None:
-        """Drop changes of slots that this node no longer owns or the peer no longer replicates;
-        messages keep their numbers."""
+        """Drop the queued changes of slots that this node no longer owns, or that the peer no
+        longer replicates. Resent under the new map, such a change could overwrite a newer value.
+        Messages keep their numbers, so the streams have no holes."""
         for node, stream in self._streams.items():
             gone = stream.forget(partial(self.owned.is_kept_by, node))
             self._answers.confirmed(map(key_of, gone))
@@ -251,8 +257,8 @@ class ReplicationSender:
         return [node for node in others if node not in self._gapped] if self._gapped else others
 
     def can_keep(self, slot: int, needs_disk: bool) -> bool:
-        """Whether a replica of the slot can hold an entry; ``needs_disk``: one that fits only on
-        disk."""
+        """Whether a replica of the slot can hold an entry, so that a write can succeed although no
+        tier of this node takes the entry. ``needs_disk``: the entry fits only on disk."""
         return any(not needs_disk or node in self._with_disk for node in self.replicas_of(slot))
 
     def watch(self, entries: ReplicaEntries, keys: Sequence[bytes]) -> None:
@@ -280,13 +286,15 @@ class ReplicationSender:
                 del entries[key]
 
     def unconfirmed_keys(self, slots: Container[int], now: float) -> dict[bytes, bool]:
-        """The keys in these slots with a change that some replica may not have yet, and whether
-        they exist after the last one."""
+        """The keys in these slots with a change that some replica may lack, and whether each key
+        exists after its last change. `ReplicaReads.keys` corrects the replicas' listings with the
+        result."""
         ops = (op for one in self._unconfirmed() for op in one.ops if op.kind != _ANSWER)
         return {op.key: op.kind != _DROP and op.expires > now for op in ops if op.slot in slots}
 
     def unconfirmed_clears(self) -> tuple[bytes, ...]:
-        """The prefixes whose keys some replica may not have removed yet."""
+        """The prefixes of the prefix deletes that some replica has not confirmed. A replica's
+        answer about a key with such a prefix could bring a deleted entry back."""
         return tuple([message.clear[0] for message in self._unconfirmed() if message.clear])
 
     def unconfirmed_versions(self) -> set[int]:
@@ -498,7 +506,8 @@ class ReplicationSender:
         return False
 
     def hold(self, origin: Origin, answer: Answer) -> None:
-        """Hold the answer until everything queued so far has been confirmed."""
+        """Hold the answer until everything queued so far has been confirmed, so that no client sees
+        a change that could be lost with this node (I4)."""
         newest = [s.unconfirmed[-1].held for s in self._streams.values() if s.unconfirmed]
         self._answers.hold(origin, answer, newest)
 
@@ -583,7 +592,8 @@ class ReplicationSender:
         return [*late, *self._suspended]
 
     def unreachable(self, now: float, after_s: float) -> frozenset[str]:
-        """The members that have answered no ping, or confirmed nothing new, for ``after_s``."""
+        """The members that have answered no ping, or confirmed nothing new, for ``after_s``. Writes
+        would wait for such a replica until the replica is marked out of sync, or suspended."""
         behind = {
             stream.node
             for stream in self._streams.values()
@@ -606,12 +616,13 @@ class ReplicationSender:
             self._suspended[node], self.is_suspended = to, True
 
     def resume(self, now: float) -> None:
-        """Start new streams to all replicas that were suspended."""
+        """Start new streams to all suspended replicas, once this node has its lease again."""
         for node, to in list(self._suspended.items()):
             self.resume_to(node, to, now)
 
     def resume_to(self, node: str, to: str, now: float) -> None:
-        """Start a new stream to this incarnation of a node, if that was suspended."""
+        """Replicate to a suspended replica again, if ``to`` is the incarnation that was suspended.
+        The new stream first tells the replica that it has missed writes."""
         if self._suspended.get(node) == to:
             del self._suspended[node]
             self.is_suspended = bool(self._suspended)

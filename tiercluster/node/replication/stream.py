@@ -275,7 +275,8 @@ class Stream:
         position: int,
         replicated: int,
     ) -> tuple[Replicate, bytes]:
-        """A message of ``node`` in its wire format: fields and body."""
+        """Encode a message for the wire, as fields and body. ``node`` and ``incarnation`` identify
+        the sender; `ReplicationSender._send` explains the last three arguments."""
         prefix, cleared, version = message.clear or (b"", (), 0)
         columns = zip(*message.ops, strict=True) if message.ops else ((),) * len(Op._fields)
         kinds, _, keys, versions, flags, expiries, values, idempotency_keys = columns
@@ -407,7 +408,8 @@ class HeldAnswers:
         return not self._dirty.keys().isdisjoint(keys) if self._dirty else False
 
     def queued(self, keys: Iterable[bytes]) -> None:
-        """Count one more unconfirmed change for each of these keys."""
+        """Count one more unconfirmed change for each key, so that answers about the key wait. Also
+        remove the key from all watches, because a replica's pending answer is now outdated."""
         dirty, watches = self._dirty, self.watches
         for key in keys:
             dirty[key] = dirty[key] + 1 if key in dirty else 1
@@ -416,7 +418,8 @@ class HeldAnswers:
                     entries.pop(key, None)
 
     def confirmed(self, keys: Iterable[bytes]) -> None:
-        """Count one unconfirmed change less for each of these keys."""
+        """Count one unconfirmed change less for each key. At zero, new answers about the key no
+        longer wait."""
         dirty = self._dirty
         for key in keys:
             if left := dirty.pop(key, 1) - 1:
@@ -452,7 +455,8 @@ class HeldAnswers:
                 self._outbox.append(Release(held.origin, held.answer, True))
 
     def give_up(self, is_lost: Callable[[HeldAnswer], bool]) -> None:
-        """Release the answers that match ``is_lost`` with an unknown outcome."""
+        """Stop holding the answers that match ``is_lost``, for which no valid confirmation can
+        come. They are released with an unknown outcome, never as acknowledgments."""
         for held in list(self._held):
             if is_lost(held):
                 del self._held[held]

@@ -97,7 +97,8 @@ class UncommittedSuffix:
             del self._parts[source]
 
     def pop(self, slots: Container[int]) -> tuple[list[Clear], list[Op]]:
-        """Remove and return the changes in these slots. The clears are to be applied first."""
+        """Remove and return the prefix deletes and the changes in these slots, for a new owner to
+        resend, or to be discarded after a gap. The prefix deletes must be applied first."""
         clears: list[Clear] = []
         for part in (part for parts in self._parts.values() for part in parts):
             if part.clear:
@@ -109,8 +110,9 @@ class UncommittedSuffix:
         return clears, [self._ops.pop(key)[0] for key in keys]
 
     def mark_divergent(self, source_of: Callable[[int], str]) -> set[int]:
-        """Mark the changes as divergent whose sender no longer owns their slot, and return those
-        slots. ``source_of`` gives the incarnation of a slot's owner."""
+        """After a change of owner, mark the previous owner's changes as divergent, and return their
+        slots, which need a backfill to match the new owner. ``source_of`` gives the incarnation of
+        a slot's owner."""
         doubtful: set[int] = set()
         for key, (op, part) in self._ops.items():
             if part and part.source != source_of(op.slot):
@@ -154,13 +156,17 @@ class UncommittedSuffix:
         return {slot for slot in marked if counts[slot] > 1} | self._torn.keys()
 
     def tear(self, source: str, ops: Iterable[Op]) -> None:
-        """Mark as torn each slot in doubt (`slots_in_doubt`) that the new owner ``source`` changes
-        with ``ops``. A put that only repeats a remembered one does not count."""
+        """Record which slots may now mix a divergent transaction with the new owner's values, so
+        that the mixture is never served.
+
+        Each slot in doubt (`slots_in_doubt`) that the owner ``source`` changes with ``ops`` becomes
+        torn. A put that only repeats a remembered one does not count."""
         slots = {op.slot for op in ops if not self._has(op)}
         self._torn |= dict.fromkeys(slots & self.slots_in_doubt(slots), source)
 
     def slots_left_torn(self, source_of: Callable[[int], str]) -> set[int]:
-        """The torn slots whose owner has gone."""
+        """The torn slots whose owner has gone before its backfill could repair them. The caller
+        must remove their divergent writes."""
         return {slot for slot, source in self._torn.items() if source != source_of(slot)}
 
     def _has(self, op: Op) -> bool:
