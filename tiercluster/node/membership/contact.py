@@ -32,8 +32,8 @@ class Contact:
         self.handing_over: set[str] = set()  # members that stop once all are fully synced
 
     def use_members(self, incarnations: dict[str, str], version: int, now: float) -> None:
-        """Take the other members that are UP in a new map. What is known of a member's earlier
-        incarnation is dropped, and the new one is watched until it answers."""
+        """Track the other members that are UP in a new map. A new incarnation does not inherit the
+        silence or the clock of the previous one, and is watched until it answers."""
         if version != self._version:
             self._version, self._version_at = version, now
         known, self._incarnations = self._incarnations, incarnations
@@ -47,7 +47,8 @@ class Contact:
         self.handing_over = {n for n in self.handing_over if known.get(n) == incarnations.get(n)}
 
     def ping_received(self, node: str, fully_synced_in: int, hands_over: bool) -> None:
-        """Record whether a member is fully synced, and whether it waits to hand over its slots."""
+        """Record whether a member is fully synced, and whether it waits to hand over its slots. A
+        drain needs both facts before it may rely on the member's copies."""
         self.fully_synced_in[node] = fully_synced_in
         if hands_over:
             self.handing_over.add(node)
@@ -58,7 +59,8 @@ class Contact:
         self.expect(self._incarnations, now)
 
     def expect(self, nodes: Iterable[str], now: float) -> None:
-        """Watch these members until they answer a ping."""
+        """Start timing the silence of these members, so that `silent` names those that answer no
+        ping. A timer that is already running is kept."""
         for node in nodes:
             if node in self._incarnations:
                 self._heard.setdefault(node, now)
@@ -71,7 +73,8 @@ class Contact:
         return list(dict.fromkeys([*needed, *self._heard]))
 
     def pong_received(self, node: str, now: float, map_version: int = 0) -> None:
-        """Reset a watched member's silence, and note when its map version last rose."""
+        """Reset a watched member's silence. Also note when its map version last rose, because
+        `is_overdue` gives more time to a member that is still applying maps."""
         if node in self._heard:
             self._heard[node] = now
             self._asked.discard(node)
@@ -89,7 +92,8 @@ class Contact:
             self._offsets[node] = min(max(self._offsets.get(node, most), least), most)
 
     def clock_ms(self, node: str, now: float) -> int:
-        """``now`` on the member's clock; 0 until it has answered a ping."""
+        """``now`` on the member's clock; 0 until the member has answered a ping. A replica counts
+        TTLs from this time, so that a delayed message does not lengthen them."""
         offset = self._offsets.get(node)
         return 0 if offset is None else max(math.ceil((now + offset) * 1000), 0)
 

@@ -104,6 +104,7 @@ class Grants:
                 self._ousted.append((was, now + self._longest_s))
 
     def _holder(self, member: Member) -> _Holder:
+        """The lease record of the member's process, created on first use."""
         return self._holders.setdefault((member.id, member.process), _Holder(member.address))
 
     def _begin(self, now: float) -> None:
@@ -208,7 +209,9 @@ class Grants:
         return sorted(process[0] for process in self._awaited if self._is_up(process))
 
     def is_doubted(self, node: str, now: float) -> bool:
-        """Whether the member may hold a lease that the control worker has not been told of."""
+        """Whether the member may hold a lease from an earlier process of this node, or from earlier
+        grantors. The failure detector knows nothing of such a lease, so the member must not be
+        reported yet."""
         member = self._view.members.get(node)
         holder = self._holders.get((node, member.process)) if member else None
         return holder is not None and now < holder.doubted_until

@@ -187,6 +187,8 @@ class Heartbeats:
             self._outbox.append(ToPeer(node, kind, fields, b"", 0))
 
     def ping_all(self, now: float, is_fully_synced: bool = False) -> None:
+        """Ping all UP members now, so that they learn of this node's handover or exit without
+        waiting for their turn."""
         self._ping(self._view.others_up, now, is_fully_synced)
 
     def send_news(self, now: float, is_fully_synced: bool) -> None:
@@ -224,8 +226,10 @@ class Heartbeats:
         return self.hands_over or self._is_waiting_for_all or (me is not None and me.is_backfilling)
 
     def _in_turn(self, now: float) -> tuple[int, bool]:
-        """How many members to ping in turn now, and whether to ask them to ping back. A grantor
-        need not ask, because all members ping it anyway."""
+        """How many members to ping besides the watched ones, and whether to ask them to ping back.
+
+        These pings keep the estimates of the members' clocks fresh, and a ping back says whether
+        its sender is fully synced. A grantor need not ask, because all members ping it anyway."""
         if self._asks and not self._grants.is_grantor:
             return MAX_ASKED if self.hands_over or self._is_waiting_for_all else 1, True
         # Without a lease our list of grantors may be outdated, and any other member may know that.
@@ -235,8 +239,9 @@ class Heartbeats:
         return 0, False
 
     def _least_known(self, count: int, asks: bool) -> list[str]:
-        """The ``count`` members that were pinged the longest ago. If this node ``asks``, members
-        that have not reported themselves fully synced come first."""
+        """Choose the ``count`` members to ping in turn (`_in_turn`): those pinged the longest ago.
+        If this node ``asks`` for pings back, members that have not reported themselves fully synced
+        come first."""
         fully_synced_in, version = self._sender.contact.fully_synced_in, self._view.version
         pinged_at = self._renewals.pinged_at
 
@@ -329,7 +334,8 @@ class Heartbeats:
         self._renewals.pinged(node, -math.inf)
 
     def send_latencies(self, stats: ShardStats) -> None:
-        """Send our tiers' latencies to a few other members, for comparison with theirs."""
+        """Send our tiers' latencies to a few other members, which need a baseline to detect that a
+        tier of their own is slow (`control/slow_tiers.py`)."""
         me = self._ownership.incarnation
         for paced in latency_messages(
             self._settings.id, me, stats, self._settings.slowness.samples
@@ -388,8 +394,8 @@ class Heartbeats:
         return lease_s
 
     def _heard(self, message: Ping | Pong, now: float) -> None:
-        """Take what pings and pongs both say: which map the sender has applied, and whether it
-        confirms that map as a grantor."""
+        """Advance the lease handoff with what pings and pongs both say: which map the sender has
+        applied, and whether the sender confirms that map as a grantor."""
         self._grants.heard(message.node, message.incarnation, message.map_version, now)
         self._confirm(now)
         if not message.awaits and message.node in self._view.members:
@@ -465,9 +471,11 @@ def _is_missed(member: Member, tier_map: TierMap) -> bool:
 
 
 def neighbours(node: str, others: list[str]) -> list[str]:
-    """Sort the other members by how closely they follow ``node`` on a circle of hashes. Every
-    member is then among the first few of equally many others, and the shards of one machine are not
-    all each other's neighbours, as they would be by name."""
+    """Order the other members so that pings and latency reports spread evenly over the cluster.
+
+    The order is by how closely a member follows ``node`` on a circle of hashes. Every member is
+    then among the first few of equally many others, and the shards of one machine are not all each
+    other's neighbours, as they would be by name."""
     start = crc32(node.encode())
     return sorted(others, key=lambda other: (crc32(other.encode()) - start) % 2**32)
 
@@ -523,7 +531,8 @@ class Renewals:
         self._factors: dict[str, int] = {}  # each member's last grant, in multiples of lease_s
 
     def keep(self, nodes: set[str]) -> None:
-        """Forget all members except ``nodes``."""
+        """Forget all members except ``nodes``, so that a restarted member is not pinged at the
+        slower pace of its previous incarnation."""
         self.pinged_at = {node: at for node, at in self.pinged_at.items() if node in nodes}
         self._factors = {node: factor for node, factor in self._factors.items() if node in nodes}
 
@@ -559,7 +568,8 @@ class Renewals:
 
 
 def latency_messages(node: str, incarnation: str, stats: ShardStats, samples: int) -> list[Paced]:
-    """One message for each tier with at least ``samples`` operations: an idle cluster is quiet."""
+    """Build the latency reports for other members. A tier with fewer than ``samples`` operations
+    gets no report, so an idle cluster sends none."""
     return [
         Paced(
             node,

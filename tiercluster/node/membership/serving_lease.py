@@ -123,14 +123,16 @@ class ServingLease:
         self._recompute()
 
     def _grant(self, node: str, until: float) -> None:
+        """Record a grantor's grant. A pong that arrives out of order never shortens the grant."""
         self._granted[node] = max(until, self._granted.get(node, -math.inf))
 
     def _recompute(self) -> None:
         self.held_until = self._enough_since(self._granted)
 
     def _enough_since(self, times: dict[str, float]) -> float:
-        """The latest time that enough of the other grantors have reached in ``times``. For the ends
-        of their grants, that is the end of the lease."""
+        """Reduce one time for each grantor to the latest time that enough grantors for a lease have
+        reached. For the ends of the grants, the result is the end of the lease. For the times of
+        the last pongs, it shows whether this node is in a minority."""
         needs_all = self._is_on_etcd and not self.has_quorum
         needed = max(self._needed, 1, len(self._others)) if needs_all else self._needed
         return _newest(times, self._others, needed)

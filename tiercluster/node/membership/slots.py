@@ -110,6 +110,7 @@ class SlotOwnership:
         self.slots = self.slots.translate(_NEXT[event])
 
     def _drop_all(self) -> None:
+        """Stop serving all slots, and cancel any lease handoff in progress."""
         self._move_all(SlotEvent.UNASSIGNED)
         self._required = 0
 
@@ -233,5 +234,7 @@ class SlotOwnership:
             self._move_all(SlotEvent.CONFIRMED)
 
     def _has_confirmed(self, member: Member) -> bool:
+        """Whether this grantor counts toward the lease handoff: its current incarnation has
+        confirmed the awaited map, or a later one."""
         incarnation, version = self._confirmed.get(member.id, ("", 0))
         return incarnation == member.incarnation and version >= max(self._required, self._awaited)

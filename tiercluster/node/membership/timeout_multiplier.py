@@ -43,17 +43,22 @@ class TimeoutMultiplier:
             self._count(silence_s, now)
 
     def _count(self, silence_s: float, now: float) -> None:
+        """Raise the longest recent silence, from which `factor` follows. The new silence is capped,
+        so that one outlier cannot slow failure detection much."""
         lately_s = self._longest_lately_s(now)
         silence_s = min(silence_s, 2 * max(lately_s, self._least_s))
         self._longest_s, self._at = max(silence_s, lately_s), now
 
     def stalled(self, stalled_s: float, now: float) -> None:
-        """A worker of this node stalled for this long. Overlapping stalls count once."""
+        """Count the stall of a local worker like a member's silence, since both indicate a busy
+        host. Overlapping stalls count once."""
         if now - stalled_s / 2 > self._stalled_until:
             self._stalled_until = now
             self._count(stalled_s, now)
 
     def _longest_lately_s(self, now: float) -> float:
+        """The longest silence, decayed by its age, so that timeouts shrink again on a quiet
+        host."""
         return float(self._longest_s * 0.5 ** ((now - self._at) / HALVED_S))
 
     def factor(self, now: float) -> float:
