@@ -113,7 +113,7 @@ class Coordinator:
         self._settings = settings
         self._jitter = jitter
         self._state = MapState()
-        self._consensus = QuorumStatus(token, settings.joins_through, now, settings.join)
+        self._quorum = QuorumStatus(token, settings.joins_through, now, settings.join)
         self.counters: Counter[str] = Counter()
         self._lifecycle = Lifecycle(settings, token, self.counters, now)
         self._identity = Identity(settings, token, saved.map, now)
@@ -152,13 +152,13 @@ class Coordinator:
         """The state that the HTTP port shows."""
         return NodeView(
             node=self._settings.id,
-            ready=self._consensus.is_caught_up and self._lifecycle.stage is JoinStage.JOINED,
+            ready=self._quorum.is_caught_up and self._lifecycle.stage is JoinStage.JOINED,
             serving=self._serving.serving,
             serving_reason=self._serving.reason,
             map=self._state.map,
             leader_status=self._consensus_report(),
             stats=self._stats,
-            counters=(*sorted(self.counters.items()), *self._consensus.counters()),
+            counters=(*sorted(self.counters.items()), *self._quorum.counters()),
             events=self._state.events,
             is_alone=self._serving.is_alone,
             settings=self._settings,
@@ -166,7 +166,7 @@ class Coordinator:
 
     def _consensus_report(self) -> ConsensusReport:
         """The control plane's part of this node's status: quorum, latched tiers and strangers."""
-        report = self._consensus.report(self.counters["digest_mismatches"])
+        report = self._quorum.report(self.counters["digest_mismatches"])
         note = self._next_voters.obstacle(self._state.map) or report.note
         latched, strangers = self._tiers.prober.latched, self._identity.strangers
         if note == report.note and not (latched or strangers):  # `replace` is slow
@@ -193,7 +193,7 @@ class Coordinator:
             self._lifecycle.shard_turned(now)
             mine = self._lifecycle.incarnation
             self._rebalance.note(self._settings.id, mine, event.version, event.fully_synced)
-            if not self._consensus.is_voting:
+            if not self._quorum.is_voting:
                 self._actions += map(Suspect, sorted(event.unreachable))
             return self._take_actions()
         if isinstance(event, PeerLatency):
@@ -209,7 +209,7 @@ class Coordinator:
             case Applied(state):
                 self._applied(state, now)
             case ClusterHeard():
-                is_voting = self._consensus.is_voting
+                is_voting = self._quorum.is_voting
                 self._actions += self._identity.heard(event, self._state.map, is_voting)
             case BarrierDone():
                 self._barrier_done(event, now)
@@ -242,22 +242,20 @@ class Coordinator:
             case ServingChanged():
                 self._serving = event
             case StoreClosed():
-                self._actions += self._lifecycle.store_closed(
-                    event, self._consensus.has_quorum, now
-                )
+                self._actions += self._lifecycle.store_closed(event, self._quorum.has_quorum, now)
             case ShardStopped(reason):
                 self._actions += self._lifecycle.shard_stopped(reason, now)
             case StopRequested():
                 self._lifecycle.is_signalled = True
                 self._actions += self._lifecycle.stop(now)
             case _:
-                self._actions += self._consensus.handle(event, self._state, now)
+                self._actions += self._quorum.handle(event, self._state, now)
         return self.tick(now, wall)
 
     def _barrier_done(self, done: BarrierDone, now: float) -> None:
         """Pass a barrier's result to `Identity` and `QuorumStatus`, which both request barriers."""
         self._actions += self._identity.barrier_done(done, self._state.map)
-        self._actions += self._consensus.handle(done, self._state, now)
+        self._actions += self._quorum.handle(done, self._state, now)
 
     def _applied(self, state: MapState, now: float, is_ours: bool = False) -> None:
         """Adopt a newly applied state: handle its outcomes, send it to the shard, and react to its
@@ -283,14 +281,14 @@ class Coordinator:
             return
         self._identity.use_map(state.map)
         self._use_voters(before, state, is_ours)
-        lifecycle, consensus = self._lifecycle, self._consensus
+        lifecycle, quorum = self._lifecycle, self._quorum
         was_joined = lifecycle.stage is JoinStage.JOINED
-        has_lost_split_brain = bool(consensus.lost_split_brain_in)
+        has_lost_split_brain = bool(quorum.lost_split_brain_in)
         self._actions += lifecycle.use_map(
-            state.map, now, consensus.is_caught_up, has_lost_split_brain
+            state.map, now, quorum.is_caught_up, has_lost_split_brain
         )
         if lifecycle.stage is JoinStage.JOINED and not was_joined:
-            consensus.note_commit(now)
+            quorum.note_commit(now)
 
     def _use_voters(self, before: TierMap, state: MapState, is_ours: bool) -> None:
         """Follow a change of the voters. The map decides who votes, and overrides this node's flags
@@ -298,14 +296,15 @@ class Coordinator:
         new = state.map
         has_vote = self._settings.id in dict(new.raft_voters)
         is_next = new.voters_since != before.voters_since
-        if is_next or (new.raft_voters and has_vote != self._consensus.is_voter):
-            self._consensus.use_role(has_vote)
+        if is_next or (new.raft_voters and has_vote != self._quorum.is_voter):
+            self._quorum.use_role(has_vote)
         is_asked = new.voter_change.since != before.voter_change.since
         if is_next or is_asked or new.raft_voters != before.raft_voters:
             self._actions.append(UseVoters(state, is_ours))
 
     def _log_oversized(self, stats: ShardStats) -> None:
-        """Log the first entry that was too large, and then each time that their number doubles."""
+        """Warn the operator that entries are being dropped as too large. To spare the log, warn at
+        the first entry, and then each time that their number doubles."""
         before = dict(self._stats.counters if self._stats else ()).get("dropped_too_large", 0)
         count = dict(stats.counters).get("dropped_too_large", 0)
         if count.bit_length() > before.bit_length():
@@ -315,15 +314,15 @@ class Coordinator:
     def _ping_received(self, ping: PingReceived) -> None:
         """Pass a member's ping to all parts that track members, and compare its map with ours."""
         mine = self._state.map
-        self._consensus.peer_has(ping.map_version, ping.node)
+        self._quorum.peer_has(ping.map_version, ping.node)
         self._rebalance.note(
             ping.node, ping.incarnation, ping.map_version, ping.fully_synced, ping.leaving
         )
         self._lifecycle.ping_received(ping)
-        self._resumption.ping_received(ping, self._consensus.has_quorum)
+        self._resumption.ping_received(ping, self._quorum.has_quorum)
         # Without a quorum no member counts as behind: it could not be marked DOWN, and this node
         # may need its grants.
-        is_behind = self._consensus.has_quorum and ping.map_version < mine.version
+        is_behind = self._quorum.has_quorum and ping.map_version < mine.version
         self._detector.ping_received(ping, is_behind)
         if ping.map_version > mine.version or ping.leaving:
             self._rests_until = 0.0
@@ -360,7 +359,7 @@ class Coordinator:
 
     def _recover(self, token: int, command: RecoverVoters, now: float) -> None:
         """Carry out an operator's forced reconfiguration, and adopt the resulting map."""
-        lost_s = self._consensus.quorum_lost_s(now)
+        lost_s = self._quorum.quorum_lost_s(now)
         answer, state = recover(token, command, self._state, self._settings.id, lost_s)
         self._answer([answer])
         if state is not self._state:
@@ -387,13 +386,13 @@ class Coordinator:
         """
         self._discount_pause(now)
         self._watch_peers(now)
-        self._actions += self._consensus.subscribe_if_behind(self._state, now)
+        self._actions += self._quorum.subscribe_if_behind(self._state, now)
         self._check_identity(now)
         self._hand_over(now)
         self._update_shard()
         if now < self._rests_until and self._detector.is_idle:
             return self._take_actions()
-        self._consensus.compare_voters(self._state.map, now)
+        self._quorum.compare_voters(self._state.map, now)
         jitter = self._jitter()
         map_, takes_part = self._state.map, self._lifecycle.takes_part
         self._find_slow(now)
@@ -406,21 +405,21 @@ class Coordinator:
             ]
         probes += self._admin.probes_due(now)
         self._actions += [TellShard(RunProbe(tier)) for tier in dict.fromkeys(probes)]
-        is_caught_up, incarnation = self._consensus.is_caught_up, self._lifecycle.incarnation
+        is_caught_up, incarnation = self._quorum.is_caught_up, self._lifecycle.incarnation
         if is_caught_up:
             proposals += self._resumption_proposals(now)
         if takes_part and is_caught_up and not (map_.is_stopped or self._resumption.is_in_doubt):
             proposals += self._detector.proposals
             have_all = self._rebalance.serving_have_all(map_)
-            if not self._consensus.has_quorum:
+            if not self._quorum.has_quorum:
                 self._replicas.without_quorum(now)
             proposals += self._replicas.proposals(
                 map_, incarnation, now, self._detector.timeout_multiplier, have_all
             )
             proposals += self._rebalance.proposals(map_)
             proposals += self._rebalance.hand_over_proposals(map_, self._lifecycle.may_leave(now))
-            proposals += self._next_voters.proposals(map_, self._consensus.is_voting)
-        for split_brain in (self._consensus.split_brain, self._identity.rollback):
+            proposals += self._next_voters.proposals(map_, self._quorum.is_voting)
+        for split_brain in (self._quorum.split_brain, self._identity.rollback):
             proposals += split_brain_proposals(self._settings.id, split_brain, map_)
         may_join = self._identity.allows_join(map_, now) and not self._resumption.holds_join
         own_proposals, actions = self._lifecycle.proposals(
@@ -448,7 +447,7 @@ class Coordinator:
         if paused_s > 0:
             self._lifecycle.held_up(paused_s)
             self._resumption.held_up(paused_s)
-            self._consensus.held_up(paused_s)
+            self._quorum.held_up(paused_s)
 
     def _resumption_proposals(self, now: float) -> list[Proposal]:
         """The proposals that detect an uncommitted cluster stop, or resume a stopped cluster.
@@ -506,7 +505,7 @@ class Coordinator:
 
     def _check_identity(self, now: float) -> None:
         """Stop the node if its data directory has proved to be foreign or outdated."""
-        self._actions += self._identity.tick(self._state.map, self._consensus.is_caught_up, now)
+        self._actions += self._identity.tick(self._state.map, self._quorum.is_caught_up, now)
         if self._identity.refusal:
             self._actions += self._lifecycle.end(self._identity.refusal, now)
 
@@ -514,7 +513,7 @@ class Coordinator:
         """Advance a clean stop: tell the shard when to stop serving, and when to end."""
         if self.is_stopping:
             others_lack = self._rebalance.has_to_hand_over(self._state.map)
-            lost_s = self._consensus.quorum_lost_s(now)
+            lost_s = self._quorum.quorum_lost_s(now)
             self._actions += self._lifecycle.hand_over(self._state.map, others_lack, lost_s, now)
             self._actions += self._lifecycle.dismiss(self._detector.withheld, lost_s, now)
 
@@ -524,8 +523,8 @@ class Coordinator:
 
         Call this before proposing: a member must get no more grants once it is reported.
         """
-        is_ready = self._consensus.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
-        is_ready &= not (self._consensus.lost_split_brain_in or self._lifecycle.is_superseded)
+        is_ready = self._quorum.is_caught_up and self._lifecycle.stage is JoinStage.JOINED
+        is_ready &= not (self._quorum.lost_split_brain_in or self._lifecycle.is_superseded)
         withhold = Withhold(self._detector.withheld, is_ready, self._detector.timeout_multiplier)
         if withhold != self._sent_withhold:
             self._sent_withhold = withhold
@@ -574,15 +573,13 @@ class Coordinator:
 
     def _tick_admin(self, now: float) -> None:
         """Propose the commands of pending admin requests, and answer those that have timed out."""
-        frames, answers = self._admin.tick(
-            self._consensus.quorum_lost_s(now), now, self._consensus.sick
-        )
+        frames, answers = self._admin.tick(self._quorum.quorum_lost_s(now), now, self._quorum.sick)
         self._actions += [ProposeFrame(frame) for frame in frames]
         self._answer(answers)
 
     def _ask_barrier(self, now: float) -> None:
         """Request barriers until this node has caught up with the log."""
-        if token := self._consensus.barrier_wanted(now):
+        if token := self._quorum.barrier_wanted(now):
             self._actions.append(AskBarrier(token))
 
     def _log(self, level: str, event: str, **facts: object) -> None:

@@ -97,7 +97,8 @@ class FailureDetector:
         return self._settings.down_after_s * self.timeout_multiplier
 
     def next_silence(self) -> float:
-        """When the first member loses its grants if no ping arrives from now on."""
+        """When the first member loses its grants if no ping arrives from now on. An idle control
+        worker wakes up by then, so that its rare ticks do not delay a failover."""
         heard_at = min((peer.heard_at for peer in self._peers.values()), default=math.inf)
         return heard_at + self._timeout_s - LEAD_S
 

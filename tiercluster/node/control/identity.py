@@ -262,7 +262,8 @@ class Identity:
         }
 
     def heard(self, event: ClusterHeard, tier_map: TierMap, is_voting: bool) -> list[Action]:
-        """Handle another node's `ClusterInfo`.
+        """Look in another node's `ClusterInfo` for signs that this node's directory is outdated, or
+        belongs to another cluster.
 
         A newer map of this cluster starts a test of the log, provided that this node's own Raft
         worker has a quorum (``is_voting``). Another cluster that expects a member here is judged in
@@ -304,7 +305,7 @@ class Identity:
         return [log("critical", "stranger_met", member=node, address=member.address)]
 
     def barrier_done(self, done: BarrierDone, tier_map: TierMap) -> list[Action]:
-        """Finish the pending test of the log.
+        """Decide from a barrier's result whether the Raft log has lost committed versions.
 
         A barrier sees every version committed before it was requested. If a known version is
         missing, the voters' files were restored from an older copy. This node then exits if the
@@ -368,7 +369,8 @@ class Identity:
         self.refusal = text.format(address=settings.address, data=settings.data, sender=sender)
 
     def _ask_barrier(self, now: float) -> list[Action]:
-        """Request the barrier of the pending test once, and drop the test if it times out."""
+        """Request, once, the barrier that tests the log for lost versions (`barrier_done`). A test
+        that times out is dropped, because a pending test keeps this node from joining."""
         check = self._check
         if check is None or not check.token:
             return []

@@ -568,7 +568,8 @@ class Lifecycle:
         return actions
 
     def _leave_proposal(self) -> Proposal | None:
-        """NodeStopped, if this process is still a member. Call it once the shard has stopped."""
+        """Propose `NodeStopped` if this process is still a member, so that the others need not wait
+        for the failure detector. Call this once the shard has stopped."""
         if self.stage is not JoinStage.JOINED:
             return None
         node, mine = self._settings.id, self.incarnation
@@ -620,7 +621,8 @@ def hold_down_s(losses: Sequence[Event], wall: float, longest_s: float) -> float
 
 
 def losses_of(node: str, events: Iterable[Event]) -> list[Event]:
-    """The events in which the node was lost, oldest first. A clean stop does not count."""
+    """The events in which the node crashed or was voted out, oldest first. `hold_down_s` counts
+    these *losses* to delay the joins of a flapping node. A clean stop is no loss."""
     return [event for event in events if event.ref == node and _is_loss(event)]
 
 

@@ -99,6 +99,7 @@ class ControlLoop:
             self.handle(Stalled(is_stalled), now, wall)
 
     def _carry_out(self, actions: list[Action]) -> None:
+        """Perform the coordinator's actions in order, through the consensus and the shell."""
         for action in actions:
             match action:
                 case TellShard(order):

@@ -136,7 +136,9 @@ class MapSubscriber:
         self._renewed_at = -math.inf
 
     def link_checked(self, is_up: bool, is_new: bool, now: float) -> None:
-        """Renew the subscription when it is due, and on each new connection."""
+        """Keep the subscription alive, given the state of the connection. On a new connection, and
+        every RENEW_S, subscribe again and ask whether the upstream still has a quorum. Without
+        those answers, `tick` would replace the upstream."""
         if not is_up:
             self._upstream.disconnected()
         if is_new or now - self._renewed_at > RENEW_S:
@@ -198,6 +200,8 @@ class MapSubscriber:
         self._send_proposal(_Proposal(now + PROPOSAL_S, command.id, barrier, frame))
 
     def _send_proposal(self, proposal: _Proposal) -> None:
+        """Forward a proposal, and keep it by request id to match the upstream's answer. Without a
+        connection the proposal fails at once."""
         if rid := self._send(Kind.PROPOSE, Propose(proposal.frame)):
             self._proposals[rid] = proposal
         else:
@@ -235,6 +239,7 @@ class MapSubscriber:
                 self._reply_received(reply, now)
 
     def _reply_received(self, reply: Reply, now: float) -> None:
+        """Dispatch one reply by its type: a map, a status, or the answer to a proposal."""
         match reply.fields:
             case MapUpdate(data=data) if data:  # empty if this node has the same map already
                 self._map_received(reply.fields)
@@ -341,15 +346,15 @@ class SubscribedMap:
         self._deliver(Applied(self._state))
 
     def remember(self, outcomes: tuple[Outcome, ...]) -> None:
-        """Add outcomes to the state, and deliver it at once."""
+        """Deliver these outcomes to the coordinator, which then stops repeating their commands."""
         self._state = replace(
             self._state, outcomes=(self._state.outcomes + outcomes)[-MAX_OUTCOMES:]
         )
         self._deliver(Applied(self._state))
 
     def decided(self, outcome: Outcome) -> None:
-        """Queue an outcome for `catch_up`. A repeated command is answered again, but queued
-        once."""
+        """Hold an outcome back until its map has arrived (`catch_up`). A repeated command is
+        answered again, but its outcome is queued once."""
         if all(early.command_id != outcome.command_id for early in self._early):
             self._early.append(outcome)
 

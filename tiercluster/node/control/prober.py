@@ -131,7 +131,7 @@ class Prober:
     # --- events ---------------------------------------------------------------------------------
 
     def use_record(self, record: TierRecord, is_tripped: bool, now: float, jitter: float) -> None:
-        """Update a tier's phase from its record in the map.
+        """Start, restart or end a tier's recovery, to match the tier's record in the map.
 
         ``is_tripped`` says that the shard avoids the tier, whatever the map says. ``jitter`` is a
         random number from 0 to 1.
@@ -282,6 +282,8 @@ class Prober:
         probing.due = now + self.hold_down_s(probing.tier) * (1 + self._settings.jitter * jitter)
 
     def _forget_probes(self, probing: _Probing) -> None:
+        """Discard the results so far and any pending probe, so that none counts toward the tier's
+        next recovery."""
         probing.asked_at = None
         probing.streak = 0
         probing.failure = ""

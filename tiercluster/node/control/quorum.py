@@ -74,7 +74,8 @@ class QuorumStatus:
         self._other_voters = ""
 
     def handle(self, event: ControlEvent, state: MapState, now: float) -> list[Action]:
-        """The actions that follow from an event of the consensus."""
+        """Update the state of the quorum from an event of the consensus. Return the log lines, and
+        any switch between the Raft worker and a feed."""
         match event:
             case LeaderStatus():
                 self._leader_reported(event, now)
@@ -118,8 +119,8 @@ class QuorumStatus:
         return [line, SubscribeToFeed(state, address, anew=True)]
 
     def compare_voters(self, tier_map: TierMap, now: float) -> None:
-        """Detect, for `report`, a Raft worker whose voters differ from the map's for over
-        MEND_S."""
+        """Let `status` warn the operator if the Raft worker has failed to follow a change of the
+        voters: its voters have differed from the map's for over MEND_S."""
         counted, voters = self.counted or RaftCounters(), tuple(dict(tier_map.raft_voters))
         fits = (counted.group, counted.voters) == (tier_map.voters_since, voters)
         if fits or not (self.is_voter and voters and counted.voters):
@@ -139,7 +140,8 @@ class QuorumStatus:
         self._use_status(leader_status, now)
 
     def note_commit(self, now: float) -> None:
-        """A barrier or a join of this process was committed, which proves a quorum."""
+        """Take a committed barrier or join of this process as proof of a quorum at this moment.
+        Otherwise requests could be refused for lack of a quorum until the next status arrives."""
         if self._uses_feed:  # the feed's next report, within seconds, confirms or corrects this
             self._use_status(replace(self._leader_status, quorum=True), now)
         elif self._quorum_lost_at is not None:
@@ -214,7 +216,8 @@ class QuorumStatus:
         return [log("warning", "left_behind", map_version=version), SubscribeToFeed(state, first)]
 
     def _update_left_behind(self, version: int, now: float) -> bool:
-        """Update `is_left_behind`, and return whether it changed.
+        """Decide whether this voter needs a feed to get new maps (`is_left_behind`), and return
+        whether that has changed.
 
         A Raft worker that hangs or has no quorum is left behind LEFT_BEHIND_S after either sign: a
         member has a map newer than ``version``, or the quorum has been missing for ALONE_S, so that
@@ -273,7 +276,8 @@ class QuorumStatus:
         return ok
 
     def barrier_wanted(self, now: float) -> str:
-        """The token of the barrier to ask for now, empty if none is due."""
+        """The token of the barrier to request now; empty if none is due. A starting node repeats
+        barriers until one succeeds, because only that proves that its map is current."""
         if self.is_caught_up or now < self._barrier_due:
             return ""
         self._barriers += 1

@@ -91,12 +91,12 @@ class ReplicaHealth:
         self._note_out_of_sync(tier_map, now)
         found, changes = [], self._changes(tier_map, me, now)
         # A newcomer's backfill is ended by `Rebalanced` instead.
-        is_backfilled = me.backfilling and not is_newcomer(tier_map, me)
+        ends_own_backfill = me.backfilling and not is_newcomer(tier_map, me)
         # Never give up without replicas: the present owners would drop the only copies of the rest.
         gives_up = tier_map.copies > 1 and (
             self._is_full or now > self._phase_at + BACKFILL_TIMEOUT_S
         )
-        if is_backfilled and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
+        if ends_own_backfill and (self._has_all(me, tier_map) or (gives_up and others_have_all)):
             found.append(self._backfilled(tier_map, me))
         # Only a node that serves may say that it has caught up:
         # 1. This node is drained, holds no slots, and so is fully synced. Its proposal is delayed.

@@ -178,7 +178,7 @@ class SlowTiers:
         return refusal_of_slow(tier_map, TierRef(self._node, slow.tier))
 
     def proposals(self, tier_map: TierMap) -> list[Proposal]:
-        """The TierFailed commands that the map lacks."""
+        """Propose `TierFailed` for each slow tier that the last `tick` chose to take out."""
         me = tier_map.member(self._node)
         if me is None:
             return []
@@ -215,7 +215,8 @@ class SlowTiers:
         return found
 
     def _bar_s(self, tier_map: TierMap, tier: Tier, now: float) -> float:
-        """This tier's latency threshold, based on the slower of its peers' reads and writes."""
+        """The current latency threshold for probes of a tier that was taken out as slow. The
+        threshold is based on the slower of the peers' reads and writes."""
         paces = (self._peer_latencies(tier_map, tier, at, now) for at in range(len(WORK)))
         return self._bar(max((median(theirs) for theirs in paces if theirs), default=0.0))
 

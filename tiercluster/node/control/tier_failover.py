@@ -278,7 +278,8 @@ class TierFailover:
         ]
 
     def ended(self, tier_map: TierMap, now: float) -> list[FailoverEnded]:
-        """The failovers that ended since the last call, successful or not."""
+        """Remove and return the failovers that have succeeded or failed since the last call, for
+        the log and the counters."""
         ended = []
         for tier, attempt in list(self._attempts.items()):
             verdict = attempt_recovery(attempt, tier_map, self._codes.get(tier), now)
