@@ -131,7 +131,8 @@ class Drains:
 
     @property
     def _lost(self) -> int:
-        """The number of entries lost to tier failures so far, without those of drained tiers."""
+        """The number of entries lost to tier failures so far, without those of drained tiers. Any
+        increase during a drain is reported to the operator as left behind."""
         return self._store.left["unreadable"] + self._store.left["tier_lost"] - self._closed_with
 
     def _evacuation(self, place: int) -> Evacuation | None:
@@ -141,7 +142,8 @@ class Drains:
         return WarmEvacuation(self._store, self._writer) if place == WARM else None
 
     def held_up(self, seconds: float) -> None:
-        """Extend the wait for an unreadable tier by a time in which the shard did not run."""
+        """Extend the wait for an unreadable tier by a time in which the shard did not run.
+        Otherwise a suspended machine could give up the tier's entries as soon as it woke."""
         for drain in self._drains.values():
             drain.readable_at += seconds
 

@@ -188,7 +188,8 @@ class Shutdown:
             self._phase = _Phase.SWEEPING
 
     def held_up(self, seconds: float) -> None:
-        """Extend the deadline by a time in which the shard did not run."""
+        """Extend the deadline by a time in which the shard did not run, so that a pause of the
+        process is not mistaken for a stuck disk, which would end the save."""
         self._deadline += seconds
 
     def _is_late(self, now: float) -> bool:
@@ -226,6 +227,8 @@ class Shutdown:
             self._begin_to_move()
 
     def _begin_to_move(self) -> None:
+        """Start a pass that moves the entries of hot and warm to the disk, where they survive the
+        exit."""
         self._phase = _Phase.MOVING
         self._work = [
             HotEvacuation(self._store, self._tiering),
@@ -343,7 +346,9 @@ class Startup:
         self._reads_until += seconds
 
     def is_reading(self, now: float) -> bool:
-        """Whether the store is busy with a marker, and still has time for it."""
+        """Whether the cold store is still reading its saved index, within the time allowed. A
+        shutdown waits meanwhile, because closing the store without that index would lose the
+        entries."""
         return self.is_opening and now < self._reads_until
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
@@ -615,7 +620,8 @@ def _unreplicated_in(data: bytes, wall: WallClock, now: float) -> Unreplicated:
 
 
 def _with_locks(data: bytes, locks: bytes) -> bytes:
-    """Replace the locks, the first item of a saved index, without decoding the rest."""
+    """Put the current locks into the previous process's index, for a node that stops before
+    adopting its disk. The locks are the first item, so the rest need not be decoded."""
     name = cbor2.dumps("locks")
     end = 1 + len(name) + len(cbor2.dumps(locks_in(data)))
     return b"".join((data[:1], name, cbor2.dumps(locks), memoryview(data)[end:]))
