@@ -239,7 +239,9 @@ def _may_displace(before: TierMap, after: TierMap) -> bool:
 
 def _stamped(before: Member | None, after: Member, version: int, by: str) -> Member:
     """Record when the member changed: stamp a new incarnation or `NodeState` with the version, and
-    each changed tier with the version and the proposer."""
+    each changed tier with the version and the proposer.
+
+    Other rules compare these versions to reject stale commands, and drains take turns by them."""
     if before == after:
         return after
     olds = before.tiers if before else (None,) * len(after.tiers)
@@ -529,6 +531,7 @@ def _is_shard_of_drained_node(tier_map: TierMap, member: Member) -> bool:
 
 
 def _with_joined(tier_map: TierMap, member: Member, command: NodeJoined) -> TierMap:
+    """The map with the member's new incarnation. The first join also names the cluster."""
     # Reports by an earlier incarnation of this node do not count for the new one.
     after = _without_reports_of({member.id}, with_member(tier_map, member))
     return replace(after, cluster=tier_map.cluster or command.cluster)
@@ -552,7 +555,8 @@ def _ignored_limit_notice(tier_map: TierMap, command: NodeJoined) -> list[str]:
 
 
 def _make_room(tier_map: TierMap) -> TierMap:
-    """If the map is full, forget the member that left first."""
+    """Free a place for a new member in a full map, by forgetting the non-voter that left first.
+    LEFT members otherwise stay listed, which keeps them from rejoining."""
     left = [m for m in tier_map.members if m.state is NodeState.LEFT and not m.votes]
     if len(tier_map.members) < MAX_MEMBERS or not left:
         return tier_map
@@ -662,7 +666,8 @@ def remove_node(tier_map: TierMap, command: RemoveNode) -> Verdict:
 
 
 def _is_voter_change_blocked(tier_map: TierMap) -> bool:
-    """Whether the change of the voters needs a VoterReady from members that have LEFT."""
+    """Whether the pending change of the voters can never complete, because it needs a VoterReady
+    from members that have LEFT."""
     left = [m.id for m in tier_map.next_voters if m.state is NodeState.LEFT]
     return tier_map.voter_change.learner in left or 2 * len(left) >= len(tier_map.next_voters)
 
@@ -822,6 +827,7 @@ def _is_room_for(member: Member, tier_map: TierMap) -> bool:
 
 
 def _voted_out(member: Member, grantors: tuple[str, ...]) -> Member:
+    """The member marked DOWN, with a reason that names the grantors that reported it."""
     by, others = member.unreachable_by, len(grantors) - (member.id in grantors)
     reason = f"unreachable from {len(by)} of its {others} grantors ({', '.join(by)})"
     return _taken_out(member, NodeState.DOWN, brief(reason))
@@ -889,7 +895,8 @@ def _failed(record: TierRecord, command: TierFailed) -> TierRecord:
 def _suspected(
     tier_map: TierMap, record: TierRecord, command: TierFailed, reason: str
 ) -> TierMap | None:
-    """The map with the tier marked as suspect; None if the tier is already marked."""
+    """The map with the tier marked as suspect: failing, but kept UP by the guard. None if the tier
+    is already marked, so that repeated failures make no new versions."""
     if record.suspect:
         return None
     marked = replace(record, suspect=True, reason=reason, evidence=command.evidence)
@@ -935,7 +942,8 @@ def tier_recovered(tier_map: TierMap, command: TierRecovered) -> Verdict:
 def _current_record(
     tier_map: TierMap, command: TierFailed | TierRecovering | TierRecovered
 ) -> TierRecord | Verdict:
-    """The tier's record, or a verdict if the command is not about its current generation."""
+    """The tier's record, or a verdict if the command is not about the current generation. A delayed
+    command about earlier contents must neither fail nor recover the tier."""
     member = present_member(tier_map, command.ref.node)
     if isinstance(member, Verdict):
         return member
@@ -1014,6 +1022,7 @@ def drained(tier_map: TierMap, command: Drained) -> Verdict:
 
 
 def _drained(record: TierRecord, command: Drained) -> TierRecord:
+    """One tier after a Drained: OUT if it was still DRAINING, and otherwise unchanged."""
     if record.admin is not AdminState.DRAINING:
         return record
     return replace(record, admin=AdminState.OUT, reason="drained", evidence=command.evidence)
@@ -1066,6 +1075,7 @@ def _put_back(record: TierRecord, health: Health, generation: int) -> TierRecord
 def _with_each_tier(
     member: Member, tiers: tuple[Tier, ...], step: Callable[[TierRecord], TierRecord]
 ) -> Member:
+    """The member with ``step`` applied to the record of each of these tiers."""
     return with_records(member, *(step(member.tier(tier)) for tier in set(tiers)))
 
 
@@ -1274,7 +1284,9 @@ def _old_ring(before: TierMap, after: TierMap, members: tuple[Member, ...]) -> P
 
 
 def _end_hand_over(was: Member | None, member: Member, joined: set[str]) -> Member:
-    """Clear ``handed_over`` after a restart, or once one of the member's tiers is usable again."""
+    """Let a member that has handed over hold slots again: after a restart, or once one of its tiers
+    is usable again. ``was``: the member in the previous map. ``joined``: the members that start
+    afresh (`_starts_afresh`)."""
     is_back = member.has_usable and not (was is not None and was.has_usable) and not member.stopping
     if member.handed_over and (member.id in joined or is_back):
         return replace(member, handed_over=False)
@@ -1707,6 +1719,8 @@ def unavailable(tier_map: TierMap, tier: Tier) -> tuple[str, ...]:
 
 
 def _weight_share(members: Sequence[Member], out: tuple[str, ...]) -> float:
+    """The fraction of all members' weight that the members in ``out`` have, for the guard's rule
+    2."""
     return sum(m.weight for m in members if m.id in out) / sum(m.weight for m in members)
 
 
