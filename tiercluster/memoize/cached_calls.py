@@ -185,8 +185,8 @@ class CachedCalls:
         return (yield from load_missing(self._loader(key, args, kwargs), self._lock, deadline))
 
     def _read_with_age(self, encoded_key: bytes) -> Procedure[AgedResult | None]:
-        """Read a result with its remaining TTL and its cost; None on a miss. This bypasses the near
-        cache, which does not provide them."""
+        """Read a result with the remaining TTL and the cost that decide about its renewal; None on
+        a miss. This bypasses the near cache, which provides neither."""
         read = GetOp((encoded_key,), meta=True)
         metadata = yield from self._api.fetch(read)
         found = read.found(0)
@@ -351,8 +351,9 @@ class ClaimedLoader(Loader):
         return value
 
     def _claim(self, placeholder: bytes, flags: int) -> Procedure[bool]:
-        """Set ``_version`` to the version that the result must replace: that of a new placeholder,
-        or of the entry that is already there.
+        """Claim the key, so that any later invalidation makes `_store` fail. ``_version`` becomes
+        the version that the result must replace: that of a new placeholder, or of the entry that is
+        already there.
 
         False if no tier can store a placeholder, or if the key keeps changing between two
         requests."""
@@ -384,8 +385,8 @@ class ClaimedLoader(Loader):
         return store.versions[0]
 
     def _peek(self) -> Procedure[int]:
-        """The version of the key's entry, even if that entry reads as a miss; 0 if there is
-        none."""
+        """The version of the key's existing entry, which then serves as the claim, even if the
+        entry reads as a miss; 0 if there is no entry."""
         peek = PeekOp((self.encoded_key,))
         yield peek
         return peek.versions[0]
@@ -414,7 +415,8 @@ class ClaimedLoader(Loader):
         return bool(version)
 
     def _withdraw(self, placeholder: bytes) -> Procedure[None]:
-        """Remove our placeholder if the cluster allows it; errors are ignored."""
+        """Remove our placeholder when no result will replace it. Cluster errors are ignored, so
+        that they cannot hide the function's result or exception."""
         with suppress(TierclusterError):  # the claim will expire
             yield from with_one_timeout(self._delete(placeholder))
 

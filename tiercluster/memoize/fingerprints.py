@@ -162,6 +162,7 @@ class _Description:
         return ["object", _class(kind), *self._each(_state(value), levels)]
 
     def _each(self, items: Collection[Any], levels: int) -> list[Any]:
+        """Describe each item, with a fast path for collections of primitive values."""
         if _LEAVES.issuperset(map(type, items)):
             return list(items)
         return [self.of(item, levels) for item in items]
@@ -204,8 +205,9 @@ class _Description:
     def _constants_among(
         self, values: Sequence[Any], named: Mapping[str, Any], levels: int
     ) -> list[Any]:
-        """Describe the constants and functions among these values, each with its position or name.
-        Everything else is skipped."""
+        """Describe the constants and functions among these values, each with its position or name,
+        so that editing one changes the key. Other values, such as a connection or a mutable list,
+        are skipped instead of refused."""
         described = []
         for name, value in (*enumerate(values), *named.items()):
             if isinstance(value, _CONSTANTS) or _is_function(value):
@@ -248,8 +250,8 @@ def _is_function(value: object) -> bool:
 
 
 def _cell_content(cell: CellType, write_only_type: type | None) -> tuple[Any, ...]:
-    """The value of a closure variable as a 1-tuple. Empty if it is unassigned, or if the function
-    only writes to it (see `_write_only_type`)."""
+    """What a closure variable contributes to its function's fingerprint: its value as a 1-tuple, or
+    nothing if the variable is unassigned or only written to (see `_write_only_type`)."""
     try:
         content = cell.cell_contents
     except ValueError:  # not assigned yet
@@ -282,8 +284,9 @@ def _script_path() -> str | None:
 
 
 def label_script_classes(within: Any = None, outer: str = "") -> None:
-    """Record its name and the script's path in each class that the script defines at its top level,
-    or nested in such a class.
+    """Let worker processes derive the same keys as the script for instances of its classes. Each
+    class at the script's top level, or nested in such a class, gets a *label*: an attribute with
+    the class's name and the script's path.
 
     joblib's workers get pickled copies of these classes, which cannot be looked up by name and have
     lost even the ``<locals>`` in their names. The label travels with a copy, so that workers derive

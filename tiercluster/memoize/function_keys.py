@@ -76,6 +76,8 @@ class FunctionKeys:
         checked_tags(self._with_own_tag(self._tags))
 
     def _arguments_for(self, templates: Sequence[str]) -> _TemplateArguments:
+        """Check the fields of these templates, and build the binder that supplies their values for
+        each call."""
         names = {name for template in templates for name in self._names_in(template)}
         return _TemplateArguments(self._function, self._inner_signature, names)
 
@@ -110,6 +112,8 @@ class FunctionKeys:
         return self.head() + arguments + self._suffix
 
     def _bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
+        """Match the arguments to parameters and fill in defaults, so that equivalent calls get the
+        same default key."""
         bound = self._signature.bind(*args, **kwargs)
         bound.apply_defaults()
         return bound
@@ -163,6 +167,7 @@ class FunctionKeys:
         return self._with_own_tag(filled)
 
     def _with_own_tag(self, tags: Sequence[Key]) -> tuple[Key, ...]:
+        """Add the tag by which `clear` invalidates this function's results, if one is needed."""
         return tuple(tags) if self.own_tag is None else (*tags, self.own_tag)
 
 
@@ -287,6 +292,8 @@ class KeyTemplate(Formatter):
         return key + suffix
 
     def convert_field(self, value: Any, conversion: str | None) -> Any:
+        """Apply ``!s``, ``!r`` or ``!a``, and mark the result so that `format_field` does not treat
+        it as a string argument."""
         return _Converted(super().convert_field(value, conversion)) if conversion else value
 
     def format_field(self, value: Any, format_spec: str) -> str:
@@ -305,4 +312,5 @@ class KeyTemplate(Formatter):
 
 
 def _quoted(character: str) -> str:
+    """Percent-encode one character, even one that `urllib.parse.quote` would leave alone."""
     return "".join(f"%{byte:02X}" for byte in character.encode("utf-8", "surrogatepass"))
