@@ -240,6 +240,12 @@ class ColdTier:
     @property
     def is_crowded(self) -> bool:
         """Whether live entries have to go: there are too few dead bytes, or the limit has sunk."""
+        # A write above the margin needs room of its own. Otherwise:
+        # 1. Half of the disk is alive, and warm's next block is as large as the other half.
+        # 2. The write waits for the hand, which moves live entries to the end and so frees nothing.
+        # 3. The disk is rewritten for ever. Warm stays full, and a clean stop never ends.
+        if self.next_bytes > self._margin and not self.has_room(self.next_bytes):
+            return True
         most = min(self.capacity * CROWDED_SHARE, self.capacity - 3 * self._margin)
         return self.live_bytes >= most or self.size_bytes > self.capacity
 

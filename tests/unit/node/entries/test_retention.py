@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from random import Random
 
 import pytest
 
@@ -258,3 +259,17 @@ def test_a_disk_that_is_full_of_live_entries_evicts_and_counts_them() -> None:
     gone = sum(world.place(number) is None for number in range(2 * ROOM))
     assert counter(world, "evicted") == gone > 0
     assert counter(world, "slots_to_backfill") == 0
+
+
+def test_a_block_that_does_not_fit_beside_the_live_entries_is_written_all_the_same() -> None:
+    """Compaction cannot make room for it, however often it rewrites the disk."""
+    world = World(settings(warm=32 * MiB, cold=4 * MiB), is_alone=True)
+    world.fail(Tier.HOT)
+    for number in range(20):
+        world.store(number, noise(number, 100_000))
+    world.store("large", Random(0).randbytes(1_900_000))
+    assert world.place("large") == "warm"
+    world.shard.begin_stop(world.now, 5.0)
+    world.tick(times=100)
+    assert world.cold.marker is not None
+    assert world.place("large") == "cold"
