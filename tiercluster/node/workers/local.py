@@ -41,7 +41,7 @@ from tiercluster.node.cold.marker import MARKER_NAME
 from tiercluster.node.security import NODES
 from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings
 
-from .process import Node, StartError, run_node
+from .process import Node, StartError, run_node, unusable_directory
 from .saved_map import examine
 
 ID = "local"
@@ -83,11 +83,18 @@ def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> 
     settings = _settings(directory, sizes)
     for other in set(directory.path.glob("data-*")) - {settings.data}:
         shutil.rmtree(other)  # a return to that version would find values that are out of date
-    if (found := examine(settings.data)).damage and found.peers is None:
-        log.warning("begins_empty", because=found.damage)  # there is no member to learn from
-        shutil.rmtree(settings.data)
+    _remove_if_beyond_repair(settings.data)
     attendant = _Attendant(directory, running, _serving(settings), start)
     return run_node(settings, attendant.announce, attendant.attend)
+
+
+def _remove_if_beyond_repair(data: Path) -> None:
+    try:
+        if (found := examine(data)).damage and found.peers is None:
+            log.warning("begins_empty", because=found.damage)  # there is no member to learn from
+            shutil.rmtree(data)
+    except OSError as error:
+        raise unusable_directory(data, error) from error
 
 
 def _settings(directory: LocalDirectory, given: Mapping[str, int]) -> NodeSettings:

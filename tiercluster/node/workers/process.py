@@ -304,7 +304,11 @@ def _lock(data: Path) -> int:
         text = f"another node is using --data {data}: give this node a separate directory"
         raise StartError(text) from error
     except OSError as error:
-        raise StartError(f"cannot use --data {data}: {error.strerror or error}") from error
+        raise unusable_directory(data, error) from error
+
+
+def unusable_directory(data: Path, error: OSError) -> StartError:
+    return StartError(f"cannot use --data {data}: {error.strerror or error}")
 
 
 def _make_consensus(
@@ -377,7 +381,7 @@ def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
     except StartError as error:
         yield "data", error
     except OSError as error:
-        yield "data", StartError(f"cannot use --data {settings.data}: {error.strerror or error}")
+        yield "data", unusable_directory(settings.data, error)
     try:
         _check_keys(settings, _read_keys(settings))
     except StartError as error:
