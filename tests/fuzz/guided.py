@@ -9,6 +9,7 @@ with another exit code than 0 and a `crash-...` file if anything was found.
 from __future__ import annotations
 
 import argparse
+import multiprocessing
 import sys
 import tempfile
 from pathlib import Path
@@ -42,8 +43,19 @@ def main() -> None:
             "-print_final_stats=1",
             f"-artifact_prefix={Path.cwd()}/",
         ]
-        atheris.Setup([sys.argv[0], *options, str(corpus)], TARGETS[given.target].run)
-        atheris.Fuzz()
+        # libFuzzer compares its limit with the peak RSS, which Linux keeps across exec: ours may
+        # be that of the program that started us, such as pytest. A fork counts afresh.
+        fuzzer = multiprocessing.get_context("fork").Process(
+            target=_fuzz, args=(given.target, [*options, str(corpus)])
+        )
+        fuzzer.start()
+        fuzzer.join()
+    sys.exit(fuzzer.exitcode)
+
+
+def _fuzz(target: str, arguments: list[str]) -> None:
+    atheris.Setup([sys.argv[0], *arguments], TARGETS[target].run)
+    atheris.Fuzz()
 
 
 if __name__ == "__main__":
