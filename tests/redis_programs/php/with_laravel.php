@@ -35,9 +35,12 @@ step('add', function () use ($cache) {
 });
 
 step('RateLimiter', function () use ($cache) {
-    same(together(10, fn ($port) => (new RateLimiter(cache_at($port)))->hit('login', 600)), range(1, 30));
+    // The first hit is made alone, because Laravel has a race there, on Redis too: A adds the
+    // counter, B increments it to 1, takes it for expired, and puts 1 over the hits made since.
     $limiter = new RateLimiter($cache);
-    same([$limiter->tooManyAttempts('login', 30), $limiter->tooManyAttempts('login', 31)], [true, false]);
+    same($limiter->hit('login', 600), 1);
+    same(together(10, fn ($port) => (new RateLimiter(cache_at($port)))->hit('login', 600)), range(2, 31));
+    same([$limiter->tooManyAttempts('login', 31), $limiter->tooManyAttempts('login', 32)], [true, false]);
 });
 
 step('lock', function () {
