@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 import threading
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ThreadPoolExecutor
+from concurrent.futures import Future, wait
 from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
@@ -151,12 +151,31 @@ def running(
     began = monotonic()
     for worker in workers:
         worker.timeline = Timeline(began)
-    with ThreadPoolExecutor(len(workers), "load") as pool:
+    futures: list[Future[None]] = []
+    try:
+        futures.extend(_start(worker, connect()) for worker in workers)
+        yield futures
+    finally:
+        for worker in workers:
+            worker.stopping.set()
+        wait(futures)
+
+
+def _start(worker: LoadClient, connection: AbstractContextManager[ClientLike]) -> Future[None]:
+    """Not in a ThreadPoolExecutor, whose threads are joined at exit: after a second ctrl-c, the
+    program would still wait for calls to a frozen cluster, and a third would print a traceback."""
+    future: Future[None] = Future()
+
+    def run() -> None:
         try:
-            yield [pool.submit(worker.run, connect()) for worker in workers]
-        finally:
-            for worker in workers:
-                worker.stopping.set()
+            worker.run(connection)
+        except BaseException as error:  # noqa: BLE001
+            future.set_exception(error)
+        else:
+            future.set_result(None)
+
+    threading.Thread(target=run, name="load", daemon=True).start()
+    return future
 
 
 def timeline_of(workers: Sequence[LoadClient]) -> Timeline:
