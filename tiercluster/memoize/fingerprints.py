@@ -72,6 +72,8 @@ _CONSTANTS = (
 )
 _LABEL = "__tiercluster_class__"  # the attribute that `label_script_class` sets
 _LRU_CACHE = type(cache(len))
+# Holds the `pattern` or `max_digits` of a `Field`. It is a local class, without `==`.
+_PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
 
 
 class StandsFor:
@@ -359,7 +361,10 @@ def _type_parts(hint: Any) -> Any:
         return ("named", module_of(hint), repr(hint), _type_parts(base))
     if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
         unset = sys.modules["pydantic_core"].PydanticUndefined
-        return ("field", {name: one for name, one in attributes(hint).items() if one is not unset})
+        given = {name: one for name, one in attributes(hint).items() if one is not unset}
+        return ("field", given | {"metadata": _type_parts(given.get("metadata"))})
+    if (module_of(type(hint)), type(hint).__name__) == _PYDANTIC_CONSTRAINTS:
+        return ("constraints", attributes(hint))
     return hint
 
 

@@ -225,6 +225,8 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "literal type argument": lambda n: Box[Callable[[Any, Literal[n]], None]](1),
     "new type as an argument": lambda n: Box[NewType("Id", (int, str)[n - 1])](1),
     "field of a type argument": lambda n: Box[Annotated[int, pydantic.Field(gt=n)]](1),
+    "pattern of a field": lambda n: Box[Annotated[str, pydantic.Field(pattern="a" * n)]](1),
+    "digits of a field": lambda n: Box[Annotated[int, pydantic.Field(max_digits=n)]](1),
     "relative offset": lambda n: pandas.DateOffset(days=n),
     "url": lambda n: pydantic.AnyUrl(f"http://host/{n}"),
     "zone of pydantic": lambda n: pydantic.TypeAdapter(datetime).validate_python(
