@@ -1,5 +1,6 @@
 """Arrays and tables count by their content, not by where it lies in memory."""
 
+import pickle
 from pathlib import Path
 
 import numpy
@@ -21,6 +22,20 @@ def test_tables_differ_from_each_other_but_not_from_what_is_read_back():
     marks = {name: fingerprint(value) for name, value in values.items()}
     assert len(set(marks.values())) == len(marks)
     assert {name: fingerprint(codec.decode(*codec.encode(values[name]))) for name in marks} == marks
+
+
+@pytest.mark.parametrize("name", ["_metadata", "_name", "_typ"])
+@pytest.mark.parametrize("note", ["metres", ["metres"], {"unit": "metres"}])
+def test_a_note_under_a_name_that_pandas_reserves_is_refused(name, note):
+    frame = pandas.DataFrame(GRID)
+    setattr(frame, name, note)
+    with pytest.raises(TypeError, match=f"'{name}' would be lost"):
+        fingerprint(frame)
+
+
+@pytest.mark.parametrize("table", [pandas.DataFrame(GRID), pandas.Series([1], name="a")])
+def test_what_unpickling_sets_is_not_a_note(table):
+    assert fingerprint(pickle.loads(pickle.dumps(table))) == fingerprint(table)
 
 
 def padded(filler):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import timedelta, timezone, tzinfo
+from functools import partial
 from importlib import import_module
 from itertools import groupby
 from typing import Any, Final
@@ -39,9 +40,7 @@ MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
 _CONCAT_COPIES = pandas.__version__.startswith("2.")
 _PLAIN = "biufcmM"  # kinds of dtypes
 _PYTZ = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
-_OWN_ATTRIBUTES = frozenset(  # unpickling sets `_typ`
-    (*vars(pandas.Series()), *pandas.DataFrame._internal_names_set, "_typ")
-)
+_OWN_ATTRIBUTES = frozenset((*vars(pandas.Series()), *pandas.DataFrame._internal_names_set))
 _FIXED_STEPS = (pandas.offsets.Tick, pandas.offsets.Day)
 _LONG_SUFFIX = re.compile(r"[A-Za-z]-\d{3}")
 
@@ -125,10 +124,24 @@ def _of_series(kind: Any, notes: Any, rows: Any, name: Any, values: Any) -> Any:
 
 
 def _notes(item: Any) -> tuple[Any, ...]:
-    check_no_added_attributes(item, _OWN_ATTRIBUTES.__contains__, "put it in .attrs")
+    check_no_added_attributes(item, partial(_is_own, item), "put it in .attrs")
     if not item.flags.allows_duplicate_labels:
         _check_unique(item.axes)
     return (item.attrs, item.flags.allows_duplicate_labels)
+
+
+def _is_own(item: Any, attribute: str) -> bool:
+    """pandas reserves some names that applications also use for notes of their own."""
+    held, is_series = vars(item)[attribute], isinstance(item, pandas.Series)
+    match attribute:
+        case "_metadata":  # unpickling sets it; before pandas 2.1, that of a series had "name"
+            usual = [*type(item)._metadata, *["name"] * is_series]
+            return type(held) is list and all(type(one) is str and one in usual for one in held)
+        case "_name":
+            return is_series
+        case "_typ":  # unpickling sets it
+            return type(held) is str and held == type(item)._typ
+    return attribute in _OWN_ATTRIBUTES
 
 
 def _with_notes(item: Any, attrs: Any, allows_duplicates: Any) -> Any:
