@@ -46,14 +46,12 @@ from .commands import (
     TierFailed,
     TierRecovered,
 )
-from .types import Member, MemberState, TierMap
+from .types import HOLDING, OWNING, Member, MemberState, TierMap
 
 BACKFILLING, SERVING, LEAVING = MemberState.BACKFILLING, MemberState.SERVING, MemberState.LEAVING
 HANDED_OVER, NO_TIER = MemberState.HANDED_OVER, MemberState.NO_TIER
 DOWN, LEFT = MemberState.DOWN, MemberState.LEFT
 
-OWNING = frozenset({SERVING, LEAVING})
-HOLDING = OWNING | {BACKFILLING}
 UP = HOLDING | {HANDED_OVER, NO_TIER}
 
 

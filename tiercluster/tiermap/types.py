@@ -208,8 +208,8 @@ class MemberState(StrEnum):
     LEFT = "LEFT"
 
 
-_OWNING = MemberState.SERVING, MemberState.LEAVING
-_HOLDING = (*_OWNING, MemberState.BACKFILLING)
+OWNING = frozenset({MemberState.SERVING, MemberState.LEAVING})
+HOLDING = OWNING | {MemberState.BACKFILLING}
 
 
 class TierState(StrEnum):
@@ -388,7 +388,7 @@ class Member:
     @property
     def has_tier(self) -> bool:
         """Whether the member can hold entries: it is BACKFILLING, SERVING or LEAVING."""
-        return self.lifecycle in _HOLDING
+        return self.lifecycle in HOLDING
 
     @property
     def is_going(self) -> bool:
@@ -409,7 +409,7 @@ class Member:
     @property
     def serves(self) -> bool:
         """Whether the member may own keys: it is SERVING or LEAVING."""
-        return self.lifecycle in _OWNING
+        return self.lifecycle in OWNING
 
     @property
     def is_backfilling(self) -> bool:
