@@ -8,6 +8,7 @@ import signal
 import sys
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from enum import Enum
 from pathlib import Path
 from typing import Any
@@ -181,8 +182,7 @@ class Node:
         self._settings = settings
         keys = _load_keys(settings)
         _check_keys(settings, keys)
-        _refuse_original(settings, saved.map, keys)
-        _refuse_namesake(settings, keys)
+        _refuse_namesake(settings, saved.map, keys.for_links if keys else None)
         if found.damage:
             log.warning("damage_found", what=found.damage)
         if not saved.map.members:
@@ -422,50 +422,40 @@ def _load_keys(settings: NodeSettings) -> NodeKeys | None:
     return keys
 
 
-def _refuse_original(settings: NodeSettings, saved: TierMap, keys: NodeKeys | None) -> None:
-    """StartError if the data directory is a copy, and the node that it was copied from still runs
-    at its saved address. The two would take each other's place, or fork the cluster."""
-    me = saved.member(settings.id)
-    if me is None or me.address == settings.address:
-        return
-    try:
-        found = _welcome(me.address, keys.for_links if keys else None)
-        if found is None or (found.node, decode_map(found.map).identity) != (me.id, saved.identity):
-            return
-    except (TierclusterError, ValueError):  # a failed check does not block the start
-        return
-    raise StartError(
-        f"{me.id} is already running at {me.address}, and {settings.data} is a copy of its "
-        "directory: stop that node first, or give this one an empty --data and another --id"
-    )
-
-
-def _refuse_namesake(settings: NodeSettings, keys: NodeKeys | None) -> None:
-    """StartError if this node's id is taken: the two processes would keep replacing each other in
-    the map. A voter is refused by the others' Raft workers."""
-    if not settings.joins_through:
-        return
+def _refuse_namesake(settings: NodeSettings, saved: TierMap, keys: CurveKeys | None) -> None:
+    """StartError if another process runs with this node's id: the two would keep replacing each
+    other in the map, or fork the cluster. A new voter is refused by the others' Raft workers."""
+    if where := _namesake_in(saved, settings, keys):
+        raise StartError(
+            f"{settings.id} is already running at {where}, and {settings.data} is a copy of its "
+            "directory: stop that node first, or give this one an empty --data and another --id"
+        )
     seed = settings.joins_through.partition(",")[0]
-    where = _namesake_at(settings.id, settings.address, seed, keys.for_links if keys else None)
-    if where:
+    current = _ask(seed, keys)[1] if seed else TierMap()
+    me = current.member(settings.id)
+    if me and me.state is NodeState.UP and (where := _namesake_in(current, settings, keys)):
         raise StartError(
             f"{settings.id} is already running at {where}: stop that one first, or give this one "
             "another --id"
         )
 
 
-def _namesake_at(node: str, address: str, seed: str, keys: CurveKeys | None) -> str:
-    """The address of another live process of ``node``, found through the member at ``seed``; empty
-    if there is none. None can be at ``address``, as this process has that port."""
-    try:
-        welcome = _welcome(seed, keys)
-        member = decode_map(welcome.map).member(node) if welcome is not None else None
-        if member is None or member.state is not NodeState.UP or member.address == address:
-            return ""
-        found = _welcome(member.address, keys)
-    except (TierclusterError, ValueError):  # a failed check does not block the start
+def _namesake_in(tier_map: TierMap, settings: NodeSettings, keys: CurveKeys | None) -> str:
+    """This node's address in the map, if another process answers there in its name; else empty."""
+    me = tier_map.member(settings.id)
+    if me is None or me.address == settings.address:
         return ""
-    return member.address if found is not None and found.node == node else ""
+    node, its_map = _ask(me.address, keys)
+    return me.address if (node, its_map.identity) == (me.id, tier_map.identity) else ""
+
+
+def _ask(address: str, keys: CurveKeys | None) -> tuple[str, TierMap]:
+    """The id and the map of the node at this address. Both are empty if it does not tell them,
+    because a failed check must not block the start."""
+    with suppress(TierclusterError, ValueError):
+        if found := _welcome(address, keys):
+            return found.node, decode_map(found.map)
+    return "", TierMap()
 
 
 def _welcome(address: str, keys: CurveKeys | None) -> Welcome | None:
