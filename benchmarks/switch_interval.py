@@ -15,11 +15,12 @@ import time
 from pathlib import Path
 from statistics import median
 
+from servers import free_port
+
 from tiercluster import Client
 
 INTERVALS_S = (5e-3, 1e-3, 1e-4, 2e-5)
 ROUNDS, GETS = 5, 2000
-FIRST_PORT = 17761
 NODE = (
     "import sys; from tiercluster.node.workers import process as run; "
     "run.SWITCH_INTERVAL_S = float(sys.argv.pop(1)); "
@@ -39,7 +40,7 @@ def start(interval_s: float, port: int, data: Path) -> subprocess.Popen[str]:
             "--listen",
             f"127.0.0.1:{port}",
             "--raft",
-            f"127.0.0.1:{port + 100}",
+            f"127.0.0.1:{free_port()}",
             "--data",
             str(data / str(port)),
         ],
@@ -64,7 +65,7 @@ def timed(client: Client) -> list[float]:
 
 def main() -> None:
     with tempfile.TemporaryDirectory() as directory:
-        ports = [FIRST_PORT + i for i in range(len(INTERVALS_S))]
+        ports = [free_port() for _ in INTERVALS_S]
         nodes = [start(s, p, Path(directory)) for s, p in zip(INTERVALS_S, ports, strict=True)]
         try:
             report([Client(f"127.0.0.1:{port}", serializer="bytes") for port in ports])
