@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from random import Random
 from typing import cast
 from unittest.mock import Mock
 
@@ -14,6 +15,7 @@ from tiercluster.node.backpressure import (
     HEARTBEAT_BYTES_PER_S,
     MAX_AHEAD_BYTES,
     MAX_HELD_BYTES,
+    MAX_JOINED_BYTES,
     MAX_UNREAD_ANSWER_BYTES,
     MAX_UNREAD_REQUEST_BYTES,
     RECEIPT_BYTES,
@@ -61,6 +63,18 @@ def test_the_answer_to_a_bulk_get_of_small_values_leaves_in_one_send() -> None:
     output, pieces = Output(), (b"header", bytes(100 * 1024))
     output.add(pieces)
     assert output.take_view() == b"".join(pieces)
+
+
+@pytest.mark.parametrize(
+    ("excess", "copied"), [(0, [True]), (1, [True, True]), (MAX_JOINED_BYTES, [True, False])]
+)
+def test_output_is_joined_only_up_to_the_limit(excess: int, copied: list[bool]) -> None:
+    output, header = Output(), b"header"
+    value = Random(0).randbytes(MAX_JOINED_BYTES - len(header) + excess)
+    output.add((header, value))
+    sends = list(iter(output.take_view, b""))
+    assert b"".join(sends) == header + value
+    assert [memoryview(one).obj is not value for one in sends] == copied
 
 
 def test_what_a_dropped_connection_still_holds_counts_until_it_is_freed() -> None:
