@@ -139,6 +139,19 @@ def test_a_replacement_that_ends_halfway_says_so_and_can_be_repeated(
     assert run("voter", "replace", "n3", "n4", "--json").json["voters"] == ["n1", "n2", "n4"]
 
 
+def test_a_node_replacement_that_ends_halfway_is_finished_by_a_repeat(
+    run: Run, cluster: StagedCluster
+) -> None:
+    cluster.commit(joined("n4"))
+    run("voter", "remove", "n4")
+    cluster.commit(stopped("n3"))
+    cluster.said["n4"] = {"voting": False}
+    assert "repeat the command" in run("node", "replace", "n3", "n4", "--timeout", "0").err
+    cluster.said.clear()
+    assert run("node", "replace", "n3", "n4", "--json").json["state"] == "LEFT"
+    assert [m.id for m in cluster.map.voters] == ["n1", "n2", "n4"]
+
+
 def test_a_replacement_is_not_done_if_the_new_voter_has_fallen_silent_meanwhile(
     run: Run, cluster: StagedCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

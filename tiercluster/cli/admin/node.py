@@ -6,12 +6,19 @@ import click
 
 from tiercluster.cli.connections import fetch_view, open_admin, read_view
 from tiercluster.cli.exit_codes import Code, Stop
-from tiercluster.cli.invocation import invocation_of
+from tiercluster.cli.invocation import AdminLike, invocation_of
 from tiercluster.cli.options import json_flag, reach_cluster, wait_flags
 from tiercluster.cli.rendering import print_json, print_table
 from tiercluster.node.health.findings import new_voter_for
 from tiercluster.node.health.view import View
-from tiercluster.tiermap import MIN_MEMBERS_FOR_COPIES, NodeState, OutcomeCode, RemoveNode, listed
+from tiercluster.tiermap import (
+    MIN_MEMBERS_FOR_COPIES,
+    NodeState,
+    OutcomeCode,
+    RemoveNode,
+    TierMap,
+    listed,
+)
 
 from . import proposals, voter
 from .documents import node_list_document
@@ -196,7 +203,7 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
     """Permanently replace a dead voter: make NEW a voter, then remove OLD.
 
     NEW must already be running, started with --join. The credentials of OLD stay valid until you
-    revoke them; see docs/security.md.
+    revoke them; see docs/security.md. If the command is interrupted, repeat it.
 
     \b
     Example:
@@ -210,7 +217,7 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
             raise Stop(Code.REFUSED, text)
         if leaves.votes and comes.votes:
             raise Stop(Code.REFUSED, f"{new} is already a voter: choose a node that is not")
-        if not leaves.votes and not comes.votes:
+        if not (leaves.votes or comes.votes or _is_half_replaced(admin, tier_map, old)):
             text = (
                 f"{old} is not a voter: run `node remove {old}`, and `node join {new}` if it "
                 "should vote"
@@ -219,3 +226,10 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
         voter.pass_vote(admin, old, new, timeout)
     click.echo(f"{new} has replaced {old} as a voter", err=True)
     ctx.invoke(remove, id_=old, force=False, as_json=as_json)
+
+
+def _is_half_replaced(admin: AdminLike, tier_map: TierMap, old: str) -> bool:
+    """Whether the last change of the voters took the vote of ``old``, which was out by then."""
+    since = tier_map.voters_since
+    events = [event for event in admin.events(max(since - 1, 0)) if event.ref == old]
+    return [(event.version, event.to_state) for event in events] == [(since, "NON_VOTER")]

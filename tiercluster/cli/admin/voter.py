@@ -202,9 +202,7 @@ def pass_vote(admin: AdminLike, old: str, new: str, timeout: float) -> None:
     except Stop as error:
         half = f"{new} is now a voter" if changes[0][1] else f"{old} is no longer a voter"
         voters = ", ".join(m.id for m in admin.hello().voters)
-        rest = (
-            f"{half}, and the voters are {voters}: run `tiercluster voter replace` again to finish"
-        )
+        rest = f"{half}, and the voters are {voters}: repeat the command to finish"
         raise Stop(error.code, f"{error.message}; {rest}") from error
 
 
