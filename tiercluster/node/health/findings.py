@@ -48,6 +48,7 @@ class FindingKind(StrEnum):
 
     NO_QUORUM = auto()
     STOPPED = auto()
+    OUTAGE = auto()
     DISAGREE = auto()
     OTHER_VOTERS = auto()
     STRANGER = auto()
@@ -121,6 +122,8 @@ RULES: Mapping[FindingKind, Rule] = {
     FindingKind.DISAGREE: Rule(Level.CRITICAL, "agreement", Runbook.DIGESTS, is_awaited=False),
     FindingKind.OTHER_VOTERS: Rule(Level.CRITICAL, "voters of {}", Runbook.DIGESTS),
     FindingKind.STRANGER: Rule(Level.CRITICAL, "address of {}", Runbook.TWO_CLUSTERS),
+    # Each node has a finding that says why it does not serve, and those are awaited.
+    FindingKind.OUTAGE: Rule(Level.CRITICAL, "service", Runbook.NOT_SERVING, is_awaited=False),
     FindingKind.STOPPED: Rule(Level.FAILURE, "start", Runbook.STOP),
     FindingKind.NODE_DOWN: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
     FindingKind.SILENT: Rule(Level.FAILURE, "node {}", Runbook.NODE_SILENT),
@@ -308,6 +311,9 @@ def _of_cluster(view: View) -> Iterator[Finding]:
         )
         needs = "" if view.has_quorum else "; it needs a quorum to start"
         yield Finding(FindingKind.STOPPED, "", view.map.why_stopped + needs, advice)
+    elif view.has_quorum and _is_none_serving(view):
+        advice = "if this persists, check the reason that each node gives, and the voters' logs"
+        yield Finding(FindingKind.OUTAGE, "", "no node is serving keys", advice)
     for node in view.absent:
         yield Finding(FindingKind.NOT_JOINED, node, f"{node} has not joined yet", "start it")
     if view.map.old_ring:
@@ -319,6 +325,12 @@ def _of_cluster(view: View) -> Iterator[Finding]:
             "and reads may be stale"
         )
         yield Finding(FindingKind.WEAK_WRITES, "", text, "set write_ack to all if that matters")
+
+
+def _is_none_serving(view: View) -> bool:
+    """Whether every member that is UP says that it does not serve. A silent one may be serving."""
+    statuses = [view.statuses.get(member.id) for member in view.map.up]
+    return bool(statuses) and all(one is not None and not one.serving for one in statuses)
 
 
 def _way_to_a_quorum(view: View) -> str:

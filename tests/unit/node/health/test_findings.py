@@ -27,6 +27,7 @@ from tiercluster.tiermap import (
 NODES = ("n1", "n2", "n3")
 WELL = NodeStatus(version=9, leader="n1", quorum=True, hears_quorum=True, voting=True, serving=True)
 LOST = {"quorum": False, "hears_quorum": False}
+IDLE = {"serving": False}
 TOLD = {"quorum": False, "voting": False}  # of a quorum, by another member
 NO_ROOM = {"slots_to_backfill": 3, "backfill_waits_for_room": 1}
 TRIPPED = (TierReport("cold", breaker="half_open"),)
@@ -63,6 +64,8 @@ CASES: list[tuple[View, str, bool]] = [
     (view(), "", False),
     (view(all_say=LOST), "no_quorum, cut_off n1, cut_off n2, cut_off n3", True),
     (view(says=LOST), "cut_off n2", True),
+    (view(all_say=IDLE), "outage, not_serving n1, not_serving n2, not_serving n3", True),
+    (view(all_say=IDLE, silent=("n2",)), "silent n2, not_serving n1, not_serving n3", True),
     (view(says={"is_alone": True, "on_quorum_loss": "serve"}), "cut_off n2", True),
     (view(says={"is_alone": True, "on_quorum_loss": "fence"}), "not_serving n2, cut_off n2", True),
     (view(says={"digest": "other"}), "disagree", False),
