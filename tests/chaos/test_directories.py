@@ -256,6 +256,40 @@ def test_the_only_voter_is_put_back_from_a_copy(tmp_path: Path, are_non_voters_u
 
 
 @pytest.mark.slow
+def test_the_only_voter_is_wiped_and_the_advice_brings_all_values_back(tmp_path: Path) -> None:
+    with Growing(tmp_path) as cluster:
+        cluster.grow(voters=[], non_voters=["n2", "n3"])
+        cluster.kill("n1")
+        cluster.wipe("n1")
+        cluster.launch("n1")
+        assert cluster.processes["n1"].wait() == 1
+        assert "`tiercluster voter recover n1`" in cluster.log("n1")
+        cluster.flags["n1"], since = "join", len(cluster.log("n1"))
+        cluster.launch("n1")
+        wait_until(lambda: "voter recover" in cluster.log("n1")[since:], "n1 says what to do")
+        wait_until(lambda: "there is no quorum" in doctor(cluster), "doctor")
+        done = cluster.order("voter", "recover", "n1", "--force")
+        assert done.code == 0, done.err
+        cluster.wait_until_well()
+        assert cluster.read("n1") == len(KEYS)
+
+
+@pytest.mark.slow
+def test_a_refused_start_does_not_cost_one_of_the_first_voters_its_vote(tmp_path: Path) -> None:
+    with ClusterUnderTest(tmp_path, env=DISCOVERY) as cluster:
+        cluster.kill("n1")
+        cluster.wipe("n1")
+        words = [word for word in cluster.command("n1") if not word.startswith("--peer")]
+        cluster.command = lambda node: words  # type: ignore[method-assign]
+        cluster.launch("n1")
+        assert cluster.processes["n1"].wait() == 1
+        words.append(f"--join={cluster.address('n2')}")
+        cluster.restart("n1")
+        done = cluster.order("status", "--wait")
+        assert done.code == 0, done.err
+
+
+@pytest.mark.slow
 def test_a_stopped_cluster_is_recovered_after_all_have_lost_their_raft_files(
     grown: Growing,
 ) -> None:

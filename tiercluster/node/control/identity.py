@@ -62,13 +62,15 @@ UNKNOWN_CLUSTER = (
 )
 NOT_FOUNDED = (
     "{address} is the address of a member of the cluster at {sender}, so this node does not start "
-    "a new cluster there. To rejoin, start it with --join {sender}. To start a new cluster, stop "
-    "the old one's nodes and empty {data}, or use another --listen"
+    "a new cluster there. To rejoin, start it with --join {sender}; if it was the only voter, "
+    "then run `tiercluster voter recover {node}`. To start a new cluster, stop the old one's nodes "
+    "and empty {data}, or use another --listen"
 )
 STRANGER = (
     "{address} is the address of a member of the cluster at {sender}, but {data} belongs to "
-    "another cluster. To rejoin, empty {data} and start this node with --join {sender}. To keep "
-    "both clusters, use another --listen, or remove that member with `tiercluster node remove`"
+    "another cluster. To rejoin, empty {data} and start this node with --join {sender}; if it was "
+    "the only voter, then run `tiercluster voter recover {node}`. To keep both clusters, use "
+    "another --listen, or remove that member with `tiercluster node remove`"
 )
 OLDER_COPY = (
     "{data} is an older copy: the cluster at {sender} has gone on without it. Empty {data} and "
@@ -366,7 +368,9 @@ class Identity:
     def _refuse(self, text: str, sender: str) -> None:
         """Set `refusal` from a message template. The coordinator then stops the node."""
         settings = self._settings
-        self.refusal = text.format(address=settings.address, data=settings.data, sender=sender)
+        self.refusal = text.format(
+            address=settings.address, data=settings.data, node=settings.id, sender=sender
+        )
 
     def _ask_barrier(self, now: float) -> list[Action]:
         """Request, once, the barrier that tests the log for lost versions (`barrier_done`). A test

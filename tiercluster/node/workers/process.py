@@ -49,7 +49,7 @@ from .http import HttpServer
 from .logs import log_to_stderr
 from .map_on_etcd import MapOnEtcd
 from .map_subscriber import MapSubscriberWorker
-from .raft_groups import RaftWorkers
+from .raft_groups import RaftWorkers, forget_unfounded
 from .saved_map import MapSaver, examine, forget
 from .shard import ShardWorker
 from .supervisor import Supervisor
@@ -177,7 +177,7 @@ class Node:
 
     def __init__(self, settings: NodeSettings, on_ready: Callable[[], None]) -> None:
         self._lock = _lock(settings.data)
-        flags, found = settings.peers, examine(settings.data)
+        flags, found = settings.peers, _examine(settings.data)
         settings, saved = _plan_start(settings, found)
         self._settings = settings
         keys = _load_keys(settings)
@@ -340,6 +340,15 @@ def _map_on_etcd(
     except ValueError as error:
         raise WrongSettings(f"--map, --map-secrets: {error}") from error
     return MapOnEtcd(settings.id, place.name, Gateway(place, settings.map_secrets), deliver)
+
+
+def _examine(data: Path) -> DataFound:
+    """What the directory says, without the remains of a start that founded nothing."""
+    found = examine(data)
+    if found.saved.map.members:
+        return found
+    forget_unfounded(data)
+    return examine(data)
 
 
 def _plan_start(settings: NodeSettings, found: DataFound) -> Start:

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import shutil
 import threading
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import accumulate
+from pathlib import Path
 from typing import Any, Protocol
 
 import structlog
@@ -60,6 +63,24 @@ TIER_MAP: Application[MapState] = Application(
     voters_since=lambda state: state.map.voters_since,
     founded=lambda state: state.map.founded,
 )
+
+
+def forget_unfounded(data: Path) -> None:
+    """Remove the log of a start that was refused, or died, before it had founded its cluster.
+
+    Such a log holds no map, and no promise to another voter. If it stayed:
+    1. The only voter loses its disk. Started without flags, it creates a log, and is refused.
+    2. It is started with --join, and the members' map names it as their voter.
+    3. It takes the empty log for theirs: it has a quorum, but can never commit their next map.
+    """
+    directory = groups.directory_of(data, 0)
+    try:
+        commands = groups.founder_commands(directory)
+    except JournalError:  # the Raft worker reports the damage
+        return
+    states = accumulate(commands or (), _apply_frame, initial=MapState())
+    if commands is not None and not any(state.map.members for state in states):
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 def _known_before(settings: RaftSettings) -> MapState | None:

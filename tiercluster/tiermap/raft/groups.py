@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import re
 import shutil
+from contextlib import closing
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -35,7 +36,7 @@ from .files import (
     with_reserve,
 )
 from .journal import Entry, Journal
-from .pysyncobj_setup import NO_OP
+from .pysyncobj_setup import NO_OP, frame_of
 from .settings import MAX_SNAPSHOT_BYTES, RaftSettings
 from .snapshot import Snapshot, SnapshotStore
 
@@ -120,6 +121,19 @@ def peers_of(data: Path, group: int) -> tuple[tuple[str, str], ...] | None:
     return None if marker is None else marker.peers
 
 
+def founder_commands(directory: Path) -> list[bytes] | None:
+    """All commands in a log that its only voter began from nothing. None for any other directory,
+    and once the log has been trimmed. JournalError if it cannot be read."""
+    marker = read_marker(directory)
+    names = {name for name in ("journal", "known", "snapshot") if (directory / name).exists()}
+    if marker is None or marker.peers or names != {"journal"}:
+        return None
+    with closing(Journal(directory)) as journal:
+        if len(journal) and journal.first_index != EMPTY_INDEX:
+            return None
+        return [frame for command, _, _ in journal[:] if (frame := frame_of(command))]
+
+
 def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
     """Atomically create this member's directory for a group, unless it exists; JournalError on
     failure. With ``has_vote`` its log starts from ``state``; otherwise ``state`` is saved for
@@ -131,6 +145,8 @@ def enter(settings: RaftSettings, state: bytes, has_vote: bool) -> None:
             _prepare(beside)
             _fill(beside, settings, state, has_vote)
             beside.rename(path)
+        elif not (path / "member").exists():  # emptied by hand, or a new mount point
+            replace_durably(path / "known", seal(KNOWN, state), settings.fsync)
         if settings.fsync:
             sync_directory(path.parent)
     except OSError as error:

@@ -180,6 +180,14 @@ def is_append(command: bytes) -> bool:
             return False
 
 
+def frame_of(command: bytes) -> bytes | None:
+    """The application's command in a log entry; None for a no-op or a barrier."""
+    if not is_append(command):
+        return None
+    _, (frame,) = loads(command[1:])
+    return None if frame[:1] == BARRIER else bytes(frame[1:])
+
+
 def call_back(callback: Callable[..., None] | None, result: Any, reason: int) -> None:
     """Call a callback. If it raises, nothing else is affected (H13)."""
     if callback is None:

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 
 from tests.harness.cluster import wait_until
+from tests.harness.ports import free_ports
 from tests.harness.voters import with_voters_ready
 from tests.unit.node.control.coordinator_world import join
 from tiercluster.node.control.identity import plan_start
@@ -17,11 +18,12 @@ from tiercluster.node.settings import NodeSettings
 from tiercluster.node.workers.raft_groups import (
     NO_KEY,
     RaftWorkers,
+    forget_unfounded,
     raft_keys_of,
 )
 from tiercluster.node.workers.saved_map import examine
-from tiercluster.tiermap import ChangeVoters, MapState, RecoverVoters, Voters, apply
-from tiercluster.tiermap.raft import Applied, groups
+from tiercluster.tiermap import ChangeVoters, MapState, RecoverVoters, Voters, apply, encode_command
+from tiercluster.tiermap.raft import Applied, BarrierDone, groups
 from tiercluster.tiermap.raft.data_directory import DataDirectory
 
 
@@ -88,6 +90,41 @@ def test_a_node_takes_the_part_that_the_map_gives_it_whatever_its_flags_say(
         worker.prepare()
         assert groups.least_index(worker.settings) > 1, "it must not help to found a cluster"
         assert with_voters_on_disk(replace(settings, peers=())).peers == FIRST[:2]
+
+
+def test_an_emptied_raft_directory_founds_no_cluster(tmp_path: Path) -> None:
+    (tmp_path / "raft").mkdir()
+    state = apply(MapState(), replace(join("n1"), voters=FIRST[:1]))
+    workers = RaftWorkers(NodeSettings("n1", data=tmp_path, join="n2:1"), "t", None, print)
+    worker = workers.next(state, had_vote=False)
+    assert worker is not None
+    worker.prepare()
+    assert groups.least_index(worker.settings) > 1
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("has_founded", [True, False])
+def test_a_log_is_kept_only_if_it_has_founded_a_cluster(tmp_path: Path, has_founded: bool) -> None:
+    told: list[Any] = []
+    settings = NodeSettings("n1", data=tmp_path, raft=f"127.0.0.1:{free_ports(1)[0]}")
+    worker = RaftWorkers(settings, "t", None, told.append).first()
+    assert worker is not None
+    worker.propose(
+        encode_command(ChangeVoters(id="c", by="a member of another cluster", node="n2"))
+    )
+    if has_founded:
+        worker.propose(encode_command(join("n1")))
+
+    def is_committed() -> bool:
+        worker.barrier("b")
+        return any(isinstance(event, BarrierDone) and event.ok for event in told)
+
+    worker.start()
+    wait_until(is_committed, "the commands are in the log")
+    worker.stop()
+    worker.join()
+    forget_unfounded(tmp_path)
+    assert (tmp_path / "raft").exists() is has_founded
 
 
 def test_a_voter_that_was_given_up_replaces_its_log_by_the_map(tmp_path: Path) -> None:
