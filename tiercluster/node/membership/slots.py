@@ -95,7 +95,6 @@ class SlotOwnership:
         self._grantors_up: list[Member] = []
         self.slots = bytearray(SLOTS)
         self.gained = [0] * SLOTS
-        self.newest_gain = 0
 
     @property
     def is_handoff_complete(self) -> bool:
@@ -190,7 +189,6 @@ class SlotOwnership:
             slots[slot] = (assigned if owner == node else unassigned)[was]
             if slots[slot] != was and slots[slot] == SlotState.HANDOFF:
                 gained[slot] = ring_version
-                self.newest_gain = ring_version
                 self._required = max(self._required, ring_version)
         if self._required:
             # Slots that are still in HANDOFF wait for this ring, too:
