@@ -45,6 +45,7 @@ settings.register_profile(
     derandomize=seeds.VARIABLE not in os.environ,
 )
 settings.load_profile("tests")
+gc.set_threshold(50_000, 20, 100)  # collecting the tests makes a million objects, and no garbage
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -52,12 +53,13 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.processes)
     if item.get_closest_marker("root") or item.get_closest_marker("alone"):
         item.add_marker(pytest.mark.slow)
+    if item.get_closest_marker("slow_after_first") and any(item.callspec.indices.values()):
+        item.add_marker(pytest.mark.slow)
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: _rank(item.path))
     gc.freeze()  # so that the collector does not scan thousands of tests repeatedly
-    gc.set_threshold(50_000, 20, 100)
 
 
 @cache

@@ -111,6 +111,7 @@ load(COMMANDS[{name!r}])
     assert not modules_after(script) & {"rich", "pysyncobj", "prometheus_client", "structlog"}
 
 
+@pytest.mark.slow
 def test_no_command_imports_an_interface_library_before_it_needs_it() -> None:
     script = """
 from tiercluster.cli.main import load

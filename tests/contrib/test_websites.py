@@ -104,6 +104,7 @@ def test_the_flask_example_makes_a_report_once(website: Website) -> None:
     assert website.ask("/report/2026") != report
 
 
+@pytest.mark.slow
 @_started_by("python", "127.0.0.1:PORT")
 def test_the_django_example_caches_pages_and_sessions(website: Website) -> None:
     _assert_made_once(website)

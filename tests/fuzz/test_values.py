@@ -15,6 +15,7 @@ from .values import READ, REFUSED, fuzz
 CASES = 300
 
 
+@pytest.mark.slow
 def test_no_value_of_the_grammar_harms_its_reader() -> None:
     counts, findings = fuzz(seed=0, cases=range(CASES), seconds=600)
     assert not findings

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -196,6 +197,7 @@ def check_state(state: MapState) -> None:
             assert record.since_version <= state.map.version
 
 
+@pytest.mark.slow
 @several
 @given(STARTS, plans)
 def test_a_replay_from_frames_gives_the_same_state_and_the_state_crosses_as_a_frame(
@@ -208,6 +210,7 @@ def test_a_replay_from_frames_gives_the_same_state_and_the_state_crosses_as_a_fr
     assert decode_map(encode_map(state.map)) == state.map
 
 
+@pytest.mark.slow
 @several
 @given(STARTS, plans, st.integers(0, 49))
 def test_a_snapshot_in_between_changes_nothing(start: MapState, plan: Plan, cut: int) -> None:
@@ -216,6 +219,7 @@ def test_a_snapshot_in_between_changes_nothing(start: MapState, plan: Plan, cut:
     assert applied(restored, sent[cut:]) == applied(start, sent)
 
 
+@pytest.mark.slow
 @several
 @given(STARTS, plans, st.lists(st.tuples(st.integers(0, 49), st.integers(0, 49)), max_size=20))
 def test_commands_delivered_twice_or_late_again_do_no_harm(
@@ -234,6 +238,7 @@ def test_commands_delivered_twice_or_late_again_do_no_harm(
     assert applied(start, noisy) == clean
 
 
+@pytest.mark.slow
 @several
 @given(STARTS, plans)
 def test_a_command_again_under_another_id_finds_nothing_left_to_do(
@@ -246,6 +251,7 @@ def test_a_command_again_under_another_id_finds_nothing_left_to_do(
         assert again.events == state.events
 
 
+@pytest.mark.slow
 @several
 @given(STARTS, plans, st.randoms(use_true_random=False))
 def test_in_whatever_order_commands_arrive_every_step_is_sound(

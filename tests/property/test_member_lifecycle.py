@@ -70,6 +70,7 @@ def walk(seed: int) -> Iterator[tuple[TierMap, Command, TierMap]]:
             yield before, command, after
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(3))
 def test_commands_of_every_kind_make_only_legal_transitions(seed: int) -> None:
     for step in walk(seed):

@@ -6,6 +6,7 @@ from __future__ import annotations
 from copy import copy
 from itertools import pairwise
 
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -34,6 +35,7 @@ BESIDE_THE_HEIR = [
 ]
 
 
+@pytest.mark.slow
 @settings(max_examples=25)
 @example(2, BESIDE_THE_HEIR)
 @given(st.integers(1, 3), st.lists(st.tuples(STEPS, st.booleans()), min_size=8, max_size=14))

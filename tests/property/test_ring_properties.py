@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -79,6 +80,7 @@ def is_readable(tier_map: TierMap, ref: TierRef) -> bool:
     return bool(member and record and member.state is NodeState.UP and record.is_readable)
 
 
+@pytest.mark.slow
 @settings(max_examples=150)
 @given(tier_maps(), st.integers(0, SLOTS - 1))
 def test_no_route_names_a_tier_that_may_not_be_used(tier_map: TierMap, slot: int) -> None:
@@ -94,6 +96,7 @@ def test_no_route_names_a_tier_that_may_not_be_used(tier_map: TierMap, slot: int
     assert not {str(ref) for ref in found.tiers.values()} & set(found.skipped)
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(tier_maps(), st.integers(0, SLOTS - 1))
 def test_there_is_an_owner_exactly_if_a_member_serves(tier_map: TierMap, slot: int) -> None:

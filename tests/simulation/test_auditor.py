@@ -27,6 +27,7 @@ def audited(seed: int) -> tuple[int, int]:
     return sum(a.checked for a in auditors), sum(a.stale for a in auditors)
 
 
+@pytest.mark.slow
 def test_the_audit_finds_that_replicas_match_their_owners() -> None:
     checked, stale = audited(SEED)
     assert checked > 20

@@ -103,6 +103,7 @@ def test_a_replica_that_is_marked_out_of_sync_while_it_stops_is_out(story: Story
     assert story.is_excused
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("has_left_before", [False, True])
 def test_a_disk_that_is_lost_in_a_stop_of_all_excuses_a_miss_only_if_the_replica_had_left(
     story: Story, has_left_before: bool

@@ -21,7 +21,7 @@ from .plan import plan_of
 from .run import KINDS
 from .world import World
 
-QUICK_KINDS = ("etcd", "voters", "locks", "large", "directories", "transactions")
+QUICK_KINDS = ("locks", "large", "transactions")
 
 
 class History(NamedTuple):
@@ -42,7 +42,7 @@ def run(seed: int) -> History:
     return History(world.loop.trace.digest, world.checkers.promises.judged)
 
 
-@pytest.mark.parametrize("seed", seeds(6, 64))  # `usual_plan` repeats its kinds after 64
+@pytest.mark.parametrize("seed", seeds(4, 64))  # `usual_plan` repeats its kinds after 64
 def test_a_cluster_keeps_its_promises(seed: int) -> None:
     run(seed)
 

@@ -193,6 +193,7 @@ def damaged(file: Path, kept: int, more: bytes) -> Path:
     return file
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("more", [b"", b"\xff" * 4000], ids=["cut off", "spoiled"])
 @pytest.mark.parametrize(("kept", "code"), [(12, 2), (6_000, 1)], ids=["at once", "later"])
 def test_a_damaged_trace_is_reported(

@@ -81,6 +81,7 @@ def test_nothing_is_drawn_outside_the_picture() -> None:
     assert all(0 < float(e.attrib["y"]) < height for e in placed)
 
 
+@pytest.mark.slow
 def test_tiers_beyond_the_limit_are_only_counted() -> None:
     tiers = {f"n{n}/cold": [(99.0, "DOWN")] for n in range(MAX_BANDS + 1)}
     found = texts(draw([scene(tiers=tiers)]))
@@ -137,6 +138,7 @@ def test_of_too_many_maps_the_first_and_the_newest_are_kept(
     assert [seen.map.version - first for seen in watcher.seen_maps] == [0, 3, 4]
 
 
+@pytest.mark.slow
 def test_bench_draws_what_it_measured(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "bench.svg"
     ran = run("bench", "--requests", "50", "--picture", str(file), "--json")

@@ -76,6 +76,7 @@ def test_a_rotation_of_one_key_ends_although_that_is_revoked(run: Run, keys: Pat
     assert run("keygen", "--out", str(keys), "--rotate", "finish").code == 0
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("stem", ["nodes/n3", "clients/web/client", "client", "cluster"])
 @pytest.mark.parametrize("done", [1, 2])
 def test_a_revoked_key_that_is_left_on_a_node_stays_out_when_its_name_is_reused(

@@ -41,6 +41,7 @@ def test_large_values_of_each_kind_come_back_as_they_were(client: Any) -> None:
     assert (found == array + 1).all()
 
 
+@pytest.mark.slow_after_first
 def test_the_calls_on_one_key_treat_a_large_value_like_any(client: Any) -> None:
     assert (client.replace("k", LARGE), client.add("k", LARGE, 100)) == (False, True)
     assert (client.add("k", OTHER), client.add("k", 1)) == (False, False)

@@ -38,6 +38,7 @@ def stuck(triple: ServedCluster, threads: int, read: Callable[[str], object]) ->
         assert list(reads) == [None] * threads
 
 
+@pytest.mark.slow
 def test_200_threads_need_few_connections_and_do_not_wait_for_each_other(
     triple: ServedCluster,
 ) -> None:

@@ -102,6 +102,7 @@ def test_a_client_reads_its_own_writes(near: Client) -> None:
         assert near.get_many(["k", "absent"]) == {"k": number}
 
 
+@pytest.mark.slow
 def test_threads_read_the_writes_of_each_other(near: Client) -> None:
     """A read in flight in one thread while another writes must not bring the old value back."""
     near.set("k", 0)

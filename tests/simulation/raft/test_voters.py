@@ -36,6 +36,7 @@ def live_through(seed: int, path: Path, patch: pytest.MonkeyPatch, steps: int = 
 SEEDS = [pytest.param(seed, marks=pytest.mark.slow if seed % 5 else ()) for seed in range(16)]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", SEEDS)
 def test_no_command_is_lost_or_changed_while_the_voters_change(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -46,6 +46,7 @@ def test_no_burst_is_let_in_where_one_window_follows_another(memory: Memory) -> 
     assert [bool(ask(memory, 5)) for _ in range(5)] == [True] + [False] * 4
 
 
+@pytest.mark.slow
 def test_a_call_is_allowed_after_retry_after_and_not_much_sooner(memory: Memory) -> None:
     rng = random.Random(7)
     refused = 0

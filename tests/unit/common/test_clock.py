@@ -54,6 +54,7 @@ _Attendant._run(node, Mock())
 """
 
 
+@pytest.mark.slow
 @pytest.mark.processes
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="only Linux has this clock")
 def test_a_night_of_sleep_does_not_end_the_start_of_a_local_node(tmp_path: Path) -> None:

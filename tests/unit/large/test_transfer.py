@@ -154,6 +154,7 @@ ENDS: dict[str, Callable[[Three], object]] = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("end", ENDS)
 def test_all_copies_of_the_chunks_leave_however_their_value_ends(three: Three, end: str) -> None:
     three.set("k", value(1), None, "t")

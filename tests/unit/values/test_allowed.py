@@ -297,6 +297,7 @@ def probing_alike(bits: int) -> list[int]:
     return keys
 
 
+@pytest.mark.slow
 def test_keys_that_probe_the_same_slots_are_refused() -> None:
     items = [one for key in probing_alike(17) for one in (key, None)]
     with pytest.raises(SerializationError, match="colliding"):

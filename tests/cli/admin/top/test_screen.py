@@ -79,6 +79,7 @@ def pressed(
     return asyncio.run(drive())
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("keys", "chosen"),
     [
@@ -102,6 +103,7 @@ def test_keys_move_sort_and_filter(keys: str, chosen: str) -> None:
     assert pressed(keys)[:2] == (chosen, [])
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("keys", "orders"),
     [
@@ -130,6 +132,7 @@ def test_the_question_says_what_will_happen() -> None:
     assert "Drain n3/cold? Its 10 entries (2.0 KiB) will be moved" in " ".join(pressed("G d").lines)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("size", [(200, 60), (40, 12), (20, 3), (1, 1)])
 def test_the_keys_work_in_a_terminal_of_any_size(size: tuple[int, int]) -> None:
     seen = pressed("? j q / x esc G d y", size=size, facts=("a long note " * 9,) * 5)
@@ -207,6 +210,7 @@ cli(["top"], obj=session(), prog_name="tiercluster")
 """
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("ending", "colours"), [("ctrl-c", {}), ("SIGTERM", {"NO_COLOR": "1"})])
 def test_top_draws_on_a_real_terminal_obeys_keys_and_restores_it(
     ending: str, colours: dict[str, str]

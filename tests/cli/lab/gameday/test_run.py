@@ -66,6 +66,7 @@ def test_a_game_day_is_good_if_every_promise_holds(world: Rehearsal) -> None:
     assert world.keys() == [], "its keys are still there"
 
 
+@pytest.mark.slow
 def test_a_lower_tier_is_given_work_first(world: Rehearsal) -> None:
     report = play(world, "corrupt", target="n2/cold")
     assert report.is_good
@@ -74,6 +75,7 @@ def test_a_lower_tier_is_given_work_first(world: Rehearsal) -> None:
     assert any(str(key).startswith("fill-corrupt-n2-") for key in read)
 
 
+@pytest.mark.slow
 def test_values_lost_with_a_tier_are_written_again(world: Rehearsal) -> None:
     def forgetful(key: str, value: Any) -> Any:
         return None if key.startswith("fill") else value
@@ -116,6 +118,7 @@ def test_a_stale_read_is_found(world: Rehearsal) -> None:
     assert any("FAILED" in line for line in report.lines())
 
 
+@pytest.mark.slow
 def test_keys_with_several_writers_are_checked_for_linearizability(world: Rehearsal) -> None:
     world.on_get, world.least_calls = oldest("contended"), 500
     report = play(world, "eio")

@@ -345,6 +345,7 @@ def drain_disk(world: World, node: str) -> None:
     world.commit(Drained(id=node, by=node, node=node, tiers=cold, incarnation=member.incarnation))
 
 
+@pytest.mark.slow
 def test_a_hand_over_waits_for_as_long_as_a_member_that_lacks_copies_has_its_disk_drained() -> None:
     world = stopping_while_n2_lacks(700)
     drain_disk(world, "n2")

@@ -73,6 +73,7 @@ def test_the_reads_of_one_request_go_to_the_disk_in_one_message() -> None:
     assert world.answers[rid][2] == b"v" * 20
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(
     ("portion_s", "deadline_s", "portions"),
     [(0.1, 60.0, 20), (0.2, 1.0, 3), (0.3, 60.0, 0)],
@@ -220,6 +221,7 @@ def burst(world: World, writers: int, first_key: int = 1000) -> list[int]:
     return rids
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("memory", [(Tier.HOT, Tier.WARM), (Tier.HOT,), (Tier.WARM,)])
 def test_many_large_writes_at_once_lose_nothing(memory: tuple[Tier, ...]) -> None:
     world = only(*memory, Tier.COLD, config=node_settings(cold=64 * MiB))

@@ -50,6 +50,7 @@ def test_keys_that_are_missed_once_do_not_displace_others_from_a_full_disk() -> 
     assert read_through(world, range(100)) > 80  # LRU has none
 
 
+@pytest.mark.slow
 def test_replicas_drop_entries_that_their_owner_does_not_admit() -> None:
     world = selective(World())
     read_through(world, range(5000, 5100))
@@ -58,6 +59,7 @@ def test_replicas_drop_entries_that_their_owner_does_not_admit() -> None:
     assert gone.isdisjoint(world.peer.rows)
 
 
+@pytest.mark.slow
 def test_only_an_owner_refuses_admission() -> None:
     world = selective(World())
     before = counter(world, "not_admitted")
@@ -93,6 +95,7 @@ def test_a_disk_with_room_admits_everything() -> None:
     assert counter(world, "not_admitted") == counter(world, "second_chances") == 0
 
 
+@pytest.mark.slow
 def test_a_disk_whose_keys_were_deleted_has_room() -> None:
     world = selective(World())
     for number in range(2600):
@@ -229,6 +232,7 @@ def test_from_a_full_disk_an_entry_moves_up_at_its_third_read_or_its_last_chance
 # --- dead bytes ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("size", [100, 3000, 30_000, 200_000])
 def test_dead_bytes_leave_the_disk_before_live_ones(size: int) -> None:
     world = only(Tier.WARM, Tier.COLD)  # warm does not take the largest

@@ -248,6 +248,7 @@ def test_a_long_request_leaves_its_demotions_to_the_next_tick() -> None:
     assert counter(world, "demoted") > before
 
 
+@pytest.mark.slow
 def test_a_disk_that_was_lent_room_returns_to_its_size_and_keeps_what_is_alive() -> None:
     world = World(node_settings(cold=4 * MiB), is_alone=True)
     disk = world.shard.store.packed.disk

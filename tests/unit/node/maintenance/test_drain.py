@@ -156,6 +156,7 @@ def test_a_tier_whose_drain_has_ended_is_not_used_even_as_the_last_resort() -> N
     assert world.place("after") == "remote"
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("health", [Health.UP, Health.DOWN])
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM, Tier.COLD])
 def test_a_drain_that_is_called_off_after_its_end_here_gives_the_tier_back(

@@ -49,6 +49,7 @@ def run_to_the_end(world: RedisWorld) -> int:
     return operations
 
 
+@pytest.mark.slow
 def test_a_batch_applies_all_its_writes_or_none_and_keeps_no_replies() -> None:
     batch = "MULTI", *READS, "SET a 1", "GET large", "SET b 1", *READS, "MSET c 1 d 1", "EXEC"
     outcomes = set()

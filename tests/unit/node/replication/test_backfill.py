@@ -40,6 +40,7 @@ def test_a_replica_has_values_of_any_size(size: int) -> None:
     assert (cluster.lacking(values), cluster.incomplete) == ([], {})
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("tier", TIERS)
 def test_a_tier_that_comes_back_empty_is_backfilled_for_own_and_replicated_slots(
     tier: Tier,
@@ -176,6 +177,7 @@ def test_a_disk_that_was_replaced_by_an_empty_one_is_noticed_by_the_next_write()
     assert cluster.lacking(values) == []
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_noticed", [True, False])
 def test_reads_push_nothing_out_of_memory_while_the_disk_fails(is_noticed: bool) -> None:
     cluster, values = backfilled()
@@ -308,6 +310,7 @@ def test_a_dead_disk_is_drained_at_once_if_the_others_are_complete() -> None:
     assert left_behind(cluster, "n1") == {0}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("tier", [Tier.HOT, Tier.WARM])
 def test_memory_that_was_out_when_its_drain_began_is_moved_once_it_is_back(tier: Tier) -> None:
     cluster, values = backfilled()
@@ -342,6 +345,7 @@ def stopped() -> tuple[Cluster, dict[bytes, bytes]]:
     return cluster, values
 
 
+@pytest.mark.slow
 def test_a_restart_of_a_minute_copies_nothing_to_the_others() -> None:
     cluster, values = stopped()
     assert cluster["n2"].counter("backfill_waits_for_restart") == 1
@@ -356,6 +360,7 @@ def test_a_restart_of_a_minute_copies_nothing_to_the_others() -> None:
     assert copied + kept == sum("n1" in cluster.holders(name) for name in values)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("why", ["it stays away", "another stops", "a tier is drained"])
 def test_the_others_copy_a_stopped_nodes_share_when_they_cannot_wait_for_it(why: str) -> None:
     cluster, values = stopped()
@@ -369,6 +374,7 @@ def test_the_others_copy_a_stopped_nodes_share_when_they_cannot_wait_for_it(why:
     assert "n2" not in {node for node, _ in cluster.lacking(values)}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("why", ["its disk is out", "it takes too long"])
 def test_the_others_copy_if_the_node_is_back_but_cannot_be_backfilled(why: str) -> None:
     cluster, values = stopped()
@@ -384,6 +390,7 @@ def test_the_others_copy_if_the_node_is_back_but_cannot_be_backfilled(why: str) 
     assert set(cluster.incomplete) <= {"n1"}
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("tier", TIERS)
 def test_a_backfill_waits_for_a_tier_that_has_the_only_copies(tier: Tier) -> None:
     cluster, values = stopped()

@@ -132,6 +132,7 @@ def test_no_disk_is_read_to_check_large_values(monkeypatch: pytest.MonkeyPatch) 
     assert [blocks_read(cluster, node) for node in cluster.nodes] == [[], [], []]
 
 
+@pytest.mark.slow
 def test_a_block_of_small_values_is_read_once_and_its_versions_are_forgotten_later() -> None:
     cluster = Returning(4000, 1500)
     cluster.start()

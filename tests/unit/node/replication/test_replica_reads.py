@@ -55,6 +55,7 @@ def scanned(cluster: Cluster, node: str, to_delete: bool = False) -> list[bytes]
     return keys
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("keep", [False, True])
 @pytest.mark.parametrize("tier", TIERS)
 def test_entries_of_a_failed_tier_are_read_from_the_replicas(tier: Tier, keep: bool) -> None:

@@ -73,6 +73,7 @@ def test_a_new_owner_sends_on_the_changes_that_only_it_got(changes: str) -> None
     assert entry(cluster, "n2", name) == entry(cluster, "n3", name) == expected
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("changes", CHANGES)
 def test_a_replica_that_is_ahead_of_the_new_owner_is_backfilled(changes: str) -> None:
     cluster, name = three()
@@ -139,6 +140,7 @@ def test_a_backfill_that_is_cut_short_leaves_no_half_of_a_transaction(
         assert entry(cluster, "n3", pair[1]) is None
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("changes", ["set", "delete", "touch"])
 @pytest.mark.parametrize("first", ["SET {} both", "DEL {}", "EXPIRE {} 9"])
 @pytest.mark.parametrize("lacks", ["n2", "n3", "nobody"])
@@ -282,6 +284,7 @@ def test_a_new_owner_that_was_out_of_sync_takes_the_entries_of_a_replica(
     assert cluster.lacking(values) == []
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("count", "replicas"), [(4, 2), (5, 2), (6, 3)])
 @pytest.mark.parametrize("lacking", [*product(("out_of_sync", "catching_up"), repeat=2)])
 def test_the_temporary_replica_of_two_replicas_hands_on_the_entries_of_a_dead_owner(

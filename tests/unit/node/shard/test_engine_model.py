@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.unit.node.engine_model import (
     ShardAgainstHistories,
     WithReplicas,
 )
 
-TestAlone = ShardAgainstHistories.TestCase
+TestAlone = pytest.mark.slow(ShardAgainstHistories.TestCase)
 TestWithReplicas = WithReplicas.TestCase

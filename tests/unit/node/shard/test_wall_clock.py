@@ -46,7 +46,8 @@ WALL_CLOCK = {
 def test_the_wall_clock_is_read_where_it_decides_nothing_and_nowhere_else() -> None:
     found = set()
     for path in PACKAGE.rglob("*.py"):
-        for node in ast.walk(ast.parse(path.read_text())):
+        source = path.read_text()
+        for node in ast.walk(ast.parse(source if "time." in source else "")):
             if isinstance(node, ast.Attribute) and (node.attr, ast.unparse(node.value)) in {
                 ("time", "time"),
                 ("time_ns", "time"),

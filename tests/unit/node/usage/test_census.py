@@ -150,6 +150,7 @@ def test_tags_and_rate_limits_on_disk_count_for_their_namespace() -> None:
     assert world.held()[b"a:b"].entries == 7
 
 
+@pytest.mark.slow
 def test_a_sample_misses_neither_a_small_namespace_nor_a_few_large_values(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -237,6 +238,7 @@ def test_a_name_that_could_not_be_read_is_found_by_a_later_count() -> None:
     assert b"old" in [one.namespace for one in world.shard.usage(world.now).held]
 
 
+@pytest.mark.slow
 def test_a_count_takes_many_turns_and_goes_on_while_the_store_changes(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

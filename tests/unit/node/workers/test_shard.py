@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 from unittest.mock import Mock, patch
 
+import pytest
 import zmq
 
 from tests.unit.node.shard_world import settings
@@ -75,6 +76,7 @@ def test_no_thread_runs_while_the_process_is_frozen() -> None:
     assert not [at for at in beats if began + 0.01 < at < began + 0.19]
 
 
+@pytest.mark.slow
 def test_a_broken_invariant_ends_the_shard_without_a_clean_close() -> None:
     reports: list[ShardReport] = []
     worker = ShardWorker(settings(), "t", reports.append)

@@ -22,6 +22,7 @@ def pass_by(world: World, seconds: float) -> None:
         world.step(1.0)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("seed", range(12))  # a link that is closed now and then is so at some
 def test_h17_the_first_election_after_an_idle_time_finds_a_leader(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
