@@ -29,6 +29,7 @@ def test_redis_py_passes_its_own_tests_on_the_redis_port() -> None:
     run("tests.redis_suite")
 
 
+@pytest.mark.alone  # the programs keep their default timeouts, such as the 5 s of redis-py
 def test_programs_for_redis_work_as_documented() -> None:
     command = [sys.executable, "-m", "tests.redis_programs"]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=TIMEOUT_S)
