@@ -25,6 +25,7 @@ from tiercluster.errors import TierclusterError, Unauthorized
 
 KEYS = [f"k{i}" for i in range(100)]
 RENEWED = "keys_renewed"
+RECONNECT_S = 2.0  # as docs/security.md says: `status` does not show a cut connection at once
 LOOK_S = 0.3  # instead of 5, between a client's checks of its directory
 
 
@@ -47,6 +48,10 @@ def rotate(cluster: ClusterUnderTest, keys: Path, step: str, *more: str) -> None
     assert done.code == 0, done.err
     for node in cluster.ids:
         tell(cluster, node)
+        if step == "switch":
+            time.sleep(RECONNECT_S)
+            done = cluster.cli("status", "--wait")
+            assert done.code == 0, done.err
 
 
 def tell(cluster: ClusterUnderTest, node: str) -> None:

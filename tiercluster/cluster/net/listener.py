@@ -29,7 +29,7 @@ class Listener:
     """Binds a server socket and changes its CURVE key. Not thread-safe.
 
     A bound socket uses a new key only from its next bind on. So the port is released and bound
-    again: connections are lost, and made again within milliseconds."""
+    again: connections are lost, and made again within tenths of a second."""
 
     def __init__(self, socket: Socket, address: str) -> None:
         self._socket, self._address = socket, address
