@@ -1,6 +1,8 @@
 """The table of planted bugs, as docs/simulation.md has it: what finds each, and in how many worlds.
 
 python -m tests.simulation.planting_table [NAME ...]      all bugs: some 6 minutes
+
+What each seed finds goes to stderr. The last of them is the seed to give the `Bug`.
 """
 
 from __future__ import annotations
@@ -23,9 +25,12 @@ def invariant_cell(name: str) -> str:
 
 def worlds(name: str) -> str:
     """The number of worlds, from seed 0, until the expected invariant finds the bug."""
-    seeds = (seed for seed in range(MAX_WORLDS) if found_in(name, seed) in BUGS[name].found)
-    first = next(seeds, None)
-    return f"more than {MAX_WORLDS}" if first is None else str(first + 1)
+    for seed in range(MAX_WORLDS):
+        found = found_in(name, seed)
+        print(f"seed {seed}: {found or 'nothing'}", file=sys.stderr)
+        if found in BUGS[name].found:
+            return str(seed + 1)
+    return f"more than {MAX_WORLDS}"
 
 
 def main() -> None:

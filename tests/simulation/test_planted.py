@@ -28,7 +28,10 @@ def seed_that_finds(name: str) -> int:
         if found in bug.found:
             return seed
         others.add(found)
-    pytest.fail(f"{name}: {sorted(bug.found)} not in worlds {bug.seed} to {seed}, but {others}")
+    pytest.fail(
+        f"{name}: {sorted(bug.found)} not in worlds {bug.seed} to {seed}, but {others}\n"
+        f'To find a new seed: python -m tests.simulation.planting_table "{name}"'
+    )
 
 
 @pytest.mark.slow
