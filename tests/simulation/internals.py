@@ -92,6 +92,11 @@ def visible(node: SimNode, key: bytes) -> Found | None:
     return Found(record.version, record.flags, expires, record.value, place, address)
 
 
+def holders_of(node: SimNode, key: bytes) -> tuple[str, ...]:
+    """The key's owner and then its replicas, by this node's map."""
+    return tuple(_engine(node).replica_state.table[slot_of(key)])
+
+
 def is_torn(node: SimNode, key: bytes) -> bool:
     """Whether the node forgets this key as soon as its slot has another owner."""
     uncommitted = _engine(node).sender.uncommitted

@@ -140,9 +140,10 @@ class LargeUsers:
     # --- what clients do ------------------------------------------------------------------------
 
     def _work(self) -> Procedure[None]:
+        calls = dict.fromkeys(self._plan.only_calls, 1.0) or CALLS
         while self._is_on:
             yield Pause(self._random.uniform(0.0, 0.3))
-            (name,) = self._random.choices([*CALLS], [*CALLS.values()])
+            (name,) = self._random.choices([*calls], [*calls.values()])
             with suppress(TierclusterError):
                 yield from getattr(self, f"_{name}")(self._random.choice(KEYS))
 

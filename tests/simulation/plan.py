@@ -72,8 +72,10 @@ ALL_STOP = (*FAULTS, ("stop_all", 10))
 PLANNED = (("drain", 10), ("roll", 10), ("restart_all", 3))
 PLANNED_FOR_ALL = (*PLANNED, ("restart_all", 7))
 # scenarios that take thousands of worlds to arise by chance
-RARE = (("alone", 10), ("doubt", 10), ("ousted", 10), ("lopsided", 10), ("scatter", 10))
-# the methods of `trials.Trials`
+RARE = tuple(
+    (name, 10) for name in ("alone", "doubt", "ousted", "lopsided", "lopsided_twice", "scatter")
+)
+# the methods of `trials.Trials` among which a world chooses
 TRIALS = ("stuck", "walled_in", "most_die", "minority", "recovery", "recovery_after_a_cut")
 OF_A_DOMAIN = (("crash_domain", 12), ("pause_domain", 6), ("isolate_domain", 6), ("stop_domain", 6))
 # The voters, who come first and share no host, and "ZONE/HOST" of each node.
@@ -146,7 +148,7 @@ class Plan:
     is_full: bool = False  # clients read fillers and then store them, many more than fit
     is_on_etcd: bool = False  # the map, and not among the nodes
     voters: int = 0  # nodes that vote at first; operators change that. None: all, for ever
-    trial: str = ""  # at the end of a world with voters: one of TRIALS
+    trial: str = ""  # at the end of a world with voters: a method of `trials.Trials`
     snapshots: float = 0.05  # probability that a lagging node learns only the newest map
     has_users: bool = False  # all kinds of calls and sizes, Redis ports, and small caps
     has_near_cache: bool = False  # one of the users
@@ -168,6 +170,7 @@ class Plan:
     has_shards: bool = False  # the further nodes of a host are named like the shards of its first
     has_transactions: bool = False  # Redis clients use MULTI, WATCH and scripts (`transactors`)
     has_directories: bool = False  # they are emptied, damaged and put back (`directories`)
+    only_calls: tuple[str, ...] = ()  # of `transactors` or `large_users`, equally often; none: all
 
     @property
     def all_keys(self) -> tuple[bytes, ...]:
@@ -630,6 +633,8 @@ def idle_plan(plan: Plan) -> Plan:
 def rough_plan(seed: int, *faults: str, victims: tuple[str, ...] = ()) -> Plan:
     """A world in which much goes wrong (only ``faults``, if any are named) and everybody wants the
     same few keys."""
+    if unknown := set(faults) - dict(ALL_STOP + RARE).keys():
+        raise ValueError(f"no such faults: {sorted(unknown)}")
     weights = tuple(fault for fault in ALL_STOP + RARE if fault[0] in faults) or FAULTS
     return replace(
         plan_of(seed),

@@ -32,6 +32,7 @@ from tiercluster.tiermap import machine
 
 from .checkers import NO_LEASE
 from .copies import OLDER
+from .misses import COMPLETE, LOST
 from .planted_checks import CHECK_BUGS, NO_MIN_EPOCHS, SAME_VERSIONS
 from .planted_clocks import CLOCK_BUGS
 from .planted_copies import COPY_BUGS
@@ -188,7 +189,12 @@ BUGS: dict[str, Bug] = (
             every_s=3.0,
         ),
         "late requests served": Bug(
-            wrapped(Gate, "check", _no_deadline), 35, only(STALE), ("cut_client",)
+            wrapped(Gate, "check", _no_deadline),
+            2,
+            only(STALE),
+            ("cut_client",),
+            counts=0.0,
+            mute=(COMPLETE, LOST),
         ),
         "one report is a majority": Bug(
             set_to(
@@ -264,11 +270,10 @@ BUGS: dict[str, Bug] = (
         ),
         "a node that missed a change of voters asks nobody": Bug(
             set_to(quorum, "ALONE_S", math.inf),
-            39,
+            0,
             only(WELL),
-            ("isolate", "pause", "stop"),
-            every_s=0.6,
             voters=3,
+            trial="missed_change",
         ),
         "a stop taken for silence": Bug(
             set_to(ServingLease, "stalled", lambda self, now: None),

@@ -9,8 +9,21 @@ from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.wall_clock import WallClock
 
 from .lockers import ONE
-from .misses import LOST
+from .misses import COMPLETE, LOST
+from .plan import numbered_keys
 from .planting import EXPIRED, WELL, Bug, only, set_to, wrapped
+
+# A single node is stopped again and again, so that all it knows comes from its own disk.
+ALONE = {"nodes": 1, "late": 0, "voters": 0, "is_on_etcd": False, "has_clock_steps": True}
+WITH_TTLS = ALONE | {
+    "work": ("stop_all",),
+    "keys": numbered_keys(40),
+    "call_every_s": 0.01,
+    "counts": 0.0,
+    "rough_s": 15.0,
+}
+WITH_LOCKS = ALONE | {"faults": (("restart_all", 1),), "fault_every_s": 1.5, "rough_s": 20.0}
+REBOOTS = {"has_reboots": True}
 
 
 def _anew_at_each_tick(original: Any) -> Any:
@@ -23,18 +36,34 @@ def _anew_at_each_tick(original: Any) -> Any:
 
 CLOCK_BUGS = {
     "a node waits until its clock reaches its last loss": Bug(
-        wrapped(Lifecycle, "_hold_down", _anew_at_each_tick), 8, only(WELL), has_clock_steps=True
+        wrapped(Lifecycle, "_hold_down", _anew_at_each_tick),
+        1,
+        only(WELL),
+        ("crash",),
+        ("n2",),
+        every_s=0.5,
+        changes={"has_clock_steps": True, "call_every_s": 0.3, "rough_s": 12.0},
     ),
     "the wall clock tells how long a node was stopped": Bug(
         set_to(WallClock, "is_same_boot", lambda self, stamp, now: False),
-        1,
+        0,
         only(LOST),
-        has_clock_steps=True,
+        mute=(COMPLETE,),
+        has_stops=True,
+        changes=WITH_TTLS,
     ),
     "no time has passed if the clock was set back in a reboot": Bug(
-        set_to(wall_clock, "MAX_DOWNTIME_S", 0.0), 45, only(EXPIRED), has_clock_steps=True
+        set_to(wall_clock, "MAX_DOWNTIME_S", 0.0),
+        1,
+        only(EXPIRED),
+        has_stops=True,
+        changes=WITH_TTLS | REBOOTS,
     ),
     "locks are not doubted after a reboot": Bug(
-        set_to(locks, "_with_doubt", lambda report: report), 87, only(ONE), has_clock_steps=True
+        set_to(locks, "_with_doubt", lambda report: report),
+        0,
+        only(ONE),
+        has_locks=True,
+        changes=WITH_LOCKS | REBOOTS,
     ),
 }

@@ -15,6 +15,7 @@ from tiercluster.tiermap import ReplicaOutOfSync, machine
 from .checkers import GAPS_ARE_KNOWN
 from .copies import OLDER
 from .misses import COMPLETE, LOST
+from .plan import numbered_keys
 from .planting import COUNTED, EXPIRED, LASTING, WELL, Bug, only, set_to, wrapped
 
 OWNERS_GO = ("crash", "kill", "pause", "isolate")
@@ -113,7 +114,12 @@ COPY_BUGS: dict[str, Bug] = {
         spikes=0.2,
     ),
     "epochs that do not rise": Bug(
-        wrapped(ReplicaState, "_begin", _same_epoch), 0, only(OLDER), ("cut",), every_s=1.5
+        wrapped(ReplicaState, "_begin", _same_epoch),
+        2,
+        only(OLDER),
+        ("scatter",),
+        every_s=2.0,
+        on_quorum_loss="serve",
     ),
     "a node that is out of sync keeps its copies": Bug(
         wrapped(ReplicaState, "_compare", _holds_on), 0, only(OLDER), ("cut",), every_s=1.5
@@ -129,10 +135,12 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "an absent key is not dropped": Bug(
         wrapped(Verbs, "_remove", _drops_what_is_there),
-        6,
+        0,
         only(OLDER),
         ("depose",),
         every_s=2.0,
+        counts=0.0,
+        changes={"keys": numbered_keys(40), "call_every_s": 0.015},  # so that owners evict some
     ),
     "a clear is not copied": Bug(
         set_to(ReplicationSender, "clear", lambda self, *args: None),
@@ -140,23 +148,25 @@ COPY_BUGS: dict[str, Bug] = {
         only(OLDER),
         ("depose",),
         every_s=2.0,
+        changes=LASTING,
     ),
     "the idempotency key is not replicated": Bug(
         set_to(ReplicationReceiver, "_remember_write", lambda self, *args: None),
-        39,
+        1,
         only(COUNTED),
-        ("kill",),
-        every_s=3.0,
-        counts=0.6,
+        ("lopsided",),
+        every_s=2.0,
+        replicas=3,
+        counts=1.0,
+        changes=LASTING,
     ),
     "a new owner does not send its uncommitted suffix": Bug(
         set_to(ReplicationSender, "send_uncommitted", lambda self: None),
-        40,
+        2,
         only(OLDER),
-        ("kill",),
-        every_s=1.0,
+        ("lopsided",),
+        every_s=2.0,
         replicas=3,
-        spikes=0.1,
     ),
     "maps passed over are no gap": Bug(
         wrapped(ReplicaState, "_compare", _knows_of_no_gap),

@@ -16,6 +16,15 @@ from tiercluster.node.entries.tiering import Tiering
 from .large_users import KEPT, LEFT, WHOLE
 from .planting import Bug, only, set_to, wrapped
 
+# Nothing explains a miss: no delete, no fault and no eviction.
+NO_EXCUSES = {
+    "only_calls": ("get", "set"),
+    "faults": (),
+    "work": (),
+    "evicts_large_values": False,
+    "cold_bytes": 2**23,
+}
+
 
 def _named_after_its_key(original: Any) -> Any:
     def begin(self: Any, encoded_key: bytes, *rest: Any) -> None:
@@ -77,8 +86,8 @@ LARGE_BUGS = {
         wrapped(collector.Collector, "_answered", _silence_is_absence), 1, KEPT
     ),
     "a reader that is overtaken does not look again": _bug(
-        set_to(Api, "_read_again", _never_again), 13, KEPT
-    ),
+        set_to(Api, "_read_again", _never_again), 1, KEPT
+    )._replace(changes=NO_EXCUSES),
     "replicas do not collect their chunks": _bug(
         wrapped(Tiering, "_put_chunk", _only_as_owner), 1, LEFT
     ),

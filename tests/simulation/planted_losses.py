@@ -16,7 +16,7 @@ from tiercluster.node.replication import replica_reads
 from tiercluster.node.tiers.entry import COLD
 
 from .misses import ABSENT, COMPLETE, LOST
-from .planting import EXPIRED, STALE, Bug, all_of, only, set_to, wrapped
+from .planting import COPIES, EXPIRED, STALE, Bug, all_of, only, set_to, wrapped
 
 
 def _in_another_order(original: Any) -> Any:
@@ -95,8 +95,13 @@ LOSS_BUGS: dict[str, Bug] = {
         has_moves=True,
     ),
     "a replica's answer is taken for another key": _of_users(
-        wrapped(replica_reads, "_found", _in_another_order), 13, "another key's value", COMPLETE
-    ),
+        wrapped(replica_reads, "_found", _in_another_order),
+        0,
+        "another key's value",
+        COMPLETE,
+        LOST,
+        *COPIES,
+    )._replace(changes={"work": ("sicken",)}),
     "a touch below hot is forgotten": _of_users(
         wrapped(EntryStore, "retime", _only_in_hot), 0, EXPIRED
     ),

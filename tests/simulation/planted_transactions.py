@@ -145,7 +145,7 @@ TRANSACTION_BUGS = {
     ),
     "a backfill overwrites divergent writes one by one": _bug(
         set_to(UncommittedSuffix, "tear", lambda self, source, ops: None),
-        2,
+        1,
         WHOLE,
         "lopsided_twice",
         every_s=3.0,
@@ -153,10 +153,9 @@ TRANSACTION_BUGS = {
     ),
     "a replica keeps the first attempt of an aborted EXEC": _bug(
         set_to(Verbs, "send_again", lambda self, entries, slot: None),
-        54,
+        0,
         VOID,
-        "lopsided",
-        every_s=2.0,
         replicas=3,
+        changes={"only_calls": ("fatal_watch",), "faults": (), "rough_s": 6.0},
     ),
 }

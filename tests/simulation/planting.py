@@ -17,7 +17,6 @@ from .plan import (
     MANY,
     SMALL_TIER_BYTES,
     Plan,
-    clocks_plan,
     directories_plan,
     domains_plan,
     full_plan,
@@ -123,7 +122,6 @@ class Bug(NamedTuple):
     has_returns: bool = False  # likewise
     has_stops: bool = False  # likewise
     has_moves: bool = False  # likewise
-    has_clock_steps: bool = False  # likewise
     has_directories: bool = False  # likewise
     has_transactions: bool = False  # in the rough world
     changes: Mapping[str, Any] = MappingProxyType({})  # to the plan, of whichever kind
@@ -138,8 +136,6 @@ class Bug(NamedTuple):
             return moves_plan(plan_of(seed))
         if self.has_stops:
             return stops_plan(plan_of(seed))
-        if self.has_clock_steps:
-            return clocks_plan(plan_of(seed))
         if self.has_domains:
             return domains_plan(plan_of(seed))
         if self.has_returns:

@@ -10,19 +10,23 @@ from collections import Counter
 from collections.abc import Generator, Sequence
 from hashlib import sha1
 from itertools import count, islice
+from math import inf
 from random import Random
 from typing import Any
 
 from tiercluster.values.keys import DATABASES
 
+from . import internals
 from .atomicity import TOUCH_S, Atomicity, Step
 from .checkers import Checkers
 from .loop import Loop
+from .network import Network
 from .node_model import SimNode
 from .plan import Plan, Tag
 from .redis_seat import HUNG_UP, RedisSeat
 
 EVERY_S = 0.025  # between two visits, on average
+SETTLED_S = 4.0  # until no slot is so new that the outcome of a retry is unknown
 MAX_VISITS = 40  # at a time: a node that is cut off gets new ones while the others wait
 BUSY_TAGS = 2  # get half of all visits; the keys of the others have time to sink to the disk
 # Bytes, with their weights. Only a disk takes the largest, and a replica remembers no answer with
@@ -65,11 +69,15 @@ Visit = Generator[list[Command] | float, Any, Any]
 class Transactors:
     """Visits until `stop`."""
 
-    def __init__(self, loop: Loop, plan: Plan, nodes: list[SimNode], checkers: Checkers) -> None:
+    def __init__(
+        self, loop: Loop, plan: Plan, nodes: list[SimNode], network: Network, checkers: Checkers
+    ) -> None:
+        self._network, self._may_kill_at = network, loop.now + SETTLED_S
         self._loop, self._nodes, self._tags = loop, nodes, plan.tags
         self._reached = checkers.reached
         self._judge = Atomicity(loop, plan.tags, checkers)
         self._random = Random(f"transactors {plan.seed}")
+        self._visits = [(name, 1) for name in plan.only_calls] or VISITS
         self._numbers = count(1)
         self._visitors = Counter[Tag]()
         self._is_on = True
@@ -90,7 +98,7 @@ class Transactors:
             tag = self._random.choice(tags)
             # Writers that queue up during a failover would overwrite whatever it has left.
             is_left_alone = self._visitors[tag] and tag not in self._tags[:BUSY_TAGS]
-            self._start("audit" if is_left_alone else self._pick(VISITS), tag)
+            self._start("audit" if is_left_alone else self._pick(self._visits), tag)
             self._loop.after(self._random.expovariate(1 / EVERY_S), self._next)
 
     def _start(self, name: str, tag: Tag) -> None:
@@ -259,6 +267,21 @@ class Transactors:
         if (yield from self._exec([step])):
             self._reached.add("WATCH passed")
             self._judge.passed_watch(step, key, since, seen)
+
+    def _fatal_watch(self, who: str, tag: Tag) -> Visit:
+        """Once in a world without other faults: the owner dies after a watched EXEC, whose changes
+        reach all replicas but the next owner."""
+        if self._loop.now < self._may_kill_at:
+            return
+        nodes = {node.name: node for node in self._nodes}
+        owner, heir, *_ = internals.holders_of(self._nodes[0], tag.first)
+        if who == f"{owner}r":  # that port would die too, and not retry
+            return
+        self._may_kill_at = inf
+        yield [_select(tag.first), [b"WATCH", _name(tag.first)]]
+        self._network.cut(owner, heir)
+        self._loop.after(0.05, nodes[owner].crash)
+        yield from self._exec([self._writing(who, "watched MULTI", tag)])
 
 
 class _Visitor:

@@ -27,7 +27,7 @@ BACK_S = 20.0  # until nodes that were away are fully synced again
 
 
 class Trials:
-    """A method for each of `plan.TRIALS`."""
+    """A method for each of `plan.TRIALS`, and `missed_change` for a planted bug."""
 
     def __init__(self, world: World) -> None:
         assert isinstance(world.consensus, ConsensusOfGroups)
@@ -93,6 +93,19 @@ class Trials:
         if last is not None:
             last.start()
         self._world._wait(self._world._is_well, BACK_S, "after the voters were started")
+        self._prove()
+
+    def missed_change(self) -> None:
+        """A voter is dead while the voters change, and returns to a log that has ended."""
+        node, other = self._nodes[self._voters[-1]], (self._non_voters or self._voters)[0]
+        raft = f"raft:{other}" if self._non_voters else ""
+        node.crash()
+        self._pass(LOST * 0.5)
+        change = ChangeVoters(id="trial", by="operator", node=other, raft=raft)
+        self._ask(self._nodes[self._voters[0]], change)
+        self._pass(0.0)
+        node.start()
+        self._world._wait(self._world._is_well, BACK_S, "after the voter was started")
         self._prove()
 
     def recovery(self) -> None:

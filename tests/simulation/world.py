@@ -248,7 +248,7 @@ class World:
     def _transactors(self) -> Transactors | None:
         if not self.plan.has_transactions:
             return None
-        return Transactors(self.loop, self.plan, self.nodes, self.checkers)
+        return Transactors(self.loop, self.plan, self.nodes, self.network, self.checkers)
 
     def _join(self) -> None:
         self.consensus.start()
