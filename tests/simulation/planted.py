@@ -179,11 +179,11 @@ BUGS: dict[str, Bug] = (
             lags=0.3,
         ),
         "a lease too long": Bug(
-            wrapped(ServingLease, "_recompute", _longer_lease), 41, only(NO_LEASE, OWNER)
+            wrapped(ServingLease, "_recompute", _longer_lease), 45, only(NO_LEASE, OWNER)
         ),
         "grants to the reported": Bug(
             wrapped(Heartbeats, "answer_ping", _grants_all),
-            23,
+            24,
             only(NO_LEASE),
             ("doubt",),
             every_s=3.0,
@@ -206,10 +206,10 @@ BUGS: dict[str, Bug] = (
             only(NO_LEASE),
         ),
         "writes applied twice": Bug(
-            set_to(RequestDedup, "knows", lambda self, client, rid: False), 12, only(COUNTED)
+            set_to(RequestDedup, "knows", lambda self, client, rid: False), 16, only(COUNTED)
         ),
         "a client that forgets its ids": Bug(
-            wrapped(session.Session, "_send", _forgetful), 3, only(COUNTED)
+            wrapped(session.Session, "_send", _forgetful), 4, only(COUNTED)
         ),
         "cas without a look": Bug(
             set_to(verbs, "_is_allowed", lambda asked, index, found: True), 1, only(CAS)
@@ -225,7 +225,7 @@ BUGS: dict[str, Bug] = (
         ),
         "requests under an old map served": Bug(
             wrapped(Gate, "_check_slots", _any_map),
-            1,
+            8,
             only(STALE, COUNTED),
             ("past",),
             ("n2",),
@@ -239,7 +239,7 @@ BUGS: dict[str, Bug] = (
         ),
         "a second chance for an entry that was replaced": Bug(
             wrapped(SecondChance, "_arrived", _takes_the_dead),
-            8,
+            10,
             only(OLDER),
             ("disk",),
             is_full=True,
@@ -277,7 +277,7 @@ BUGS: dict[str, Bug] = (
         ),
         "a stop taken for silence": Bug(
             set_to(ServingLease, "stalled", lambda self, now: None),
-            1,
+            12,
             only("alone is who hears nobody"),
             ("pause",),
             on_quorum_loss="serve",
@@ -288,7 +288,7 @@ BUGS: dict[str, Bug] = (
             only("members follow their lifecycle"),
         ),
         "generation kept": Bug(
-            wrapped(machine, "tier_recovered", _keeps_generation), 2, only("generations grow")
+            wrapped(machine, "tier_recovered", _keeps_generation), 5, only("generations grow")
         ),
         "no hold-down": Bug(
             wrapped(prober.Prober, "_hold", _no_hold_down),

@@ -131,7 +131,7 @@ CHECK_BUGS: dict[str, Bug] = {
         wrapped(Coordinator, "_propose", _taken_for_decided), 0, only("one version, one map")
     ),
     "one version for all of a turn": Bug(
-        _one_version_a_turn, 1, only("one version, two values"), ("pause",), every_s=0.6
+        _one_version_a_turn, 5, only("one version, two values"), ("pause",), every_s=0.6
     ),
     "a value cut short": Bug(wrapped(Verbs, "get", _cut_short), 1, only("a value nobody wrote")),
     "no gate for requests of one key": Bug(
@@ -144,7 +144,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "a read of one key waits for no replica": Bug(
         wrapped(ReplicationSender, "must_wait", _hasty),
-        50,
+        52,
         only(STALE),
         ("isolate",),
         every_s=1.0,
@@ -153,7 +153,7 @@ CHECK_BUGS: dict[str, Bug] = {
         mute=COPIES,
     ),
     "a batch in another order": Bug(
-        wrapped(Gathering, "answer", _in_another_order), 5, only("another key's value")
+        wrapped(Gathering, "answer", _in_another_order), 6, only("another key's value")
     ),
     "flags are not copied": Bug(
         wrapped(ReplicationSender, "put_all", _without_flags),
@@ -167,7 +167,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "answers that do not wait, by what is read": Bug(
         NO_WAIT,
-        23,
+        29,
         only(STALE),
         ("cut", "one_way", "kill", "flap"),
         every_s=0.5,
@@ -176,7 +176,7 @@ CHECK_BUGS: dict[str, Bug] = {
     ),
     "no minimum epochs, by what is read": Bug(
         NO_MIN_EPOCHS,
-        4,
+        5,
         only(STALE),
         ("pause",),
         ("n2",),

@@ -106,7 +106,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "copies taken from who owns no more": Bug(
         wrapped(ReplicationReceiver, "_refusal", _from_anybody),
-        4,
+        8,
         only(OLDER),
         ("crash", "kill", "past"),
         every_s=1.0,
@@ -187,7 +187,7 @@ COPY_BUGS: dict[str, Bug] = {
     ),
     "a write that moved is said to be done": Bug(
         set_to(ReplicationSender, "_give_up_moved", lambda self, is_same_ring: None),
-        3,
+        6,
         only(OLDER),
         ("crash", "kill"),
         every_s=1.0,

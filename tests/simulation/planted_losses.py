@@ -116,7 +116,7 @@ LOSS_BUGS: dict[str, Bug] = {
             set_to(Tiering, "pressure", property(lambda self: 0)),
             set_to(Tiering, "_drop_overflow", _drops_in_silence),
         ),
-        13,
+        22,
         COMPLETE,
     ),
     "large values have no replica": _of_users(
@@ -127,6 +127,6 @@ LOSS_BUGS: dict[str, Bug] = {
     ),
     "a scan lists only hot": _of_users(wrapped(Walk, "_own_keys", _lists_only_hot), 0, LOST),
     "a near cache is not told of a write": _of_users(
-        set_to(InvalidationTable, "invalidate", lambda self, key, slot: None), 0, STALE
+        set_to(InvalidationTable, "invalidate", lambda self, key, slot: None), 1, STALE
     )._replace(has_near_cache=True),
 }

@@ -24,7 +24,7 @@ def _out_at_once(original: Any) -> Any:
 
 PROBE_BUGS = {
     "a tier in use is never probed": Bug(
-        set_to(RoutineProbes, "tick", lambda self, now: None), 0, only(OUT), is_idle=True
+        set_to(RoutineProbes, "tick", lambda self, now: None), 1, only(OUT), is_idle=True
     ),
     "a probe has no time to sync": Bug(set_to(probes, "SYNC_S", 0.0), 1, only(BACK), is_idle=True),
     "a full disk keeps its blocks": Bug(

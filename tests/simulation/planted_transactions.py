@@ -117,13 +117,13 @@ TRANSACTION_BUGS = {
         memory_bytes=2**20,
     ),
     "an MGET keeps what it found before it waited for the disk": _bug(
-        wrapped(Verbs, "get", _looks_once), 0, WHOLE, "disk"
+        wrapped(Verbs, "get", _looks_once), 2, WHOLE, "disk"
     ),
     "a transaction keeps what it found before it waited for the disk": _bug(
-        wrapped(Transactions, "_run", _keeps_first_reads), 0, WHOLE, "disk"
+        wrapped(Transactions, "_run", _keeps_first_reads), 5, WHOLE, "disk"
     ),
     "a new owner runs a transaction again": _bug(
-        wrapped(Retries, "earlier_answer", _never_earlier), 0, ONCE, "kill", "one_way", every_s=0.8
+        wrapped(Retries, "earlier_answer", _never_earlier), 2, ONCE, "kill", "one_way", every_s=0.8
     ),
     "a script that fails keeps its changes": _bug(wrapped(View, "confined", _not_undone), 0, VOID),
     "the commands of a MULTI run one by one": _bug(
@@ -141,7 +141,7 @@ TRANSACTION_BUGS = {
         wrapped(batches, "prefixed", _in_first_database), 0, WATCHED, "depose"
     ),
     "a transaction that only reads needs no lease": _bug(
-        wrapped(Gate, "_without_lease", _reads_without_lease), 0, STALE, "pause", every_s=1.5
+        wrapped(Gate, "_without_lease", _reads_without_lease), 16, STALE, "pause", every_s=1.5
     ),
     "a backfill overwrites divergent writes one by one": _bug(
         set_to(UncommittedSuffix, "tear", lambda self, source, ops: None),

@@ -41,14 +41,14 @@ VOTER_BUGS: dict[str, Bug] = {
         STAYS_UP, 0, only(WELL), voters=3, trial="stuck"
     ),
     "a vote counts before it is tried": Bug(
-        COUNTS_AT_ONCE, 3, only(CAN_VOTE), voters=3, trial="walled_in"
+        COUNTS_AT_ONCE, 4, only(CAN_VOTE), voters=3, trial="walled_in"
     ),
     "only most members vote a member out": Bug(
-        ONLY_MOST, 2, only(WELL), voters=3, trial="most_die"
+        ONLY_MOST, 3, only(WELL), voters=3, trial="most_die"
     ),
     "a minority replicates to nobody": Bug(
         wrapped(ReplicationSender, "suspend", _gives_up_all),
-        1,
+        3,
         only(OLDER),
         voters=3,
         trial="minority",

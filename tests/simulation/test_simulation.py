@@ -64,7 +64,7 @@ def test_a_cluster_keeps_its_promises_in_each_special_kind_of_world(kind: str, s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [8, 19, 45, 87])  # each fails with a bug of the clocks
+@pytest.mark.parametrize("seed", [8, 19, 45, 87])  # each once found a bug of the clocks
 def test_a_cluster_keeps_its_promises_while_wall_clocks_jump(seed: int) -> None:
     run_kind("clocks", seed)
 
