@@ -148,6 +148,7 @@ def test_there_is_one_loader_and_one_holder_while_owners_are_killed(
         assert mine == sorted(set(mine)), f"the fences of {name} do not grow"
 
 
+@pytest.mark.slow
 def test_a_clean_restart_keeps_the_locks_and_makes_nobody_wait(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         with cluster.client() as client:

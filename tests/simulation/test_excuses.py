@@ -122,6 +122,7 @@ def test_a_disk_that_is_lost_in_a_stop_of_all_excuses_a_miss_only_if_the_replica
     assert story.is_excused == bool(story.slots_lost) == has_left_before
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("story", [("/h1", "/h2", "/h1")], indirect=True)
 @pytest.mark.parametrize("is_out_of_sync", [False, True])
 def test_a_lost_host_excuses_a_miss_only_if_the_other_host_was_out_of_sync(

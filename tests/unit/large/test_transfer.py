@@ -391,6 +391,7 @@ def test_a_file_that_is_read_slowly_keeps_its_value_after_an_overwrite(three: Th
     assert three.run(file.read(-1)) == value(1)[4:]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("error", [Unavailable, CancelledError])
 def test_a_file_whose_read_has_failed_skips_nothing_and_goes_on_after_a_seek(
     three: Three, error: type[BaseException]

@@ -175,6 +175,7 @@ def test_an_interrupted_game_day_ends_its_fault_and_removes_its_keys(
     assert world.keys() == []
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("recovers", "code"), [(True, 0), (False, 1)])
 def test_the_command_ends_with_the_verdict(world: Rehearsal, recovers: bool, code: int) -> None:
     world.recovers = recovers

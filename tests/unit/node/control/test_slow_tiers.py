@@ -288,6 +288,7 @@ def test_a_slow_tier_is_taken_out_with_the_figures_and_keeps_its_data() -> None:
     assert world.of(TierRecovered)[-1].keep
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("restarts", [False, True])
 def test_a_slow_probe_does_not_bring_a_slow_tier_back(restarts: bool) -> None:
     world = World("n2", "n3")

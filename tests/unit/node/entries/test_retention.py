@@ -193,6 +193,7 @@ MEANWHILE: dict[str, tuple[Callable[[World], object], bytes | None]] = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("what", MEANWHILE)
 def test_a_second_chance_brings_nothing_old_back(what: str) -> None:
     world, (happen, expected) = being_read(), MEANWHILE[what]

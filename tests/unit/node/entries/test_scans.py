@@ -52,6 +52,7 @@ def test_a_scan_gives_each_key_of_its_prefix_once() -> None:
     assert [k for p in all_pages(world, namespaced_key(b"ns", b""), 50) for k in p.keys] == [other]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("tier", TIERS)
 def test_a_slot_with_very_many_keys_is_given_in_pages(tier: Tier) -> None:
     world = only(tier)

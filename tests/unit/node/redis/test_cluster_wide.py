@@ -89,6 +89,7 @@ class PortThatLosesAMember(Port):
         return True
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("command", "answer"), [("DBSIZE", len(KEYS)), ("KEYS key7", ["key7"])])
 def test_a_scan_goes_on_at_the_next_owners_if_the_member_that_it_asks_dies(
     ports: list[Port], command: str, answer: object

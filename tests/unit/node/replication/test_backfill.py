@@ -196,6 +196,7 @@ def test_reads_push_nothing_out_of_memory_while_the_disk_fails(is_noticed: bool)
     assert cluster["n1"].shard.store.packed.warm.size_bytes <= MiB
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("lent", "drops"), [(tiering.LENT_WHILE_OUT_BYTES, False), (MiB, True)])
 def test_entries_on_their_way_to_a_failing_disk_wait_in_memory(
     monkeypatch: pytest.MonkeyPatch, lent: int, drops: bool
@@ -266,6 +267,7 @@ def test_a_disk_that_fails_for_a_moment_during_its_drain_loses_nothing() -> None
     assert {name: cluster.get(name) for name in values} == values
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("how", ["it stays out", "a backfill gives it up", "it comes back empty"])
 def test_the_drain_of_a_dead_disk_ends_and_says_what_was_lost(how: str) -> None:
     cluster, values = draining_the_only_copies_while_they_are_out()

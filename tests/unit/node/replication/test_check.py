@@ -295,6 +295,7 @@ def test_being_marked_out_of_sync_in_the_middle_costs_no_entries() -> None:
     assert cluster["n1"].counter("cold_bytes_written") == 0
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("other", [{"founded": "another"}, {"recovery": "r1"}, {"version": 0}])
 def test_the_disk_of_another_history_is_emptied(other: dict[str, object]) -> None:
     cluster = Returning()
@@ -351,6 +352,7 @@ def test_a_replica_that_has_lost_its_memory_is_not_sent_what_is_on_its_disk() ->
     assert cluster["n2"].counter("backfilled_entries") == 0
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("is_checked", [False, True])
 def test_slots_count_as_lost_if_their_owner_dies_before_the_check(is_checked: bool) -> None:
     """n3 is a temporary replica for n1, and still empty. The map does not say what n1 has."""

@@ -113,6 +113,7 @@ CHANGES: dict[str, tuple[Change, bytes | None]] = {
 }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("what", CHANGES)
 @pytest.mark.parametrize("when", ["unconfirmed at the question", "before the answer arrives"])
 def test_a_replicas_answer_is_discarded_if_the_key_has_changed_since(what: str, when: str) -> None:
@@ -148,6 +149,7 @@ def dependent(name: bytes) -> dict[str, Fields]:
     }
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("verb", dependent(b""))
 def test_a_silent_replica_does_not_make_a_key_absent(verb: str) -> None:
     cluster, name = lost()
@@ -157,6 +159,7 @@ def test_a_silent_replica_does_not_make_a_key_absent(verb: str) -> None:
     assert cluster.answers[rid][0] is Status.RETRY
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("verb", ["replace", "cas", "incr", "touch", "delete"])
 def test_a_key_that_a_change_found_absent_is_gone_from_the_replicas_too(verb: str) -> None:
     cluster = Cluster()
@@ -206,6 +209,7 @@ def test_a_scan_for_a_delete_lists_a_key_that_an_earlier_process_or_owner_evicte
     assert scanned(cluster, "n1", to_delete=True) == [name]
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("keep", [False, True])
 @pytest.mark.parametrize("ttl", [0.0, 1.0, 100.0])
 def test_a_touch_holds_while_the_tier_is_out_and_afterwards(ttl: float, keep: bool) -> None:

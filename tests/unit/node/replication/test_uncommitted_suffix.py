@@ -62,6 +62,7 @@ def entry(cluster: Cluster, node: str, name: bytes) -> tuple[bytes, float] | Non
     return found and (found.value, found.expires)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("changes", CHANGES)
 def test_a_new_owner_sends_on_the_changes_that_only_it_got(changes: str) -> None:
     cluster, name = three()
@@ -117,6 +118,7 @@ def dies_and_nobody_backfills(cluster: Cluster) -> None:
     cluster.change("n1", state=NodeState.DOWN)
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("goes_on", [False, True])
 @pytest.mark.parametrize("first", ["SET {} both", "DEL {}"])
 def test_a_backfill_that_is_cut_short_leaves_no_half_of_a_transaction(
@@ -271,6 +273,7 @@ def test_the_third_copy_helps_a_new_owner_that_has_lost_a_tier() -> None:
     assert cluster.lacking(values) == []
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize(("count", "replicas"), [(3, 2), (3, 3), (4, 3)])
 def test_a_new_owner_that_was_out_of_sync_takes_the_entries_of_a_replica(
     count: int, replicas: int

@@ -93,6 +93,7 @@ def test_a_key_that_comes_back_soon_is_spared_probation() -> None:
     assert next(policy.hottest_first()) == again
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("pause", [30, 80, 120])
 def test_the_policy_keeps_up_with_lru_where_only_recency_counts(pause: int) -> None:
     chance = random.Random(pause)
