@@ -108,6 +108,20 @@ tests:
               summary: a reports that members disagree, which should never happen
               what_to_do: docs/operations.md#members-disagree
 
+  - name: No node serves
+    interval: 1m
+    input_series:
+      - series: 'tiercluster_finding{instance="a",kind="outage"}'
+        values: "1x5"
+    alert_rule_test:
+      - alertname: TierclusterOutage
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations:
+              summary: the cluster has a quorum, but no node is serving keys
+              what_to_do: docs/operations.md#a-node-serves-no-keys
+
   - name: Another cluster at the address of a member
     interval: 1m
     input_series:

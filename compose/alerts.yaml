@@ -22,6 +22,15 @@ groups:
           summary: the cluster is stopped, and serves nothing until its nodes are back
           what_to_do: docs/operations.md#the-cluster-is-stopped
 
+      - alert: TierclusterOutage
+        expr: max(tiercluster_finding{kind="outage"})
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: the cluster has a quorum, but no node is serving keys
+          what_to_do: docs/operations.md#a-node-serves-no-keys
+
       - alert: TierclusterNodeDown
         expr: max by (subject) (tiercluster_finding{kind="node_down"})
         for: 5m
