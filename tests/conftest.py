@@ -17,16 +17,18 @@ from tests.harness import seeds
 # Long files must begin early, and short ones come last, or one worker ends long after the others.
 ORDER = (
     "test_tools.py",
+    "integration/test_docs.py",
+    "integration/test_planned_work.py",
     "unit/",
     "property/",
     "cli/",
     "harness/",
     "scenario/",
+    "chaos/",
     "fuzz/",
     "simulation/test_simulation.py",
     "integration/",
     "contrib/",
-    "chaos/",
     "simulation/",
     "integration/client/",
 )
