@@ -124,14 +124,18 @@ def test_a_node_that_cannot_vote_is_not_made_a_voter(
     assert [m.id for m in cluster.map.next_voters] == ["n1", "n2"]
 
 
-def test_a_replacement_that_ends_halfway_says_so_and_can_be_repeated(
-    run: Run, cluster: StagedCluster
-) -> None:
-    """A dead voter goes first, which needs no more of the others than the quorum did before."""
+def with_n3_dead_and_n4_unable_to_vote(run: Run, cluster: StagedCluster) -> None:
     cluster.commit(joined("n4"))
     run("voter", "remove", "n4")
     cluster.commit(stopped("n3"))
     cluster.said["n4"] = {"voting": False}
+
+
+def test_a_replacement_that_ends_halfway_says_so_and_can_be_repeated(
+    run: Run, cluster: StagedCluster
+) -> None:
+    """A dead voter goes first, which needs no more of the others than the quorum did before."""
+    with_n3_dead_and_n4_unable_to_vote(run, cluster)
     ran = run("voter", "replace", "n3", "n4", "--timeout", "0")
     assert ran.code == 5
     assert "n3 is no longer a voter, and the voters are n1, n2" in ran.err
@@ -142,10 +146,7 @@ def test_a_replacement_that_ends_halfway_says_so_and_can_be_repeated(
 def test_a_node_replacement_that_ends_halfway_is_finished_by_a_repeat(
     run: Run, cluster: StagedCluster
 ) -> None:
-    cluster.commit(joined("n4"))
-    run("voter", "remove", "n4")
-    cluster.commit(stopped("n3"))
-    cluster.said["n4"] = {"voting": False}
+    with_n3_dead_and_n4_unable_to_vote(run, cluster)
     assert "repeat the command" in run("node", "replace", "n3", "n4", "--timeout", "0").err
     cluster.said.clear()
     assert run("node", "replace", "n3", "n4", "--json").json["state"] == "LEFT"
