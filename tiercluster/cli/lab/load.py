@@ -162,7 +162,9 @@ def running(
 
 
 def _start(worker: LoadClient, connection: AbstractContextManager[ClientLike]) -> Future[None]:
-    """Not in a ThreadPoolExecutor, whose threads are joined at exit: after a second ctrl-c, the
+    """Run the worker in a daemon thread.
+
+    Not in a ThreadPoolExecutor, whose threads are joined at exit: after a second ctrl-c, the
     program would still wait for calls to a frozen cluster, and a third would print a traceback."""
     future: Future[None] = Future()
 

@@ -78,8 +78,10 @@ def forget_unfounded(data: Path) -> None:
         commands = groups.founder_commands(directory)
     except JournalError:  # the Raft worker reports the damage
         return
-    states = accumulate(commands or (), _apply_frame, initial=MapState())
-    if commands is not None and not any(state.map.members for state in states):
+    if commands is None:
+        return
+    states = accumulate(commands, _apply_frame, initial=MapState())
+    if not any(state.map.members for state in states):
         shutil.rmtree(directory, ignore_errors=True)
 
 
