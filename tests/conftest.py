@@ -47,7 +47,7 @@ settings.register_profile(
     derandomize=seeds.VARIABLE not in os.environ,
 )
 settings.load_profile("tests")
-gc.set_threshold(50_000, 20, 100)  # collecting the tests makes a million objects, and no garbage
+gc.set_threshold(50_000, 20, 100)  # collecting the tests makes many long-lived objects
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:

@@ -145,8 +145,7 @@ class World:
             self.check_opened(opened)
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("seed", seeds(5, 100))
+@pytest.mark.parametrize("seed", seeds(1, 100))
 def test_a_store_returns_no_wrong_block_whenever_it_crashes(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

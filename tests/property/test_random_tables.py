@@ -168,8 +168,7 @@ def check(steps: list[Step], value: Any, rng: Random, by_key: dict[str, Any]) ->
         assert outcome(overwritten, found) != FAILED, "it is not writable"
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("seed", seeds(3, 60))
+@pytest.mark.parametrize("seed", seeds(1, 60))
 def test_each_value_of_a_program_comes_back_the_same_or_is_refused(seed: int) -> None:
     by_key: dict[str, Any] = {}
     for steps, value in program(Random(seed), TRIES):

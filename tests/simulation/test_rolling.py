@@ -21,8 +21,7 @@ BUGS = {
 }
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", seeds(1, 2 * len(LAYOUTS)))
+@pytest.mark.parametrize("seed", seeds(0, 2 * len(LAYOUTS)))
 def test_no_call_fails_while_one_machine_after_the_other_goes_and_returns(seed: int) -> None:
     RollingWorld(seed).run()
 

@@ -31,8 +31,7 @@ def live_through(seed: int, path: Path, patch: pytest.MonkeyPatch, steps: int) -
     return world
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("seed", seeds(5, 20))  # each weather, with three members and five
+@pytest.mark.parametrize("seed", seeds(1, 20))  # each weather, with three members and five
 def test_nothing_that_was_applied_is_ever_lost_or_changed(
     seed: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

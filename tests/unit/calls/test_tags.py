@@ -126,8 +126,7 @@ class Past:
     ended: int = 0
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("seed", seeds(15, 60))
+@pytest.mark.parametrize("seed", seeds(1, 60))
 def test_whatever_is_evicted_no_invalidated_value_is_served(seed: int) -> None:
     """Writers, readers and invalidations take turns at each message; entries and tokens vanish."""
     chance, memory = random.Random(seed), Memory()

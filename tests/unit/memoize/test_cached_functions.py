@@ -305,8 +305,7 @@ def computing(report: Report) -> Going:
     return going
 
 
-@pytest.mark.slow_after_first
-@pytest.mark.parametrize("seed", seeds(10, 40))
+@pytest.mark.parametrize("seed", seeds(1, 40))
 def test_no_result_is_served_that_was_begun_before_an_invalidation(
     memory: Memory, seed: int
 ) -> None:
