@@ -22,6 +22,7 @@ class Names:
     def __init__(self, stage: Stage) -> None:
         self._file = stage.directory / "hosts"
         self._numbers: dict[str, int] = {}
+        self._hosts = stage.network.hosts
         self._file.touch()
         run("mount", "--bind", str(self._file), "/etc/hosts")
 
@@ -32,6 +33,11 @@ class Names:
         for node, number in numbers.items():
             run("ip", "-n", node, "addr", "add", f"10.77.0.{number}/24", "dev", "eth0")
         self._numbers |= numbers
+        # As after the gratuitous ARP of a container's start. Otherwise the kernels would send to an
+        # address's previous host for up to 53 s, which is longer than the cluster has to recover.
+        run("ip", "neigh", "flush", "all")
+        for host in self._hosts:
+            run("ip", "-n", host, "neigh", "flush", "all")
 
     def tell(self) -> None:
         lines = [f"10.77.0.{number} {name_of(node)}" for node, number in self._numbers.items()]
