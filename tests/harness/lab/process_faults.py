@@ -9,6 +9,8 @@ from functools import partial
 
 from tests.harness.cluster import wait_until
 from tests.harness.mounts import Ext4Disk, fill_journal_disk, mount_tmpfs
+from tiercluster.client.admin import Admin
+from tiercluster.errors import NoQuorum
 from tiercluster.tiermap import Command, Drain, Restore, TierRef
 
 from .preload import WrongClock
@@ -17,6 +19,7 @@ from .stage import Fault, Stage
 HOUR_S = 3600.0
 JOURNAL_BYTES = "512k"
 ROLL_S = 30.0
+ELECTION_S = 10.0
 NOBODY: frozenset[str] = frozenset()
 
 
@@ -121,12 +124,23 @@ def journal_full(stage: Stage) -> Iterator[frozenset[str]]:
     with cluster.admin(*stage.others(victim)) as admin:
         for number, kind in enumerate(kinds * 3):
             name, now = f"journal-full-{number}", time.time()
-            admin.propose(kind(id=name, by="test", time=now, node=ref.node, tiers=(ref.tier,)))
+            command = kind(id=name, by="test", time=now, node=ref.node, tiers=(ref.tier,))
+            wait_until(partial(_is_decided, admin, command), "the others decide", ELECTION_S)
     yield NOBODY
     assert cluster.is_alive(victim), "the node did not survive a full journal"
     filler.unlink()
     cluster.kill(victim)
     cluster.restart(victim)
+
+
+def _is_decided(admin: Admin, command: Command) -> bool:
+    """The victim may have been the leader. An election can take 0.8 s, or several rounds, and a
+    node refuses commands after 0.6 s without a quorum."""
+    try:
+        admin.propose(command)
+    except NoQuorum:
+        return False
+    return True
 
 
 # --- clocks -------------------------------------------------------------------------------------
