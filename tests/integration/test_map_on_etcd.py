@@ -48,7 +48,7 @@ def lose_etcd(cluster: ClusterOnEtcd, traffic: Traffic, out_s: float) -> None:
     wait_until(lambda: all(has_quorum(cluster, n) for n in cluster.ids), "all reach etcd again")
 
 
-@pytest.mark.slow
+@pytest.mark.processes
 def test_nodes_go_on_while_etcd_is_away_and_decide_once_it_is_back(tmp_path: Path) -> None:
     with ClusterOnEtcd(tmp_path, flags=["--on-quorum-loss", "fence"]) as cluster:
         cluster.wait_until_stable()
