@@ -347,7 +347,10 @@ def _examine(data: Path) -> DataFound:
     found = examine(data)
     if found.saved.map.members:
         return found
-    forget_unfounded(data)
+    try:
+        forget_unfounded(data)
+    except OSError as error:
+        raise unusable_directory(data, error) from error
     return examine(data)
 
 

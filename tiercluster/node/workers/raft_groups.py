@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import shutil
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
@@ -72,6 +72,9 @@ def forget_unfounded(data: Path) -> None:
     1. The only voter loses its disk. Started without flags, it creates a log, and is refused.
     2. It is started with --join, and the members' map names it as their voter.
     3. It takes the empty log for theirs: it has a quorum, but can never commit their next map.
+
+    Raises:
+        OSError: The log cannot be removed, so the node must not start.
     """
     directory = groups.directory_of(data, 0)
     try:
@@ -82,7 +85,10 @@ def forget_unfounded(data: Path) -> None:
         return
     states = accumulate(commands, _apply_frame, initial=MapState())
     if not any(state.map.members for state in states):
-        shutil.rmtree(directory, ignore_errors=True)
+        for file in filter(Path.is_file, directory.iterdir()):
+            file.unlink()
+        with suppress(OSError):  # a link or a mount point stays, empty
+            directory.rmdir()
 
 
 def _known_before(settings: RaftSettings) -> MapState | None:

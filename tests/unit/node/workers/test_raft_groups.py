@@ -127,6 +127,21 @@ def test_a_log_is_kept_only_if_it_has_founded_a_cluster(tmp_path: Path, has_foun
     assert (tmp_path / "raft").exists() is has_founded
 
 
+@pytest.mark.processes
+def test_a_log_that_founded_nothing_is_removed_behind_a_link_too(tmp_path: Path) -> None:
+    (tmp_path / "fast-disk").mkdir()
+    (tmp_path / "raft").symlink_to("fast-disk")
+    settings = NodeSettings("n1", data=tmp_path, raft=f"127.0.0.1:{free_ports(1)[0]}")
+    worker = RaftWorkers(settings, "t", None, print).first()
+    assert worker is not None
+    worker.start()
+    wait_until((tmp_path / "raft" / "journal").exists, "the log is created")
+    worker.stop()
+    worker.join()
+    forget_unfounded(tmp_path)
+    assert not list((tmp_path / "raft").iterdir())
+
+
 def test_a_voter_that_was_given_up_replaces_its_log_by_the_map(tmp_path: Path) -> None:
     state = apply(MapState(), replace(join("n1"), voters=FIRST))
     state = apply(state, RecoverVoters(id="r", by="op", node="n1", raft="n1:2", known=1))
