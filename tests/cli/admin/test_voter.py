@@ -104,6 +104,14 @@ def test_a_dead_node_is_replaced_by_one_command(run: Run, cluster: StagedCluster
     assert [m.id for m in cluster.map.voters] == ["n1", "n3"]
 
 
+def test_no_replacement_is_reported_if_no_vote_has_moved(run: Run, cluster: StagedCluster) -> None:
+    run("voter", "remove", "n3")
+    cluster.commit(stopped("n3"))
+    said = run("node", "replace", "n3", "n2").err
+    assert "the voters are unchanged" in said
+    assert "has replaced" not in said
+
+
 def test_replacing_a_node_without_a_vote_makes_no_voter(run: Run, cluster: StagedCluster) -> None:
     for node in ("n2", "n3"):
         run("voter", "remove", node)

@@ -224,7 +224,8 @@ def replace(ctx: click.Context, old: str, new: str, timeout: float, as_json: boo
             )
             raise Stop(Code.REFUSED, text)
         voter.pass_vote(admin, old, new, timeout)
-    click.echo(f"{new} has replaced {old} as a voter", err=True)
+    unchanged = f"{new} was already a voter and {old} was not: the voters are unchanged"
+    click.echo(unchanged if comes.votes else f"{new} has replaced {old} as a voter", err=True)
     ctx.invoke(remove, id_=old, force=False, as_json=as_json)
 
 
