@@ -42,7 +42,7 @@ from types import (
     NoneType,
     SimpleNamespace,
 )
-from typing import Any, Final, NamedTuple, get_args, get_origin
+from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
 from zoneinfo import ZoneInfo
 
 from tiercluster.values.classes import (
@@ -352,11 +352,15 @@ def _type_parts(hint: Any) -> Any:
     """Decompose a type hint such as ``Box[int | None]`` into values that have fingerprints, so that
     instances of ``Box[int]`` and ``Box[str]`` get different keys."""
     if (origin := get_origin(hint)) is not None:
-        return ("generic", _type_parts(origin), *map(_type_parts, get_args(hint)))
+        kind = "unpacked" if getattr(hint, "__unpacked__", False) else "generic"  # ``*tuple[int]``
+        return (kind, _type_parts(origin), *map(_type_parts, get_args(hint)))
     if type(hint) in (list, tuple):  # the parameters of a `Callable`
         return [*map(_type_parts, hint)]
+    if isinstance(hint, TypeVar):  # one module may have many that are called T
+        limits = _type_parts([hint.__bound__, *hint.__constraints__])
+        return ("variable", module_of(hint), repr(hint), limits)
     if not isinstance(hint, type) and module_of(type(hint)) in ("typing", "typing_extensions"):
-        # `Union`, a `TypeVar` or a `NewType`, which count by their names as classes do
+        # `Union`, a `NewType` or an alias, which count by their names as classes do
         base = getattr(hint, "__supertype__", None)
         return ("named", module_of(hint), repr(hint), _type_parts(base))
     if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
