@@ -24,7 +24,7 @@ def test_tables_differ_from_each_other_but_not_from_what_is_read_back():
     assert {name: fingerprint(codec.decode(*codec.encode(values[name]))) for name in marks} == marks
 
 
-@pytest.mark.parametrize("name", ["_metadata", "_name", "_typ"])
+@pytest.mark.parametrize("name", ["_metadata", "_name", "_typ", "_cache"])
 @pytest.mark.parametrize("note", ["metres", ["metres"], {"unit": "metres"}])
 def test_a_note_under_a_name_that_pandas_reserves_is_refused(name, note):
     frame = pandas.DataFrame(GRID)
@@ -36,6 +36,32 @@ def test_a_note_under_a_name_that_pandas_reserves_is_refused(name, note):
 @pytest.mark.parametrize("table", [pandas.DataFrame(GRID), pandas.Series([1], name="a")])
 def test_what_unpickling_sets_is_not_a_note(table):
     assert fingerprint(pickle.loads(pickle.dumps(table))) == fingerprint(table)
+
+
+@pytest.mark.parametrize("name", ["_source", "sortorder"])
+@pytest.mark.parametrize("labels", [range(2), ["a", "b"], numpy.arange(2).astype("M8[s]")])
+def test_a_note_on_an_index_is_refused_whatever_its_name(name, labels):
+    series = pandas.Series([1, 2], labels)
+    setattr(series.index, name, "survey")
+    with pytest.raises(TypeError, match=f"'{name}' would be lost"):
+        fingerprint(series)
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: pandas.Categorical([1]),
+        lambda: pandas.array([1]),
+        lambda: pandas.Timestamp(1),
+        lambda: pandas.Timedelta(1),
+        lambda: pandas.Period("2020"),
+    ],
+)
+def test_a_note_on_an_array_or_a_scalar_of_pandas_is_refused(make):
+    item = make()
+    item.source = "survey"
+    with pytest.raises(TypeError, match="'source' would be lost"):
+        fingerprint(item)
 
 
 def padded(filler):

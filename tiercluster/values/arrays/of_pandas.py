@@ -7,7 +7,7 @@ back follows instructions in the table's metadata. See docs/decisions/0037-array
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import timedelta, timezone, tzinfo
 from functools import partial
 from importlib import import_module
@@ -41,6 +41,13 @@ _CONCAT_COPIES = pandas.__version__.startswith("2.")
 _PLAIN = "biufcmM"  # kinds of dtypes
 _PYTZ = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
 _OWN_ATTRIBUTES = frozenset((*vars(pandas.Series()), *pandas.DataFrame._internal_names_set))
+_SAMPLE_INDEXES = (
+    pandas.Index([0]),
+    pandas.RangeIndex(0),
+    pandas.DatetimeIndex([]),
+    pandas.MultiIndex.from_arrays([[0]]),
+)
+_INDEX_ATTRIBUTES = frozenset(name for index in _SAMPLE_INDEXES for name in vars(index))
 _FIXED_STEPS = (pandas.offsets.Tick, pandas.offsets.Day)
 _LONG_SUFFIX = re.compile(r"[A-Za-z]-\d{3}")
 
@@ -137,6 +144,8 @@ def _is_own(item: Any, attribute: str) -> bool:
         case "_metadata":  # unpickling sets it; before pandas 2.1, that of a series had "name"
             usual = [*type(item)._metadata, *["name"] * is_series]
             return type(held) is list and all(type(one) is str and one in usual for one in held)
+        case "_cache":  # the values of properties
+            return type(held) is dict and all(hasattr(type(item), str(name)) for name in held)
         case "_name":
             return is_series
         case "_typ":  # unpickling sets it
@@ -234,12 +243,15 @@ def _name(name: Any) -> Any:
 
 def _names(index: Any) -> list[Any]:
     """The names of an index that is to be written."""
-    check_no_added_attributes(index, _is_own_to_index, "store it separately")
+    check_no_added_attributes(index, partial(_is_own_to_index, index), "store it separately")
     return [*map(_name, index.names)]
 
 
-def _is_own_to_index(attribute: str) -> bool:
-    return attribute.startswith("_") or attribute == "sortorder"
+def _is_own_to_index(index: Any, attribute: str) -> bool:
+    """pandas sets an attribute either on each new index, or later over a default of the class."""
+    if not attribute.startswith("_"):
+        return attribute == "sortorder" and isinstance(index, pandas.MultiIndex)
+    return attribute in _INDEX_ATTRIBUTES or hasattr(type(index), attribute)
 
 
 def _with_shared_nan(label: Any) -> Any:
@@ -489,7 +501,19 @@ def _of_intervals(kind: Any, left: Any, right: Any, closed: Any) -> Any:
     return kind.from_arrays(left, right, exactly(str, closed))
 
 
-SHAPES: Final[dict[type, Shape]] = {
+def _refusing_notes(shape: Shape) -> Shape:
+    """The shape of an array or a scalar, which refuses one with a public attribute. pandas sets
+    only private ones, which vary with its version and with the object's history."""
+
+    def parts(item: Any) -> Collection[Any]:
+        if getattr(item, "__dict__", None):
+            check_no_added_attributes(item, lambda name: name[:1] == "_", "store it separately")
+        return shape.parts(item)
+
+    return Shape(parts, shape.make)
+
+
+_TABLES_AND_INDEXES: dict[type, Shape] = {
     pandas.DataFrame: Shape(_frame_parts, _of_frame),
     pandas.Series: Shape(_series_parts, _of_series),
     **dict.fromkeys(
@@ -499,6 +523,8 @@ SHAPES: Final[dict[type, Shape]] = {
     **dict.fromkeys((pandas.DatetimeIndex, pandas.TimedeltaIndex), Shape(_times_parts, _of_times)),
     pandas.RangeIndex: Shape(lambda index: [_axis_part(index), _Zeros(len(index))], _of_range),
     pandas.MultiIndex: Shape(_multi_parts, _of_multi),
+}
+_ARRAYS_AND_SCALARS: dict[type, Shape] = {
     pandas.Categorical: Shape(
         lambda array: [array.codes, _categories(array.categories), bool(array.ordered)],
         _of_categorical,
@@ -544,4 +570,7 @@ SHAPES: Final[dict[type, Shape]] = {
     ),
     type(pandas.NA): Shape(lambda missing: [], lambda kind: pandas.NA),
     type(pandas.NaT): Shape(lambda missing: [], lambda kind: pandas.NaT),
+}
+SHAPES: Final = _TABLES_AND_INDEXES | {
+    kind: _refusing_notes(shape) for kind, shape in _ARRAYS_AND_SCALARS.items()
 }
