@@ -140,7 +140,7 @@ class ClusterUnderTest(Cluster):
         return self.processes[node].stop()
 
     def freeze(self, node: str) -> None:
-        self.processes[node].send(signal.SIGSTOP)
+        self.processes[node].freeze()
 
     def thaw(self, node: str) -> None:
         self.processes[node].send(signal.SIGCONT)

@@ -7,8 +7,10 @@ import shutil
 import signal
 import subprocess
 import sys
+import time
 import weakref
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -16,6 +18,8 @@ from tiercluster.testing import processes
 from tiercluster.testing.processes import WAIT_TIMEOUT_S, Process, spawn
 
 from .forked import Forked, can_be_forked
+
+STOPPED_OR_DEAD = frozenset("TtZX")
 
 _live: weakref.WeakSet[NodeProcess] = weakref.WeakSet()
 
@@ -33,6 +37,17 @@ class NodeProcess(Process):
     def wait_ready(self, timeout_s: float = WAIT_TIMEOUT_S) -> None:
         processes.wait_ready([self], timeout_s)
 
+    def freeze(self) -> None:
+        """Send SIGSTOP, and wait until it has taken effect (on Linux).
+
+        The kernel wakes one thread, which stops the others. Until that thread gets a core, the
+        others go on answering requests."""
+        self.send(signal.SIGSTOP)
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
+        while self.is_alive and (states := thread_states(self.pid) - STOPPED_OR_DEAD):
+            assert time.monotonic() < deadline, f"{self.out.stem} has threads in states {states}"
+            time.sleep(0.001)
+
     def stop(self, timeout_s: float = WAIT_TIMEOUT_S) -> int:
         """Send SIGTERM, kill the process if it does not end, and return its exit code."""
         self.send(signal.SIGCONT)
@@ -42,6 +57,15 @@ class NodeProcess(Process):
         except subprocess.TimeoutExpired:
             self.kill()
             raise
+
+
+def thread_states(pid: int) -> set[str]:
+    """The states of a process's threads, as the letters of proc(5). Empty without /proc."""
+    states = set()
+    for thread in Path(f"/proc/{pid}/task").glob("*"):
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread has ended
+            states.add((thread / "stat").read_text().rpartition(") ")[2][0])
+    return states
 
 
 def output_of(

@@ -14,6 +14,7 @@ from tiercluster.testing import ClusterError
 
 from .cluster import ClusterUnderTest, wait_until
 from .ports import free_ports
+from .process import thread_states
 
 FAKE = (sys.executable, str(Path(__file__).with_name("fake_start.py")))
 
@@ -32,6 +33,15 @@ def test_every_process_is_gone_when_the_block_is_left(tmp_path: Path) -> None:
         assert all(map(exists, pids))
         cluster.freeze("n2")
     assert not any(map(exists, pids))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_no_thread_of_a_frozen_node_still_runs(tmp_path: Path) -> None:
+    with ClusterUnderTest(tmp_path, nodes=1) as cluster:
+        for _ in range(50):
+            cluster.freeze("n1")
+            assert thread_states(cluster.processes["n1"].pid) == {"T"}
+            cluster.thaw("n1")
 
 
 KILLED = """
