@@ -232,8 +232,8 @@ class Heartbeats:
         its sender is fully synced. A grantor need not ask, because all members ping it anyway."""
         if self._asks and not self._grants.is_grantor:
             return MAX_ASKED if self.hands_over or self._is_waiting_for_all else 1, True
-        # Without a lease our list of grantors may be outdated, and any other member may know that.
-        if now >= min(self._in_turn_at, self._lease.held_until):
+        # Without grants our list of grantors may be outdated, and any other member may know that.
+        if now >= self._in_turn_at or self._lease.is_missing_grantors(now):
             self._in_turn_at = now + IN_TURN_S
             return 1, False
         return 0, False
@@ -256,10 +256,10 @@ class Heartbeats:
 
         A node with an empty directory, an older copy, or a log that a forced reconfiguration has
         abandoned can run a cluster of its own, and would never contact us (`control/identity.py`).
-        The grantors call the members that are out or silent. A node without a lease calls the
+        The grantors call the members that are out or silent. A node that gets no grants calls the
         grantors, because there may be none left to do the calling."""
         missing = [*self._out, *sorted(self.withheld)] if self._grants.is_grantor else []
-        if now >= self._lease.held_until:
+        if self._lease.is_missing_grantors(now):
             missing += (node for node in self._view.grantors if node != self._settings.id)
         if len(missing) > MAX_CALLED:
             first = self._called % len(missing)

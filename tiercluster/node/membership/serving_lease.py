@@ -51,6 +51,7 @@ class ServingLease:
         self._version = 0
         self._granted: dict[str, float] = {}  # by grantor: when its grant ends
         self._early: dict[str, tuple[int, float]] = {}  # grants under maps not applied here yet
+        self._granting: dict[str, float] = {}  # by grantor: its last grant's arrival plus length
         self._joined_at: dict[str, int] = {}  # by node: grants under older maps are void
         self._answered: dict[str, float] = {}  # by node: its last pong, with or without a grant
         self._newest_seen = 0  # the highest map version in any pong
@@ -88,6 +89,7 @@ class ServingLease:
         # 3. We are voted out, and our successor serves while we still count on the old grant.
         self._joined_at[node] = version
         self._granted.pop(node, None)
+        self._granting.pop(node, None)
         if node in self._early and self._early[node][0] < version:
             del self._early[node]
 
@@ -112,6 +114,7 @@ class ServingLease:
         self._newest_seen = max(self._newest_seen, version)
         if not lease_s or not trusted or version < self._joined_at.get(node, 0):
             return
+        self._granting[node] = now + lease_s
         # Whose grants are enough depends on the map, so a grant waits for its map:
         # 1. Our map has three grantors, in which B's grant is enough.
         # 2. B's map has five. There the other three can vote us out without B.
@@ -152,6 +155,15 @@ class ServingLease:
         # 3. With on_quorum_loss = "serve" it would answer the waiting requests from old data.
         # So the grace begins anew, and only when the connections can have been reopened.
         self._waiting_since = now + RELINK_S
+
+    def is_missing_grantors(self, now: float) -> bool:
+        """Whether this node has no lease, and too few grants are arriving, even late ones. It
+        then looks for its cluster with extra messages at every heartbeat."""
+        # The end of the lease alone must not start that search:
+        # 1. On a busy host the grantors fall behind, so their grants have expired on arrival.
+        # 2. All members lose their leases, and send the grantors many times the usual messages.
+        # 3. The pings queue behind those messages, so the next grants are later still.
+        return now >= self.held_until and now >= self._enough_since(self._granting)
 
     def state(self, now: float) -> LeaseState:
         """The state at ``now``. A node without a lease is WAITING as long as anything but a lost

@@ -31,12 +31,15 @@ RECOVERED = replace(OURS, members=(replace(N1, raft="a:2"), N2, LOST), recovered
 
 class World(CoreWorld):
     told: tuple[str, ...] = ()  # which cluster this node is of
+    pinged: tuple[str, ...] = ()
 
     def send_peer(
         self, node: str, kind: Kind, rid: int, version: int, fields: Fields, body: bytes
     ) -> bool:
         if isinstance(fields, ClusterInfo):
             self.told, self.info = (*self.told, node), fields
+        elif kind is Kind.PEER_PING:
+            self.pinged += (node,)
         return True
 
     def pong(self, version: int, founded: str, digest: str = OURS.digest) -> None:
@@ -145,6 +148,21 @@ def test_a_node_without_a_lease_calls_the_grantors() -> None:
     assert told_in_a_beat(world) == set()
     world.pass_by(0.4)
     assert told_in_a_beat(world) == {"n2"}
+
+
+@pytest.mark.parametrize(("lease_ms", "searches"), [(400, False), (0, True)])
+def test_grants_that_arrive_too_late_cause_no_extra_messages(lease_ms: int, searches: bool) -> None:
+    world = World(replace(OURS, members=(N1, replace(N2, raft="b:2"), replace(N2, id="n3"))))
+    sent_ms = int(world.now * 1000)
+    world.pass_by(2.0)
+    for node, at_ms, granted_ms in (("n2", sent_ms, lease_ms), ("n3", sent_ms + 2000, 0)):
+        pong = Pong(node, "x", at_ms, OURS.version, world.map.digest, granted_ms)
+        world.step(PeerReplied(node, Reply(Kind.PEER_PING, 0, OURS.version, 0, Status.OK, pong)))
+    assert world.core.serving_state(world.now) == (False, "waiting for heartbeats from its peers")
+    world.pinged = ()
+    assert ("n2" in told_in_a_beat(world), "n3" in world.pinged) == (searches, searches)
+    world.pass_by(0.3)  # no further grant arrives
+    assert ("n2" in told_in_a_beat(world), "n3" in world.pinged) == (True, True)
 
 
 def test_many_missing_members_are_called_in_turn() -> None:
