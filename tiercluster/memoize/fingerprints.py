@@ -42,7 +42,7 @@ from types import (
     NoneType,
     SimpleNamespace,
 )
-from typing import Any, Final, NamedTuple, TypeVar, get_args, get_origin
+from typing import Any, Final, NamedTuple, get_args, get_origin
 from zoneinfo import ZoneInfo
 
 from tiercluster.values.classes import (
@@ -74,6 +74,16 @@ _LABEL = "__tiercluster_class__"  # the attribute that `label_script_class` sets
 _LRU_CACHE = type(cache(len))
 # Holds the `pattern` or `max_digits` of a `Field`. It is a local class, without `==`.
 _PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
+_TYPING = ("typing", "typing_extensions")
+# What defines each form of typing apart from its name, which many in one module may share.
+_DEFINITIONS = {
+    "TypeVar": ("__bound__", "__constraints__", "__default__"),
+    "ParamSpec": ("__bound__", "__default__"),
+    "TypeVarTuple": ("__default__",),
+    "NewType": ("__supertype__",),
+    "TypeAliasType": ("__value__", "__type_params__"),
+    "ForwardRef": ("__forward_arg__", "__forward_module__"),
+}
 
 
 class StandsFor:
@@ -348,21 +358,25 @@ def _state(value: Any) -> tuple[Any, ...]:
     return state if alias is None else (*state, _type_parts(alias))
 
 
-def _type_parts(hint: Any) -> Any:
+def _type_parts(hint: Any, within: tuple[int, ...] = ()) -> Any:
     """Decompose a type hint such as ``Box[int | None]`` into values that have fingerprints, so that
-    instances of ``Box[int]`` and ``Box[str]`` get different keys."""
-    if (origin := get_origin(hint)) is not None:
+    instances of ``Box[int]`` and ``Box[str]`` get different keys. ``within``: the ids of the
+    enclosing definitions, to which a recursive alias refers.
+
+    An unknown form is returned whole, to be fingerprinted or refused like any other object."""
+    if id(hint) in within:
+        return ("again", within.index(id(hint)))
+    form = type(hint).__name__  # all that tells ``Tuple`` from ``Tuple[()]``
+    if (origin := get_origin(hint)) is not None and origin is not hint:
         kind = "unpacked" if getattr(hint, "__unpacked__", False) else "generic"  # ``*tuple[int]``
-        return (kind, _type_parts(origin), *map(_type_parts, get_args(hint)))
+        return (kind, form, _type_parts([origin, *get_args(hint)], within))
     if type(hint) in (list, tuple):  # the parameters of a `Callable`
-        return [*map(_type_parts, hint)]
-    if isinstance(hint, TypeVar):  # one module may have many that are called T
-        limits = _type_parts([hint.__bound__, *hint.__constraints__])
-        return ("variable", module_of(hint), repr(hint), limits)
-    if not isinstance(hint, type) and module_of(type(hint)) in ("typing", "typing_extensions"):
-        # `Union`, a `NewType` or an alias, which count by their names as classes do
-        base = getattr(hint, "__supertype__", None)
-        return ("named", module_of(hint), repr(hint), _type_parts(base))
+        return (form, *(_type_parts(one, within) for one in hint))
+    if not isinstance(hint, type) and _is_typing_constant(hint):
+        return ("constant", repr(hint))
+    if module_of(type(hint)) in (*_TYPING, "annotationlib") and form in _DEFINITIONS:
+        held = [(name, getattr(hint, name)) for name in _DEFINITIONS[form] if hasattr(hint, name)]
+        return (form, module_of(hint), repr(hint), _type_parts(held, (*within, id(hint))))
     if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
         unset = sys.modules["pydantic_core"].PydanticUndefined
         given = {name: one for name, one in attributes(hint).items() if one is not unset}
@@ -370,6 +384,14 @@ def _type_parts(hint: Any) -> Any:
     if (module_of(type(hint)), type(hint).__name__) == _PYDANTIC_CONSTRAINTS:
         return ("constraints", attributes(hint))
     return hint
+
+
+def _is_typing_constant(hint: object) -> bool:
+    """Whether this is one of a kind, such as `Union` or `NoDefault`, so that its name says all."""
+    if module_of(type(hint)) not in _TYPING and type(hint).__name__ != "NoDefaultType":
+        return False
+    module, _, name = repr(hint).partition(".")
+    return module in _TYPING and getattr(sys.modules.get(module), name, None) is hint
 
 
 def _native_state(base: Any, value: Any) -> Any:

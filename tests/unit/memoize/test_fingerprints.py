@@ -9,6 +9,7 @@ import io
 import re
 import threading
 import time
+import typing
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -27,6 +28,7 @@ import numpy
 import pandas
 import pydantic
 import pytest
+import typing_extensions
 
 from tiercluster import Client
 from tiercluster.errors import SerializationError
@@ -227,6 +229,14 @@ MAKERS: dict[str, Callable[[int], Any]] = {
     "bound of a variable": lambda n: Box[TypeVar("U", bound=(int, str)[n - 1])](1),
     "constraints of a variable": lambda n: Box[TypeVar("U", bytes, (int, str)[n - 1])](1),
     "unpacked type argument": lambda n: Box[(tuple[*tuple[int]], tuple[tuple[int]])[n - 1]](1),
+    "empty tuple type": lambda n: Box[(typing.Tuple, typing.Tuple[()])[n - 1]](1),  # noqa: UP006
+    "value of an alias": lambda n: Box[typing_extensions.TypeAliasType("A", (int, str)[n - 1])](1),
+    "default of a variable": lambda n: Box[typing_extensions.TypeVar("U", default=Literal[n])](1),
+    "half of a signature": lambda n: Box[getattr(typing.ParamSpec("P"), ("args", "kwargs")[n - 1])](
+        1
+    ),
+    "sequence in an annotation": lambda n: Box[Annotated[int, ([1], (1,))[n - 1]]](1),
+    "forward reference": lambda n: Box[typing.Self | typing.ForwardRef(f"Node{n}")](1),
     "field of a type argument": lambda n: Box[Annotated[int, pydantic.Field(gt=n)]](1),
     "pattern of a field": lambda n: Box[Annotated[str, pydantic.Field(pattern="a" * n)]](1),
     "digits of a field": lambda n: Box[Annotated[int, pydantic.Field(max_digits=n)]](1),
@@ -257,6 +267,19 @@ def test_a_type_argument_is_not_taken_for_another_class_of_its_name(within: Any)
     assert fingerprint(Box[within(Slotted)](1))
     with pytest.raises(TypeError, match="at module level"):
         fingerprint(Box[within(type("Slotted", (), {}))](1))
+
+
+def test_an_unknown_form_of_typing_is_refused() -> None:
+    form = type("Novel", (), {"__module__": "typing", "__repr__": lambda self: "Novel"})
+    with pytest.raises(TypeError, match="Novel"):
+        fingerprint(Box[form()](1))
+
+
+def test_an_alias_may_refer_to_itself() -> None:
+    members: list[Any] = []
+    tree = typing_extensions.TypeAliasType("Tree", list[members])
+    members.append(tree)
+    assert fingerprint(Box[tree](1))
 
 
 def test_dates_and_decimals_are_not_inspected_as_objects(monkeypatch: pytest.MonkeyPatch) -> None:
