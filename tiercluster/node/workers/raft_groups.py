@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
-from contextlib import suppress
 from dataclasses import replace
 from itertools import accumulate
 from pathlib import Path
@@ -85,10 +84,7 @@ def forget_unfounded(data: Path) -> None:
         return
     states = accumulate(commands, _apply_frame, initial=MapState())
     if not any(state.map.members for state in states):
-        for file in filter(Path.is_file, directory.iterdir()):
-            file.unlink()
-        with suppress(OSError):  # a link or a mount point stays, empty
-            directory.rmdir()
+        groups.remove_log(directory)
 
 
 def _known_before(settings: RaftSettings) -> MapState | None:

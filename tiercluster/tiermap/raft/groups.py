@@ -15,8 +15,7 @@ they had lost their disk (admission.py).
 from __future__ import annotations
 
 import re
-import shutil
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -41,6 +40,7 @@ from .settings import MAX_SNAPSHOT_BYTES, RaftSettings
 from .snapshot import Snapshot, SnapshotStore
 
 _NAME = re.compile(r"raft-([1-9][0-9]{0,18})")
+_FILES = ("journal", "snapshot", "vote", "known", "member", "lock", RESERVE_FILE)
 # A group's log starts at a higher index than an empty log, so empty members are sent the snapshot.
 FIRST: tuple[Entry, Entry] = ((NO_OP, 10, FIRST_TERM), (NO_OP, 11, FIRST_TERM))
 KNOWN = b"tcK1"
@@ -203,4 +203,15 @@ def forget_earlier(data: Path, group: int) -> None:
     for path in (data / "raft", *data.glob("raft-*")):
         match = _NAME.fullmatch(path.name)
         if (group and path.name == "raft") or (match and int(match[1]) < group):
-            shutil.rmtree(path, ignore_errors=True)
+            with suppress(OSError):  # a broken old disk must not keep it out of the later group
+                remove_log(path)
+
+
+def remove_log(directory: Path) -> None:
+    """Remove the files of a log, also behind a link; OSError on failure. Other files stay, since
+    a link or a mount point may lead to a disk that has other uses."""
+    for name in _FILES:
+        (directory / name).unlink(missing_ok=True)
+        (directory / f"{name}.new").unlink(missing_ok=True)
+    with suppress(OSError):  # a link, a mount point, or not empty
+        directory.rmdir()

@@ -23,7 +23,7 @@ from tiercluster.node.workers.raft_groups import (
 )
 from tiercluster.node.workers.saved_map import examine
 from tiercluster.tiermap import ChangeVoters, MapState, RecoverVoters, Voters, apply, encode_command
-from tiercluster.tiermap.raft import Applied, BarrierDone, groups
+from tiercluster.tiermap.raft import Applied, BarrierDone, RaftSettings, groups
 from tiercluster.tiermap.raft.data_directory import DataDirectory
 
 
@@ -138,8 +138,26 @@ def test_a_log_that_founded_nothing_is_removed_behind_a_link_too(tmp_path: Path)
     wait_until((tmp_path / "raft" / "journal").exists, "the log is created")
     worker.stop()
     worker.join()
+    (tmp_path / "fast-disk" / "notes.txt").touch()
     forget_unfounded(tmp_path)
-    assert not list((tmp_path / "raft").iterdir())
+    assert [file.name for file in (tmp_path / "raft").iterdir()] == ["notes.txt"]
+
+
+def enter_group(data: Path, group: int) -> Path:
+    path = groups.directory_of(data, group)
+    settings = RaftSettings(
+        node_id="n1", raft_address="n1:2", peers=(), directory=path, group=group
+    )
+    groups.enter(settings, b"state", has_vote=True)
+    return path
+
+
+def test_an_earlier_log_is_removed_behind_a_link_but_nothing_else_is(tmp_path: Path) -> None:
+    disk = enter_group(tmp_path, 3).rename(tmp_path / "fast-disk")
+    (tmp_path / "raft-3").symlink_to(disk)
+    (disk / "notes.txt").touch()
+    groups.forget_earlier(tmp_path, 7)
+    assert [file.name for file in disk.iterdir()] == ["notes.txt"]
 
 
 def test_a_voter_that_was_given_up_replaces_its_log_by_the_map(tmp_path: Path) -> None:
