@@ -160,7 +160,8 @@ def _prepare(beside: Path) -> None:
     make = partial(beside.mkdir, parents=True, exist_ok=True)
     with_reserve(kept[-1].parent if kept else beside, make)
     if kept:
-        kept[-1].replace(beside / RESERVE_FILE)
+        with suppress(OSError):  # that log is on another disk, whose room is of no use here
+            kept[-1].replace(beside / RESERVE_FILE)
     for left in beside.iterdir():
         if left.name != RESERVE_FILE:
             left.unlink()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -158,6 +159,19 @@ def test_an_earlier_log_is_removed_behind_a_link_but_nothing_else_is(tmp_path: P
     (disk / "notes.txt").touch()
     groups.forget_earlier(tmp_path, 7)
     assert [file.name for file in disk.iterdir()] == ["notes.txt"]
+
+
+def test_a_group_is_entered_although_the_earlier_log_is_on_another_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def move(source: Path, target: Path) -> Path:
+        if source.parent != target.parent:
+            raise OSError(errno.EXDEV, "Invalid cross-device link")
+        return source.rename(target)
+
+    (enter_group(tmp_path, 3) / "reserve").touch()
+    monkeypatch.setattr(Path, "replace", move)
+    assert (enter_group(tmp_path, 7) / "journal").exists()
 
 
 def test_a_voter_that_was_given_up_replaces_its_log_by_the_map(tmp_path: Path) -> None:
