@@ -517,17 +517,15 @@ def _is_drained_whole(member: Member) -> bool:
 
 def _of_drains(member: Member) -> Iterator[Finding]:
     """A node that is drained as a whole is one finding, not three."""
-    timeout_multiplier = "wait until the other nodes have all their replicas"
+    wait = "wait until the other nodes have all their replicas"
     if _is_drained_whole(member):
         if any(record.admin is AdminState.DRAINING for record in member.tiers):
-            yield Finding(
-                FindingKind.DRAINING, member.id, f"{member.id} is DRAINING", timeout_multiplier
-            )
+            yield Finding(FindingKind.DRAINING, member.id, f"{member.id} is DRAINING", wait)
         return
     for record in member.tiers:
         ref = str(TierRef(member.id, record.tier))
         if record.admin is AdminState.DRAINING:
-            yield Finding(FindingKind.DRAINING, ref, f"{ref} is DRAINING", timeout_multiplier)
+            yield Finding(FindingKind.DRAINING, ref, f"{ref} is DRAINING", wait)
         elif record.admin is AdminState.OUT:
             advice = (
                 f"run `tiercluster tier restore {ref}` to return it to service; `tier why` shows "
