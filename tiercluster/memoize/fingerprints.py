@@ -258,6 +258,9 @@ def own_attributes(function: Any, qualname: str) -> dict[str, Any]:
 
 
 def _is_function(value: object) -> bool:
+    """Whether a value is a plain, partial or cached function. `_constants_among` includes these, so
+    that editing a script's helper function changes the keys of its callers. The `callable` test
+    excludes clients, which derive from `StandsFor` as cached functions do."""
     return callable(value) and isinstance(value, (FunctionType, partial, _LRU_CACHE, StandsFor))
 
 

@@ -392,7 +392,11 @@ class Lifecycle:
         return [log("critical", "superseded", remedy=self._exit_error), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
-        """Announce readiness once: when the node serves, or READY_TIMEOUT_S after its join."""
+        """Announce, once, that the start has succeeded. Whoever started the node waits for this:
+        systemd, the supervisor of a machine's shards, or a reader of the "ready" line on stdout.
+
+        The node must have joined and caught up. If it does not serve yet, the announcement waits
+        until it does, but at most READY_TIMEOUT_S from the join."""
         if self.is_ready or self._joined_at is None or not is_caught_up:
             return []
         if not is_serving and now - self._joined_at <= READY_TIMEOUT_S:
