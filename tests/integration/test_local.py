@@ -16,7 +16,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import closing, contextmanager, nullcontext, suppress
 from dataclasses import asdict
 from pathlib import Path
 from typing import Any
@@ -32,6 +32,8 @@ from tiercluster.client.setup import connection_of
 from tiercluster.cluster import local_directory
 from tiercluster.cluster.local_directory import TAGS, LocalDirectory, Serving
 from tiercluster.cluster.net.curve_keys import renewed
+from tiercluster.common import ports
+from tiercluster.common.addresses import split
 from tiercluster.common.codec import PROTOCOL
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.node.workers.local import MAX_LOG_BYTES
@@ -88,6 +90,8 @@ def new_place() -> Iterator[Path]:
 def place() -> Iterator[Path]:
     with new_place() as path:
         yield path
+        with suppress(OSError):  # pytest shows it if the test has failed
+            print(LocalDirectory(path).log.read_text(errors="replace")[-10_000:])
 
 
 @pytest.fixture(scope="module")
@@ -567,7 +571,7 @@ def test_living_clients_get_a_new_node_whatever_became_of_the_old_one(
     place: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     loop, other = asyncio.new_event_loop(), tiercluster.async_local(place, timeout=WAIT_TIMEOUT_S)
-    with local(place, near_cache=10) as cache:
+    with closing(loop), local(place, near_cache=10) as cache:
         cache.set("a", 1)
         assert loop.run_until_complete(other.get("a")) == 1
         end_node(place, signal.SIGTERM)
@@ -584,7 +588,12 @@ def test_living_clients_get_a_new_node_whatever_became_of_the_old_one(
         assert loop.run_until_complete(other.get_many("abc")) == {"c": 3}
         assert cache.get("b") is None
         loop.run_until_complete(other.aclose())
-    loop.close()
+
+
+@slow
+def test_a_node_uses_no_port_that_an_outgoing_connection_could_take(place: Path) -> None:
+    with local(place):
+        assert split(told(place)["address"])[1] < ports.HIGHEST
 
 
 @slow

@@ -36,6 +36,7 @@ from tiercluster.cluster.local_directory import (
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.common.clock import awake_time, monotonic
 from tiercluster.common.codec import PROTOCOL
+from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.errors import Unavailable
 from tiercluster.node.cold.marker import MARKER_NAME
 from tiercluster.node.security import NODES
@@ -80,7 +81,15 @@ def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> 
         os.dup2(file.fileno(), 2)
     with suppress(FileExistsError):
         make_keys(directory.keys / NODES, ID)
-    settings = _settings(directory, sizes)
+    # Not ports that the kernel chooses. Any connection could get the Raft port before the node
+    # listens there, and the node would wait for that port instead of becoming ready.
+    with reserved_ports((0, 1)) as port:
+        return _run_with(_settings(directory, sizes, port), directory, running, start)
+
+
+def _run_with(
+    settings: NodeSettings, directory: LocalDirectory, running: LockFile, start: _Start
+) -> int:
     for other in set(directory.path.glob("data-*")) - {settings.data}:
         shutil.rmtree(other)  # a return to that version would find values that are out of date
     _remove_if_beyond_repair(settings.data)
@@ -97,19 +106,19 @@ def _remove_if_beyond_repair(data: Path) -> None:
         raise unusable_directory(data, error) from error
 
 
-def _settings(directory: LocalDirectory, given: Mapping[str, int]) -> NodeSettings:
+def _settings(directory: LocalDirectory, given: Mapping[str, int], port: int) -> NodeSettings:
     """A size that is not given stays as it was: a smaller disk would lose entries."""
     free_bytes = shutil.disk_usage(directory.path).free
     disk_bytes = min(max(free_bytes // DISK_SHARE // MiB * MiB, MIN_DISK_BYTES), MAX_DISK_BYTES)
     last = directory.last_serving()
     first = {"hot": MEMORY_BYTES, "warm": MEMORY_BYTES, "cold": disk_bytes}
     sizes = {**first, **(last[1].sizes if last else {}), **given}
-    usual, (listen, raft) = NodeSettings(), _free_addresses()
+    usual = NodeSettings()
     return NodeSettings(
         id=ID,
         cluster=ID,
-        listen=listen,
-        raft=raft,
+        listen=f"{HOST}:{port}",
+        raft=f"{HOST}:{port + 1}",
         data=directory.path / f"data-{PROTOCOL}",
         credentials=directory.keys,
         stop_grace_s=STOP_GRACE_S,
@@ -119,13 +128,6 @@ def _settings(directory: LocalDirectory, given: Mapping[str, int]) -> NodeSettin
         cold=replace(usual.cold, capacity_bytes=sizes["cold"], deadline_s=DISK_DEADLINE_S),
         detector=DetectorSettings(rejoin_max_s=0.0),  # its return costs no other member anything
     )
-
-
-def _free_addresses() -> list[str]:
-    with socket.socket() as one, socket.socket() as other:
-        for probe in (one, other):
-            probe.bind(("127.0.0.1", 0))
-        return [f"127.0.0.1:{probe.getsockname()[1]}" for probe in (one, other)]
 
 
 def _serving(settings: NodeSettings) -> Serving:
