@@ -66,6 +66,7 @@ def test_two_commands_run_the_demo_and_the_tests(checkout: Checkout, block: str)
     assert " passed" in checkout.sh(block, tests="test_examples")
 
 
+@pytest.mark.alone
 def test_a_scenario_writes_its_figures(checkout: Checkout, block: str) -> None:
     checkout.sh(block, tests="test_kill_one")
     assert (checkout.path / "figures.jsonl").read_text()
