@@ -66,7 +66,7 @@ class ColdWork:
         self.next += count
 
 
-@pytest.mark.slow
+@pytest.mark.alone
 def test_a_hung_disk_costs_hot_hits_at_most_a_tenth(tmp_path: Path) -> None:
     with (
         ClusterUnderTest(tmp_path / "sick", sizes=SMALL) as cluster,
