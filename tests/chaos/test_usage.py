@@ -66,6 +66,8 @@ def test_each_entry_counts_once_also_when_a_node_dies(tmp_path: Path) -> None:
         assert scraped(cluster, "tiercluster_namespace_hits_total") == {"(default)": 5}
         cluster.kill("n3")
         cluster.wait_state("n3", "DOWN")
+        # A count is no snapshot: an entry that the backfill pushes out of hot may be met twice.
+        wait_until(lambda: "missing replicas" not in cluster.cli("doctor").out, "the backfill")
         assert assert_counted(cluster, ENTRIES)[0].startswith("n3: down")
 
 
