@@ -7,6 +7,7 @@ from pickle import PicklingError
 __all__ = [
     "CannotWrite",
     "DeadlineExceeded",
+    "DiskCacheError",
     "InvalidKey",
     "LockLost",
     "NoQuorum",
@@ -92,6 +93,13 @@ class Unauthorized(TierclusterError):
 
 class LockLost(TierclusterError):
     """A lock expired inside its ``with`` block, so another client may have acquired it."""
+
+
+class DiskCacheError(TierclusterError):
+    """The ``disk_cache`` directory has failed, is full, or had a damaged file.
+
+    No call raises this: the value is read from the cluster. It is logged, and counted in
+    `Stats`."""
 
 
 class ProtocolError(TierclusterError):

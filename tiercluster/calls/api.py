@@ -25,7 +25,13 @@ from tiercluster.cluster.session.operations import (
     StoreOp,
     TouchOp,
 )
-from tiercluster.cluster.session.steps import Just, Procedure, with_deadline, with_one_timeout
+from tiercluster.cluster.session.steps import (
+    FileWork,
+    Just,
+    Procedure,
+    with_deadline,
+    with_one_timeout,
+)
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
 from tiercluster.errors import (
@@ -36,7 +42,7 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.large import transfer
+from tiercluster.large import disk_cache, transfer
 from tiercluster.large.chunks import read_manifest
 from tiercluster.large.transfer import ChunkGone, Download, NotKept
 from tiercluster.values.keys import Key, Space
@@ -174,15 +180,25 @@ class Api:
         except SerializationError:  # it is raised on decoding, and spoils no other value
             read.put(index, data, MANIFEST)
             return True
-        if not (yield from transfer.is_whole(manifest)):
-            return False
         download = Download(read.keys[index], manifest, self.options.timeout)
+        is_writable = manifest.flags in IN_SECTIONS or self.values.signs
         try:
-            whole = yield from download.whole(manifest.flags in IN_SECTIONS or self.values.signs)
+            if (copy := (yield from self.local_copy(download, is_writable))) is None:
+                whole = yield from download.whole(is_writable)
+            else:
+                whole = copy if is_writable else (yield FileWork(copy.tobytes))
         except ChunkGone:
             return False
         read.put(index, whole, manifest.flags)
         return True
+
+    def local_copy(self, download: Download, is_writable: bool) -> Procedure[memoryview | None]:
+        """A large value by way of ``disk_cache``; None if there is none, or it fails."""
+        if (on_disk := self.options.disk_cache) is None:
+            return None
+        report = functools.partial(self.swallowed.note, consequence="read from the cluster")
+        timeout = self.options.timeout
+        return (yield from disk_cache.read(on_disk, download, is_writable, timeout, report))
 
     def _read_again(
         self, read: GetOp, index: int, sealed: bytes, tries: int

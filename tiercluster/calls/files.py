@@ -13,7 +13,7 @@ from tiercluster.cluster.session.operations import GetOp
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.large.chunks import read_manifest
-from tiercluster.large.transfer import Download, Upload
+from tiercluster.large.transfer import ChunkGone, Download, Upload
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.numbers import integer
@@ -71,13 +71,19 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
         error = NotBytes(f"the value of {key!r} is not bytes: read it with get")
         error.encoded = None if manifest else (entry.data, entry.flags)
         raise error
-    return Reading(Download(encoded_key, manifest, api.options.timeout) if manifest else entry.data)
+    if manifest is None:
+        return Reading(entry.data)
+    download = Download(encoded_key, manifest, api.options.timeout)
+    try:
+        return Reading((yield from api.or_miss(api.local_copy(download, False), None)) or download)
+    except ChunkGone:  # the file's reads will say so, as they do without a disk cache
+        return Reading(download)
 
 
 class Reading:
-    """The value that a key had when it was opened: a small one itself, or the way to its chunks."""
+    """The value that a key had when it was opened: its bytes, or the way to its chunks."""
 
-    def __init__(self, source: bytes | Download) -> None:
+    def __init__(self, source: bytes | memoryview | Download) -> None:
         self.position = self._first = 0  # the number of the first chunk that is here
         self._is_adrift = False
         if isinstance(source, Download):

@@ -32,7 +32,7 @@ from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.event_loop import Loops
 from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Compute, Pause, Procedure, Step, run_async
+from tiercluster.cluster.session.steps import Compute, FileWork, Pause, Procedure, Step, run_async
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
 from tiercluster.memoize.function_keys import KeyMaker, Version
@@ -361,6 +361,8 @@ class AsyncClient(Handle[Loops]):
             case Pause(seconds):
                 await asyncio.sleep(seconds)
                 return None
+            case FileWork(function):
+                return await asyncio.to_thread(function)
             case Compute(function, context):
                 with context():
                     return await _awaited(function())

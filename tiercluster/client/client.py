@@ -65,6 +65,10 @@ class Client(Handle[Pool]):
             retried in the background, as a delete, until it is confirmed.
         near_cache: The number of values to keep in this process; 0 turns the near cache off. Nodes
             notify the client when these values change.
+        disk_cache: A directory on a local disk, in which to keep copies of the values above 8 MiB
+            that are read. Later reads ask the cluster only whether the copy is current, and map it.
+            All processes of a user can share the directory. If it fails, reads go to the cluster.
+        disk_cache_size: The most that those copies may take, in bytes or as a string.
         credentials: A credentials directory created by ``tiercluster keygen``.
         keys: An alias for ``credentials``.
 

@@ -18,10 +18,12 @@ from tiercluster.calls.results import Stats
 from tiercluster.cluster.near_cache.near_cache import NearCache, NearFigures
 from tiercluster.cluster.net.curve_keys import CurveKeys, load_client_keys
 from tiercluster.cluster.options import (
+    DEFAULT_DISK_CACHE_SIZE,
     DEFAULT_NODES,
     Options,
     arguments_of_environment,
     arguments_of_url,
+    disk_cache_options,
     make_options,
 )
 from tiercluster.cluster.session.steps import Procedure
@@ -52,12 +54,15 @@ class Handle(StandsFor, Generic[C]):
         timeout: float = 1.0,
         on_error: str = "raise",
         near_cache: int = 0,
+        disk_cache: str | os.PathLike[str] | None = None,
+        disk_cache_size: int | str = DEFAULT_DISK_CACHE_SIZE,
         credentials: str | os.PathLike[str] | None = None,
         keys: str | os.PathLike[str] | None = None,
     ) -> None:
         path = one_directory("credentials and keys", credentials, keys)
+        on_disk = disk_cache_options(disk_cache, disk_cache_size)
         options = make_options(
-            nodes, namespace, default_ttl, serializer, timeout, on_error, near_cache
+            nodes, namespace, default_ttl, serializer, timeout, on_error, near_cache, on_disk
         )
         curve = self._load_keys(path) if path is not None else None
         near = (
@@ -108,6 +113,8 @@ class Handle(StandsFor, Generic[C]):
             "near_cache": options.near_cache,
             "credentials": keys and keys.directory,
         }
+        if on_disk := options.disk_cache:
+            arguments |= {"disk_cache": on_disk.given, "disk_cache_size": on_disk.size_bytes}
         return _unpickled, (type(self), arguments)
 
     @classmethod
@@ -129,8 +136,9 @@ class Handle(StandsFor, Generic[C]):
 
         ``TIERCLUSTER_CLUSTER`` sets ``nodes``. ``TIERCLUSTER_NAMESPACE``,
         ``TIERCLUSTER_DEFAULT_TTL``, ``TIERCLUSTER_SERIALIZER``, ``TIERCLUSTER_TIMEOUT``,
-        ``TIERCLUSTER_ON_ERROR``, ``TIERCLUSTER_NEAR_CACHE`` and ``TIERCLUSTER_CREDENTIALS`` set the
-        arguments of the same names. All are optional.
+        ``TIERCLUSTER_ON_ERROR``, ``TIERCLUSTER_NEAR_CACHE``, ``TIERCLUSTER_DISK_CACHE``,
+        ``TIERCLUSTER_DISK_CACHE_SIZE`` and ``TIERCLUSTER_CREDENTIALS`` set the arguments of the
+        same names. All are optional.
 
         Args:
             **defaults: Arguments of `Client`, for those that no variable sets.

@@ -8,6 +8,7 @@
         serving      locked by the node, until it begins to stop; its text: a `Serving`
         data-N/      the node's --data; N is the version of the protocol
         log, log.1
+        copies/      the `disk_cache` of clients, if they name this DIRECTORY; it needs no node
 
 All locks are those of flock(2): they end with their process, however it ends, and the child of a
 fork shares them. Different versions of tiercluster meet here, so names and fields must not change.
@@ -138,7 +139,7 @@ class LocalDirectory:
     def __init__(self, parent: Path, path: Path | None = None) -> None:
         self.parent, self.name = parent, parent / f"tiercluster-{os.geteuid()}"
         self.path = path = path or self.name
-        self.keys, self.log = path / "keys", path / "log"
+        self.keys, self.log, self.copies = path / "keys", path / "log", path / "copies"
         self.users, self.starting = path / "users", path / "starting"
         self.running, self.serving = path / "running", path / "serving"
 

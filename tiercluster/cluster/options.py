@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qsl, unquote
 
@@ -11,12 +13,14 @@ from tiercluster.cluster.near_cache.copies import MAX_ENTRIES
 from tiercluster.cluster.session.members import ChangingSeeds
 from tiercluster.common.addresses import join, split
 from tiercluster.common.credentials import directory_in
+from tiercluster.common.units import size_argument
 from tiercluster.values.keys import encode_namespace
 from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import TTL, Serializer, ValueCodec, seconds
 
 DEFAULT_NODES = "127.0.0.1:7701"
 DEFAULT_PORT = 7701
+DEFAULT_DISK_CACHE_SIZE = "16GiB"
 MAX_SEEDS = 64
 MAX_TIMEOUT_S = 3600.0
 SCHEME = "tier"
@@ -28,7 +32,18 @@ _ENVIRONMENT = {
     "TIERCLUSTER_TIMEOUT": "timeout",
     "TIERCLUSTER_ON_ERROR": "on_error",
     "TIERCLUSTER_NEAR_CACHE": "near_cache",
+    "TIERCLUSTER_DISK_CACHE": "disk_cache",
+    "TIERCLUSTER_DISK_CACHE_SIZE": "disk_cache_size",
 }
+
+
+@dataclass(frozen=True, slots=True)
+class DiskCacheOptions:
+    """``given``: the directory with its ``~``, which may be another one for an unpickled client."""
+
+    directory: Path
+    size_bytes: int
+    given: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +58,7 @@ class Options:
     swallows: bool  # on_error="miss"
     near_cache: int = 0  # entries
     serializer: str | Serializer = field(default="cbor", repr=False)  # as it was given
+    disk_cache: DiskCacheOptions | None = None
 
 
 def make_options(
@@ -53,6 +69,7 @@ def make_options(
     timeout: float,
     on_error: str,
     near_cache: int,
+    disk_cache: DiskCacheOptions | None = None,
 ) -> Options:
     """Check the arguments; ValueError or TypeError says which one is wrong, and why."""
     if on_error not in ("raise", "miss"):
@@ -66,7 +83,23 @@ def make_options(
         swallows=on_error == "miss",
         near_cache=integer("near_cache", near_cache, 0, MAX_ENTRIES),
         serializer=serializer,
+        disk_cache=disk_cache,
     )
+
+
+def disk_cache_options(
+    directory: str | os.PathLike[str] | None, size: int | str
+) -> DiskCacheOptions | None:
+    """Check the arguments ``disk_cache`` and ``disk_cache_size``; ValueError or TypeError."""
+    size_bytes = size_argument("disk_cache_size", size)
+    if directory is None:
+        return None
+    if not isinstance(directory, str | os.PathLike):
+        raise TypeError(f"disk_cache must be the path of a directory, not {directory!r}")
+    if not (text := os.fsdecode(directory)) or "\0" in text:
+        raise ValueError(f"disk_cache must be the path of a directory, not {text!r}")
+    given = text if text.startswith("~") else os.path.abspath(text)
+    return DiskCacheOptions(Path(os.path.realpath(os.path.expanduser(given))), size_bytes, given)
 
 
 def check_timeout(timeout: float) -> float:
@@ -99,6 +132,8 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "timeout": float,
     "on_error": str,
     "near_cache": int,
+    "disk_cache": str,
+    "disk_cache_size": str,
     "credentials": str,
     "keys": str,
 }

@@ -1,4 +1,4 @@
-"""File operations that the cold tier and the Raft log share. All raise OSError."""
+"""File operations that the cold tier, the Raft log and clients share. All raise OSError."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ def sync_directory(directory: str | os.PathLike[str]) -> None:
         os.close(fd)
 
 
-def write_all(fd: int, data: bytes, at: int) -> None:
+def write_all(fd: int, data: bytes | bytearray | memoryview, at: int) -> None:
     """Write all of ``data`` at offset ``at``, after short writes too."""
     view = memoryview(data)
     while view:

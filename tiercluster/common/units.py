@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 from decimal import Decimal
 
@@ -41,6 +42,18 @@ def check_tier_size(size: int) -> int:
     if size > MAX_TIER_TB * UNITS["TB"]:
         raise ValueError(f"a tier's size must be at most {MAX_TIER_TB}TB")
     return size
+
+
+def size_argument(name: str, size: int | str) -> int:
+    """The bytes of a tier's size that a program has passed. TypeError or ValueError names it."""
+    if not isinstance(size, int | float | str) or size in (math.inf, -math.inf):
+        raise TypeError(
+            f"{name} must be a number of bytes or a string such as '1GiB', not {size!r}"
+        )
+    try:
+        return check_tier_size(parse_size(size) if isinstance(size, str) else int(size))
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from None
 
 
 def parse_seconds(text: str) -> float:

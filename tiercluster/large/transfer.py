@@ -63,6 +63,7 @@ MIN_DISK_CHUNKS = 16  # a smaller disk takes no entry of a chunk's size
 
 NO_DISK = "no disk could store a chunk of the value: they are failing, drained or too small"
 LOST = "a chunk of the value was lost or evicted before the rest was stored"
+GONE = "the value was overwritten, deleted or lost while it was being read"
 GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
 
 Commit = Callable[[bytes], Procedure[int]]  # stores a manifest; returns its version, or 0
@@ -334,10 +335,15 @@ class Download:
     """Reads the chunks of the value that has this manifest under the key ``encoded_key``."""
 
     def __init__(self, encoded_key: bytes, manifest: Manifest, timeout: float) -> None:
-        self.manifest = manifest
+        self.encoded_key, self.manifest = encoded_key, manifest
         self._head = head_for(encoded_key)
         self._pace = _Pace(timeout)
         self._kept_at = monotonic()
+
+    def check(self) -> Procedure[None]:
+        """`ChunkGone` if a chunk is known to be missing. Nothing is transferred."""
+        if not (yield from is_whole(self.manifest)):
+            raise ChunkGone(GONE)
 
     def keep(self) -> Procedure[None]:
         """Remind the nodes that the value is being read, if that is due. A slow reader's own
@@ -369,11 +375,12 @@ class Download:
         copied to another key reads nothing."""
         size_bytes = len(self._head) + self.manifest.size_of(number)
         if chunk is None or len(chunk) != size_bytes or not chunk.startswith(self._head):
-            raise ChunkGone("the value was overwritten, deleted or lost while it was being read")
+            raise ChunkGone(GONE)
         return memoryview(chunk)[len(self._head) :]
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """The value, in one buffer: as bytes, or one on which arrays can be built."""
+        yield from self.check()
         buffer, left = _buffer(self.manifest.size_bytes, is_writable), self.manifest.numbers
         while left:
             for chunk in (yield from self.chunks(left)):

@@ -47,6 +47,8 @@ OTHER_ENV = frozenset(
         "DEFAULT_TTL",
         "NAMESPACE",
         "NEAR_CACHE",
+        "DISK_CACHE",
+        "DISK_CACHE_SIZE",
         "ON_ERROR",
         "SERIALIZER",
         "TIMEOUT",

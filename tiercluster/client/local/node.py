@@ -10,7 +10,6 @@ import atexit
 import fcntl
 import json
 import logging
-import math
 import os
 import subprocess
 import time
@@ -34,7 +33,7 @@ from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.common.clock import awake_time
 from tiercluster.common.codec import PROTOCOL
 from tiercluster.common.interpreter import python_command, python_environment
-from tiercluster.common.units import check_tier_size, exact_size, parse_size
+from tiercluster.common.units import exact_size, size_argument
 from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError, Unavailable
 
 Size = int | str | None
@@ -82,7 +81,9 @@ class LocalNode(ChangingSeeds):
             raise ValueError(f"linger must be from 0 to {MAX_LINGER_S:g} s, not {linger!r}")
         if directory is not None and not os.fspath(directory):
             raise ValueError("the directory is an empty string: pass a path or None")
-        given = {tier: _size_bytes(tier, size) for tier, size in sizes.items() if size is not None}
+        given = {
+            tier: size_argument(tier, size) for tier, size in sizes.items() if size is not None
+        }
         parent = default_parent() if directory is None else os.path.expanduser(directory)
         return cls(Path(os.path.realpath(parent)), given, float(linger))
 
@@ -282,17 +283,6 @@ def _end_if_unused(named: LocalDirectory, until: float) -> Procedure[None]:
                 elif is_unused is not None:
                     return
             yield Pause(POLL_S)
-
-
-def _size_bytes(tier: str, size: int | str) -> int:
-    if not isinstance(size, int | float | str) or size in (math.inf, -math.inf):
-        raise TypeError(
-            f"{tier} must be a number of bytes or a string such as '1GiB', not {size!r}"
-        )
-    try:
-        return check_tier_size(parse_size(size) if isinstance(size, str) else int(size))
-    except ValueError as error:
-        raise ValueError(f"{tier}: {error}") from None
 
 
 def _linger_text(seconds: float) -> str:

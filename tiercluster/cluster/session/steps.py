@@ -37,6 +37,12 @@ class Compute:
 
 
 @dataclass(frozen=True, slots=True)
+class FileWork(Compute):
+    """Disk I/O on a large value. AsyncClient does it in a thread, which goes on if the task is
+    cancelled."""
+
+
+@dataclass(frozen=True, slots=True)
 class Just:
     """Wraps a value that was found, because it may be None."""
 
@@ -65,6 +71,8 @@ def with_deadline(until: float | None, procedure: Procedure[T]) -> Procedure[T]:
             if isinstance(step, Operation):
                 until = inf if step.is_transfer else until
                 step.until = step.until if until is None else min(step.until, until)
+            elif isinstance(step, FileWork):
+                until = inf
             try:
                 answer = yield step
             except BaseException as error:  # noqa: BLE001 - the script handles it

@@ -1,0 +1,277 @@
+"""Copies of large values on the reader's machine, in both clients."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import pickle
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import numpy
+import pytest
+
+from tests.harness.served_cluster import ServedCluster
+from tests.harness.small_chunks import small_chunks
+from tests.integration.both_clients import Make
+from tiercluster import AsyncClient, Client
+from tiercluster.contrib.signing import SignedCodec
+from tiercluster.large import disk_cache, value_files
+from tiercluster.large.transfer import Download
+from tiercluster.large.value_files import ValueFileWriter
+
+LARGE, OTHER = Random(1).randbytes(100_000), Random(2).randbytes(100_000)  # ten fit in 1 MiB
+ARRAY = numpy.arange(12_500.0)
+WAIT_S = 60.0
+FAILED_ONCE = {"DiskCacheError": 1}
+
+
+@pytest.fixture(autouse=True)
+def downloads() -> Iterator[list[bytes]]:
+    """The keys of the large values that were fetched from the cluster."""
+    keys, chunks = list[bytes](), Download.chunks
+
+    def noted(download: Download, wanted: range) -> Any:
+        keys.extend([download.encoded_key] * (wanted.start == 0))
+        return chunks(download, wanted)
+
+    with small_chunks(10_000, (Download, "chunks", noted)):
+        yield keys
+
+
+@pytest.fixture
+def reader(make: Make, tmp_path: Path) -> Any:
+    return make(disk_cache=tmp_path, disk_cache_size="1MiB")
+
+
+@pytest.fixture
+def blocking(triple: ServedCluster, tmp_path: Path) -> Iterator[Client]:
+    with Client(triple.address, disk_cache=tmp_path, disk_cache_size="1MiB", timeout=WAIT_S) as one:
+        one.set("k", LARGE)
+        yield one
+
+
+@pytest.fixture
+def stall(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
+    """The first write to a copy waits until ``over`` is set."""
+    append, begun, over = ValueFileWriter.append, threading.Event(), threading.Event()
+
+    def stalling(writer: ValueFileWriter, buffers: Any) -> None:
+        if not begun.is_set():
+            begun.set()
+            over.wait(WAIT_S)
+        append(writer, buffers)
+
+    monkeypatch.setattr(ValueFileWriter, "append", stalling)
+    yield SimpleNamespace(begun=begun, over=over)
+    over.set()
+
+
+def files_in(directory: Path) -> list[Path]:
+    return sorted(directory.glob("*/copies/*-*"))
+
+
+def failing(number: int) -> Callable[..., None]:
+    def fail(*arguments: object) -> None:
+        raise OSError(number, os.strerror(number))
+
+    return fail
+
+
+def test_each_kind_of_read_uses_the_copy(reader: Any, downloads: list[bytes]) -> None:
+    for count, value in enumerate((LARGE, LARGE.hex()), 1):
+        reader.set("k", value)
+        found = [reader.get("k"), reader.gets("k").value, reader.get_many(["k"])["k"]]
+        found += [reader.get_or_set("k", "never"), *reader.pipeline().get("k").execute()]
+        assert {(type(one), one) for one in found} == {(type(value), value)}
+        assert len(downloads) == count
+
+
+def test_files_and_unpickled_clients_share_the_copy(
+    blocking: Client, downloads: list[bytes]
+) -> None:
+    with blocking.open("k") as file:
+        file.seek(50_000)
+        assert file.read() == LARGE[50_000:]
+    with pickle.loads(pickle.dumps(blocking)) as other:
+        assert other.get("k") == LARGE
+    assert len(downloads) == 1
+
+
+def test_no_copy_outlives_its_value(reader: Any, make: Make, tmp_path: Path) -> None:
+    writer = make()
+    for end, after in (
+        (lambda: writer.set("k", OTHER), OTHER),
+        (lambda: writer.set("k", 1), 1),
+        (lambda: writer.delete("k"), None),
+        (lambda: writer.touch("k", 0), None),
+        (lambda: writer.invalidate_tag("t"), None),
+        (writer.clear, None),
+    ):
+        writer.set("k", LARGE, tags=["t"])
+        assert reader.get("k") == LARGE
+        end()
+        assert reader.get("k") == after
+        assert len(files_in(tmp_path)) == 1
+
+
+def test_a_signed_value_is_verified_in_its_copy(make: Make, tmp_path: Path) -> None:
+    reader = make(disk_cache=tmp_path, serializer=SignedCodec("s" * 32, "cbor"))
+    reader.set("k", LARGE)
+    assert reader.get("k") == reader.get("k") == LARGE
+
+
+@pytest.mark.skipif(not Path("/proc/self/maps").exists(), reason="needs /proc")
+def test_arrays_are_private_outlive_the_file_and_hold_no_descriptor(
+    blocking: Client, tmp_path: Path
+) -> None:
+    blocking.set("k", ARRAY)
+    arrays = [blocking.get("k") for _ in range(3)]
+    arrays[0] += 1
+    assert (blocking.get("k") == ARRAY).all()
+    shutil.rmtree(tmp_path)
+    assert [(one - ARRAY).max() for one in arrays] == [1, 0, 0]
+    assert not [fd for fd in Path("/proc/self/fd").iterdir() if tmp_path in fd.resolve().parents]
+    assert Path("/proc/self/maps").read_text().count(str(tmp_path)) == 3
+    arrays.clear()
+    assert str(tmp_path) not in Path("/proc/self/maps").read_text()
+
+
+@pytest.mark.parametrize("damage", ["first byte", "last byte", "cut", "empty", "another value"])
+def test_a_damaged_copy_is_reported_and_replaced(
+    blocking: Client, tmp_path: Path, downloads: list[bytes], damage: str
+) -> None:
+    blocking.get("k")
+    earlier = files_in(tmp_path)[0].read_bytes()
+    blocking.set("k", OTHER)
+    blocking.get("k")
+    (path,) = files_in(tmp_path)
+    good = path.read_bytes()
+    contents = {
+        "first byte": bytes([good[0] ^ 1]) + good[1:],
+        "last byte": good[:-1] + bytes([good[-1] ^ 1]),
+        "cut": good[:5000],
+        "empty": b"",
+        "another value": earlier,
+    }
+    path.chmod(0o600)
+    path.write_bytes(contents[damage])
+    assert blocking.get("k") == blocking.get("k") == OTHER
+    assert (len(downloads), blocking.stats().swallowed) == (3, FAILED_ONCE)
+
+
+def test_an_older_kernel_finds_a_bad_sector_by_reading(
+    blocking: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(value_files, "MADV_POPULATE_READ", -1)
+    assert (blocking.get("k"), blocking.stats().errors) == (LARGE, 0)
+    monkeypatch.setattr(os, "pread", failing(errno.EIO))
+    assert (blocking.get("k"), blocking.stats().errors) == (LARGE, 2)  # the new copy, too
+
+
+@pytest.mark.parametrize("call", ["mkdir", "listdir", "pwrite", "rename"])
+def test_reads_go_to_the_cluster_while_the_directory_fails(
+    blocking: Client, tmp_path: Path, call: str
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(os, call, failing(errno.ENOSPC))
+        assert blocking.get("k") == LARGE
+    assert (files_in(tmp_path), blocking.stats().swallowed) == ([], FAILED_ONCE)
+    assert (blocking.get("k"), len(files_in(tmp_path))) == (LARGE, 1)
+
+
+def test_a_directory_that_others_can_enter_is_not_used(
+    blocking: Client, tmp_path: Path, downloads: list[bytes], caplog: pytest.LogCaptureFixture
+) -> None:
+    blocking.get("k")
+    files_in(tmp_path)[0].parents[1].chmod(0o777)
+    assert (blocking.get("k"), len(downloads)) == (LARGE, 2)
+    assert "accessible to other users" in caplog.text
+
+
+def test_a_loop_over_more_than_fits_stays_within_the_size_and_still_hits(
+    blocking: Client, tmp_path: Path, downloads: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_cache, "SystemRandom", lambda: Random(len(downloads)))
+    blocking.set_many(dict.fromkeys(keys := [*"abcdefghijk"], LARGE))
+    for key in keys * 5:
+        assert blocking.get(key) == LARGE
+        assert sum(path.stat().st_size for path in files_in(tmp_path)) <= 2**20
+    assert len(downloads) < 3 * len(keys)
+
+
+def test_a_value_above_the_size_evicts_nothing(blocking: Client, tmp_path: Path) -> None:
+    blocking.set("huge", LARGE * 11)
+    assert (blocking.get("k"), blocking.get("huge")) == (LARGE, LARGE * 11)
+    assert (len(files_in(tmp_path)), blocking.stats().swallowed) == (1, FAILED_ONCE)
+
+
+def test_copies_make_way_before_the_file_system_is_full(
+    blocking: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blocking.set("j", OTHER)
+    blocking.get("k")
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=2**40, free=2**30))
+    assert blocking.get("j") == OTHER
+    assert [path.read_bytes()[:100] for path in files_in(tmp_path)] == [OTHER[:100]]
+
+
+def test_the_download_of_a_dead_process_is_removed_and_other_files_stay(
+    blocking: Client, tmp_path: Path
+) -> None:
+    blocking.get("k")
+    (path,) = files_in(tmp_path)
+    path.rename(f"{path}.part")
+    (other := path.with_name("x-notes")).touch()
+    assert (blocking.get("k"), files_in(tmp_path)) == (LARGE, [path, other])
+
+
+def test_eight_readers_fetch_a_value_once(blocking: Client, downloads: list[bytes]) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        assert set(pool.map(blocking.get, "k" * 8)) == {LARGE}
+    assert (len(downloads), blocking.stats().errors) == (1, 0)
+
+
+def test_a_stopped_download_delays_one_read_only(
+    blocking: Client, tmp_path: Path, stall: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(disk_cache, "STALLED_TIMEOUTS", 0)
+    with ThreadPoolExecutor(1) as pool:
+        stopped = pool.submit(blocking.get, "k")
+        assert stall.begun.wait(WAIT_S)
+        assert blocking.get("k") == blocking.get("k") == LARGE
+        stall.over.set()
+        assert stopped.result() == blocking.get("k") == LARGE
+    assert (len(files_in(tmp_path)), blocking.stats().swallowed) == (1, FAILED_ONCE)
+
+
+@pytest.mark.usefixtures("blocking")
+def test_a_slow_disk_blocks_no_other_task_and_a_cancelled_read_leaves_nothing(
+    triple: ServedCluster, tmp_path: Path, stall: SimpleNamespace
+) -> None:
+    async def cancel() -> None:
+        async with AsyncClient(triple.address, disk_cache=tmp_path, timeout=WAIT_S) as client:
+            reading = asyncio.create_task(client.get("k"))
+            assert await asyncio.to_thread(stall.begun.wait, WAIT_S)
+            reading.cancel()
+            await asyncio.wait([reading])
+            assert reading.cancelled()
+            stall.over.set()
+
+    asyncio.run(cancel())
+    assert files_in(tmp_path) == []
+
+
+@pytest.mark.parametrize(
+    "wrong", [{"disk_cache": True}, {"disk_cache": ""}, {"disk_cache_size": "lots"}]
+)
+def test_a_wrong_argument_is_named(wrong: dict[str, Any]) -> None:
+    with pytest.raises((TypeError, ValueError), match=next(iter(wrong))):
+        Client(**wrong)

@@ -1,0 +1,298 @@
+"""Copies of large values on the reader's machine, shared by all processes of a user.
+
+A copy is named after its manifest, which is new for each write, and every read gets the manifest
+from the cluster. So a copy is never stale, and nothing has to invalidate it.
+
+    DIRECTORY/tiercluster-UID/copies/    locked while a process makes room in it
+        KEY-MANIFEST-SIZE                a `ValueFile`; its mtime is that of its last use
+        KEY-MANIFEST-SIZE.part           a download, locked by its writer; others wait for it
+
+The locks are those of flock(2), so they end with their process. The reasons for this design are in
+docs/decisions/0060-disk-cache.md.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import re
+import shutil
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from random import SystemRandom
+from typing import NamedTuple, TypeVar
+
+from xxhash import xxh3_128_hexdigest
+
+from tiercluster.cluster.local_directory import TAGS, LocalDirectory, LockFile, network_file_system
+from tiercluster.cluster.options import DiskCacheOptions
+from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
+from tiercluster.common.clock import monotonic
+from tiercluster.common.units import short_size
+from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
+
+from .transfer import Download
+from .value_files import DamagedFile, ValueFile, ValueFileWriter
+
+T = TypeVar("T")
+
+PARTIAL = ".part"
+FIRST_PAUSE_S, MAX_PAUSE_S = 0.005, 0.1  # between two looks at another process's download
+STALLED_TIMEOUTS = 2  # without progress; a writer that still runs gives up after one
+SPARE_SHARE, MAX_SPARE_BYTES = 20, 2**30  # of the file system is left to other programs
+
+_NAME = re.compile(r"[0-9a-f]{32}-[0-9a-f]{32}-([0-9]+)(\.part)?")
+
+
+def read(
+    options: DiskCacheOptions,
+    download: Download,
+    is_writable: bool,
+    timeout: float,
+    report: Callable[[TierclusterError], None],
+) -> Procedure[memoryview | None]:
+    """Map the copy of a value, after downloading it if there is none. None if the directory cannot
+    be used; ``report`` is told why. Failures of the cluster are raised, as by `Download`."""
+    copy = _Copy(options, download, is_writable, report)
+    try:
+        found = yield from _find_or_reserve(copy, download, STALLED_TIMEOUTS * timeout)
+        return found or (yield from _fill(copy, download))
+    except DiskCacheError as error:
+        report(error)
+        return None
+    finally:
+        copy.close()
+
+
+def _find_or_reserve(
+    copy: _Copy, download: Download, patience_s: float
+) -> Procedure[memoryview | None]:
+    """The value, if it is here or another process brings it. None: we are to download it."""
+    last, since, pause_s = None, 0.0, FIRST_PAUSE_S
+    while not (found := (yield from copy.run(copy.find))):
+        yield from download.check()  # first, or copies would make room for a value that is gone
+        if (progress := (yield from copy.run(copy.reserve))) is None:
+            return None
+        if progress != last:
+            last, since = progress, monotonic()
+        elif monotonic() > since + patience_s:
+            yield from copy.run(copy.give_up_waiting)
+        yield Pause(pause_s)
+        pause_s = min(2 * pause_s, MAX_PAUSE_S)
+    return found
+
+
+def _fill(copy: _Copy, download: Download) -> Procedure[memoryview]:
+    left = download.manifest.numbers
+    while left:
+        chunks = yield from download.chunks(left)
+        yield from copy.run(partial(copy.append, chunks))
+        left = left[len(chunks) :]
+    return (yield from copy.run(copy.publish))
+
+
+class _Partial(NamedTuple):
+    file: LockFile
+    writer: ValueFileWriter
+
+
+class _Copy:
+    """One read's work on the files. All but `close` blocks, and is called through `run`."""
+
+    def __init__(
+        self,
+        options: DiskCacheOptions,
+        download: Download,
+        is_writable: bool,
+        report: Callable[[TierclusterError], None],
+    ) -> None:
+        self._options, self._is_writable, self._report = options, is_writable, report
+        self._directory = LocalDirectory(options.directory)
+        self._layout = layout = ValueFile(download.encoded_key, download.manifest)
+        self._key = xxh3_128_hexdigest(download.encoded_key)
+        self._name = f"{self._key}-{xxh3_128_hexdigest(layout.identity)}-{layout.size_bytes}"
+        self._partial: _Partial | None = None
+        self._working, self._is_closed = threading.Lock(), False
+
+    def run(self, work: Callable[[], T]) -> Procedure[T]:
+        """DiskCacheError if the work fails."""
+        result: T = yield FileWork(partial(self._guarded, work))
+        return result
+
+    def _guarded(self, work: Callable[[], T]) -> T | None:
+        try:
+            with self._working:
+                return None if self._is_closed else work()
+        except (OSError, Unavailable) as error:
+            raise self._error(error) from error
+        finally:
+            if self._is_closed:
+                self.close()
+
+    def _error(self, cause: Exception) -> DiskCacheError:
+        return DiskCacheError(f"disk_cache {self._options.directory}: {cause}")
+
+    def close(self) -> None:
+        """Remove an unfinished download. A cancelled task gets here while its thread may still be
+        writing; that thread then does it, so that no descriptor is closed under it."""
+        self._is_closed = True
+        if self._working.acquire(blocking=False):
+            ours, self._partial = self._partial, None
+            self._working.release()
+            if ours is not None:
+                with suppress(OSError, Unavailable), self._folder() as folder:
+                    if _is_at(ours.file, path := folder / f"{self._name}{PARTIAL}"):
+                        path.unlink()
+                ours.file.close()
+
+    @contextmanager
+    def _folder(self) -> Iterator[Path]:
+        with self._directory.opened() as directory:
+            yield directory.copies
+
+    # --- a hit ------------------------------------------------------------------------------------
+
+    def find(self) -> memoryview | None:
+        """None if there is no copy. A damaged one is reported and removed."""
+        with suppress(FileNotFoundError), self._folder() as folder:
+            path = folder / self._name
+            file = LockFile(path, os.O_RDONLY | os.O_NONBLOCK)
+            try:
+                with suppress(OSError):  # a read-only file system still serves what it has
+                    os.utime(file.descriptor)
+                return self._layout.map(file.descriptor, self._is_writable)
+            except DamagedFile as damage:
+                self._report(self._error(damage))
+                if file.is_in_place:
+                    path.unlink()
+            finally:
+                file.close()
+        return None
+
+    # --- a miss -----------------------------------------------------------------------------------
+
+    def reserve(self) -> int | None:
+        """Make room, begin the file, and return None. If we must wait for another process, return a
+        number instead, which changes as that process makes progress."""
+        self._create_folder()
+        with self._folder() as folder:
+            path = folder / f"{self._name}{PARTIAL}"
+            if _is_being_written(path):
+                return _mtime(path)
+            with LockFile(folder, os.O_RDONLY).taken(fcntl.LOCK_EX) as is_our_turn:
+                # In this order, or a download that is renamed between the two would be missed.
+                if not is_our_turn or _is_being_written(path) or (folder / self._name).exists():
+                    return _mtime(folder)
+                _make_room(folder, self._key, self._layout.size_bytes, self._options.size_bytes)
+                self._partial = self._begin(path)
+        return None
+
+    def _create_folder(self) -> None:
+        directory = self._directory
+        if directory.copies.is_dir():
+            return
+        if kind := network_file_system(directory.parent):
+            raise OSError(f"it is on a network file system ({kind}): choose a local disk")
+        directory.parent.mkdir(0o700, parents=True, exist_ok=True)
+        directory.path.mkdir(0o700, exist_ok=True)
+        with self._folder() as folder:
+            folder.mkdir(0o700, exist_ok=True)
+            for name, text in TAGS.items():
+                (folder / name).write_text(text)
+
+    def _begin(self, path: Path) -> _Partial:
+        """The file gets its name only once it is locked: until then it would look abandoned."""
+        new = path.with_name("new")
+        new.unlink(missing_ok=True)
+        file = LockFile(new, os.O_RDWR | os.O_CREAT | os.O_EXCL)
+        try:
+            file.take(fcntl.LOCK_EX)
+            writer = ValueFileWriter(self._layout, file.descriptor)
+            new.rename(path)
+        except BaseException:
+            file.close()
+            new.unlink(missing_ok=True)
+            raise
+        return _Partial(file, writer)
+
+    def give_up_waiting(self) -> None:
+        """Remove a stopped process's download, so that later reads do not wait for it, and fail."""
+        with self._folder() as folder:
+            (folder / f"{self._name}{PARTIAL}").unlink(missing_ok=True)
+        raise OSError("another process that is writing to it makes no progress")
+
+    def append(self, chunks: list[memoryview]) -> None:
+        assert self._partial is not None
+        self._partial.writer.append(chunks)
+
+    def publish(self) -> memoryview:
+        """Complete the file, give it its name unless it was removed meanwhile, and map it."""
+        assert self._partial is not None
+        file, writer = self._partial
+        writer.finish()
+        with suppress(FileNotFoundError), self._folder() as folder:
+            if _is_at(file, path := folder / f"{self._name}{PARTIAL}"):
+                path.rename(folder / self._name)
+        value = self._layout.map(file.descriptor, self._is_writable)
+        self._partial = None
+        file.close()
+        return value
+
+
+# --- eviction -------------------------------------------------------------------------------------
+
+
+def _make_room(folder: Path, key: str, needed_bytes: int, limit_bytes: int) -> None:
+    """Evict copies until a new one of this key fits. OSError if it cannot; then only dead files
+    have gone. The caller holds the folder's lock."""
+    sizes = {match[0]: int(match[1]) for match in map(_NAME.fullmatch, os.listdir(folder)) if match}
+    for name in [name for name in sizes if _is_dead(folder, name, key)]:
+        with suppress(FileNotFoundError):  # a download that has just been completed still counts
+            (folder / name).unlink()
+            del sizes[name]
+    disk, copies = shutil.disk_usage(folder), [n for n in sizes if not n.endswith(PARTIAL)]
+    spare_bytes = min(disk.total // SPARE_SHARE, MAX_SPARE_BYTES)
+    room_bytes = min(limit_bytes - sum(sizes.values()), disk.free - spare_bytes)
+    if room_bytes + sum(sizes[name] for name in copies) < needed_bytes:
+        raise OSError(
+            f"no room for a value of {short_size(needed_bytes)}: disk_cache_size is "
+            f"{short_size(limit_bytes)}, and the disk has {short_size(disk.free)} free"
+        )
+    while room_bytes < needed_bytes:
+        copies.remove(victim := _victim(folder, copies))
+        (folder / victim).unlink(missing_ok=True)
+        room_bytes += sizes[victim]
+
+
+def _is_dead(folder: Path, name: str, key: str) -> bool:
+    """Whether the file is a download whose writer has died, or an earlier value of this key."""
+    return not _is_being_written(folder / name) if name.endswith(PARTIAL) else name.startswith(key)
+
+
+def _victim(folder: Path, names: list[str]) -> str:
+    """The less recently used of two random copies (Psounis and Prabhakar, INFOCOM 2001). With exact
+    LRU, a loop over slightly more than fits would never hit."""
+    drawn = SystemRandom().sample(names, min(2, len(names)))  # leaves the application's seed alone
+    return min(drawn, key=lambda name: _mtime(folder / name))
+
+
+def _is_being_written(path: Path) -> bool:
+    try:
+        return LockFile(path, os.O_RDONLY | os.O_NONBLOCK).is_held
+    except FileNotFoundError:
+        return False
+
+
+def _is_at(file: LockFile, path: Path) -> bool:
+    """FileNotFoundError if nothing is there."""
+    return os.path.samestat(file.stat(), path.stat())
+
+
+def _mtime(path: Path) -> int:
+    try:
+        return path.stat().st_mtime_ns
+    except FileNotFoundError:
+        return 0
