@@ -7,13 +7,14 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from datetime import timedelta
 from math import inf
 from typing import Any, NamedTuple, TypeVar, cast
 
 from tiercluster.cluster.near_cache.copies import ABSENT, FOREVER
 from tiercluster.cluster.near_cache.near_cache import NearCache
 from tiercluster.cluster.options import Options
-from tiercluster.cluster.protocol.messages import UNSTORED, Incr, Mode, Place
+from tiercluster.cluster.protocol.messages import UNSTORED, Incr, Mode, Place, Use
 from tiercluster.cluster.protocol.routing import Router, slot_of
 from tiercluster.cluster.session.operations import (
     DeleteOp,
@@ -42,9 +43,11 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.large import disk_cache, transfer
-from tiercluster.large.chunks import read_manifest
-from tiercluster.large.transfer import ChunkGone, Download, NotKept
+from tiercluster.large import disk_cache, upload
+from tiercluster.large.download import Download, PartGone
+from tiercluster.large.parts import read_manifest
+from tiercluster.large.transfer import Access, Transfer
+from tiercluster.large.upload import NotKept
 from tiercluster.values.keys import Key, Space
 from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import (
@@ -64,6 +67,7 @@ from tiercluster.values.serialization import (
     seconds,
     tag_ids,
     unseal,
+    with_cost,
 )
 
 from .holds import Holds
@@ -91,7 +95,7 @@ _log = logging.getLogger("tiercluster")
 
 
 class Description(NamedTuple):
-    """Where a value was found, and its serialized size. ``is_large``: it is in chunks."""
+    """Where a value was found, and its serialized size. ``is_large``: it is in parts."""
 
     node: str
     tier: str
@@ -109,6 +113,7 @@ class Api:
         swallowed: Swallowed,
         near: NearCache | None = None,
         holds: Holds | None = None,
+        access: Access | None = None,
     ) -> None:
         self.options = options
         self.space = space
@@ -116,6 +121,7 @@ class Api:
         self.swallowed = swallowed
         self.near = near
         self.holds = Holds() if holds is None else holds
+        self.access = access or Access(options.timeout)
         self.unconfirmed = swallowed.unconfirmed
         self.tags = Tags(space, self.unconfirmed)
 
@@ -174,20 +180,20 @@ class Api:
         return metadata
 
     def _download(self, read: GetOp, index: int, data: bytes) -> Procedure[bool]:
-        """Replace a manifest in ``read`` by its large value; False if a chunk is gone."""
+        """Replace a manifest in ``read`` by its large value; False if a part is gone."""
         try:
             manifest = read_manifest(data)
         except SerializationError:  # it is raised on decoding, and spoils no other value
             read.put(index, data, MANIFEST)
             return True
-        download = Download(read.keys[index], manifest, self.options.timeout)
+        download = Download(self.access, read.router, read.keys[index], manifest)
         is_writable = manifest.flags in IN_SECTIONS or self.values.signs
         try:
             if (copy := (yield from self.local_copy(download, is_writable))) is None:
                 whole = yield from download.whole(is_writable)
             else:
                 whole = copy if is_writable else (yield FileWork(copy.tobytes))
-        except ChunkGone:
+        except PartGone:
             return False
         read.put(index, whole, manifest.flags)
         return True
@@ -203,7 +209,7 @@ class Api:
     def _read_again(
         self, read: GetOp, index: int, sealed: bytes, tries: int
     ) -> Procedure[dict[int, Metadata]]:
-        """Read a key again after a chunk of its value was missing. That is a miss only if the same
+        """Read a key again after a part of its value was missing. That is a miss only if the same
         manifest is still there. Otherwise a key that is overwritten while it is read would seem
         absent, though it has always had a value."""
         again = GetOp((read.keys[index],), read.meta)
@@ -217,7 +223,7 @@ class Api:
         read.take_over(index, again)
         return {index: metadata[0]} if metadata else {}
 
-    def head(self, read: GetOp) -> Procedure[Envelope | None]:
+    def head(self, read: GetOp, use: Use = Use.NONE) -> Procedure[Envelope | None]:
         """Perform a read of one key with its ``meta``, and return the entry if it is valid: of a
         large value only the manifest."""
         for _ in range(READ_TRIES):
@@ -229,7 +235,8 @@ class Api:
             if entry is None or entry.flags != MANIFEST:
                 return entry
             try:
-                if (yield from transfer.is_whole(read_manifest(entry.data))):
+                transfer, manifest = Transfer(self.access, read.router), read_manifest(entry.data)
+                if (yield from transfer.is_whole(read.keys[0], manifest, use)):
                     return entry
             except SerializationError:  # it is there, like any value that cannot be decoded
                 return entry
@@ -326,23 +333,27 @@ class Api:
     # --- writes ---------------------------------------------------------------------------------
 
     def set(
-        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
+        self,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default,
+        tags: Iterable[Key] = (),
+        cost: float | timedelta | None = None,
     ) -> Procedure[bool]:
+        metadata = NO_METADATA if cost is None else with_cost(cost)
         if not tags:
-            return self.put(key, value, ttl, NO_METADATA)
-        return with_one_timeout(self._set_tagged(key, value, ttl, tags))
+            return self.put(key, value, ttl, metadata)
+        return with_one_timeout(self._set_tagged(key, value, ttl, tags, metadata))
 
     def _set_tagged(
-        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key], metadata: Metadata
     ) -> Procedure[bool]:
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
-        metadata = yield from self._metadata_to_overwrite((key,), tags)
-        return metadata is not None and (
-            yield from self._put_encoded(
-                encoded_key, *seal(data, flags, metadata), ttl, is_fill=False
-            )
-        )
+        if (tagged := (yield from self._metadata_to_overwrite((key,), tags))) is None:
+            return False
+        data, flags = seal(data, flags, metadata._replace(tokens=tagged.tokens))
+        return (yield from self._put_encoded(encoded_key, data, flags, ttl, is_fill=False))
 
     def _metadata_to_overwrite(
         self, keys: Sequence[Key], tags: Iterable[Key]
@@ -394,10 +405,9 @@ class Api:
         self, encoded_key: bytes, value: Large, ttl_s: float | None, *, is_fill: bool = False
     ) -> Procedure[bool]:
         commit = functools.partial(self.put_entry, encoded_key, ttl_s, ENVELOPE)
-        timeout = self.options.timeout
         try:
             try:
-                return bool((yield from transfer.store(encoded_key, value, timeout, commit)))
+                return bool((yield from upload.store(self.access, encoded_key, value, commit)))
             except NotKept as error:  # delete the old value, as a node does when it cannot store
                 self.swallowed.note(error, "the value was not stored")
                 yield DeleteOp((encoded_key,))
@@ -529,7 +539,7 @@ class Api:
     ) -> Procedure[int]:
         """Store an entry unless a read would find one. Returns its version, or 0.
 
-        The owner cannot tell that a tag was invalidated, or a chunk lost, so it refuses an ADD. If
+        The owner cannot tell that a tag was invalidated, or a part lost, so it refuses an ADD. If
         we left it at that, `get` would miss and `add` fail until the entry expires."""
         return with_one_timeout(self._add_entry(encoded_key, ttl_s, flags, data))
 
@@ -582,7 +592,7 @@ class Api:
                 yield from _store_if(mode, encoded_key, ttl_s, expected, ENVELOPE, manifest)
             )
 
-        return (yield from transfer.store(encoded_key, value, self.options.timeout, commit))
+        return (yield from upload.store(self.access, encoded_key, value, commit))
 
     def stored_once(
         self, mode: Mode, key: Key, value: Any, ttl: TTL | Default, expected: int = 0

@@ -1,5 +1,5 @@
 """A value as a binary file: the procedures behind `open`, for both clients. Neither kind of file
-holds more than a window of chunks."""
+holds more than BUFFERED_PIECES of its value."""
 
 from __future__ import annotations
 
@@ -9,11 +9,13 @@ from functools import partial
 from io import BytesIO
 from typing import Any
 
+from tiercluster.cluster.protocol.messages import Use
 from tiercluster.cluster.session.operations import GetOp
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import SerializationError, Unavailable
-from tiercluster.large.chunks import read_manifest
-from tiercluster.large.transfer import ChunkGone, Download, Upload
+from tiercluster.large.download import Download, PartGone
+from tiercluster.large.parts import bytes_of, read_manifest
+from tiercluster.large.upload import Upload
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.numbers import integer
@@ -30,7 +32,8 @@ from tiercluster.values.serialization import (
 
 from .api import NO_ROOM, Api
 
-MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's chunks stay this long
+BUFFERED_PIECES = 16
+MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's parts stay this long
 SPOILED = "an earlier write to this file failed: open it again"
 ADRIFT = "an earlier read of this file failed, and bytes may have been skipped: seek first"
 
@@ -55,7 +58,7 @@ def open_file(
     metadata = (yield from api.tags.metadata(tags)) if tags else NO_METADATA
     if metadata is None:
         raise Unavailable(NO_ROOM)
-    upload = Upload(encoded_key, api.options.timeout, MAX_PAUSE_S)
+    upload = Upload(api.access, encoded_key, metadata, MAX_PAUSE_S)
     if size > MAX_VALUE_BYTES:
         yield from upload.expect(size)
     return Writing(api, encoded_key, ttl_s, metadata, upload)
@@ -63,7 +66,8 @@ def open_file(
 
 def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
     encoded_key = api.space.encode_key(key)
-    entry = yield from api.or_miss(api.head(GetOp((encoded_key,), meta=True)), None)
+    read = GetOp((encoded_key,), meta=True)
+    entry = yield from api.or_miss(api.head(read, Use.KEEP), None)
     if entry is None:
         raise KeyError(key)
     manifest = read_manifest(entry.data) if entry.flags == MANIFEST else None
@@ -73,26 +77,24 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
         raise error
     if manifest is None:
         return Reading(entry.data)
-    download = Download(encoded_key, manifest, api.options.timeout)
+    download = Download(api.access, read.router, encoded_key, manifest)
     try:
         return Reading((yield from api.or_miss(api.local_copy(download, False), None)) or download)
-    except ChunkGone:  # the file's reads will say so, as they do without a disk cache
+    except PartGone:  # the file's reads will say so, as they do without a disk cache
         return Reading(download)
 
 
 class Reading:
-    """The value that a key had when it was opened: its bytes, or the way to its chunks."""
+    """The value that a key had when it was opened: its bytes, or the way to its parts."""
 
     def __init__(self, source: bytes | memoryview | Download) -> None:
-        self.position = self._first = 0  # the number of the first chunk that is here
+        self.position = self._start = 0  # of the buffer, in the value
         self._is_adrift = False
         if isinstance(source, Download):
             self._download: Download | None = source
-            self.size_bytes, self._chunk_bytes = source.manifest[1:3]
-            self._chunks: list[memoryview] = []
+            self.size_bytes, self._buffer = source.manifest.size_bytes, memoryview(b"")
         else:
-            self._download, self._chunks = None, [memoryview(source)]
-            self.size_bytes = self._chunk_bytes = len(source)
+            self._download, self._buffer, self.size_bytes = None, memoryview(source), len(source)
 
     def seek(self, offset: int, whence: int) -> int:
         starts = {os.SEEK_SET: 0, os.SEEK_CUR: self.position, os.SEEK_END: self.size_bytes}
@@ -111,35 +113,35 @@ class Reading:
         return found.getvalue()
 
     def read_some(self, most: int) -> Procedure[memoryview]:
-        """The next bytes of one chunk; empty at the end."""
+        """Some of the next bytes; empty at the end."""
         if self.position >= self.size_bytes or not most:
             return memoryview(b"")
-        number, offset = divmod(self.position, self._chunk_bytes)
         if self._download is not None:
             # A failed or cancelled read has advanced the position, and has lost the bytes it read.
             if self._is_adrift:
                 raise Unavailable(ADRIFT)
             self._is_adrift = True
             yield from self._download.keep()
-            if not 0 <= number - self._first < len(self._chunks):
-                yield from self._fetch(self._download, number, most)
+            if not 0 <= self.position - self._start < len(self._buffer):
+                yield from self._fetch(self._download, most)
             self._is_adrift = False
-        some = self._chunks[number - self._first][offset : offset + most]
+        some = self._buffer[self.position - self._start :][:most]
         self.position += len(some)
         return some
 
-    def _fetch(self, download: Download, number: int, size: int) -> Procedure[None]:
-        """Fetch the requested chunks, and read further ahead for as long as reads are
-        sequential."""
-        is_straight_on = number == self._first + len(self._chunks)
-        needed = (self.position + size - 1) // self._chunk_bytes + 1 - number
-        count = max(needed, 2 * len(self._chunks) * is_straight_on)
-        self._first, self._chunks = number, []
-        wanted = download.manifest.numbers[number : number + count]
-        self._chunks = yield from download.chunks(wanted)
+    def _fetch(self, download: Download, size: int) -> Procedure[None]:
+        """Fetch the pieces with the next ``size`` bytes, and read further ahead for as long as
+        reads are sequential."""
+        start, end = self.position - self.position % bytes_of(1), self.position + size
+        is_straight_on = start == self._start + len(self._buffer)
+        wanted = max(end + -end % bytes_of(1) - start, 2 * len(self._buffer) * is_straight_on)
+        self.close()
+        size_bytes = min(wanted, bytes_of(BUFFERED_PIECES), self.size_bytes - start)
+        yield from download.read(start, buffer := memoryview(bytearray(size_bytes)))
+        self._start, self._buffer = start, buffer
 
     def close(self) -> None:
-        self._chunks = []
+        self._buffer = memoryview(b"")
 
 
 class Writing:
@@ -151,25 +153,31 @@ class Writing:
         self._store = partial(api.put_entry, encoded_key, ttl_s)
         self._metadata = metadata
         self._upload: Upload | None = upload  # None once it has failed or ended
+        self._unsent = bytearray()
         self.position = 0
 
     def write(self, data: Any) -> Procedure[int]:
         view = memoryview(data)
         flat = view.cast("B") if view.nbytes and view.c_contiguous else view.tobytes()
-        upload = self._take()
-        yield from upload.add(flat)
-        self._upload, self.position = upload, upload.size_bytes
+        upload, rest = self._take(), memoryview(flat)
+        while len(rest) >= (room := bytes_of(BUFFERED_PIECES) - len(self._unsent)):
+            yield from upload.send((self._unsent, rest[:room]))
+            self._unsent, rest = bytearray(), rest[room:]
+        self._unsent += rest
+        yield from upload.renew_if_due()
+        self._upload, self.position = upload, self.position + len(flat)
         return len(flat)
 
     def commit(self) -> Procedure[None]:
-        upload = self._take()
-        unsent = upload.unsent() if upload.size_bytes <= MAX_VALUE_BYTES else None
-        data, flags = (None, RAW) if unsent is None else seal(unsent, RAW, self._metadata)
+        upload, unsent, self._unsent = self._take(), self._unsent, bytearray()
+        is_small = self.position <= MAX_VALUE_BYTES
+        data, flags = seal(bytes(unsent), RAW, self._metadata) if is_small else (None, RAW)
         if isinstance(data, bytes):
             version = yield from self._store(flags, data)
             yield from upload.abandon()
         else:
-            version = yield from upload.finish(RAW, self._metadata, partial(self._store, ENVELOPE))
+            yield from upload.send((unsent,))
+            version = yield from upload.finish(RAW, partial(self._store, ENVELOPE))
         if not version:
             raise Unavailable(NO_ROOM)
 

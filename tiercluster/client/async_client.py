@@ -17,6 +17,7 @@ from collections.abc import (
     Sequence,
 )
 from contextlib import nullcontext
+from datetime import timedelta
 from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, overload
 
 from tiercluster.calls import cluster, scans
@@ -120,10 +121,16 @@ class AsyncClient(Handle[Loops]):
     # --- writes ---------------------------------------------------------------------------------
 
     async def set(
-        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+        self,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        cost: float | timedelta | None = None,
     ) -> bool:
         """Store a value, replacing any previous value of the key. See `Client.set`."""
-        return await self._run_or_miss(self._api.set(key, value, ttl, tags), False)
+        return await self._run_or_miss(self._api.set(key, value, ttl, tags, cost), False)
 
     async def set_many(
         self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()

@@ -6,6 +6,7 @@ import io
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import nullcontext
+from datetime import timedelta
 from types import TracebackType
 from typing import Any, ParamSpec, Protocol, Self, TypeVar, overload
 
@@ -181,16 +182,24 @@ class Client(Handle[Pool]):
     # --- writes ---------------------------------------------------------------------------------
 
     def set(
-        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+        self,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        cost: float | timedelta | None = None,
     ) -> bool:
         """Store a value, replacing any previous value of the key.
 
         Args:
             key: The cache key.
-            value: The value to store. Values above 8 MiB are split into chunks automatically.
+            value: The value to store. It may be larger than memory tiers and single disks.
             ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
                 client's ``default_ttl``. With 0, the value expires immediately.
             tags: Up to 32 tags. `invalidate_tag` on any of them invalidates the value.
+            cost: How long the value took to compute, in seconds or as a timedelta. A full disk
+                keeps the large values that save the most time per byte.
 
         Returns:
             True if the value was stored. False if no tier could take it, or if the cluster failed
@@ -200,7 +209,7 @@ class Client(Handle[Pool]):
             CannotWrite: The serializer cannot store the value.
             ValueTooLarge: The value is larger than the cluster's disks can hold.
         """
-        return self._run_or_miss(self._api.set(key, value, ttl, tags), False)
+        return self._run_or_miss(self._api.set(key, value, ttl, tags, cost), False)
 
     def set_many(
         self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()

@@ -28,6 +28,7 @@ from tiercluster.cluster.options import (
 )
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.credentials import one_directory
+from tiercluster.large.transfer import Access
 from tiercluster.memoize.fingerprints import StandsFor
 from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer
@@ -77,8 +78,12 @@ class Handle(StandsFor, Generic[C]):
         self._keeper = LockKeeper(self._background, swallowed)
         for stop in (self._keeper.stop_soon, self._retrier.stop_soon):  # if it is never closed
             weakref.finalize(self._connection, stop).atexit = False
+        self._access = self._access_to_parts(options)
         self._setup(options, swallowed, options.namespace, near)
         self._owns_connection = True
+
+    def _access_to_parts(self, options: Options) -> Access:
+        return Access(options.timeout)
 
     def _load_keys(self, directory: str) -> CurveKeys:
         return load_client_keys(directory)
@@ -95,7 +100,7 @@ class Handle(StandsFor, Generic[C]):
             swallowed.unconfirmed.pending
         )  # every call looks whether it is empty
         self._near = near
-        self._api = Api(options, Space(name), swallowed, near, self._keeper.holds)
+        self._api = Api(options, Space(name), swallowed, near, self._keeper.holds, self._access)
         self._owns_connection = False
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -173,6 +178,7 @@ class Handle(StandsFor, Generic[C]):
         """
         other = object.__new__(type(self))
         other._background, other._keeper = self._background, self._keeper
+        other._access = self._access
         other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
         other._connection, other._retrier = self._connection, self._retrier
         return other

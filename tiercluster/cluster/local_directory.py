@@ -31,6 +31,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
+from tiercluster.common.codec import PROTOCOL
 from tiercluster.errors import Unavailable
 
 from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_keys
@@ -142,6 +143,15 @@ class LocalDirectory:
         self.keys, self.log, self.copies = path / "keys", path / "log", path / "copies"
         self.users, self.starting = path / "users", path / "starting"
         self.running, self.serving = path / "running", path / "serving"
+
+    @property
+    def data(self) -> Path:
+        return self.path / f"data-{PROTOCOL}"
+
+    @property
+    def cold(self) -> Path:
+        """Where the node has the files of large values, which its clients write and map."""
+        return self.data / "cold"
 
     def prepare(self) -> None:
         """Create what is missing. Unavailable if no local node may use this place."""

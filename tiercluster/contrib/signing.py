@@ -52,6 +52,7 @@ class SignedCodec(ValueCodec):
                 "or a list of them"
             )
         self._plain = ValueCodec(serializer)
+        self.max_entry_bytes = self._plain.max_entry_bytes
         self.name = f"signed {self._plain.name}"
 
     def __reduce__(self) -> NoReturn:
@@ -61,7 +62,7 @@ class SignedCodec(ValueCodec):
         )
 
     def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
-        return as_entry(*self.encode_buffers(value, encoded_key))
+        return as_entry(*self.encode_buffers(value, encoded_key), self.max_entry_bytes)
 
     def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Buffer], int]:
         buffers, flags = self._plain.encode_buffers(value)

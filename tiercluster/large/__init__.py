@@ -1,1 +1,1 @@
-"""Values too large for one entry: their chunks, their manifest, and their transfer."""
+"""Values too large for one entry: their parts, their manifest, and their transfer."""

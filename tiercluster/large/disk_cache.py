@@ -4,7 +4,7 @@ A copy is named after its manifest, which is new for each write, and every read 
 from the cluster. So a copy is never stale, and nothing has to invalidate it.
 
     DIRECTORY/tiercluster-UID/copies/    locked while a process makes room in it
-        KEY-MANIFEST-SIZE                a `ValueFile`; its mtime is that of its last use
+        KEY-MANIFEST-SIZE                the whole value as one `PartFile`; mtime: its last use
         KEY-MANIFEST-SIZE.part           a download, locked by its writer; others wait for it
 
 The locks are those of flock(2), so they end with their process. The reasons for this design are in
@@ -34,14 +34,17 @@ from tiercluster.common.clock import monotonic
 from tiercluster.common.units import short_size
 from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
 
-from .transfer import Download
-from .value_files import DamagedFile, ValueFile, ValueFileWriter
+from .download import Download
+from .part_files import DamagedFile, PartFile, file_bytes
+from .parts import PART_PIECES, Part, bytes_of, pieces
 
 T = TypeVar("T")
 
 PARTIAL = ".part"
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.005, 0.1  # between two looks at another process's download
 STALLED_TIMEOUTS = 2  # without progress; a writer that still runs gives up after one
+MAX_STEP_PIECES = 2 * PART_PIECES  # downloaded at a time
+QUICK_SHARE = 4  # a step should take less than this part of the timeout
 SPARE_SHARE, MAX_SPARE_BYTES = 20, 2**30  # of the file system is left to other programs
 
 _NAME = re.compile(r"[0-9a-f]{32}-[0-9a-f]{32}-([0-9]+)(\.part)?")
@@ -59,7 +62,7 @@ def read(
     copy = _Copy(options, download, is_writable, report)
     try:
         found = yield from _find_or_reserve(copy, download, STALLED_TIMEOUTS * timeout)
-        return found or (yield from _fill(copy, download))
+        return found or (yield from _fill(copy, download, timeout))
     except DiskCacheError as error:
         report(error)
         return None
@@ -85,18 +88,23 @@ def _find_or_reserve(
     return found
 
 
-def _fill(copy: _Copy, download: Download) -> Procedure[memoryview]:
-    left = download.manifest.numbers
-    while left:
-        chunks = yield from download.chunks(left)
-        yield from copy.run(partial(copy.append, chunks))
-        left = left[len(chunks) :]
+def _fill(copy: _Copy, download: Download, timeout: float) -> Procedure[memoryview]:
+    """Each step doubles while steps are quick: waiting processes must see the file grow."""
+    size_bytes, start, count = download.manifest.size_bytes, 0, 1
+    buffer = memoryview(bytearray(min(size_bytes, bytes_of(MAX_STEP_PIECES))))
+    while some := buffer[: min(bytes_of(count), size_bytes - start)]:
+        began = monotonic()
+        yield from download.read(start, some)
+        yield from copy.run(partial(copy.write, start, some))
+        is_quick = monotonic() - began < timeout / QUICK_SHARE
+        count = min(2 * count, MAX_STEP_PIECES) if is_quick else max(count // 2, 1)
+        start += len(some)
     return (yield from copy.run(copy.publish))
 
 
 class _Partial(NamedTuple):
     file: LockFile
-    writer: ValueFileWriter
+    writer: PartFile
 
 
 class _Copy:
@@ -111,9 +119,10 @@ class _Copy:
     ) -> None:
         self._options, self._is_writable, self._report = options, is_writable, report
         self._directory = LocalDirectory(options.directory)
-        self._layout = layout = ValueFile(download.encoded_key, download.manifest)
-        self._key = xxh3_128_hexdigest(download.encoded_key)
-        self._name = f"{self._key}-{xxh3_128_hexdigest(layout.identity)}-{layout.size_bytes}"
+        manifest = download.manifest
+        self._part = part = Part(manifest.id, 0, 0, manifest.size_bytes, download.encoded_key)
+        self._key = xxh3_128_hexdigest(part.key)
+        self._name = f"{self._key}-{part.id.hex()}-{file_bytes(part)}"
         self._partial: _Partial | None = None
         self._working, self._is_closed = threading.Lock(), False
 
@@ -163,7 +172,7 @@ class _Copy:
             try:
                 with suppress(OSError):  # a read-only file system still serves what it has
                     os.utime(file.descriptor)
-                return self._layout.map(file.descriptor, self._is_writable)
+                return PartFile(self._part, file.descriptor).map(self._is_writable)
             except DamagedFile as damage:
                 self._report(self._error(damage))
                 if file.is_in_place:
@@ -186,7 +195,7 @@ class _Copy:
                 # In this order, or a download that is renamed between the two would be missed.
                 if not is_our_turn or _is_being_written(path) or (folder / self._name).exists():
                     return _mtime(folder)
-                _make_room(folder, self._key, self._layout.size_bytes, self._options.size_bytes)
+                _make_room(folder, self._key, file_bytes(self._part), self._options.size_bytes)
                 self._partial = self._begin(path)
         return None
 
@@ -210,7 +219,8 @@ class _Copy:
         file = LockFile(new, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
             file.take(fcntl.LOCK_EX)
-            writer = ValueFileWriter(self._layout, file.descriptor)
+            writer = PartFile(self._part, file.descriptor)
+            writer.allocate()
             new.rename(path)
         except BaseException:
             file.close()
@@ -224,19 +234,20 @@ class _Copy:
             (folder / f"{self._name}{PARTIAL}").unlink(missing_ok=True)
         raise OSError("another process that is writing to it makes no progress")
 
-    def append(self, chunks: list[memoryview]) -> None:
+    def write(self, start: int, data: memoryview) -> None:
         assert self._partial is not None
-        self._partial.writer.append(chunks)
+        for at in pieces(0, len(data)):
+            self._partial.writer.write(start + at, (data[at : at + bytes_of(1)],))
 
     def publish(self) -> memoryview:
         """Complete the file, give it its name unless it was removed meanwhile, and map it."""
         assert self._partial is not None
         file, writer = self._partial
-        writer.finish()
+        os.fchmod(file.descriptor, 0o400)  # a write in place would change its readers' arrays
         with suppress(FileNotFoundError), self._folder() as folder:
             if _is_at(file, path := folder / f"{self._name}{PARTIAL}"):
                 path.rename(folder / self._name)
-        value = self._layout.map(file.descriptor, self._is_writable)
+        value = writer.map(self._is_writable)
         self._partial = None
         file.close()
         return value

@@ -1,402 +1,342 @@
-"""Values that are too large for one entry: their chunks go to and come from all nodes at once.
+"""What uploads and downloads share: they ask members about parts, and move several at a time.
 
-    write: take a lease --> chunks --> are they all there? --> the manifest --> give the lease up
-    read:  the manifest --> are its chunks all there? --> chunks
+The bytes of a part take the first of these ways that works (`Via`):
 
-The manifest is an ordinary entry, so whatever holds for a key holds for the whole value. No client
-ever deletes a chunk: nodes remove those that have neither a lease nor a manifest. `chunks.py`
-describes the formats.
+    FILE      the client of a local node writes, reads or maps the node's file itself
+    CHANNEL   a connection to the member's disk process (`channels.py`), in a thread
+    RELAY     one piece in each request or reply, through the member's shard
+
+A member that fails is tried last from then on. A transfer fails when it has made no progress for
+the client's timeout.
 """
 
 from __future__ import annotations
 
-import mmap
 import os
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
-from io import BytesIO
-from itertools import islice
-from math import inf
+import threading
+from collections import Counter, defaultdict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from typing import TypeVar
 
-from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Kind, Mode, Reply, StatusQuery
-from tiercluster.cluster.protocol.node_status import decode_status
-from tiercluster.cluster.session.operations import (
-    DeleteOp,
-    GetOp,
-    InspectOp,
-    NodeOp,
-    Operation,
-    Part,
-    StoreOp,
-    TouchOp,
+from tiercluster.cluster.local_directory import LocalDirectory
+from tiercluster.cluster.protocol.messages import (
+    MAX_FOUND_PARTS,
+    Fields,
+    FindParts,
+    Kind,
+    MovePart,
+    PartMoved,
+    PartState,
+    PartStates,
+    Reply,
+    Use,
+    Via,
 )
-from tiercluster.cluster.session.steps import Pause, Procedure, with_deadline
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session import operations
+from tiercluster.cluster.session.operations import MapOp, NodeOp, check
+from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
 from tiercluster.common.clock import monotonic
-from tiercluster.errors import (
-    DeadlineExceeded,
-    SerializationError,
-    TierclusterError,
-    Unavailable,
-    ValueTooLarge,
-)
-from tiercluster.tiermap import NodeState
-from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import (
-    CHUNK,
-    MANIFEST,
-    RAW_FLAGS,
-    Large,
-    Metadata,
-    in_envelope,
-)
+from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 
-from .chunks import CHUNK_BYTES, ID_BYTES, Manifest, chunk_key, head_for, lease_key
+from .channels import Channel, NotOpened, connect
+from .part_files import PartFile
+from .parts import Manifest, Part
+from .placement import Placement
+from .tickets import Detours, Ticket, read_ticket
 
-MIN_WINDOW, MAX_WINDOW = 2, 16  # chunks under way
-WINDOW_SHARE = 4  # a window should take less than this part of the timeout, or it is sent again
-PAUSE_S = 0.05  # after nodes have refused a whole window
-LEASE_S = 30.0  # after which the chunks of a writer that has crashed are removed
-RENEW_S = 10.0
-KEEP_S = 1.0  # between two reminders to keep the value of an open file; also the wait for one
-DISK_SHARE = 0.8  # of the disks, the most that one value may take: above it they evict
-MIN_DISK_CHUNKS = 16  # a smaller disk takes no entry of a chunk's size
+T = TypeVar("T")
 
-NO_DISK = "no disk could store a chunk of the value: they are failing, drained or too small"
-LOST = "a chunk of the value was lost or evicted before the rest was stored"
-GONE = "the value was overwritten, deleted or lost while it was being read"
-GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
+MAX_CHANNELS = 4  # of one call, at a time
+# A silent member is given this share of the timeout, so that time is left for another.
+PATIENCE_SHARE, MAX_PATIENCE_S = 3, 2.0
+MIN_PAUSE_S, MAX_PAUSE_S = 0.001, 0.05  # after a round without progress
+MAX_QUEUED_S = 30.0  # without progress, while a member says that it is busy
 
-Commit = Callable[[bytes], Procedure[int]]  # stores a manifest; returns its version, or 0
+_NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
 
 
-class NotKept(Unavailable):
-    """The cluster answers, but has not kept all of a value."""
+@dataclass(frozen=True, slots=True)
+class Access:
+    """How a client reaches parts. ``local``: the directory of its node, if that is a local one."""
+
+    timeout: float
+    local: LocalDirectory | None = None
+    detours: Detours = field(default_factory=Detours)
 
 
-class ChunkGone(Unavailable):
-    """A chunk is missing: its value was overwritten, deleted or lost."""
+class PartOp(NodeOp):
+    """A request about parts to one member. ``body``: that of the request, then of the reply."""
+
+    calls = 0
+
+    def __init__(self, node: str, fields: FindParts | MovePart, body: bytes = b"") -> None:
+        self.is_transfer = isinstance(fields, MovePart) or fields.use != Use.NONE
+        kind = Kind.MOVE_PART if isinstance(fields, MovePart) else Kind.FIND_PARTS
+        super().__init__(kind, node, fields)
+        self.body, self.map_version = body, 0
+
+    def build_request(self, part: operations.Part) -> tuple[Fields, bytes]:
+        return self.fields, self.body
+
+    def read_reply(self, part: operations.Part, reply: Reply) -> operations.Part:
+        self.body, self.map_version = reply.body, reply.map_version
+        return super().read_reply(part, reply)
 
 
-# --- moving chunks --------------------------------------------------------------------------------
+@dataclass(slots=True)
+class Job:
+    """The work for one channel, and its outcome. ``error``: None if it has succeeded."""
 
+    node: str
+    address: str
+    ticket: Ticket
+    idle_s: float
+    work: Callable[[Channel], None]
+    error: BaseException | None = None
+    moved_bytes: int = 0
 
-class _Window(Operation):
-    """Some chunks, each in a message of its own, so that none is copied. ``done``: the indices of
-    those that were answered."""
-
-    is_transfer = True
-    done: list[int]
-
-    def fits_one_message(self) -> bool:
-        return False
-
-    def split(self, part: Part) -> Iterator[Part]:
-        return ((index,) for index in part)
-
-    def read_reply(self, part: Part, reply: Reply) -> Part:
-        left = super().read_reply(part, reply)
-        self.done += () if left else part
-        return left
-
-    def hits_and_misses(self) -> tuple[int, int]:
-        return 0, 0
-
-
-class ChunkStoreOp(_Window, StoreOp):
-    def __init__(self, keys: Sequence[bytes], chunks: Sequence[bytes]) -> None:
-        super().__init__(Mode.SET, keys, chunks, bytes((CHUNK,)) * len(keys), None)
-        self.done = []
-
-    @property
-    def is_set(self) -> bool:
-        """A chunk never changes, so no newer write could be undone."""
-        return False
-
-
-class ChunkGetOp(_Window, GetOp):
-    def __init__(self, keys: Sequence[bytes]) -> None:
-        super().__init__(keys)
-        self.done = []
-
-
-class _Pace:
-    """How many chunks to move at a time, and when to give up: after ``timeout`` seconds in which
-    none has moved."""
-
-    def __init__(self, timeout: float) -> None:
-        self._timeout = timeout
-        self._until = inf
-        self.window = MIN_WINDOW
-
-    def begin(self) -> None:
-        """Restart the timeout: an earlier call's time without progress does not count."""
-        self._until = inf
-
-    def move(self, chunks: _Window) -> Procedure[None]:
-        """Transfer a window of chunks, and adapt the window's size to the time that took. The
-        caller retries the chunks that are not ``done`` afterwards."""
-        began = monotonic()
-        chunks.until = until = min(self._until, began + self._timeout)
+    def run(self) -> None:
         try:
-            yield chunks
-        except (DeadlineExceeded, Unavailable):
-            self._until, self.window = inf if chunks.done else until, MIN_WINDOW
-            if monotonic() + 2 * PAUSE_S >= self._until:
+            with connect(self.address, self.ticket, self.idle_s) as channel:
+                try:
+                    self.work(channel)
+                finally:
+                    self.moved_bytes = channel.moved_bytes
+        except Exception as error:  # noqa: BLE001 - `Transfer.run` raises what it does not expect
+            self.error = error.with_traceback(None) if isinstance(error, OSError) else error
+
+
+class Transfer:
+    """One call's dealings with the members. ``router``: that of its last operation."""
+
+    def __init__(self, access: Access, router: Router | None) -> None:
+        assert router is not None
+        self._access = access
+        self.placement = Placement(router.tier_map)
+        self.local = access.local  # None once the use of a file has failed
+        self._failures = Counter[str]()
+        self._newest_version = 0  # of the maps under which members have answered
+        self._error: TierclusterError = Unavailable("the nodes are too busy with large values")
+        self.note_progress()
+
+    # --- time -------------------------------------------------------------------------------------
+
+    def note_progress(self) -> None:
+        """Restart the timeout."""
+        self._progress_at, self._pause_s = monotonic(), 0.0
+        self._until = self._progress_at + self._access.timeout
+
+    def _note_queued(self) -> None:
+        """A member is making room, or has too many transfers: it works, so wait for longer."""
+        latest = self._progress_at + MAX_QUEUED_S
+        self._until = min(monotonic(), latest) + self._access.timeout
+
+    def note_failure(self, node: str, error: TierclusterError) -> None:
+        self._failures[node] += 1
+        self._error = error
+
+    def next_round(self) -> Procedure[None]:
+        """Pause if the last round has made no progress; raise its error if the time is up."""
+        if self._pause_s:
+            if monotonic() + self._pause_s >= self._until:
+                raise self._error
+            yield Pause(self._pause_s)
+        self._pause_s = min(max(2 * self._pause_s, MIN_PAUSE_S), MAX_PAUSE_S)
+
+    def _patience_s(self, node: str) -> float:
+        """How long the member may be silent. It grows, because the member may only be slow."""
+        timeout = self._access.timeout
+        if len(self.placement.up) == 1:
+            return timeout
+        first_s = min(timeout / PATIENCE_SHARE, MAX_PATIENCE_S)
+        return min(first_s * (1 + self._failures[node]), timeout)
+
+    def has_failed(self, node: str) -> bool:
+        return node in self._failures
+
+    def best_first(self, nodes: Iterable[str]) -> list[str]:
+        """The same order, but with the members that have failed at the end."""
+        return sorted(nodes, key=self._failures.__getitem__)
+
+    # --- requests ---------------------------------------------------------------------------------
+
+    def _ask(self, ask: PartOp) -> Procedure[bool]:
+        """False if the member has not answered."""
+        assert ask.node is not None
+        ask.until = until = monotonic() + self._patience_s(ask.node)
+        try:
+            yield ask
+        except (DeadlineExceeded, Unavailable) as error:
+            if ask.until < until and monotonic() >= ask.until:  # the deadline of the whole call
                 raise
-            yield Pause(PAUSE_S)
-            return
-        self._until, share = inf, (monotonic() - began) * WINDOW_SHARE / self._timeout
-        if share > 1:
-            self.window = max(self.window // 2, MIN_WINDOW)
-        elif 2 * share < 1:
-            self.window = min(self.window * 2, MAX_WINDOW)
-
-
-def is_whole(manifest: Manifest, *, will_read: bool = True) -> Procedure[bool]:
-    """False if a chunk is known to be gone; no disk is read for this. ``will_read``: the nodes
-    are to keep them for a moment, even if the value is overwritten."""
-    lease, numbers = manifest.lease, manifest.numbers
-    for first in numbers[::MAX_REQUEST_KEYS]:
-        some = numbers[first : first + MAX_REQUEST_KEYS]
-        inspect = InspectOp([chunk_key(lease, number) for number in some], will_read)
-        yield inspect
-        if inspect.is_any_gone:
+            self.note_failure(ask.node, error)
             return False
-    return True
+        self._newest_version = max(self._newest_version, ask.map_version)
+        self.use_router(ask.router)
+        return True
 
+    def use_router(self, router: Router | None) -> None:
+        """Take the map of an operation that was answered, if it is newer."""
+        if router is not None and router.version > self.placement.map.version:
+            self.placement = Placement(router.tier_map)
 
-# --- writing --------------------------------------------------------------------------------------
+    def update_map(self) -> Procedure[None]:
+        """Fetch the map if a newer one exists, or may tell what has become of a failing member."""
+        is_stuck = self._pause_s > MIN_PAUSE_S and bool(self._failures)
+        if is_stuck or self._newest_version > self.placement.map.version:
+            newest = MapOp()
+            newest.until = self._until
+            yield newest
+            self.use_router(newest.router)
 
+    def via(self, node: str) -> Via:
+        if self.local is not None:
+            return Via.FILE
+        return Via.RELAY if self._access.detours.is_needed(node, monotonic()) else Via.CHANNEL
 
-def store(encoded_key: bytes, value: Large, timeout: float, commit: Commit) -> Procedure[int]:
-    """Send the value, and return what ``commit`` does. Raises as the methods of `Upload`."""
-    upload = Upload(encoded_key, timeout)
-    yield from upload.expect(value.size_bytes)
-    for buffer in value.buffers:
-        yield from upload.add(buffer)
-    return (yield from upload.finish(value.flags, value.metadata, commit))
+    def move(
+        self, node: str, fields: MovePart, body: bytes = b""
+    ) -> Procedure[tuple[PartMoved, bytes]]:
+        """The member's answer and its body. Silence counts as FAILED."""
+        ask = PartOp(node, fields, body)
+        if not (yield from self._ask(ask)):
+            return PartMoved(PartState.FAILED), b""
+        answer = ask.result
+        assert isinstance(answer, PartMoved)
+        if answer.state == PartState.BUSY:
+            self._note_queued()
+        elif answer.state == PartState.FAILED:
+            self.note_failure(node, Unavailable(f"the disk of {node} is failing"))
+        return answer, ask.body
 
+    # --- channels and files -----------------------------------------------------------------------
 
-class Upload:
-    """A value on its way to the cluster; at most MAX_WINDOW chunks of it wait here. ``pause_s``:
-    how long the caller may take between two calls.
+    def job(self, node: str, ticket: bytes, work: Callable[[Channel], None]) -> Job | None:
+        """None if the member offers no channel; the next round then takes the detour."""
+        member = self.placement.map.member(node)
+        if ticket and member is not None:
+            return Job(node, member.address, read_ticket(ticket), self._patience_s(node), work)
+        self._access.detours.note(node, monotonic(), was_opened=False)
+        return None
 
-    ValueTooLarge if the cluster's disks are too small, `NotKept` if they have not kept all of it.
-    After any error it is of no further use."""
+    def run(self, jobs: Sequence[Job]) -> Procedure[None]:
+        """Run the jobs at the same time, and note their failures."""
+        if jobs:
+            yield FileWork(partial(_run_together, jobs))
+        for job in jobs:
+            was_opened = not isinstance(job.error, NotOpened)
+            self._access.detours.note(job.node, monotonic(), was_opened=was_opened)
+            if not isinstance(job.error, OSError | None):
+                raise job.error
+            if not was_opened:  # the detour needs time of its own
+                self._note_queued()
+            elif job.error is not None:
+                kind = DeadlineExceeded if isinstance(job.error, TimeoutError) else Unavailable
+                self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
 
-    def __init__(self, encoded_key: bytes, timeout: float, pause_s: float = 0.0) -> None:
-        self._id, self._head = os.urandom(ID_BYTES), head_for(encoded_key)
-        self._lease = lease_key(self._id)
-        self._lease_s, self._pause_s = LEASE_S + 3 * timeout, pause_s
-        self._renewed_at = -inf
-        self._pace = _Pace(timeout)
-        self._disks: _Disks | None = None  # known from the first message on
-        self._open = bytearray(self._head)  # the next chunk
-        self._unsent: dict[int, bytes] = {}  # by number
-        self._count = self.size_bytes = 0
+    def use_file(
+        self, part: Part, flags: int, work: Callable[[PartFile], T]
+    ) -> Procedure[tuple[T] | None]:
+        """Work on a file of the local node. If that fails, return None and leave all files to the
+        node: it then meets the failure itself, and holds it against its disk."""
 
-    def unsent(self) -> bytes | None:
-        """The whole value, unless some of it has been sent."""
-        chunks = (*self._unsent.values(), bytes(self._open))
-        is_whole = len(self._unsent) == self._count
-        return b"".join([one[len(self._head) :] for one in chunks]) if is_whole else None
+        def with_file(local: LocalDirectory) -> T:
+            with _opened(local, part, flags) as file:
+                return work(file)
 
-    def expect(self, size_bytes: int) -> Procedure[None]:
-        """Take the lease, and check that the cluster's disks could hold this many bytes."""
-        return self._or_abandon(self._expect(size_bytes))
-
-    def add(self, data: Buffer) -> Procedure[None]:
-        """Append to the value. The bytes are copied once, into their messages."""
-        return self._or_abandon(self._add(memoryview(data)))
-
-    def finish(self, flags: int, metadata: Metadata, commit: Commit) -> Procedure[int]:
-        manifest = Manifest(flags, self.size_bytes, CHUNK_BYTES - len(self._head), self._id)
-        yield from self._or_abandon(self._complete(manifest))
-        # If this fails the lease is left to expire, because the manifest may still arrive.
-        storing = commit(in_envelope(manifest.pack(), MANIFEST, metadata))
-        version = yield from with_deadline(self._renewed_at + self._lease_s - RENEW_S, storing)
-        yield from self.abandon()
-        return version
-
-    def abandon(self) -> Procedure[None]:
-        """Give up the lease, so that the chunks stay only if they have a manifest."""
-        if self._disks is not None:
-            with suppress(TierclusterError):  # it expires
-                yield DeleteOp((self._lease,))
-
-    def _or_abandon(self, procedure: Procedure[None]) -> Procedure[None]:
+        assert self.local is not None
         try:
-            yield from procedure
-        except GeneratorExit:  # no further steps will be run
-            raise
-        except BaseException as error:
-            if isinstance(error, NotKept | ValueTooLarge) or not isinstance(error, Exception):
-                yield from self.abandon()  # else the cluster fails, and would take another timeout
-            raise
+            return ((yield FileWork(partial(with_file, self.local))),)
+        except (OSError, Unavailable):
+            self.local = None
+            self.note_progress()
+            return None
 
-    def _expect(self, size_bytes: int) -> Procedure[None]:
-        if self._disks is None:
-            self._renewed_at, lease_s = monotonic(), self._lease_s + self._pause_s
-            take = StoreOp(Mode.SET, (self._lease,), (b"",), RAW_FLAGS, lease_s)
-            take.is_transfer = True
-            yield take
-            if not take.versions[0]:
-                raise NotKept(NO_DISK)
-            self._disks = _Disks(take)
-        yield from self._disks.require(size_bytes)
+    # --- searching --------------------------------------------------------------------------------
 
-    def _add(self, rest: memoryview) -> Procedure[None]:
-        self.size_bytes += len(rest)
-        while len(rest) >= (room := CHUNK_BYTES - len(self._open)):
-            self._cut(rest[:room])
-            rest = rest[room:]
-            yield from self._send(MAX_WINDOW)
-        self._open += rest
-        yield from self._renew_if_due()
+    def is_whole(self, encoded_key: bytes, manifest: Manifest, use: Use) -> Procedure[bool]:
+        """Whether some member has each part of the value. No disk is read for this."""
+        for first in manifest.numbers[::MAX_FOUND_PARTS]:
+            numbers = manifest.numbers[first : first + MAX_FOUND_PARTS]
+            self.note_progress()
+            if not (yield from self.find([manifest.part(encoded_key, n) for n in numbers], use)):
+                return False
+            use = min(use, Use.KEEP)
+        return True
 
-    def _cut(self, end: Buffer) -> None:
-        self._unsent[self._count] = b"".join((self._open, end))
-        self._open, self._count = bytearray(self._head), self._count + 1
+    def find(self, parts: list[Part], use: Use) -> Procedure[bool]:
+        """Whether some member can serve each of the parts. False only if all members have said so
+        under one map; while one of them is silent, this fails like any request."""
+        hits = set[str]()  # the members that have counted this read
+        while True:
+            yield from self.next_round()
+            yield from self.update_map()
+            placement = self.placement
+            parts, unsure = yield from self._search(parts, use, hits)
+            if not parts:
+                return True
+            if not unsure.issuperset(parts) and self._newest_version <= placement.map.version:
+                return False
 
-    def _send(self, least: int) -> Procedure[None]:
-        """Send windows until fewer than ``least`` chunks are unsent."""
-        while len(self._unsent) >= least:
-            yield from self._expect(self.size_bytes)
-            yield from self._renew_if_due()
-            numbers = list(islice(self._unsent, self._pace.window))
-            keys = [chunk_key(self._lease, number) for number in numbers]
-            write = ChunkStoreOp(keys, [self._unsent[number] for number in numbers])
-            yield from self._pace.move(write)
-            for index in write.done:
-                if not write.versions[index]:
-                    raise NotKept(NO_DISK)
-                del self._unsent[numbers[index]]
+    def _search(
+        self, parts: list[Part], use: Use, hits: set[str]
+    ) -> Procedure[tuple[list[Part], set[Part]]]:
+        """The parts that were not found, and those about which an answer was lacking."""
+        orders = {part: self._search_order(part) for part in parts}
+        unsure, silent = set[Part](), set[str]()
+        while any(orders.values()):
+            asked = defaultdict[str, list[Part]](list)
+            for part, order in orders.items():
+                asked[order.pop(0)].append(part)
+            for node, its in asked.items():
+                its_use = min(use, Use.KEEP) if node in hits else use
+                states = None if node in silent else (yield from self._states(node, its, its_use))
+                (silent if states is None else hits).add(node)
+                for part, state in zip(its, states or [PartState.BUSY] * len(its), strict=True):
+                    if state == PartState.STORED:
+                        del orders[part]
+                    elif state in _NOT_YET_KNOWN:
+                        unsure.add(part)
+        return list(orders), unsure
 
-    def _complete(self, manifest: Manifest) -> Procedure[None]:
-        if len(self._open) > len(self._head):
-            self._cut(b"")
-        yield from self._send(1)
-        if not (yield from is_whole(manifest, will_read=False)):
-            raise NotKept(LOST)
-        # The lease must have lasted until now, and must outlast the call that stores the manifest:
-        # 1. This process is paused, and its lease expires. A node finds no manifest either.
-        # 2. We go on, and find all chunks there.
-        # 3. That node removes its chunks, and we acknowledge a value that nobody can read.
-        yield from self._renew(self._lease_s)
+    def _search_order(self, part: Part) -> list[str]:
+        order = self.placement.search_order(part)
+        return self.best_first(self.placement.members(part)) + order if self._failures else order
 
-    def _renew_if_due(self) -> Procedure[None]:
-        if self._disks is not None and monotonic() >= self._renewed_at + RENEW_S:
-            yield from self._renew(self._lease_s + self._pause_s)
-
-    def _renew(self, lease_s: float) -> Procedure[None]:
-        self._renewed_at, touch = monotonic(), TouchOp((self._lease,), lease_s)
-        yield touch
-        if not touch.found[0]:
-            raise NotKept(GIVEN_UP)
+    def _states(self, node: str, parts: list[Part], use: Use) -> Procedure[bytes | None]:
+        ask = PartOp(node, FindParts(tuple(map(Part.pack, parts)), use))
+        if not (yield from self._ask(ask)):
+            return None
+        assert isinstance(ask.result, PartStates)
+        check(len(ask.result.states) == len(parts), "states of parts")
+        return ask.result.states
 
 
-class _Disks:
-    """What the cluster's disks could hold. Only as many members are asked as a value needs, most
-    often the one that has just answered ``first``."""
-
-    def __init__(self, first: Operation) -> None:
-        assert first.router is not None
-        members = sorted(first.router.members, key=lambda member: member.id != first.answered_by)
-        self._unasked = [member.id for member in members if member.state is NodeState.UP][::-1]
-        self._copies, self._count = first.router.tier_map.copies, len(members)
-        self._sizes: list[int] = []
-
-    def require(self, size_bytes: int) -> Procedure[None]:
-        while size_bytes > self._room(0) and self._unasked:
-            ask = NodeOp(Kind.STATUS, self._unasked.pop(), StatusQuery())
-            with suppress(Unavailable, DeadlineExceeded):
-                yield ask
-                size = decode_status(ask.result).tier("cold").capacity_bytes
-                self._sizes.append(size if size >= MIN_DISK_CHUNKS * CHUNK_BYTES else 0)
-        room = self._room(self._count - len(self._sizes))
-        if self._sizes and size_bytes > room:
-            raise ValueTooLarge(
-                f"the value is {size_bytes / 2**20:.0f} MiB or more, but this cluster's disks "
-                f"can store at most {room / 2**20:.0f} MiB per value: give its nodes a larger "
-                "--cold"
-            )
-
-    def _room(self, silent: int) -> float:
-        """The largest value that fits, in bytes. ``silent`` members, whose disk size is unknown,
-        are assumed to match the largest known disk."""
-        total = sum(self._sizes) + silent * max(self._sizes, default=0)
-        return total * DISK_SHARE / self._copies
+def _run_together(jobs: Sequence[Job]) -> None:
+    """After a KeyboardInterrupt the other threads finish their parts, and nobody looks at them."""
+    ours, threads = [jobs[0]], []
+    for job in jobs[1:]:
+        thread = threading.Thread(target=job.run, name="tiercluster-transfer", daemon=True)
+        try:
+            thread.start()
+            threads.append(thread)
+        except RuntimeError:  # the process may have no more threads, or is exiting
+            ours.append(job)
+    for job in ours:
+        job.run()
+    for thread in threads:
+        thread.join()
 
 
-# --- reading --------------------------------------------------------------------------------------
-
-
-class Download:
-    """Reads the chunks of the value that has this manifest under the key ``encoded_key``."""
-
-    def __init__(self, encoded_key: bytes, manifest: Manifest, timeout: float) -> None:
-        self.encoded_key, self.manifest = encoded_key, manifest
-        self._head = head_for(encoded_key)
-        self._pace = _Pace(timeout)
-        self._kept_at = monotonic()
-
-    def check(self) -> Procedure[None]:
-        """`ChunkGone` if a chunk is known to be missing. Nothing is transferred."""
-        if not (yield from is_whole(self.manifest)):
-            raise ChunkGone(GONE)
-
-    def keep(self) -> Procedure[None]:
-        """Remind the nodes that the value is being read, if that is due. A slow reader's own
-        fetches are too rare, and reach too few nodes, to keep the chunks of an overwritten
-        value."""
-        if monotonic() < self._kept_at + KEEP_S:
-            return
-        lease, numbers = self.manifest.lease, self.manifest.numbers[:MAX_REQUEST_KEYS]
-        inspect = InspectOp([chunk_key(lease, number) for number in numbers], will_read=True)
-        inspect.until = monotonic() + KEEP_S
-        with suppress(TierclusterError):  # what is needed may be here, or on other nodes
-            yield inspect
-        self._kept_at = monotonic()
-
-    def chunks(self, wanted: range) -> Procedure[list[memoryview]]:
-        """The first of these chunks, as many as make a window. `ChunkGone` if one is missing."""
-        numbers, found = wanted[: self._pace.window], dict[int, memoryview]()
-        self._pace.begin()
-        while missing := [number for number in numbers if number not in found]:
-            del missing[self._pace.window :]
-            read = ChunkGetOp([chunk_key(self.manifest.lease, number) for number in missing])
-            yield from self._pace.move(read)
-            for index in read.done:
-                found[missing[index]] = self._content(missing[index], read.datas[index])
-        return [found[number] for number in numbers]
-
-    def _content(self, number: int, chunk: bytes | None) -> memoryview:
-        """The payload of a chunk, or `ChunkGone`. Its head names the key, so a manifest that was
-        copied to another key reads nothing."""
-        size_bytes = len(self._head) + self.manifest.size_of(number)
-        if chunk is None or len(chunk) != size_bytes or not chunk.startswith(self._head):
-            raise ChunkGone(GONE)
-        return memoryview(chunk)[len(self._head) :]
-
-    def whole(self, is_writable: bool) -> Procedure[Buffer]:
-        """The value, in one buffer: as bytes, or one on which arrays can be built."""
-        yield from self.check()
-        buffer, left = _buffer(self.manifest.size_bytes, is_writable), self.manifest.numbers
-        while left:
-            for chunk in (yield from self.chunks(left)):
-                buffer.write(chunk)
-                left = left[1:]
-        return buffer.getvalue() if isinstance(buffer, BytesIO) else memoryview(buffer)
-
-
-def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:
-    """A buffer for a download. Neither kind uses memory before it is written to, so a manifest with
-    a false size costs nothing. CPython's BytesIO hands its bytes over without a copy."""
+@contextmanager
+def _opened(local: LocalDirectory, part: Part, flags: int) -> Iterator[PartFile]:
+    with local.opened() as directory:
+        descriptor = os.open(directory.cold / part.name, flags | os.O_NONBLOCK)
     try:
-        if is_writable:
-            return mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)
-        return BytesIO(bytes(size_bytes))
-    except (MemoryError, OSError):
-        raise SerializationError(
-            f"this process does not have enough memory for a value of {size_bytes} bytes"
-        ) from None
+        yield PartFile(part, descriptor)
+    finally:
+        os.close(descriptor)

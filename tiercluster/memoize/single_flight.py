@@ -176,9 +176,8 @@ class Loader:
             else self._compute
         )
         cost_s = monotonic() - began
-        if metadata is not None and self._records_cost:
-            metadata = metadata._replace(cost_s=cost_s)
         if metadata is not None and self._allows(value):
+            metadata = Metadata(metadata.tokens, cost_s, self._records_cost, is_optional=True)
             self.is_stored = yield from self.api.best_effort(
                 self._store_with_retries(value, metadata, cost_s), False
             )

@@ -1,18 +1,21 @@
 """The messages between the shard and its cold process. All are frozen.
 
 The cold process stores *blocks* under numbers assigned by the node, and unpacks requested entries.
-Only the node knows which entries are still valid.
+Only the node knows which entries are still valid. The *parts* of large values are files beside the
+blocks. Commands about them are answered in any order; all others in the order in which they came.
 """
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
 from tiercluster.common.codec import Form
 
 from .failures import Failure
 from .tiers.blocks import Buffer
+
+MAX_TRANSFERS = 64  # of parts, at a time
 
 # Bytes arrive as views of their frame (`cold/frames.py`).
 _Copied = Annotated[bytes, Form(bytes)]
@@ -106,6 +109,54 @@ class ColdKill:
     token: int
 
 
+@dataclass(frozen=True, slots=True)
+class ColdCreatePart:
+    """Create the file of a part (`Part.pack`), with all its space."""
+
+    token: int
+    part: _Copied
+
+
+@dataclass(frozen=True, slots=True)
+class ColdMovePart:
+    """Read or write the pieces between ``start`` and ``end`` in a part.
+
+    Attributes:
+        data: The one piece to write, if there is no channel. One that is read is in the answer.
+        ticket: That of the channel (`Ticket.pack`), if there is one.
+        to: The address of the member to which to open the channel.
+        descriptor: Otherwise its socket, in the shard; a copy travels beside the command.
+        identity: With that, the certificate and key for TLS.
+    """
+
+    token: int
+    part: _Copied
+    start: int
+    end: int
+    is_write: bool = False
+    data: _Copied = field(default=b"", repr=False)
+    ticket: _Copied = field(default=b"", repr=False)
+    to: str = ""
+    descriptor: int = -1
+    identity: _Copied = field(default=b"", repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ColdRemoveParts:
+    """Unlink these files; spaces separate their names."""
+
+    token: int
+    names: str
+
+
+@dataclass(frozen=True, slots=True)
+class ColdListParts:
+    """Name the files of all parts, separated by spaces, in the ``data`` of the answer."""
+
+    token: int
+
+
+ColdPartCommand = ColdCreatePart | ColdMovePart | ColdRemoveParts | ColdListParts
 ColdCommand = (
     ColdWrite
     | ColdTrim
@@ -116,6 +167,7 @@ ColdCommand = (
     | ColdFault
     | ColdStop
     | ColdKill
+    | ColdPartCommand
 )
 
 # --- cold -> shard ------------------------------------------------------------------------------
@@ -177,6 +229,17 @@ class ColdOpening:
     size_bytes: int
 
 
+@dataclass(frozen=True, slots=True)
+class ColdPartDone:
+    """The answer to a `ColdPartCommand` in which the disk has not failed. Its channel may have:
+    in the middle (not ``is_complete``), or at the start (not even ``was_opened``)."""
+
+    token: int
+    data: _Copied = field(default=b"", repr=False)
+    is_complete: bool = True
+    was_opened: bool = True
+
+
 UNASKED = -1
 
 
@@ -198,7 +261,16 @@ class ColdDied:
     reason: str
 
 
-ColdAnswer = ColdDone | ColdWritten | ColdBlocks | ColdOpening | ColdOpened | ColdFailed | ColdDied
+ColdAnswer = (
+    ColdDone
+    | ColdWritten
+    | ColdBlocks
+    | ColdOpening
+    | ColdOpened
+    | ColdFailed
+    | ColdDied
+    | ColdPartDone
+)
 
 
 @dataclass(frozen=True, slots=True)

@@ -62,7 +62,7 @@ class ProbeDenied:
 @dataclass(frozen=True, slots=True)
 class PingReceived:
     """A member's ping arrived at ``at`` (monotonic seconds). Our answer lets the member serve until
-    ``leased_until``. ``lacking``: its incomplete slots."""
+    ``leased_until``. ``lacking``: its incomplete slots. ``sole_parts``: as in `ShardTurn`."""
 
     node: str
     incarnation: str
@@ -73,6 +73,7 @@ class PingReceived:
     fully_synced: bool = False
     leased_until: float = 0.0
     lacking: int = 0
+    sole_parts: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,6 +124,7 @@ class ShardTurn:
     ``is_news``: this report differs from the last.
     ``is_full``: the node is not fully synced, but has all entries that it has room for.
     ``timeout_multiplier``: the shard's; a node that is no grantor takes it from the grantors.
+    ``sole_parts``: the parts of large values here that may be on no member that stays.
     """
 
     at: float
@@ -133,6 +135,7 @@ class ShardTurn:
     is_news: bool = True
     is_full: bool = False
     timeout_multiplier: float = 1.0
+    sole_parts: int = 0
 
 
 @dataclass(frozen=True, slots=True)

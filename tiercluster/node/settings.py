@@ -17,7 +17,7 @@ from tiercluster.tiermap import (
 )
 
 MiB = 2**20
-OF_A_SHARD = {"is_derived": True}  # no setting: `start --shards` fills it in
+NOT_CONFIGURABLE = {"is_derived": True}  # `start --shards` or a local node fills it in
 
 
 @dataclass(frozen=True, slots=True)
@@ -131,6 +131,8 @@ class NodeSettings:
     zone: str = ""  # the rack or availability zone of that machine; empty: not known
     weight: float = 1.0
     allow_faults: bool = False
+    # Clients write the files of parts themselves; only for the node of `tiercluster.local`.
+    shares_files: bool = field(default=False, metadata=NOT_CONFIGURABLE)
     scripts: bool = True  # run the Lua scripts of Redis clients
     insecure: bool = False  # allow non-loopback addresses without keys
     credentials: Path | None = None  # directory created by `tiercluster keygen`
@@ -149,8 +151,12 @@ class NodeSettings:
     recovery: RecoverySettings = field(default_factory=RecoverySettings)
     detector: DetectorSettings = field(default_factory=DetectorSettings)
     slowness: SlownessSettings = field(default_factory=SlownessSettings)
-    shard_of: str = field(default="", metadata=OF_A_SHARD)  # the id of its machine's first shard
-    shared_redis: str = field(default="", metadata=OF_A_SHARD)  # where all shards listen together
+    shard_of: str = field(
+        default="", metadata=NOT_CONFIGURABLE
+    )  # the id of its machine's first shard
+    shared_redis: str = field(
+        default="", metadata=NOT_CONFIGURABLE
+    )  # where all shards listen together
 
     @property
     def key_name(self) -> str:

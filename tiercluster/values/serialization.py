@@ -13,7 +13,7 @@ A value that has tags, or took time to compute, is stored in an envelope:
 The flags byte of such an entry is `ENVELOPE`. Only `calls` opens envelopes; other code, such
 as the near cache, cannot read them and so cannot serve a value whose tags were invalidated.
 
-A value that does not fit one entry is `Large`: it is stored in `chunks`.
+A value that does not fit one entry is `Large`: it is stored in files (`large/parts.py`).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from tiercluster.errors import CannotWrite, SerializationError
 from . import sections, shapes
 from .allowed import checked_keys, checked_text, exactly
 from .keys import Key, encode_key
-from .limits import MAX_TTL_S, MAX_VALUE_BYTES
+from .limits import MAX_COST_S, MAX_TTL_S, MAX_VALUE_BYTES
 from .sections import Buffer, Section
 
 K = TypeVar("K")
@@ -91,7 +91,6 @@ class Encoding(IntEnum):
     CUSTOM = 5
     ENVELOPE = 6  # another encoding, wrapped with metadata
     MANIFEST = 7  # of a large value; only inside an envelope
-    CHUNK = 8
     CBOR_SECTIONS = 9
     PICKLE_SECTIONS = 10
 
@@ -101,7 +100,6 @@ INT: Final = int(Encoding.INT)
 RAW: Final = int(Encoding.RAW)
 ENVELOPE: Final = int(Encoding.ENVELOPE)
 MANIFEST: Final = int(Encoding.MANIFEST)
-CHUNK: Final = int(Encoding.CHUNK)
 IN_SECTIONS: Final = frozenset(map(int, (Encoding.CBOR_SECTIONS, Encoding.PICKLE_SECTIONS)))
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
 
@@ -296,9 +294,9 @@ _READABLE: dict[Encoding, tuple[Encoding, ...]] = {
 
 class ValueCodec:
     """How one client encodes and decodes values. ``encoded_key``: the key of the entry, with its
-    namespace, for a subclass that signs them."""
+    namespace, for a subclass that signs them. A value above ``max_entry_bytes`` is `Large`."""
 
-    __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "name")
+    __slots__ = ("_dumps", "_encoding", "_readers", "_takes_bytes", "max_entry_bytes", "name")
     signs: ClassVar[bool] = False
 
     def __init__(self, serializer: str | Serializer) -> None:
@@ -321,6 +319,7 @@ class ValueCodec:
         self._dumps: Callable[[Any], bytes | _InSections] = chosen.dumps
         readers = {**_READERS, Encoding.CUSTOM: chosen.loads}
         self._readers = {int(flags): readers[flags] for flags in _READABLE[self._encoding]}
+        self.max_entry_bytes = MAX_VALUE_BYTES
         self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
 
     def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
@@ -333,8 +332,10 @@ class ValueCodec:
         else:
             data, flags = self._serialize(value), int(self._encoding)
             if type(data) is _InSections:
-                return as_entry(*data)
-        return (data, flags) if len(data) <= MAX_VALUE_BYTES else as_entry((data,), flags)
+                return as_entry(*data, self.max_entry_bytes)
+        if len(data) > self.max_entry_bytes:
+            return Large((data,), flags), ENVELOPE
+        return data, flags
 
     def encode_buffers(self, value: Any, encoded_key: bytes = b"") -> tuple[Sequence[Buffer], int]:
         """Like `encode`, but always as buffers that are to be stored one after the other.
@@ -348,7 +349,7 @@ class ValueCodec:
         """`encode` for each value: the bytes of each, and all flags, one byte each."""
         if self._takes_bytes and _ALL_BYTES.issuperset(map(type, values)):
             datas = tuple(values)
-            if max(map(len, datas), default=0) <= MAX_VALUE_BYTES:
+            if max(map(len, datas), default=0) <= self.max_entry_bytes:
                 return datas, RAW_FLAGS * len(datas)
         encoded = list(map(self.encode, values))
         return [data for data, _ in encoded], bytes([flags for _, flags in encoded])
@@ -436,10 +437,18 @@ Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it
 
 
 class Metadata(NamedTuple):
-    """``cost_s``: how long it took to make the value, 0 if unknown."""
+    """What goes with a value. The last two fields guide its write, and are not stored.
+
+    Attributes:
+        cost_s: How long it took to make the value, 0 if unknown.
+        keeps_cost: Readers need ``cost_s``, so it is worth an envelope. Else it guides eviction.
+        is_optional: The writer can do without caching the value, so a full disk may refuse it.
+    """
 
     tokens: Tokens = ()
     cost_s: float = 0.0
+    keeps_cost: bool = True
+    is_optional: bool = False
 
 
 NO_METADATA = Metadata()
@@ -463,9 +472,9 @@ class Large(NamedTuple):
         return sum(map(len, self.buffers))
 
 
-def as_entry(buffers: Sequence[Buffer], flags: int) -> tuple[bytes | Large, int]:
+def as_entry(buffers: Sequence[Buffer], flags: int, max_bytes: int) -> tuple[bytes | Large, int]:
     """The bytes and flags of the value's entry; `Large` stands for a manifest that is to come."""
-    if sum(map(len, buffers)) > MAX_VALUE_BYTES:
+    if sum(map(len, buffers)) > max_bytes:
         return Large(buffers, flags), ENVELOPE
     return b"".join(buffers), flags
 
@@ -492,7 +501,7 @@ def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | L
     """An entry with this metadata, which may make its value `Large`."""
     if isinstance(data, Large):
         return data._replace(metadata=metadata), flags
-    if metadata == NO_METADATA:
+    if not (metadata.tokens or (metadata.cost_s and metadata.keeps_cost)):
         return data, flags
     sealed = in_envelope(data, flags, metadata)
     return sealed if len(sealed) <= MAX_VALUE_BYTES else Large((data,), flags, metadata), ENVELOPE
@@ -501,6 +510,23 @@ def seal(data: bytes | Large, flags: int, metadata: Metadata) -> tuple[bytes | L
 def in_envelope(data: bytes, flags: int, metadata: Metadata) -> bytes:
     tokens = b"".join([_TAG.pack(*one) for one in metadata.tokens])
     return _HEAD.pack(flags, len(metadata.tokens), metadata.cost_s) + tokens + data
+
+
+def in_one_entry(value: Large) -> bytes | None:
+    """The envelope with all of the value in it; None if no entry can be that large."""
+    head = in_envelope(b"", value.flags, value.metadata)
+    fits = len(head) + value.size_bytes <= MAX_VALUE_BYTES
+    return b"".join((head, *value.buffers)) if fits else None
+
+
+def with_cost(cost: float | timedelta) -> Metadata:
+    """The metadata for the ``cost`` argument of a write; TypeError or ValueError."""
+    cost_s = cost.total_seconds() if isinstance(cost, timedelta) else cost
+    if not isinstance(cost_s, int | float) or isinstance(cost_s, bool):
+        raise TypeError(f"cost must be a number of seconds or a timedelta, not {cost!r}")
+    if not cost_s >= 0:
+        raise ValueError(f"cost must be 0 or more seconds, not {cost!r}")
+    return Metadata(cost_s=float(min(cost_s, MAX_COST_S)), keeps_cost=False)
 
 
 def is_manifest(data: bytes, flags: int) -> bool:

@@ -42,8 +42,8 @@ def locate(ctx: click.Context, key: str, namespace: str, timeout: float, as_json
         return
     click.echo(_found(key, item, placement))
     if item is not None:
-        chunks = ", in chunks on the disks of the cluster" if item.is_large else ""
-        click.echo(f"size: {short_size(item.size_bytes)}{chunks}")
+        parts = ", in parts on the disks of the cluster" if item.is_large else ""
+        click.echo(f"size: {short_size(item.size_bytes)}{parts}")
     click.echo(f"preference: {', '.join(placement.preference)} (map version {placement.version})")
     click.echo()
     print_table(("tier", "stored in"), _rows(placement))

@@ -106,7 +106,7 @@ def keys(
 ) -> None:
     """List the hottest or the largest keys across all namespaces.
 
-    Reads are sampled and include misses. A value stored in chunks is listed once, with its total
+    Reads are sampled and include misses. A value stored in parts is listed once, with its total
     size. Key names may contain secrets, so if the cluster uses credentials, this command requires
     the operator's.
 

@@ -28,7 +28,7 @@ from tiercluster.cluster.net.curve_keys import check_directory
 from tiercluster.common import addresses
 from tiercluster.common.credentials import VARIABLE, VARIABLE_ALIAS, directory_in, one_directory
 from tiercluster.common.units import exact_size, parse_size
-from tiercluster.node.settings import OF_A_SHARD, NodeSettings
+from tiercluster.node.settings import NOT_CONFIGURABLE, NodeSettings
 from tiercluster.node.workers.etcd_gateway import EtcdPlace, load_secrets
 from tiercluster.tiermap import check_domain_name
 
@@ -271,7 +271,7 @@ def _settings_of(cls: Any, prefix: tuple[str, ...] = ()) -> Iterable[Setting]:
     hints = get_type_hints(cls)
     for field in fields(cls):
         path = (*prefix, field.name)
-        if field.metadata == OF_A_SHARD:
+        if field.metadata == NOT_CONFIGURABLE:
             continue
         if is_dataclass(hints[field.name]):
             yield from _settings_of(hints[field.name], path)

@@ -11,15 +11,18 @@ from tiercluster.client.client import Client
 from tiercluster.client.setup import Handle
 from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.options import Options
 from tiercluster.cluster.session.operations import Operation
 from tiercluster.cluster.session.steps import Procedure, Step, run
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import Unavailable
+from tiercluster.large.transfer import Access
 from tiercluster.values.serialization import TTL, Serializer
 
 from .node import LINGER_S, LocalNode, Size, sleep
 
 TIMEOUT_S = 10.0  # a call may have to start the node, on a machine that is busy computing
+MAX_ENTRY_BYTES = 2**20  # a larger value is quicker as a file: benchmarks/file_threshold.py
 
 
 class ClientOptions(TypedDict, total=False):
@@ -100,6 +103,11 @@ class LocalHandle(Handle[Any]):
         node.prepare()
         options["credentials"] = node.directory.keys
         super().__init__(node, **options)
+        self._options.values.max_entry_bytes = MAX_ENTRY_BYTES
+
+    def _access_to_parts(self, options: Options) -> Access:
+        assert isinstance(options.seeds, LocalNode)
+        return Access(options.timeout, options.seeds.directory)
 
     def _load_keys(self, directory: str) -> CurveKeys:
         try:

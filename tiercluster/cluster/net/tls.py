@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import _socket
 import hashlib
+import os
 import ssl
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import cache
 
 from tiercluster.cluster.protocol.framing import Body
@@ -130,7 +132,7 @@ class PinnedStream(TlsStream):
     __slots__ = ("_fingerprint",)
 
     def __init__(self, connection: _socket.socket, fingerprint: bytes) -> None:
-        super().__init__(connection, _client_context())
+        super().__init__(connection, client_context())
         self._fingerprint = fingerprint
 
     def open(self) -> bool:
@@ -168,7 +170,30 @@ def restrict(context: ssl.SSLContext) -> ssl.SSLContext:
 
 
 @cache
-def _client_context() -> ssl.SSLContext:
+def client_context() -> ssl.SSLContext:
+    """It accepts any certificate: the caller must compare the fingerprint."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return restrict(context)
+
+
+def server_context(identity: bytes) -> ssl.SSLContext:
+    """``identity``: a certificate and its key, in PEM. OSError if the process is out of file
+    descriptors, or there is no /dev/fd."""
+    context = restrict(ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER))
+    context.num_tickets = 0  # no session is ever resumed
+    with _as_file(identity) as public, _as_file(identity) as secret:
+        context.load_cert_chain(public, secret)
+    return context
+
+
+@contextmanager
+def _as_file(content: bytes) -> Iterator[str]:
+    """The path of a pipe that holds these few bytes: `ssl` loads keys only from files."""
+    reading, writing = os.pipe()
+    try:
+        with open(writing, "wb") as pipe:
+            pipe.write(content)
+        yield f"/dev/fd/{reading}"
+    finally:
+        os.close(reading)

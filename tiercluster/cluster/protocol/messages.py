@@ -18,7 +18,13 @@ from typing import Annotated, Any, NamedTuple, TypeVar, dataclass_transform
 
 from tiercluster.common.codec import Form, Range, Size, Unsigned, other_protocol, packed
 from tiercluster.tiermap.types import Address
-from tiercluster.values.limits import MAX_KEY_BYTES, MAX_NAMESPACE_BYTES, MAX_TTL_S, MAX_VALUE_BYTES
+from tiercluster.values.limits import (
+    MAX_COST_S,
+    MAX_KEY_BYTES,
+    MAX_NAMESPACE_BYTES,
+    MAX_TTL_S,
+    MAX_VALUE_BYTES,
+)
 
 REPLY = 128
 
@@ -29,6 +35,7 @@ MAX_KEYS = 10_000  # per message
 MAX_REQUEST_KEYS = 1000
 MAX_READ_BYTES = 16 * 2**20  # of values in the answer to a GET; the others are LEFT_OUT
 MAX_INSPECTED_BYTES = 1024  # enough for a manifest with all its tags
+MAX_FOUND_PARTS = 256  # in one FindParts or DropValues
 MAX_SCAN_PAGE = 1000
 MAX_TRANSACTION_COMMANDS = 1000
 MAX_TRANSACTION_BYTES = 16 * 2**20  # of its commands; of the values that it writes; of its answers
@@ -77,7 +84,6 @@ class Pressure:
     BEHIND = 4  # so must the answers to writes
     FULL = 8  # writes must be refused
     MARKS = 16  # prefix deletes must be refused
-    CHUNKS_BEHIND, CHUNKS_FULL = 32, 64  # like BEHIND and FULL, for the chunks of large values
 
 
 class Status(IntEnum):
@@ -116,6 +122,47 @@ class Place(IntEnum):
     WARM = 1
     COLD = 2
     REMOTE = 3  # a replica had it: the owner's tier has failed
+
+
+class PartState(IntEnum):
+    """What a node says about a part of a large value."""
+
+    ABSENT = 0
+    ARRIVING = 1  # it is being written
+    STORED = 2
+    OUT = 3  # it is on a disk that is out of service
+    ENDED = 4  # its value was evicted, or nobody can read it any more
+    BUSY = 5  # ask again: the node is starting or making room, or has too many transfers
+    # Only in the answer to a MovePart:
+    READY = 6  # the bytes have been moved, or may be
+    FAILED = 7  # an error of the disk
+    NO_DISK = 8  # this node takes no parts now
+    NO_ROOM = 9
+    NOT_WORTH_IT = 10  # see `Evicts`
+
+
+class Use(IntEnum):
+    """What a FindParts means for the values of the parts."""
+
+    NONE = 0
+    KEEP = 1  # they are being read: keep them for a moment, even if they are overwritten
+    HIT = 2  # the same, and count a read
+
+
+class Via(IntEnum):
+    """The way of a part's bytes; see `large/transfer.py`."""
+
+    CHANNEL = 0
+    RELAY = 1
+    FILE = 2
+
+
+class Evicts(IntEnum):
+    """Whether live values are evicted to make room for a part."""
+
+    NEVER = 0
+    IF_WORTH_IT = 1  # not if its value is huge, and much cheaper to compute than they are
+    ALWAYS = 2
 
 
 # --- The types of fields --------------------------------------------------------------------------
@@ -338,6 +385,25 @@ class Count(Result):
 
 
 @message
+class PartStates(Result):
+    """A `PartState` for each part. ``takes_parts``: the node would accept new ones."""
+
+    states: bytes
+    takes_parts: bool = False
+
+
+@message
+class PartMoved(Result):
+    """``state``: a `PartState`. ``written``: the bytes that the node has of a part that is being
+    written. ``ticket``: for a channel (`large.tickets`); empty if the node offers none. A piece
+    that was read by RELAY is in the body."""
+
+    state: Unsigned
+    written: Unsigned = 0
+    ticket: bytes = b""
+
+
+@message
 class Welcome(Result):
     """``map`` is a snapshot (tiermap.encoding); ``direct_port`` takes the same messages over plain
     TCP (`framing`), 0: there is none. With keys the body may hold a `framing.Ticket` instead.
@@ -537,12 +603,43 @@ class Peek(Fields):
 
 @message
 class Inspect(Fields):
-    """A Get that finds out whether a large value can still be read, and counts as no use of its
-    keys. MISS is answered only if it is sure, else LEFT_OUT. Chunks, and values above
-    MAX_INSPECTED_BYTES, come empty. ``will_read``: keep these chunks for a moment."""
+    """A Get by which a node finds out whether a large value can still be read; it counts as no hit.
+    MISS is answered only if it is sure, else LEFT_OUT. Values above MAX_INSPECTED_BYTES come
+    empty."""
 
     keys: Keys
-    will_read: bool = False
+
+
+@message
+class FindParts(Fields):
+    """Which of these parts (`large.parts.Part.pack`) the node has. ``hits``, from another holder:
+    how often it has seen each part's value read, so that all holders value it alike."""
+
+    parts: Annotated[tuple[bytes, ...], Size(MAX_FOUND_PARTS)]
+    use: Annotated[int, Range(0, len(Use) - 1)] = 0
+    hits: Int32s = ()
+
+
+@message
+class MovePart(Fields):
+    """Read or write the pieces between ``start`` and ``end`` in a part. The first write reserves
+    the room for the whole part. By RELAY one piece is in the body. By FILE the client has written
+    the pieces already. ``cost``: the seconds that each byte of the value took to compute."""
+
+    part: bytes
+    start: Unsigned
+    end: Unsigned
+    via: Annotated[int, Range(0, len(Via) - 1)]
+    is_write: bool = False
+    evicts: Annotated[int, Range(0, len(Evicts) - 1)] = 0
+    cost: Annotated[float, Range(0, MAX_COST_S)] = 0.0
+
+
+@message
+class DropValues(Fields):
+    """The sender has evicted its parts of the large values with these ids."""
+
+    ids: Annotated[tuple[bytes, ...], Size(MAX_FOUND_PARTS)]
 
 
 @message
@@ -672,7 +769,7 @@ class Ping(Fields):
     this map assigns to it; ``awaits``: the sender is no grantor, or cannot yet confirm the lease
     handoff for this map; ``hands_over``: it was asked to stop, and waits until the others are fully
     synced; ``lacking``: how many of its slots are incomplete; ``asks``: it wants a ping in
-    return."""
+    return; ``sole_parts``: its parts of large values that may be on no member that stays."""
 
     node: str
     incarnation: str
@@ -685,6 +782,7 @@ class Ping(Fields):
     hands_over: bool = False
     lacking: Unsigned = 0
     asks: bool = False
+    sole_parts: Unsigned = 0
 
 
 @message
@@ -897,9 +995,11 @@ class Kind(IntEnum):
     SCAN = 7, Scan, Page, Role.CLIENT, Route.READ_ALL
     DELETE_PREFIX = 8, DeletePrefix, Count, Role.CLIENT, Route.WRITE_ALL
     WATCH_GET = 9, WatchGet, Watched, Role.CLIENT, Route.NEAR_CACHE
-    INSPECT = 10, Inspect, Values, Role.CLIENT, Route.READ
+    INSPECT = 10, Inspect, Values, Role.NODE, Route.READ
     TRANSACT = 11, Transact, Transacted, Role.NODE, Route.WRITE
     TRANSACT_READ = 12, Transact, Transacted, Role.NODE, Route.READ
+    FIND_PARTS = 13, FindParts, PartStates, Role.CLIENT, Route.ENGINE
+    MOVE_PART = 14, MovePart, PartMoved, Role.CLIENT, Route.ENGINE
     HELLO = 20, Hello, Welcome, Role.CLIENT, Route.REPORTS
     SUBSCRIBE = 21, Subscribe, MapUpdate, Role.CLIENT, Route.SUBSCRIBERS
     MAP_PUSH = 22, None, MapUpdate
@@ -923,6 +1023,7 @@ class Kind(IntEnum):
     LOCKS_QUERY = 47, LocksQuery, Locks, Role.NODE, Route.ENGINE
     LOCKS_REPORT = 48, Locks, Ack, Role.NODE, Route.ENGINE
     PEER_CLUSTER = 49, ClusterInfo, ClusterInfo, Role.NODE, Route.HEARTBEATS
+    DROP_VALUES = 50, DropValues, Ack, Role.NODE, Route.ENGINE
 
     reply: type[Result]
     spec: Spec | None

@@ -26,7 +26,6 @@ from tiercluster.cluster.protocol.messages import (
     Flags,
     Get,
     Incr,
-    Inspect,
     Kind,
     Mode,
     Page,
@@ -455,25 +454,6 @@ class PeekOp(Operation):
         check({*map(len, columns)} == {len(part)}, "versions, TTLs and flags")
         for i, version, ttl, flags in zip(part, *columns, strict=True):
             self.versions[i], self.ttls[i], self.flags[i] = version, ttl, flags
-        return ()
-
-
-class InspectOp(Operation):
-    """Asks for chunks without their contents; see `Inspect`."""
-
-    kind = Kind.INSPECT
-    is_any_gone = False
-
-    def __init__(self, keys: Sequence[bytes], will_read: bool) -> None:
-        self.keys, self.will_read = keys, will_read
-
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
-        return Inspect(picked(self.keys, part), self.will_read), b""
-
-    def read_reply(self, part: Part, reply: Reply) -> Part:
-        assert isinstance(reply.fields, Values)
-        check(len(reply.fields.sizes) == len(part), "sizes of values")
-        self.is_any_gone |= MISS in reply.fields.sizes
         return ()
 
 

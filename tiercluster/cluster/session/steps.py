@@ -38,7 +38,7 @@ class Compute:
 
 @dataclass(frozen=True, slots=True)
 class FileWork(Compute):
-    """Disk I/O on a large value. AsyncClient does it in a thread, which goes on if the task is
+    """Blocking I/O on a large value. AsyncClient does it in a thread, which goes on if the task is
     cancelled."""
 
 

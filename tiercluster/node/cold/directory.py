@@ -17,6 +17,7 @@ from pathlib import Path
 
 from tiercluster.common.clock import awake_time
 from tiercluster.common.files import replace_file, sync_directory, write_all
+from tiercluster.large.parts import SUFFIX
 
 from .disk import Damaged, drop_cached
 from .marker import MARKER_NAME
@@ -25,7 +26,7 @@ NAME = "store"
 MAGIC = 0x31_45_52_4F_54_53  # "STORE1"
 IDENTITY = struct.Struct("=QQQ")  # magic, store, session
 LOCK_TIMEOUT_S = 2.0  # for a killed node's cold process to exit
-OURS = (".blocks", ".new", ".probe")
+OURS = (".blocks", ".new", ".probe", SUFFIX)
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
 MOUNTED = "cold.mounted"

@@ -2,19 +2,23 @@
 
 Commands run one at a time, in order. An I/O error becomes an answer and never ends the process.
 Faults arrive on their own socket, so that injecting or clearing one takes effect at once, ahead of
-the queued commands.
+the queued commands. Commands about parts are passed on to threads (`parts.py`); the connections for
+their transfers arrive on a third socket.
 """
 
 from __future__ import annotations
 
 import select
+import threading
 from collections import deque
-from socket import socket
+from contextlib import suppress
+from socket import recv_fds, socket
 from typing import assert_never
 
 from tiercluster.common.clock import monotonic
 from tiercluster.node.cold_messages import (
     UNASKED,
+    ColdAnswer,
     ColdBlocks,
     ColdClose,
     ColdCommand,
@@ -23,10 +27,12 @@ from tiercluster.node.cold_messages import (
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdMovePart,
     ColdNote,
     ColdOpen,
     ColdOpened,
     ColdOpening,
+    ColdPartCommand,
     ColdProbe,
     ColdRead,
     ColdStop,
@@ -34,11 +40,12 @@ from tiercluster.node.cold_messages import (
     ColdWrite,
     ColdWritten,
 )
-from tiercluster.node.failures import Failure
+from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
 
 from .frames import ColdFrameReader, Message, decode, encode, send
+from .parts import PartWorkers
 from .store import ColdStore
 
 CHECK_S = 0.5  # between two checks of the directory
@@ -46,9 +53,19 @@ NAP_S = 0.05  # how often an injected delay checks whether its fault has ended
 
 
 class ColdWorker:
-    """Works for the node at the other end of the two sockets."""
+    """Works for the node at the other end of the sockets."""
 
-    def __init__(self, directory: str, commands: socket, faults: socket, data: str = "") -> None:
+    def __init__(
+        self,
+        directory: str,
+        commands: socket,
+        faults: socket,
+        data: str = "",
+        connections: socket | None = None,
+    ) -> None:
+        self._directory, self._connections = directory, connections
+        self._parts: PartWorkers | None = None  # from the first command about a part on
+        self._sending = threading.Lock()
         self._socket = commands
         self._commands = ColdFrameReader(commands)
         self._fault_socket = faults
@@ -75,13 +92,13 @@ class ColdWorker:
         has_command = self._wait(self._socket, CHECK_S)
         self._check_directory()
         frame = self._commands.next() if has_command else None
-        if frame is None:
-            return True
         # The two sockets have no order between them, and we have waited only for commands:
         # 1. The node sends a fault, and tells the operator that it is in force.
         # 2. It sends a write, which wakes us.
         # 3. The write succeeds, unless the fault is read first.
         self._receive_faults()
+        if frame is None:
+            return True
         command: ColdCommand = decode(frame)
         if isinstance(command, ColdStop):
             return False
@@ -110,6 +127,8 @@ class ColdWorker:
             self._send(ColdNote("warning", "cold_fault_rejected", (("error", str(error)),)))
             return
         self._faults.use(plan)
+        if self._parts is not None:
+            self._parts.faults.follow(self._faults)
         fields = (
             ("kind", fault.kind or "cleared"),
             ("ms", fault.ms),
@@ -129,6 +148,11 @@ class ColdWorker:
 
     def _carry_out(self, command: ColdCommand) -> None:
         started = monotonic()
+        if isinstance(command, ColdPartCommand):
+            self._pass_on(command, started)
+            return
+        if self._parts is not None and isinstance(command, ColdOpen | ColdClose):
+            self._parts.finish()
         match command:
             case ColdWrite():
                 self._write(command, started)
@@ -148,6 +172,31 @@ class ColdWorker:
                 raise ValueError(f"{type(command).__name__} is unexpected here")
             case _:
                 assert_never(command)
+
+    def _pass_on(self, command: ColdPartCommand, started: float) -> None:
+        connection, failure = None, self._gone or self._store.check_open()
+        if isinstance(command, ColdMovePart) and command.descriptor >= 0:
+            assert self._connections is not None
+            if descriptors := recv_fds(self._connections, 1, 1)[1]:
+                connection = socket(fileno=descriptors[0])
+            else:
+                failure = Failure(FailureKind.SHED, "the cold process has too many open files")
+        if failure is None:
+            self._part_workers().carry_out(command, connection)
+            return
+        self._finish(command.token, failure, started)
+        if connection is not None:
+            connection.close()
+
+    def _part_workers(self) -> PartWorkers:
+        def send_unless_gone(answer: ColdAnswer) -> None:
+            with suppress(EOFError):  # the main thread notices it, too
+                self._send(answer)
+
+        if self._parts is None:
+            self._parts = PartWorkers(self._directory, send_unless_gone)
+            self._parts.faults.follow(self._faults)
+        return self._parts
 
     def _write(self, command: ColdWrite, started: float) -> None:
         failure = self._gone or self._store.write(command.blocks, command.capacity_bytes)
@@ -206,7 +255,8 @@ class ColdWorker:
 
     def _send(self, message: Message) -> None:
         try:
-            send(self._socket, deque(encode(message)))
+            with self._sending:
+                send(self._socket, deque(encode(message)))
         except ConnectionError as error:
             raise EOFError from error
 

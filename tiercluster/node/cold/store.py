@@ -193,6 +193,10 @@ class ColdStore:
         """GONE if the directory is no longer the one that was opened (unmounted, moved)."""
         return self._caught(self._directory.check) if self._directory else None
 
+    def check_open(self) -> Failure | None:
+        """Like `check`, but a closed store is GONE, too."""
+        return self._caught(lambda: self._opened()[0].check())
+
     def probe(self) -> Failure | None:
         """Write, sync, read back, verify and delete a block. A store that is closed, or whose
         directory was replaced, is reopened first, but never on an empty mount point.

@@ -193,6 +193,7 @@ class Coordinator:
             self._lifecycle.shard_turned(now)
             mine = self._lifecycle.incarnation
             self._rebalance.note(self._settings.id, mine, event.version, event.fully_synced)
+            self._note_sole_parts(self._settings.id, event.sole_parts, now)
             if not self._quorum.is_voting:
                 self._actions += map(Suspect, sorted(event.unreachable))
             return self._take_actions()
@@ -311,6 +312,10 @@ class Coordinator:
             remedy = "increase --cold, or reduce --shards"
             self._log("warning", "dropped_too_large", entries=count, remedy=remedy)
 
+    def _note_sole_parts(self, node: str, count: int, now: float) -> None:
+        self._rebalance.sole_parts[node] = count
+        self._lifecycle.note_sole_parts(node, count, now)
+
     def _ping_received(self, ping: PingReceived) -> None:
         """Pass a member's ping to all parts that track members, and compare its map with ours."""
         mine = self._state.map
@@ -319,6 +324,7 @@ class Coordinator:
             ping.node, ping.incarnation, ping.map_version, ping.fully_synced, ping.leaving
         )
         self._lifecycle.ping_received(ping)
+        self._note_sole_parts(ping.node, ping.sole_parts, ping.at)
         self._resumption.ping_received(ping, self._quorum.has_quorum)
         # Without a quorum no member counts as behind: it could not be marked DOWN, and this node
         # may need its grants.

@@ -124,6 +124,7 @@ class Lifecycle:
         self._hand_over_by: float | None = None  # once asked to stop: the handover deadline
         # For each member: its map version, and the fewest slots that it has lacked under that map.
         self._lacking: dict[str, tuple[int, int]] = {}
+        self._sole_parts: dict[str, int] = {}  # the fewest that each stopping member has reported
         self._log_at = 0.0
         self.stop_orders: list[StopServing | Dismiss] = []
         self._map = TierMap()
@@ -430,6 +431,16 @@ class Lifecycle:
             self._lacking[ping.node] = version, ping.lacking
             self._hand_over_by = max(self._hand_over_by, ping.at + HAND_OVER_S)
 
+    def note_sole_parts(self, node: str, count: int, now: float) -> None:
+        """Extend the handover's deadline if a stopping member has fewer parts to pass on than ever
+        before. This node may be waiting for it, because shards of one machine leave together."""
+        if self._hand_over_by is None:
+            return
+        member = self._map.member(node)
+        if member and member.stopping and count < self._sole_parts.setdefault(node, count):
+            self._sole_parts[node] = count
+            self._hand_over_by = max(self._hand_over_by, now + HAND_OVER_S)
+
     def hand_over(
         self,
         tier_map: TierMap,
@@ -461,6 +472,8 @@ class Lifecycle:
                     return [log("warning", "waits_for_copies", slots=slots, remedy=remedy)]
                 return [log("info", "waits_for_copies", slots=slots)]
             actions.append(log("warning", "others_lack_copies", slots=slots, quorum=can_commit))
+            if parts := self._sole_parts.get(self._settings.id):
+                actions.append(log("warning", "others_may_lack_parts", parts=parts))
         grace_s = self._settings.stop_grace_s
         self._stop_by = now + SILENT_SHARD_S
         self.stop_orders.append(order := StopServing(grace_s))

@@ -4,7 +4,8 @@
     this node stops, or is drained --all other serving members are fully synced--> HandedOver
 
 A member is fully synced under a map if it has all entries that this map assigns to it. Members
-report that in their pings. The first serving member proposes `Rebalanced`.
+report that in their pings. The first serving member proposes `Rebalanced`. A member also stays
+until it has passed on its parts of large values (`node/parts/replicator.py`).
 
 Members of one machine that stop together, or are drained together, hand over in one step. Otherwise
 each would wait until the previous member's keys had been copied again (decision 0044).
@@ -37,6 +38,7 @@ class Rebalancer:
         # 0.
         self._fully_synced: dict[str, tuple[str, int]] = {}
         self._leaving: dict[str, str] = {}  # the incarnation of each member that announced its exit
+        self.sole_parts: dict[str, int] = {}  # as each member has last reported
 
     def note(
         self,
@@ -105,6 +107,8 @@ class Rebalancer:
         # 2. We hand over. The replica owns those keys now, and we keep nothing.
         # 3. Its backfill has no source any more, and planned work has lost acknowledged values.
         if me.serves and not self._others_have_all([me, *along], tier_map):
+            return []
+        if any(self.sole_parts.get(member.id) for member in (me, *along)):
             return []
         command = HandedOver(
             id="",

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import partial
 from itertools import chain
 
-from tiercluster.node.cold_messages import ColdWritten
+from tiercluster.node.cold_messages import ColdTrim, ColdWritten
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.cold import DUE_SHARE, HEADER_BYTES
 from tiercluster.node.tiers.entry import COLD
@@ -33,7 +33,7 @@ class BlockWriter:
         self._queue = queue
         self.blocks_under_way = 0
         self._pause_until = 0.0
-        self._was_warm_first = False
+        self._is_trimming = False
         self.written = self.bytes_written = 0
 
     def counters(self) -> tuple[tuple[str, int], ...]:
@@ -43,19 +43,16 @@ class BlockWriter:
     def is_idle(self) -> bool:
         return not (self.blocks_under_way or self._packed.leaving.size_bytes)
 
-    def write(self, excess_bytes: int, now: float, *, takes_turns: bool = False) -> None:
+    def write(self, excess_bytes: int, now: float) -> None:
         """Start writing the blocks that bypass warm, plus ``excess_bytes`` of warm's oldest blocks.
-        Does nothing while another message is in flight. ``takes_turns``: warm's blocks come
-        first in every other message, or a steady flow of chunks would never let them go."""
+        Does nothing while another message is in flight."""
         disk, is_open = self._packed.disk, COLD in self._store.tier_health.writable
         disk.fit(is_calm=False)
         if self.blocks_under_way or now < self._pause_until or not is_open or disk.waits_for_hand:
             return
         chosen: _Chosen = []
-        size, most = 0, min(MESSAGE_BYTES, disk.capacity // DUE_SHARE)
-        sources = [self._leaving(), self._of_warm(excess_bytes)]
-        self._was_warm_first = takes_turns and not self._was_warm_first
-        for one in chain(*sources[::-1] if self._was_warm_first else sources):
+        size, most = 0, min(MESSAGE_BYTES, disk.room // DUE_SHARE)
+        for one in chain(self._leaving(), self._of_warm(excess_bytes)):
             chosen.append(one)
             size += len(one[1])
             if size >= most:
@@ -68,8 +65,28 @@ class BlockWriter:
             # so its limit sank to less than that block. If the write were refused for it, no write
             # would ever succeed, and only one that does lets the limit rise again. So the write
             # takes the place of all else, and the disk itself says whether it has the room.
-            capacity = max(disk.capacity, size + HEADER_BYTES * len(blocks))
-            self._queue.write(blocks, capacity, partial(self._finish, chosen, first), now)
+            capacity = max(disk.room, size + HEADER_BYTES * len(blocks))
+            self._queue.write(blocks, capacity, partial(self._finish, chosen, first, capacity), now)
+
+    def make_way_for_files(self, now: float) -> None:
+        """Shrink a log that has room which files need. No write may come to do it. As with a write,
+        only the oldest segment goes, and only once its live entries have been moved."""
+        store, disk = self._store, self._packed.disk
+        if disk.size_bytes <= disk.target_bytes or disk.waits_for_hand or self._is_trimming:
+            return
+        if COLD not in store.tier_health.writable or now < self._pause_until or store.is_sealed:
+            return
+        size_bytes, end, self._is_trimming = disk.size_bytes - 1, disk.end, True
+
+        def finish(answer: ColdResult, now: float) -> None:
+            self._is_trimming = False
+            if not isinstance(answer, ColdWritten):
+                self._pause_until = now + PAUSE_S
+            elif disk.size_bytes:  # else the store has been emptied since
+                store.left["evicted"] += disk.evict(answer.oldest or end)
+                disk.size_bytes = answer.size_bytes
+
+        self._queue.submit(lambda token: ColdTrim(token, size_bytes), finish, now)
 
     def _leaving(self) -> Iterator[tuple[int, bytes, Blocks]]:
         leaving = self._packed.leaving
@@ -88,7 +105,9 @@ class BlockWriter:
                 excess_bytes -= len(block.data)
                 yield number, block.data, warm
 
-    def _finish(self, chosen: _Chosen, first: int, answer: ColdResult, now: float) -> None:
+    def _finish(
+        self, chosen: _Chosen, first: int, capacity: int, answer: ColdResult, now: float
+    ) -> None:
         store, disk, self.blocks_under_way = self._store, self._packed.disk, 0
         disk.next_bytes = 0
         if not isinstance(answer, ColdWritten):
@@ -111,7 +130,7 @@ class BlockWriter:
                 disk.add(number, serial, block := blocks.remove(number))
                 self.written += block.live.bit_count()
         gone, disk.size_bytes = disk.evict(answer.oldest), answer.size_bytes
-        if answer.size_bytes < disk.capacity // 2:  # there was room, so the disk was replaced
+        if answer.size_bytes < min(capacity, disk.room) // 2:  # there was room: another disk
             store.lose(None, "tier_lost", gone)
         else:
             store.left["evicted"] += gone

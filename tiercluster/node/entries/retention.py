@@ -49,10 +49,10 @@ class Retention:
 
     def tick(self) -> None:
         disk, is_open = self._packed.disk, COLD in self._store.tier_health.writable
-        if disk.live_bytes <= disk.capacity * ROOMY_SHARE or not is_open:
+        if disk.live_bytes <= disk.room * ROOMY_SHARE or not is_open:
             self.admission = None
         elif disk.is_crowded and disk.is_full:
-            room_bytes = disk.capacity + self._packed.warm.capacity
+            room_bytes = disk.room + self._packed.warm.capacity
             entries = room_bytes * disk.count // disk.live_bytes + 1
             before = self.admission.entries if self.admission else 0
             if not before / RESIZE_FACTOR < entries < before * RESIZE_FACTOR:

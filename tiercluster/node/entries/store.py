@@ -17,13 +17,13 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.changes import Batch, Invalidation
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.parts.table import PartTable
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.tiers.eviction import MAX_FREQ
 from tiercluster.node.tiers.hot import HotTier
 
-from .chunks import ChunkTable
 from .clears import Clears
 from .packed import PackedEntries
 
@@ -104,7 +104,7 @@ class EntryStore:
         self.hot = HotTier(settings.hot)
         self.directory = Directory(self.hot)
         self.packed = PackedEntries(settings)
-        self.chunks = ChunkTable(self.packed)
+        self.parts = PartTable(self.packed.disk)
         self.clears = Clears()
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))
@@ -409,7 +409,8 @@ class EntryStore:
         in hot are invisible from now on, and the sweep removes them."""
         count = self.count(place)
         self.left["tier_lost"] += count
-        if count and self._live[place] != NOT_LIVE:
+        has_parts = place == COLD and bool(self.parts)
+        if has_parts or (count and self._live[place] != NOT_LIVE):
             self.completeness.lose(self.directory.kept)
         self.completeness.end_outage(place, is_kept=False)
         if place != HOT:
@@ -417,6 +418,7 @@ class EntryStore:
             self.packed.drop(blocks, blocks.by_number)
         if place == COLD:
             self.packed.disk.clear()
+            self.parts.clear()
 
 
 class Directory:

@@ -3,7 +3,6 @@
     new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
              ^---------- read again and again -------'
 
-The chunks of large values go straight to cold, and stay there.
 If no lower tier takes an entry, it is dropped, and its slot is incomplete.
 A client's write must be within the `largest` of some tier. An entry that the cluster has already
 accepted may exceed that of the disk, if the disk has room for it.
@@ -14,19 +13,15 @@ Writers may outrun a disk, this node's or a replica's:
     blocks wait for the disk --> answers wait, until it catches up or half the call's time is up
     half of MAX_LENT_BYTES wait --> writes are refused, and their clients try again
     more than MAX_LENT_BYTES wait --> blocks are dropped
-
-Chunks that wait hold up only the writers of chunks, so that small writes keep their pace.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
 
 from tiercluster.cluster.protocol.messages import Pressure
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.large.chunks import is_chunk_key, key_in
 from tiercluster.node.changes import Batch, Replication
 from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
@@ -34,7 +29,6 @@ from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, REMOTE, WARM, Entry
-from tiercluster.values.serialization import CHUNK
 
 from .block_writer import BlockWriter
 from .clears import MAX_MARKS
@@ -55,7 +49,6 @@ HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
 MAX_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
 LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
 MAX_WAIT_S = 1.0  # for a writer without a deadline
-CHUNKS_AGAIN_S = 30.0  # without a disk: from a chunk's arrival until a backfill is tried again
 
 STEP_ENTRIES, STEP_BLOCKS = 256, 4096  # one step ends at either, or at BATCH_BYTES
 # The share of entries written to a crowded disk that may be second chances. Without a limit, a disk
@@ -88,11 +81,7 @@ class Tiering:
         self._index_in_hot = self._index_in_warm = self._index_beyond = 0  # bytes
         self.demoted = self.promoted = 0
         self.was_full = False
-        self._lacks_chunks_until = 0.0  # 0 unless one has come lately, while the disk is out
-        self._expects_disk_until = 0.0  # 0 unless it may return with its entries
         self._may_demote = MAX_DEMOTED
-        self._chunks_leaving = deque[tuple[int, int]]()  # the block and the size of each
-        self._chunk_bytes = 0  # their sum
 
     def counters(self) -> tuple[tuple[str, int], ...]:
         return (
@@ -105,7 +94,7 @@ class Tiering:
 
     @property
     def _index_bytes(self) -> int:
-        packed, others = self._packed, self.retention.size_bytes + self._store.chunks.size_bytes
+        packed, others = self._packed, self.retention.size_bytes + self._store.parts.size_bytes
         return packed.index.size_bytes + packed.disk.table_bytes + others
 
     @property
@@ -133,12 +122,6 @@ class Tiering:
 
     def rebalance(self, now: float) -> None:
         """Enforce the limits, and release the writers that need not wait any longer."""
-        if now >= self._lacks_chunks_until or COLD in self._tier_health.writable:
-            self._lacks_chunks_until = 0.0
-        if COLD in self._tier_health.writable:
-            self._expects_disk_until = now + CHUNKS_AGAIN_S
-        elif now >= self._expects_disk_until or not self._store.count(COLD):
-            self._expects_disk_until = 0.0
         self.retention.tick()
         self._charge_index()
         self.make_room(now)
@@ -149,14 +132,13 @@ class Tiering:
             else:
                 then()
 
-    # --- new entries
-    # --------------------------------------------------------------------------------
+    # --- new entries ------------------------------------------------------------------------------
 
     def put_in_hot(self, batch: Batch) -> bool:
         """Store all of these entries in hot; False, with nothing changed, if each needs `place`."""
         store = self._store
         is_hot_well = HOT in self._tier_health.writable and not store.hot.faults.is_on
-        return is_hot_well and CHUNK not in batch.flags and store.put_hot(batch) is None
+        return is_hot_well and store.put_hot(batch) is None
 
     def place(self, record: Record, slot: int, expires: float, now: float) -> int:
         """Store an entry in the best tier that takes it. Return its place, GONE if it has none. The
@@ -173,9 +155,7 @@ class Tiering:
     def place_own(self, record: Record, slot: int, expires: float, now: float) -> int:
         """`place` for a client's write. While the disk is out, replicas alone may keep it."""
         store, size = self._store, len(record.value)
-        needs_disk = record.flags == CHUNK or size > max(
-            store.hot.largest, self._packed.warm.largest
-        )
+        needs_disk = size > max(store.hot.largest, self._packed.warm.largest)
         if needs_disk and size > store.packed.disk.largest:
             self._forget(record.key, slot)
             return GONE
@@ -224,8 +204,7 @@ class Tiering:
             self.was_full = self.is_overfull
             return self.was_full
         if COLD in self._tier_health.writable:
-            takes_turns = self._waiting_chunk_bytes() > 0 and self._above(FULL_SHARE) > 0
-            self._writer.write(excess, now, takes_turns=takes_turns)
+            self._writer.write(excess, now)
             self._drop_overflow(MAX_LENT_BYTES, "dropped_disk_too_slow")
         else:
             # A disk that has entries may return. Until then, allow some overflow, so that incoming
@@ -297,26 +276,10 @@ class Tiering:
     ) -> int:
         """Store an entry for an absent key in the first of these places that takes it, and return
         that place, or GONE."""
-        if record.flags == CHUNK:
-            return self._put_chunk(record, slot, expires, now)
         for place in to:
             if place in self._tier_health.writable and self._put(place, record, slot, expires, now):
                 return place
         return GONE
-
-    def _put_chunk(self, record: Record, slot: int, expires: float, now: float) -> int:
-        if COLD not in self._tier_health.writable:
-            self._lacks_chunks_until = now + CHUNKS_AGAIN_S
-            return GONE
-        packed, before = self._packed, self._packed.leaving.size_bytes
-        if not self._put(COLD, record, slot, expires, now):
-            return GONE
-        added = packed.leaving.size_bytes - before
-        self._chunk_bytes += added
-        self._chunks_leaving.append((packed.numbers.last, added))
-        if is_chunk_key(record.key):
-            self._store.chunks.add(record.key, key_in(record.value))
-        return COLD
 
     def _put(self, place: int, record: Record, slot: int, expires: float, now: float) -> bool:
         if place == COLD:
@@ -350,21 +313,9 @@ class Tiering:
     @property
     def is_full(self) -> bool:
         """Whether memory is full of entries that the next tier has not taken yet."""
-        return self._is_full_with(self._packed.leaving.size_bytes)
-
-    @property
-    def is_full_without_chunks(self) -> bool:
-        return self._is_full_with(self._packed.leaving.size_bytes - self._waiting_chunk_bytes())
-
-    def _is_full_with(self, leaving_bytes: int) -> bool:
+        leaving_bytes = self._packed.leaving.size_bytes
         is_above = leaving_bytes > FULL_LEAVING_BYTES or self._above(FULL_SHARE) > 0
         return (is_above and COLD in self._tier_health.writable) or self.is_overfull
-
-    def _waiting_chunk_bytes(self) -> int:
-        chunks, leaving = self._chunks_leaving, self._packed.leaving
-        while chunks and chunks[0][0] < leaving.first:
-            self._chunk_bytes -= chunks.popleft()[1]
-        return min(self._chunk_bytes, leaving.size_bytes)
 
     @property
     def is_overfull(self) -> bool:
@@ -379,30 +330,14 @@ class Tiering:
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
         flags |= Pressure.BUSY * (waiting > 0)
         if COLD not in writable:
-            flags |= Pressure.NO_ROOM * (self._is_backfill_in_vain or not self._has_room())
+            flags |= Pressure.NO_ROOM * (not self._has_room())
         elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
             is_busy = 4 * excess > self._packed.warm.capacity // LEAVING_SHARE
             flags |= Pressure.BUSY * (is_busy or 4 * leaving > FULL_LEAVING_BYTES)
             waiting += max(0, self._above()) + leaving
         if waiting <= MAX_LENT_BYTES // 8:
             return flags
-        in_chunks = self._waiting_chunk_bytes() if COLD in writable else 0
-        if in_chunks:
-            flags |= Pressure.CHUNKS_BEHIND | Pressure.CHUNKS_FULL * (2 * waiting > MAX_LENT_BYTES)
-        is_behind = waiting - in_chunks > MAX_LENT_BYTES // 8
-        is_full = waiting - in_chunks // 2 > MAX_LENT_BYTES // 2  # both must fit into the limit
-        return flags | Pressure.BEHIND * is_behind | Pressure.FULL * is_full
-
-    @property
-    def _is_backfill_in_vain(self) -> bool:
-        """Whether backfills should pause because this node has no disk for their chunks.
-
-        Chunks never fill memory, so backfills would otherwise send them again and again. One
-        backfill is accepted for the sake of the small values, but not while the disk may return: an
-        arriving chunk would replace the one on that disk.
-        """
-        is_of_use = self._store.completeness.backfillable and not self._expects_disk_until
-        return self._lacks_chunks_until > 0 and not is_of_use
+        return flags | Pressure.BEHIND | Pressure.FULL * (waiting > MAX_LENT_BYTES // 2)
 
     def _has_room(self, size_bytes: int = 0) -> bool:
         """Whether memory takes a copy. Half of a tier is kept for writes and what is on its way."""
@@ -416,8 +351,7 @@ class Tiering:
         """Move an entry up to hot, if hot takes it and there is room for what it displaces."""
         store, hot, writable = self._store, self._store.hot, self._tier_health.writable
         has_room = not self.is_full and (COLD in writable or self._has_room(hot.largest))
-        is_too_large = len(found.value) > hot.largest or found.flags == CHUNK
-        if HOT not in writable or is_too_large or not has_room:
+        if HOT not in writable or len(found.value) > hot.largest or not has_room:
             return
         if key in store.directory.rows[slot] and not store.clean(key, slot, now):
             return
@@ -439,8 +373,7 @@ class SecondChance:
     entries are repacked, and writes wait for that: dead bytes leave before live ones.
 
     One step is under way at a time. ``kept`` counts entries on a crowded disk, ``compacted`` the
-    others, ``broken`` the large values that were evicted. ``is_stopped``: a shutdown needs the disk
-    for the entries in memory."""
+    others. ``is_stopped``: a shutdown needs the disk for the entries in memory."""
 
     def __init__(
         self, store: EntryStore, tiering: Tiering, queue: ColdQueue, writer: BlockWriter
@@ -452,7 +385,7 @@ class SecondChance:
         self._writer = writer
         self._is_reading = self.is_stopped = False
         self._credit, self._credited = 0.0, 0
-        self.kept = self.compacted = self.broken = 0
+        self.kept = self.compacted = 0
 
     @property
     def is_needed(self) -> bool:
@@ -460,8 +393,10 @@ class SecondChance:
 
     def tick(self, now: float) -> None:
         disk = self._disk
-        disk.fit(self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased))
-        self._evict_large_values()
+        is_calm = self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased)
+        disk.fit(is_calm)
+        if is_calm and (disk.file_bytes or disk.wanted_bytes):
+            self._writer.make_way_for_files(now)
         if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
             return
         written, self._credited = self._writer.written - self._credited, self._writer.written
@@ -477,12 +412,6 @@ class SecondChance:
         self._is_reading = self._queue.read(
             serials, ordinals, deliver, now, now + TIMEOUT_S, size_bytes
         )
-
-    def _evict_large_values(self) -> None:
-        store, before = self._store, self._disk.count
-        if store.chunks:
-            self.broken += store.chunks.evict(store.directory.owned, store.completeness.may_lack)
-            store.left["evicted"] += before - self._disk.count
 
     def _due(self) -> tuple[_Wanted, int, int]:
         """The entries to keep in the next blocks, the serial after these, and their size."""

@@ -44,14 +44,12 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.large.chunks import is_chunk_key
 from tiercluster.node.changes import NO_IDEMPOTENCY_KEY, Batch, Replication, idempotency_key_of
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.node.usage.reads import ReadCounts
 from tiercluster.node.wall_clock import WallClock
-from tiercluster.values.serialization import CHUNK
 
 from .block_reads import PORTION_BYTES
 from .clears import MAX_MARKS, Mark
@@ -225,8 +223,6 @@ class Verbs:
             self._store.directory.hit(key, slot)
         elif retention.note_hit(key, one) and self._tiering.promoted < max_promoted:
             self._tiering.promote(key, slot, one, now)
-        if one.flags == CHUNK:
-            self._store.chunks.note_read(key, now)
 
     def peek(self, args: Peek, slots: Sequence[int], origin: Origin, now: float) -> Answer | None:
         def answer(outcomes: list[Outcome], now: float) -> Answer:
@@ -263,39 +259,36 @@ class Verbs:
     def inspect(
         self, args: Inspect, slots: Sequence[int], origin: Origin, now: float
     ) -> Answer | None:
-        """Answer an `Inspect`: which of the keys exist, with the values of small entries. A chunk
-        that is in the index is not read. An entry in a tier that is out may come back, so it is
-        left out, not reported as a miss."""
+        """Answer an `Inspect`: which of the keys exist, with the values of small entries. An entry
+        in a tier that is out may come back, so it is left out, not reported as a miss.
+
+        Large values depend on these entries, so a full disk gives them a second chance."""
         store, keys = self._store, list(zip(args.keys, slots, strict=True))
-        gathering = Gathering(False, [0] * len(keys), [CHUNK] * len(keys), [b""] * len(keys))
-        wanted = {
-            at: (key, slot)
-            for at, (key, slot) in enumerate(keys)
-            if not is_chunk_key(key) or store.place_of(key, slot, now) == GONE
-        }
-        for key in args.keys if args.will_read else ():
-            store.chunks.note_read(key, now)
+        gathering = Gathering(False, [0] * len(keys), [0] * len(keys), [b""] * len(keys))
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
-            for at, one in zip(wanted, outcomes, strict=True):
+            for at, one in enumerate(outcomes):
                 if isinstance(one, Found):
-                    is_shown = len(one.value) <= MAX_INSPECTED_BYTES and one.flags != CHUNK
+                    is_shown = len(one.value) <= MAX_INSPECTED_BYTES
                     gathering.fill(at, one if is_shown else one._replace(value=b""))
+                    if one.address:
+                        store.packed.mark(one.address)
                 else:
                     is_sure = one is None and store.place_of(*keys[at], now) == GONE
                     gathering.sizes[at] = MISS if is_sure else LEFT_OUT
             return gathering.answer(now, MAX_READ_BYTES)
 
-        heads, until = all(map(is_chunk_key, args.keys)), (now + until_of(origin, now)) / 2
-        query = Query([*wanted.values()], answer, origin, until, heads, max_bytes=PORTION_BYTES)
-        return self._lookup.run(query, now)
+        until = (now + until_of(origin, now)) / 2
+        return self._lookup.run(
+            Query(keys, answer, origin, until, False, max_bytes=PORTION_BYTES), now
+        )
 
     # --- STORE ------------------------------------------------------------------------------------
 
     def store(
         self, args: Store, slots: Sequence[int], body: bytes, origin: Origin, now: float
     ) -> Answer | None:
-        if self.is_disk_behind(slots, args.flags):
+        if self.is_disk_behind(slots):
             return DISK_BEHIND
         if args.mode == _SET:
             return self._write(self._batch_of(args, slots, body, now), _stored, origin, now)
@@ -305,13 +298,12 @@ class Verbs:
 
         return self._change(list(zip(args.keys, slots, strict=True)), change, origin, now)
 
-    def is_disk_behind(self, slots: Sequence[int], flags: bytes = b"") -> bool:
-        """Whether values with these flags must be refused for now, by this node or a replica."""
+    def is_disk_behind(self, slots: Sequence[int]) -> bool:
+        """Whether writes must be refused for now, by this node or a replica."""
         tiering, replication = self._tiering, self._replication
         if not (tiering.was_full or replication.is_pressed):
             return False
-        full = Pressure.FULL | Pressure.CHUNKS_FULL * (CHUNK in flags)
-        return bool((tiering.pressure | replication.pressure(slots)) & full)
+        return bool((tiering.pressure | replication.pressure(slots)) & Pressure.FULL)
 
     def _batch_of(self, args: Store, slots: Sequence[int], body: bytes, now: float) -> Batch:
         """The request's entries, with new versions."""
@@ -392,14 +384,11 @@ class Verbs:
         versions = [NOT_STORED if p == GONE else batch.versions[at] for at, p in enumerate(places)]
         on_disk = [at for at, place in enumerate(places) if place == COLD]
         keys, slots, newest = batch.keys, batch.slots, store.packed.numbers.last
-        has_chunks = CHUNK in batch.flags
-        behind = Pressure.BEHIND | Pressure.CHUNKS_BEHIND * has_chunks
 
         def is_blocked() -> bool:
-            is_full = tiering.is_full if has_chunks else tiering.is_full_without_chunks
-            if is_full or (on_disk and store.packed.leaving.first <= newest):
+            if tiering.is_full or (on_disk and store.packed.leaving.first <= newest):
                 return True
-            return bool(replication.pressure(slots) & behind)
+            return bool(replication.pressure(slots) & Pressure.BEHIND)
 
         def result() -> Answer:
             for at in on_disk if COLD not in store.tier_health.writable else ():
@@ -680,26 +669,26 @@ class Verbs:
 class Gathering:
     """The values of a GET that are known so far."""
 
-    __slots__ = ("chunks", "entries", "flags", "meta", "sizes")
+    __slots__ = ("values", "entries", "flags", "meta", "sizes")
 
-    def __init__(self, meta: bool, sizes: list[int], flags: list[int], chunks: list[bytes]) -> None:
+    def __init__(self, meta: bool, sizes: list[int], flags: list[int], values: list[bytes]) -> None:
         self.meta = meta
-        self.sizes, self.flags, self.chunks = sizes, flags, chunks
+        self.sizes, self.flags, self.values = sizes, flags, values
         self.entries: dict[int, Found] = {}
 
     def fill(self, index: int, found: Found) -> None:
         self.sizes[index] = len(found.value)
         self.flags[index] = found.flags
-        self.chunks[index] = found.value
+        self.values[index] = found.value
         if self.meta:
             self.entries[index] = found
 
     def answer(self, now: float, max_bytes: int) -> Answer:
         """Values beyond ``max_bytes``, which is at least the largest value, are left out."""
-        for index, total in enumerate(accumulate(map(len, self.chunks))):
+        for index, total in enumerate(accumulate(map(len, self.values))):
             if total > max_bytes and self.sizes[index] > 0:
-                self.sizes[index], self.chunks[index] = LEFT_OUT, b""
-        body = b"".join(self.chunks)
+                self.sizes[index], self.values[index] = LEFT_OUT, b""
+        body = b"".join(self.values)
         sizes, flags = tuple(self.sizes), bytes(self.flags)
         if not self.meta:
             return OK, Values(sizes, flags), body

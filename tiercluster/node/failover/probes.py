@@ -70,9 +70,11 @@ class Probes:
         settings: NodeSettings,
         outbox: Outbox,
         found_empty: Callable[[], bool],
+        shrink_files: Callable[[int, float], None],
     ) -> None:
         self._queue = queue
         self._found_empty = found_empty
+        self._shrink_files = shrink_files
         self._full_since: float | None = None  # of the probes in a row that found no space
         self._recovery = recovery
         self._store = store
@@ -134,6 +136,7 @@ class Probes:
         elif now >= self._full_since + TRIM_AFTER_S:
             # Also at a size of 0: blocks that were given up stay on disk until the next write.
             trim(self._store, self._queue, shrunk_capacity(size_bytes), now)
+            self._shrink_files(shrunk_capacity(self._store.packed.disk.file_bytes), now)
 
     def _end(
         self,
@@ -243,7 +246,7 @@ class RoutineProbes:
         if failure.kind in _HAVE_STRATEGY:
             strategy = self._recovery.failed(place, failure, now, FailedOperation(is_write=True))
             if place == COLD and strategy is Strategy.REALLOCATE:  # no write may come to do it
-                trim(self._store, self._queue, self._store.packed.disk.capacity, now)
+                trim(self._store, self._queue, self._store.packed.disk.room, now)
         is_degraded = self._tier_health.tiers[place].is_read_only
         return failure.counts and not (failure.kind is FailureKind.READ_ONLY and is_degraded)
 

@@ -542,6 +542,9 @@ def _of_copies(view: View, member: Member) -> Iterator[Finding]:
     elif backfill.slots:
         progress = "" if backfill.waits_for or member.backfilling else _progress(view, node)
         yield Finding(FindingKind.LACKS_COPIES, node, f"{node} {backfill.text}{progress}", _HOLD_ON)
+    elif (status := view.statuses.get(node)) and (parts := status.count("parts_to_copy")):
+        text = f"{node} is checking or making the replicas of {parts:,} parts of large values"
+        yield Finding(FindingKind.LACKS_COPIES, node, text, _HOLD_ON)
     if member.out_of_sync:
         text = f"{node} is not replicating the keys of {listed(member.out_of_sync)} yet"
         yield Finding(
@@ -743,10 +746,18 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
         )
         advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
+    elif parts := status.count("parts_without_room"):
+        text = f"{parts:,} parts of large values on {node} lack a replica, because disks are full"
+        advice = "they may be lost with this node; bring absent nodes back, or increase --cold"
+        yield Finding(FindingKind.TOO_LARGE, node, text, advice)
     if lost := status.count("slots_lost"):
         text = f"{lost:,} slots have lost their last complete replica since {node} started"
         advice = (
             "nothing needs repair, but their keys miss until they are written again; "
             "`tiercluster events` shows the cause"
         )
+        yield Finding(FindingKind.LOST, node, text, advice)
+    elif lost := status.count("large_values_lost"):
+        text = f"{lost:,} large values have lost all replicas of a part since {node} started"
+        advice = "their keys miss until they are written again; see `tiercluster events` for why"
         yield Finding(FindingKind.LOST, node, text, advice)

@@ -34,6 +34,7 @@ from tiercluster.node.entries.tiering import Tiering
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import DrainDone
+from tiercluster.node.parts.replicator import Replicator
 from tiercluster.node.replication.backfill import OUTAGE_S
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
@@ -82,8 +83,10 @@ class Drains:
         writer: BlockWriter,
         queue: ColdQueue,
         replicas: ReplicationSender,
+        parts: Replicator,
         outbox: Outbox,
     ) -> None:
+        self._parts = parts
         self._view = view
         self._store = store
         self._tier_health = store.tier_health
@@ -239,6 +242,12 @@ class Drains:
         is_copying = self._replicas.is_on and not self._replicas.is_suspended
         return is_copying and bool(others) and are_fully_synced and self._has_turn(drain)
 
+    def _are_parts_moved(self, drain: _Drain) -> bool:
+        """Whether the disk's parts of large values are on members that stay. Those that no member
+        takes are given up only where entries would be: in a cluster that keeps no replicas."""
+        is_stuck = self._parts.stranded and self._view.map.copies > 1 and self._view.others_up
+        return drain.place != COLD or not (self._parts.pending or is_stuck)
+
     def _close_if_due(self, drain: _Drain, now: float) -> None:
         """Close the tier if that is safe, is forced, or the tier has been unreadable for OUTAGE_S.
 
@@ -248,7 +257,11 @@ class Drains:
         record = self._tier_health.tiers[drain.place].record
         is_forced = record is not None and record.reason == FORCED
         is_safe = not self._needs_copies(drain) or self._others_have_all(drain)
-        if not (is_safe or is_forced or now > drain.readable_at + OUTAGE_S):
+        if not (
+            (is_safe and self._are_parts_moved(drain))
+            or is_forced
+            or now > drain.readable_at + OUTAGE_S
+        ):
             return
         is_handed_over = self._view.me is not None and self._view.me.handed_over and not is_forced
         if is_handed_over and now < drain.began + AFTER_HAND_OVER_S:
@@ -256,6 +269,9 @@ class Drains:
         moved, left = drain.work.moved if drain.work else 0, self._store.count(drain.place)
         if is_handed_over or (drain.place == COLD and self._replicas.is_on and is_safe):
             moved, left = moved + left, 0
+        if drain.place == COLD:
+            sole = self._parts.sole_parts
+            moved, left = moved + len(self._store.parts) - sole, left + sole
         cold = self._drains.get(COLD, drain)  # an unfinished drain of cold reports the losses
         if self._lost_reported is not None and (cold is drain or cold.done):
             left, self._lost_reported = left + self._lost - self._lost_reported, self._lost

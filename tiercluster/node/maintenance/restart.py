@@ -39,7 +39,6 @@ from tiercluster.node.cold_messages import (
 )
 from tiercluster.node.effects import Outbox
 from tiercluster.node.entries.block_writer import BlockWriter
-from tiercluster.node.entries.chunks import ChunkTable
 from tiercluster.node.entries.clears import Mark
 from tiercluster.node.entries.cold_queue import (
     SERVICE_DEADLINE_S,
@@ -56,11 +55,13 @@ from tiercluster.node.locks import LockRequests
 from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.slots import SlotOwnership
 from tiercluster.node.messages import ColdAwaited, ColdReady, StoreClosed
+from tiercluster.node.parts.table import PartTable
 from tiercluster.node.replication.receiver import ReplicationReceiver
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.replication.stream import Op
 from tiercluster.node.replication.uncommitted_suffix import Change
+from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import COLD, HOT
 from tiercluster.node.wall_clock import Stamp, WallClock
 from tiercluster.tiermap import Tier, TierMap, decode_map, encode_map
@@ -330,6 +331,11 @@ class Startup:
         self._unpacked: Unpacked | None = None
         self.in_memory: tuple[Holding, Unreplicated] | None = None
 
+    @property
+    def is_undecided(self) -> bool:
+        """Whether the disk's contents may still be adopted or wiped."""
+        return self.is_opening or self.undecided is not None
+
     def begin(self) -> None:
         """Ask the cold process to open the store, keeping its contents."""
         self.is_opening = True
@@ -526,7 +532,7 @@ class Startup:
     def wipe(self, now: float) -> None:
         """Discard everything on the disk, and reopen the cold store empty."""
         self._unpacked = None
-        if self._store.count(COLD):
+        if self._store.count(COLD) or self._store.parts:
             self._store.abandon(COLD)
         self._queue.submit(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
 
@@ -583,7 +589,7 @@ def saved(
             "columns": list(map(len, table)),
             "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
             "parts": {slot: list(map(_part_header, parts)) for slot, parts in index.parts.items()},
-            "chunks": store.chunks.saved(),
+            "files": store.parts.saved(),
             "dead": list(map(_part_header, dead)),
             "column_bytes": sum([len(column) * column.itemsize for column in columns]),
         }
@@ -653,26 +659,29 @@ def unpacked(store: EntryStore, data: bytes) -> Unpacked:
     found["columns"] = table
     found["parts"] = {slot: [_part(p, fill) for p in its] for slot, its in found["parts"].items()}
     found["dead"] = [_part(plain, fill) for plain in found["dead"]]
-    found["chunks"] = ChunkTable.of(store.packed, found["chunks"])
+    rows, found["files"] = found.get("files"), PartTable(ColdTier(0))
+    found["files"].restore(rows)
     return found
 
 
 def restore(store: EntryStore, found: Unpacked, slots: Container[int], shift_s: float) -> bool:
     """Install a decoded index in the store, keeping only the entries of these slots.
 
-    Return False, with no entry restored, if those slots have none or the store has already made
-    blocks of its own. ``shift_s`` translates expiry times (`WallClock.shift_s`).
+    Return False, with no entry restored, if there are neither entries of those slots nor parts of
+    large values, or the store has already made blocks of its own. ``shift_s`` translates expiry
+    times (`WallClock.shift_s`).
     """
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
     store.directory.version = max(store.directory.version, found["version"])
     others = [slot for slot in found["parts"] if slot not in slots]
-    if len(others) == len(found["parts"]) or packed.numbers.last:
+    if (len(others) == len(found["parts"]) and not found["files"]) or packed.numbers.last:
         return False
     packed.numbers.last, packed.dropped_from = found["last"], 1  # some blocks were left in memory
     for name, figure in zip(_FIGURES, found["figures"], strict=True):
         setattr(disk, name, figure)
     for name, column in zip(_COLUMNS, found["columns"], strict=True):
         setattr(disk, name, column)
+    store.parts.take_over(found["files"])
     disk.restored()
     for prefix, covered, version in found["marks"]:
         store.clears.add(Mark(prefix, bytearray(covered), version))
@@ -682,7 +691,6 @@ def restore(store: EntryStore, found: Unpacked, slots: Container[int], shift_s: 
     packed.unreleased += found["dead"]
     packed.forget_slots(others)
     store.clears.forget_slots(slot for slot in range(SLOTS) if slot not in slots)
-    store.chunks.take_over(found["chunks"])
     return True
 
 

@@ -116,6 +116,7 @@ class Heartbeats:
         self.withheld: frozenset[str] = frozenset()
         self.may_grant = False
         self.is_leaving = self.hands_over = False
+        self.sole_parts = 0
 
     def update_members(self, now: float) -> None:
         """Take the view's new map: whom to ping, and whose grants the lease needs. See
@@ -318,7 +319,8 @@ class Heartbeats:
             not self._grants.confirms,
             self.hands_over,
             self._replica_state.missing,
-            asks=asks,
+            asks,
+            self.sole_parts,
         )
         for node in nodes:
             self._outbox.append(ToPeer(node, Kind.PEER_PING, ping, b"", 0))
@@ -368,6 +370,7 @@ class Heartbeats:
                 is_fully_synced,
                 now + lease_s,
                 ping.lacking,
+                ping.sole_parts,
             )
             self._outbox.append(ToControl(report))
             fully_synced_in = ping.map_version if is_fully_synced and not ping.leaving else 0

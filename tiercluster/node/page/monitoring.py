@@ -216,7 +216,7 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
         yield family
     largest = max((one.largest_bytes for one in usage.held), default=0)
     yield _gauge(
-        "largest_entry_bytes", "Size of the largest entry, including all its chunks", largest
+        "largest_entry_bytes", "Size of the largest entry, including all its parts", largest
     )
     hottest = max((one.hottest_per_s for one in usage.read), default=0.0)
     yield _gauge(
@@ -225,7 +225,12 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
 
 
 # Among a shard's counters, but they fall as well as rise.
-_LEVELS = {"slots_to_backfill", "prefix_marks", "chunks_held"}
+_PART_LEVELS = {
+    "parts_held": "Parts of large values stored on this node",
+    "parts_to_copy": "Parts whose other copies this node has yet to find or make",
+    "parts_without_room": "Parts that lack a copy because its node is full",
+}
+_LEVELS = {"slots_to_backfill", "prefix_marks", *_PART_LEVELS}
 _LEVELS |= {"old_credentials", "credentials_not_reloaded"}  # shown as findings
 _LEVELS |= {f"backfill_waits_for_{reason}" for reason in WAITS}
 
@@ -243,9 +248,8 @@ def _levels(counters: dict[str, int]) -> Iterator[Metric]:
     yield waits
     marks = counters.get("prefix_marks", 0)
     yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)
-    yield _gauge(
-        "chunks_held", "Chunks of large values stored on this node", counters.get("chunks_held", 0)
-    )
+    for name, text in _PART_LEVELS.items():
+        yield _gauge(name, text, counters.get(name, 0))
 
 
 def _counters(view: NodeView, own: Counter[str]) -> Iterator[Metric]:

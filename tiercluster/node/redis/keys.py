@@ -27,7 +27,7 @@ from tiercluster.cluster.session.operations import (
     TouchOp,
 )
 from tiercluster.errors import DeadlineExceeded, Unavailable
-from tiercluster.large.chunks import read_manifest
+from tiercluster.large.parts import read_manifest
 from tiercluster.values.keys import DATABASES
 from tiercluster.values.serialization import is_manifest, unseal
 

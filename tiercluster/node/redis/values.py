@@ -38,7 +38,7 @@ from .resp import CommandError
 
 WRONG_TYPE = "WRONGTYPE Operation against a key holding the wrong kind of value"
 TOO_LARGE = (
-    f"WRONGTYPE this value is larger than {MAX_VALUE_BYTES >> 20} MiB and stored in chunks: "
+    f"WRONGTYPE this value is larger than {MAX_VALUE_BYTES >> 20} MiB and stored in parts: "
     "read it with tiercluster's Python client, or with `tiercluster get`"
 )
 

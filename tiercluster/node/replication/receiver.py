@@ -124,7 +124,7 @@ class ReplicationReceiver:
         self._checks = checks
         self._checks_due = math.inf  # when unchecked entries are given up
         self._min_epochs = list(replica_state.min_epochs)  # as of the last `use_min_epochs`
-        self._temporary_replicas = TemporaryReplicas(node)
+        self.temporary_replicas = TemporaryReplicas(node)
         self._view = view
         self._sources: dict[str, _Source] = {}
         self._request_at = 0.0
@@ -139,7 +139,7 @@ class ReplicationReceiver:
         for node, source in list(self._sources.items()):
             if known.get(node) != source.incarnation:
                 del self._sources[node]
-        self._temporary_replicas.use_map(self._view.map, now)
+        self.temporary_replicas.use_map(self._view.map, now)
         self._request_at, self.is_asking = 0.0, True
 
     def use_min_epochs(self) -> None:
@@ -393,7 +393,7 @@ class ReplicationReceiver:
         self.is_asking = self.is_put_off = False
         if self._tiering.pressure & Pressure.NO_ROOM:
             return
-        put_off = self._temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
+        put_off = self.temporary_replicas.slots(self._view.map, self._contact.handing_over, now)
         for owner, wanted in self._replica_state.wanted(now).items():
             member, slots = self._view.map.member(owner), [s for s in wanted if s not in put_off]
             self.is_put_off |= len(slots) < len(wanted)
@@ -469,14 +469,18 @@ class TemporaryReplicas:
             held = {slot for slot, nodes in enumerate(holders(tier_map)) if self._node in nodes}
             self._held = held if self._stopped_at.keys() - before.keys() else held & self._held
 
-    def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
-        """The slots whose backfill is postponed now. ``leaving``: the members that wait to hand
-        over their slots, which they can do only when the others are fully synced."""
-        expected = {
+    def expected(self, tier_map: TierMap, now: float) -> set[str]:
+        """The members that are likely to be back from a planned restart soon."""
+        return {
             m.id
             for m in tier_map.members
             if m.id in self._stopped_at and _is_expected(m, now - self._stopped_at[m.id])
         }
+
+    def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
+        """The slots whose backfill is postponed now. ``leaving``: the members that wait to hand
+        over their slots, which they can do only when the others are fully synced."""
+        expected = self.expected(tier_map, now)
         if not expected or tier_map.old_ring:
             return set()
         serving = {m.id for m in tier_map.serving}

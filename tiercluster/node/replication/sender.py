@@ -325,18 +325,15 @@ class ReplicationSender:
         """Record the `Pressure` flags that a replica has reported; 0 forgets the replica."""
         self._pressure[node] = flags
         self._pressure = {node: flags for node, flags in self._pressure.items() if flags}
-        behind = Pressure.BEHIND | Pressure.CHUNKS_BEHIND
-        self.is_pressed = any(flags & behind for flags in self._pressure.values())
+        self.is_pressed = any(flags & Pressure.BEHIND for flags in self._pressure.values())
 
-    def is_full(self, slots: Sequence[int], for_chunks: bool = False) -> bool:
-        """Whether a replica of one of these slots is too far behind to take more. Chunks get half
-        of the room, so that small writes are not shed because of them."""
+    def is_full(self, slots: Sequence[int]) -> bool:
+        """Whether a replica of one of these slots is too far behind to take more."""
         for stream in self._streams.values():
-            is_full = stream.is_full or (for_chunks and stream.is_half_full)
-            if is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
+            if stream.is_full and any(self.owned.is_kept_by(stream.node, slot) for slot in slots):
                 return True
-        most = MAX_UNREPLICATED_BYTES // 2 if for_chunks else MAX_UNREPLICATED_BYTES
-        return self._position - self._replicated > most and self._has_several(slots)
+        is_behind = self._position - self._replicated > MAX_UNREPLICATED_BYTES
+        return is_behind and self._has_several(slots)
 
     def _has_several(self, slots: Sequence[int]) -> bool:
         """Whether any of these slots has several replicas, which can then differ from each

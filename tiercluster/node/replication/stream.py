@@ -167,10 +167,6 @@ class Stream:
         return self.size > MAX_BYTES or self.ops > MAX_OPS
 
     @property
-    def is_half_full(self) -> bool:
-        return 2 * self.size > MAX_BYTES
-
-    @property
     def is_sending(self) -> bool:
         """Whether a message was sent and is unconfirmed. One that is only queued does not count:
         the peer would be blamed for a write that has not left this node yet."""

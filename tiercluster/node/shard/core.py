@@ -322,6 +322,8 @@ class ShardCore:
                 self.engine.startup.adopt_or_wipe(self._ownership, now)
             case _ if isinstance(event, ColdAnswer):
                 self.engine.cold_answer(event, now)
+            case events.ChannelArrived(number, descriptor):
+                self.engine.parts.connected(number, descriptor, now)
             case events.NotSent(effect):
                 self._not_sent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
@@ -537,8 +539,10 @@ class ShardCore:
             self._unreachable(now),
         )
         is_full = self.engine.receiver.waits_for_room
-        is_news, self._reported_turn = (facts, is_full) != self._reported_turn, (facts, is_full)
-        turn = ShardTurn(now, *facts, is_news, is_full, self._lease.timeout_multiplier)
+        self._heartbeats.sole_parts = sole_parts = self.engine.parts.sole_parts
+        gist = facts, is_full, sole_parts > 0
+        is_news, self._reported_turn = gist != self._reported_turn, gist
+        turn = ShardTurn(now, *facts, is_news, is_full, self._lease.timeout_multiplier, sole_parts)
         self._outbox.append(ToControl(turn))
 
 

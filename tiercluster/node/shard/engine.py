@@ -4,6 +4,7 @@
       |         '--> replica reads --> peer requests --> other members
       |--> tiering --> store: hot, warm, and the index of cold
       '--> sender --> the receiver of each replica
+    parts of large values --> cold queue, peer requests
 
 `ShardCore` and `Requests` use the public parts directly. The methods here are what concerns several
 parts at once. ``now`` is in monotonic seconds.
@@ -15,9 +16,12 @@ from dataclasses import replace
 
 from tiercluster.cluster.protocol.messages import (
     Ack,
+    DropValues,
     Fault,
+    FindParts,
     Locks,
     LocksQuery,
+    MovePart,
     Refusal,
     ReplicaGet,
     ReplicaKeys,
@@ -35,7 +39,6 @@ from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.entries.block_reads import BlockReads
 from tiercluster.node.entries.block_writer import BlockWriter
 from tiercluster.node.entries.cold_queue import ColdQueue
-from tiercluster.node.entries.collector import Collector
 from tiercluster.node.entries.lookup import Lookup
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.entries.sweep import ExpirySweep, Purge
@@ -53,6 +56,8 @@ from tiercluster.node.maintenance.restart import Shutdown, Startup
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ShardStats, TierStats
 from tiercluster.node.near_cache import InvalidationTable, first_subscription
+from tiercluster.node.parts.files import PartFiles
+from tiercluster.node.parts.service import PartService
 from tiercluster.node.peer_requests import PeerRequests
 from tiercluster.node.redis.owner import Transactions
 from tiercluster.node.replication.auditor import Auditor
@@ -63,6 +68,7 @@ from tiercluster.node.replication.replica_reads import ReplicaAnswers, ReplicaRe
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.replication.sender import ReplicationSender
 from tiercluster.node.settings import NodeSettings
+from tiercluster.node.tiers.cold import WholeDisk
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.tiers.injected_faults import FaultPlan
 from tiercluster.node.usage.census import Census, Wish
@@ -93,7 +99,8 @@ class ShardEngine:
         self.sender = sender = ReplicationSender(settings.id, outbox, settings.write_ack == "all")
         self.writer = writer = BlockWriter(store, queue)
         self.tiering = tiering = Tiering(store, writer, recovery, sender)
-        recovery.watch((store.hot, store.packed.warm, store.packed.disk), tiering.evict)
+        self._sized: tuple[Sized, ...] = store.hot, store.packed.warm, WholeDisk(store.packed.disk)
+        recovery.watch(self._sized, tiering.evict)
         self._reads = BlockReads(store, queue)
         self._second_chance = SecondChance(store, tiering, queue, writer)
         replicas = ReplicaReads(
@@ -136,12 +143,23 @@ class ShardEngine:
         self._census = Census(store, self._reads, self.locks.table)
         replication = self.replica_state, sender, self.receiver
         self.startup = Startup(view, store, queue, self.locks, self.wall, outbox, replication)
-        self.probes = Probes(store, queue, recovery, settings, outbox, self.startup.found_empty)
+        self.parts = parts = PartService(
+            settings,
+            view,
+            store,
+            PartFiles(view, store, queue, recovery, lambda: self.startup.is_undecided),
+            peers,
+            outbox,
+            self.replica_state.owner_of,
+            lambda now: self.receiver.temporary_replicas.expected(view.map, now),
+        )
+        self.probes = Probes(
+            store, queue, recovery, settings, outbox, self.startup.found_empty, parts.shrink
+        )
         self._routine = RoutineProbes(store, queue, recovery, settings)
         self._readonly = ReadOnlyProber(store, queue, recovery, settings)
         self.sweep = ExpirySweep(store)
-        self._collector = Collector(store.chunks, peers, self.replica_state.owner_of)
-        self._drains = Drains(view, store, tiering, writer, queue, sender, outbox)
+        self._drains = Drains(view, store, tiering, writer, queue, sender, parts.replicator, outbox)
         self.shutdown = Shutdown(
             store,
             tiering,
@@ -163,6 +181,7 @@ class ShardEngine:
         self.tier_health.update(now)
         self._recovery.restore_recovered()
         self.store.watch_tiers()
+        self.parts.replicator.use_map()
         self._drains.update(now)
 
     def use_ownership(self, incarnation: str, changed: bool, now: float) -> None:
@@ -214,8 +233,8 @@ class ShardEngine:
     # --- events -----------------------------------------------------------------------------------
 
     def handle(self, request: Request, origin: Origin, now: float) -> Answer | None:
-        """Answer a request that does not pass the gate: a peer's, or an operator's. None
-        if a `LateAnswer` with ``origin`` will follow."""
+        """Answer a request that does not pass the gate: a peer's, an operator's, or one about
+        parts. None if a `LateAnswer` with ``origin`` will follow."""
         match args := request.fields:
             case Replicate():
                 return self.receiver.replicate(request, now, self.store.is_sealed)
@@ -227,6 +246,8 @@ class ShardEngine:
                 return self._checks.offer(request, origin, self.receiver.may_answer, now)
             case StartBackfill():
                 return self.receiver.start_backfill(request)
+            case FindParts() | MovePart() | DropValues():
+                return self.parts.handle(args, request.body, origin, now)
             case LocksQuery():
                 return Status.OK, self.locks.table.report(now, args.slot), b""
             case Locks():
@@ -286,7 +307,7 @@ class ShardEngine:
                 self._purge.is_ready or self._second_chance.is_needed or self.tiering.is_overfull
             )
             and (self._backfill.is_idle and not self.receiver.is_asking)
-            and (self._drains.is_idle and self._routine.is_idle)
+            and (self._drains.is_idle and self._routine.is_idle and self.parts.is_idle)
         )
         return not is_idle or self.shutdown.is_begun or self._census.is_hurried
 
@@ -316,9 +337,9 @@ class ShardEngine:
         self.locks.table.tick(now)
         self.sweep.tick(now)
         if not self.shutdown.is_begun:
-            self._collector.tick(now)
             self._census.tick(now)
         self.verbs.reads.tick(now)
+        self.parts.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
         self.tiering.tick(now)
@@ -353,9 +374,9 @@ class ShardEngine:
 
     def _tier_stats(self, place: int) -> TierStats:
         store, hits = self.store, self.verbs.hits
-        tier: Sized = (store.hot, store.packed.warm, store.packed.disk)[place]
+        tier = self._sized[place]
         return TierStats(
-            entries=store.count(place),
+            entries=store.count(place) + (len(store.parts) if place == COLD else 0),
             bytes=tier.size_bytes,
             capacity_bytes=tier.capacity,
             hits=hits[place],
@@ -374,7 +395,7 @@ class ShardEngine:
             self._backfill,
             self._checks,
             self.auditor,
-            self._collector,
+            self.parts,
             self._recovery,
         )
         return (
@@ -382,7 +403,6 @@ class ShardEngine:
             *(counter for part in parts for counter in part.counters()),
             ("second_chances", self._second_chance.kept),
             ("compacted", self._second_chance.compacted),
-            ("large_values_evicted", self._second_chance.broken),
             ("prefix_marks", self.store.clears.count),
             ("swept", self.sweep.swept),
             ("cold_reads_shed", self._reads.shed),

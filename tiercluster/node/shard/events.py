@@ -65,6 +65,14 @@ class PeerReplied:
 
 
 @dataclass(slots=True)
+class ChannelArrived:
+    """A connection has shown the ``number`` of a ticket. ``descriptor`` is valid for this step."""
+
+    number: bytes
+    descriptor: int
+
+
+@dataclass(slots=True)
 class NotSent:
     """The queue for this effect was full, or its connection was down."""
 
@@ -78,6 +86,7 @@ Event = (
     | Requested
     | Intercepted
     | PeerReplied
+    | ChannelArrived
     | NotSent
     | ShardOrder
     | ColdAnswer

@@ -34,7 +34,6 @@ from tiercluster.cluster.protocol.messages import (
     Result,
     Route,
     Status,
-    Store,
     Stored,
     Transact,
     WatchGet,
@@ -60,7 +59,6 @@ from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.serving_lease import LeaseState, ServingLease
 from tiercluster.node.membership.slots import SlotOwnership, SlotState
 from tiercluster.node.near_cache import NEAR_LEASE_S, watched
-from tiercluster.values.serialization import CHUNK
 
 from .engine import ShardEngine
 from .retries import Retries, SavedAnswer, answer_for_all, is_set, rest_of
@@ -143,7 +141,7 @@ class Requests:
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
         if request.kind is _INSPECT and request.client == _NOBODY and now >= self._lease.held_until:
-            # A collector would remove chunks whose manifest the majority may have by now.
+            # A collector would remove parts whose manifest the majority may have by now.
             self._turn_down(origin, request, Status.RETRY, "this node is in a minority", now)
             return
         if not request.prior:
@@ -157,8 +155,7 @@ class Requests:
         self, origin: Origin, request: Request, slots: Sequence[int], deadline: float, now: float
     ) -> None:
         if request.kind in WRITES:
-            fields = request.fields
-            if self._sender.is_full(slots, type(fields) is Store and CHUNK in fields.flags):
+            if self._sender.is_full(slots):
                 self._reports.count_refused(Status.SHED)
                 self._turn_down(
                     origin, request, Status.SHED, "the replicas of these keys are lagging", now
@@ -311,7 +308,9 @@ class Requests:
                 # 2. The slot moves, before the next owner has confirmed the write. The stream
                 #    forgets the change, so nothing would hold the answer back.
                 # 3. The client would hear that its write is done, and read the older value there.
-                if status is Status.OK and self._has_moved(origin):
+                if origin.kind is Kind.MOVE_PART:  # it concerns no key
+                    self._replies.send(origin, status, fields, body, now)
+                elif status is Status.OK and self._has_moved(origin):
                     self._refuse_moved(origin, answer_for_all(fields, origin.done), now)
                 else:
                     self._answer(origin, (status, fields, body), now)

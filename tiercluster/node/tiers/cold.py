@@ -5,6 +5,9 @@
 
 The store knows a block by its *serial*, which counts blocks in the order in which they were
 written, and evicted. That is not the order of their numbers: large values overtake warm.
+
+This log shares the tier with the files of parts (`node/parts/`). Either may fill it, and each can
+claim half of it from the other.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ DUE_SHARE = 32  # the oldest 1 / DUE_SHARE of a full disk is due for eviction
 MIN_SEGMENT_BYTES, MAX_SEGMENT_BYTES = 2**16, 2**26  # the store evicts so much at once
 # While less of the disk is alive, all live entries are moved. That writes each at most five times.
 CROWDED_SHARE = 0.8
+LOG_FACTOR = 1.3  # the room in which a log is not crowded, as a multiple of its live bytes
 HEADER_BYTES = 24  # of a block in the store
 GROUP_BLOCKS = 1024  # whose versions are remembered in one array
 
@@ -28,7 +32,10 @@ class ColdTier:
     entry. Runs of consecutive blocks lead from numbers to serials. ``ahead_bytes`` lie after the
     hand; ``longest`` is the largest write, ``next_bytes`` the one that is due. ``segments``:
     (serial, size), the sizes falling. No segment of the store is larger than the first size, until
-    that serial has been evicted."""
+    that serial has been evicted.
+
+    ``capacity`` is that of the tier, ``size_bytes`` that of the log. ``file_bytes``: of all parts;
+    ``largest_value_bytes``: of those of one value; ``wanted_bytes``: of one that waits for room."""
 
     def __init__(self, capacity_bytes: int) -> None:
         self.capacity = capacity_bytes  # in force now
@@ -37,6 +44,7 @@ class ColdTier:
         self.largest = capacity_bytes // LARGEST_SHARE
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
         self.next_bytes = 0
+        self.file_bytes = self.largest_value_bytes = self.wanted_bytes = self._wanting_bytes = 0
         self.first = self.oldest = self.hand = 1
         self.segments: list[tuple[int, int]] = []
         self.live, self.read, self.stored = array("Q"), array("Q"), array("I")
@@ -194,30 +202,62 @@ class ColdTier:
 
     def restored(self) -> None:
         """The figures are those of the last process. A loan covers them even if it has ended."""
-        self.capacity = max(self.capacity, min(self._max_lent, self.size_bytes))
+        self.capacity = max(self.capacity, min(self._max_lent, self.used_bytes))
 
-    def fit(self, is_calm: bool) -> None:
+    def fit(self, is_calm: bool, more_bytes: int = 0) -> None:
         """Take a step after `lend`. ``is_calm``: dead entries are known as such, and those that the
-        hand has moved are on the disk again."""
+        hand has moved are on the disk again. ``more_bytes`` are about to come."""
         if self.capacity < self._fitted:  # the disk was full
             self._lent = 0
         if self._lent:
-            self.capacity = max(self.capacity, min(self._lent, 2 * self.size_bytes))
+            self.capacity = max(self.capacity, min(self._lent, 2 * (self.used_bytes + more_bytes)))
         elif self.capacity > self._own and is_calm and self.due_bytes <= 0:
             # The limit sinks only as far as the store has shrunk, so each step is that of a full
             # disk: the hand moves the live entries of one segment, and a write evicts it. At once,
             # it would evict the oldest blocks with all that is alive in them.
-            self.capacity = max(self._own, min(self.capacity, self.size_bytes))
+            self.capacity = max(self._own, min(self.capacity, self.used_bytes))
         self._fitted = min(self.capacity, self._lent)
+
+    # --- sharing the tier with files --------------------------------------------------------------
+
+    @property
+    def used_bytes(self) -> int:
+        return self.size_bytes + self.file_bytes
+
+    def want(self, size_bytes: int, value_bytes: int) -> None:
+        """A part of this size waits for the log to shrink; with it, its value has that size."""
+        self.wanted_bytes, self._wanting_bytes = size_bytes, value_bytes
+
+    def log_share(self, value_bytes: int = 0) -> int:
+        """The room that files must leave to the log: what its live entries need, up to half of the
+        tier. Only a single value that is larger than the other half gets more."""
+        needed = LOG_FACTOR * (self.live_bytes + self.next_bytes) + 3 * self.longest
+        largest = max(value_bytes, self.largest_value_bytes, self._wanting_bytes)
+        most = max(min(self.capacity // 2, self.capacity - largest), self.capacity // 8)
+        return min(int(needed) + self.capacity // DUE_SHARE // 2, most)
+
+    @property
+    def target_bytes(self) -> int:
+        """The size to which the log may grow, or has to shrink."""
+        return max(self.capacity - self.file_bytes - self.wanted_bytes, self.log_share())
+
+    @property
+    def room(self) -> int:
+        """The log's limit now. It sinks to its target only as the log shrinks, as in `fit`."""
+        if not (self.file_bytes or self.wanted_bytes):
+            return self.capacity
+        return max(self.target_bytes, min(self.size_bytes, self.capacity))
+
+    # --- a full log -------------------------------------------------------------------------------
 
     @property
     def _segment_bytes(self) -> int:
-        return min(max(self.capacity // DUE_SHARE // 2, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
+        return min(max(self.room // DUE_SHARE // 2, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
 
     @property
     def _margin(self) -> int:
         """The most that a write adds, and the most that a segment written now holds."""
-        return min(max(self._segment_bytes, self.longest), self.capacity // 8)
+        return min(max(self._segment_bytes, self.longest), self.room // 8)
 
     @property
     def due_bytes(self) -> int:
@@ -227,15 +267,15 @@ class ColdTier:
         # 2. The hand keeps ahead by two segments of the new size, 8 MiB.
         # 3. A write needs one byte, and the store evicts 64 MiB, with all that is alive in them.
         margin, oldest = self._margin, self.segments[0][1] if self.segments else 0
-        return self.ahead_bytes + max(margin, self.next_bytes) + max(margin, oldest) - self.capacity
+        return self.ahead_bytes + max(margin, self.next_bytes) + max(margin, oldest) - self.room
 
     def has_room(self, size_bytes: int) -> bool:
         """Whether so many more live bytes stay within CROWDED_SHARE of the disk."""
-        return self.live_bytes + size_bytes < self.capacity * CROWDED_SHARE
+        return self.live_bytes + size_bytes < self.room * CROWDED_SHARE
 
     @property
     def is_full(self) -> bool:
-        return self.size_bytes + 2 * self._margin > self.capacity
+        return self.size_bytes + 2 * self._margin > self.room
 
     @property
     def is_crowded(self) -> bool:
@@ -246,10 +286,29 @@ class ColdTier:
         # 3. The disk is rewritten for ever. Warm stays full, and a clean stop never ends.
         if self.next_bytes > self._margin and not self.has_room(self.next_bytes):
             return True
-        most = min(self.capacity * CROWDED_SHARE, self.capacity - 3 * self._margin)
-        return self.live_bytes >= most or self.size_bytes > self.capacity
+        most = min(self.room * CROWDED_SHARE, self.room - 3 * self._margin)
+        return self.live_bytes >= most or self.size_bytes > self.room
 
     @property
     def waits_for_hand(self) -> bool:
         """Whether the next write could evict a live entry that has room on the disk."""
         return self.due_bytes > 0 and self.hand < self.end and not self.is_crowded
+
+
+class WholeDisk:
+    """The size and the limit of the tier: its log and its files together."""
+
+    def __init__(self, disk: ColdTier) -> None:
+        self._disk = disk
+
+    @property
+    def size_bytes(self) -> int:
+        return self._disk.used_bytes
+
+    @property
+    def capacity(self) -> int:
+        return self._disk.capacity
+
+    @capacity.setter
+    def capacity(self, capacity_bytes: int) -> None:
+        self._disk.capacity = capacity_bytes

@@ -93,6 +93,11 @@ class Faults:
         self._count = 0
         self._spoils = False
 
+    def follow(self, other: Faults) -> None:
+        """Use the other's plan, until the same time."""
+        self.use(other.plan)
+        self._ends_at = other._ends_at
+
     def before_io(self, *, writes: bool) -> None:
         """Raise OSError, sleep, or do nothing, as the plan says."""
         plan = self.plan

@@ -3,7 +3,7 @@
     hot:    every key
     packed: the rows of the index, in which those of a namespace are neighbours. In a large index
             only a sample is checked for being alive
-    chunks: their table, which knows the key of each large value
+    parts:  their table, which knows the key of each large value
     names:  a row has only a hash of its namespace, so one entry of each is read
 
 No write keeps any book for this. Only owned slots are counted, so the nodes' figures add up to one
@@ -22,16 +22,17 @@ from itertools import compress, count
 from math import ceil, inf
 from typing import NamedTuple
 
-from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
+from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.cluster.protocol.usage import MAX_NAMESPACES, MAX_REPORTED_KEYS, NodeUsage, Usage
-from tiercluster.large import chunks
+from tiercluster.large.parts import PREFIX
+from tiercluster.large.placement import slot_of_part
 from tiercluster.node.entries.block_reads import BlockReads, Reading
-from tiercluster.node.entries.chunks import LargeValue
 from tiercluster.node.entries.cold_queue import TIMEOUT_S
 from tiercluster.node.entries.packed_index import SIZES, TAG_BITS, Part, word_of
 from tiercluster.node.entries.store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.locks import LockTable
+from tiercluster.node.parts.table import LargeValue
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE
 from tiercluster.values.keys import is_internal, namespace_of
@@ -53,7 +54,7 @@ PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
 PERIOD_A_US_S = 200e-6  # and so that they take half a percent of the time
 STABLE_AFTER_S = 2.0  # from a change of the owned slots to the next count
 
-_CHUNKS = word_of(chunks.PREFIX) >> TAG_BITS
+_LEASES = word_of(PREFIX) >> TAG_BITS
 
 Steps = Generator[float, None, None]  # yields its work; inf while it waits for the disk
 
@@ -233,8 +234,8 @@ class _Count:
             yield from self._count_packed(slot)
             yield from self._count_locks(slot)
         # Not the OrderedDict's own view, which takes ten times as long.
-        for value in list(dict.values(self._store.chunks.values)):
-            yield from self._count_chunks(value)
+        for value in list(dict.values(self._store.parts.values)):
+            yield from self._count_parts(value)
         yield from self._find_names()
         if self.wish is Wish.KEYS:
             yield from self._find_big_keys()
@@ -242,7 +243,7 @@ class _Count:
     # --- sums -------------------------------------------------------------------------------------
 
     def _sum(self, hashed: int) -> _Sum:
-        if hashed == _CHUNKS:  # the lease of a writer, which is nobody's entry
+        if hashed == _LEASES:  # the lease of a writer, which is nobody's entry
             return _Sum()
         if hashed not in self._sums:
             if len(self._sums) >= MAX_TALLIED:
@@ -302,28 +303,16 @@ class _Count:
                 self._sum_of(key).add(1, len(key), 0, 1)
             yield ROW_US * len(keys)
 
-    def _count_chunks(self, value: LargeValue) -> Steps:
-        """All chunks but a value's last are equally large. So a chunk's number says how large the
-        value is at least, and the node that has the last one knows its size."""
-        if not (value.key and value.chunks) or self._store.tier_health.live[COLD] == NOT_LIVE:
-            yield KEY_US
-            return
-        owned, head_bytes = self._store.directory.owned, len(chunks.head_for(value.key))
-        each_bytes, mine, last = chunks.CHUNK_BYTES - head_bytes, 0, (0, b"")
-        for keys in _pieces(list(value.chunks)):
-            mine += sum([owned[slot] for slot in slots_of(keys)])
-            last = max(last, *zip(map(len, keys), keys, strict=True))
-            yield KEY_US * len(keys)
-        chunk, slot = last[1], slot_of(last[1])
-        row = self._packed.index.find(chunk, slot)
-        stored_bytes = self._packed.locate(row[0])[2] if row else 0  # finer than the row's size
-        last_bytes = min(max(stored_bytes - len(chunk) - head_bytes, 0), each_bytes)
-        size_bytes = chunks.number_of(chunk) * each_bytes + last_bytes
-        here_bytes = mine * each_bytes - owned[slot] * (each_bytes - last_bytes)
-        if stored_bytes or mine:
-            self._sum_of(value.key).add(0, here_bytes, size_bytes)
+    def _count_parts(self, value: LargeValue) -> Steps:
+        """A part counts at the owner of its slot. Its position says how large the value is at
+        least, so the node that has the last one knows its size."""
+        store, stored = self._store, [one.part for one in value.parts.values() if one.is_stored]
+        if stored and value not in store.parts.ended and store.tier_health.live[COLD] != NOT_LIVE:
+            mine = [part.size_bytes for part in stored if store.directory.owned[slot_of_part(part)]]
+            size_bytes = max(part.offset + part.size_bytes for part in stored)
+            self._sum_of(value.key).add(0, sum(mine), size_bytes)
             self._note_big(_Candidate(size_bytes, value.key))
-        yield 3 * ROW_US
+        yield 3 * ROW_US + KEY_US * len(stored)
 
     # --- packed entries ---------------------------------------------------------------------------
 
@@ -377,9 +366,9 @@ class _Count:
         return len(larger)
 
     def _address_of(self, part: Part, at: int) -> int:
-        """0 unless the row's entry can be read; also for a chunk, which its table counts."""
+        """0 unless the row's entry can be read; also for a writer's lease."""
         index = self._packed.index
-        if part.expiries[at] + index.shift_s <= self._now or part.words[at] >> TAG_BITS == _CHUNKS:
+        if part.expiries[at] + index.shift_s <= self._now or part.words[at] >> TAG_BITS == _LEASES:
             return 0
         address = index.address(part.locations[at])
         place = self._packed.locate(address)[0]

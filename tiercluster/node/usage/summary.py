@@ -54,7 +54,7 @@ def summarize(
     hot: dict[bytes, float] = {}
     for key, rate in (pair for one in reports.values() for pair in one.hot):
         hot[key] = hot.get(key, 0.0) + rate
-    # Each node that has chunks of a value names it; the one with the last chunk knows its size.
+    # Each node that has parts of a value names it; the one with the last part knows its size.
     big = dict(sorted((pair for one in counts for pair in one.big), key=lambda pair: pair[1]))
     return Summary(
         usages=(*ranked[:limit], sum(ranked[limit:], other)),

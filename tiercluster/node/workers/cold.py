@@ -12,7 +12,7 @@ import select
 import subprocess
 from collections import deque
 from pathlib import Path
-from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, socket, socketpair
+from socket import MSG_DONTWAIT, SO_RCVBUF, SO_SNDBUF, SOL_SOCKET, send_fds, socket, socketpair
 
 import structlog
 import zmq
@@ -22,6 +22,7 @@ from tiercluster.common.interpreter import python_command, python_environment
 from tiercluster.common.signals import STOP_AND_RELOAD, blocked
 from tiercluster.node.cold.frames import ColdFrameReader, decode, encode, send
 from tiercluster.node.cold_messages import (
+    MAX_TRANSFERS,
     UNASKED,
     ColdAnswer,
     ColdCommand,
@@ -29,9 +30,11 @@ from tiercluster.node.cold_messages import (
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdMovePart,
     ColdNote,
     ColdOpen,
     ColdOpening,
+    ColdPartCommand,
     ColdProbe,
     ColdStop,
 )
@@ -39,6 +42,7 @@ from tiercluster.node.tiers.blocks import Buffer
 
 WAITING_LIMIT = 2048  # commands that are not answered yet
 WAITING_BYTES_LIMIT = 32 * 2**20  # their total size; may be exceeded by one command
+PART_COMMANDS_LIMIT = 2 * MAX_TRANSFERS
 SOCKET_BYTES = 2**20  # the system may give less
 EXIT_TIMEOUT_S = 1.0  # wait for the exit code after the process's sockets close
 
@@ -172,12 +176,14 @@ class _Child:
     def __init__(self, directories: tuple[Path, Path]) -> None:
         self._socket, commands = socketpair()
         self._faults, faults = socketpair()
-        with commands, faults:
+        self._connections, connections = socketpair()
+        self._connections.setblocking(False)
+        with commands, faults, connections:
             for end in (self._socket, commands):
                 end.setsockopt(SOL_SOCKET, SO_SNDBUF, SOCKET_BYTES)
                 end.setsockopt(SOL_SOCKET, SO_RCVBUF, SOCKET_BYTES)
             try:
-                self.process = _spawn(directories, commands, faults)
+                self.process = _spawn(directories, commands, faults, connections)
             except OSError:
                 self.close()
                 raise
@@ -187,6 +193,7 @@ class _Child:
         self.unsent: deque[Buffer] = deque()
         self._waiting: deque[int] = deque()  # sizes of the commands that are not answered yet
         self._waiting_bytes = 0
+        self._about_parts: set[int] = set()  # the tokens of such commands, likewise
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -194,6 +201,7 @@ class _Child:
     def close(self) -> None:
         self._socket.close()
         self._faults.close()
+        self._connections.close()
 
     def has_ended(self) -> bool:
         """After its sockets closed: whether the process has exited, or we have waited long enough.
@@ -211,12 +219,28 @@ class _Child:
             self.cause_of_death = "it did not close its store in time"
             self.process.kill()
             return True
+        if isinstance(command, ColdPartCommand):
+            return self._tell_about_part(command)
         if self._is_full() and not isinstance(command, ColdStop):
             return False
         pieces = encode(command)
         self._waiting.append(size := sum(map(len, pieces)))
         self._waiting_bytes += size
         self.unsent += pieces
+        self.send()
+        return True
+
+    def _tell_about_part(self, command: ColdPartCommand) -> bool:
+        """These have a limit of their own, so that blocks are never refused because of them."""
+        if len(self._about_parts) >= PART_COMMANDS_LIMIT:
+            return False
+        if isinstance(command, ColdMovePart) and command.descriptor >= 0:
+            try:
+                send_fds(self._connections, [b"."], [command.descriptor])
+            except OSError:
+                return False
+        self._about_parts.add(command.token)
+        self.unsent += encode(command)
         self.send()
         return True
 
@@ -237,16 +261,16 @@ class _Child:
                 send(self._socket, self.unsent, MSG_DONTWAIT)
 
     def count_answer(self, answer: ColdAnswer) -> None:
-        """Commands are answered in the order in which they were sent."""
-        if not (isinstance(answer, ColdFailed) and answer.token == UNASKED):
+        """Commands are answered in the order in which they were sent, except those about parts."""
+        if (token := getattr(answer, "token", UNASKED)) in self._about_parts:
+            self._about_parts.remove(token)
+        elif not (isinstance(answer, ColdFailed) and answer.token == UNASKED):
             self._waiting_bytes -= self._waiting.popleft()
 
 
-def _spawn(
-    directories: tuple[Path, Path], commands: socket, faults: socket
-) -> subprocess.Popen[bytes]:
+def _spawn(directories: tuple[Path, Path], *sockets: socket) -> subprocess.Popen[bytes]:
     """Start the process with our own module path, skipping `site`."""
-    ends = commands.fileno(), faults.fileno()
+    ends = [one.fileno() for one in sockets]
     arguments = (*ends, *directories)
     with blocked(*STOP_AND_RELOAD):  # the process ignores them only once Python has loaded it
         return subprocess.Popen(

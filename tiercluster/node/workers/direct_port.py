@@ -6,19 +6,24 @@ the port fall back to ZeroMQ. With keys it has TLS, and trust comes from the cli
     client port (CURVE)    the greeting is answered with a `Ticket`: port, fingerprint, token
     direct port (TLS)      the client checks the fingerprint, and only then sends the token;
                            the connection has the role of the key that the token stands for
+
+The channels for parts (`large/channels.py`) arrive here, too, and are passed on unread.
 """
 
 from __future__ import annotations
 
+import os
 from collections import Counter, deque
 from collections.abc import Callable, Mapping
 
 import structlog
 
+from tiercluster.cluster.net.tls import server_context
 from tiercluster.cluster.protocol.framing import TOKEN_BYTES, Body, FrameReader, Ticket, pieces
 from tiercluster.cluster.protocol.messages import Role, WireError
 from tiercluster.common.clock import monotonic
 from tiercluster.node.backpressure import Output, Strangers, TimeSlice
+from tiercluster.node.parts.service import ChannelOffer
 from tiercluster.node.security import KeyPair, NodeKeys, Tokens
 
 from .poller import Poller
@@ -55,7 +60,7 @@ class DirectPort:
         self._server_key: KeyPair | None = None  # None: there are no keys
         self._roles: Mapping[bytes, Role] = {}
         self._tokens = Tokens()
-        self._fingerprint = b""  # empty: there is no certificate
+        self._identity = self._fingerprint = b""  # empty: there is no certificate
         if keys is not None:
             self.use_keys(keys)
 
@@ -77,7 +82,8 @@ class DirectPort:
         from .certificate import new_certificate  # noqa: PLC0415 - cryptography is slow to import
 
         try:
-            self.tcp.tls, self._fingerprint = new_certificate()
+            self._identity, self._fingerprint = new_certificate()
+            self.tcp.tls = server_context(self._identity)
         except OSError as error:
             self._fingerprint = b""
             effect = "clients use ZeroMQ, which is slower"
@@ -87,6 +93,12 @@ class DirectPort:
         """For a client that has proved to hold this key; None if there is no certificate."""
         fingerprint = self._fingerprint
         return Ticket(port, fingerprint, self._tokens.issue(key)) if fingerprint else None
+
+    def channel_offer(self, port: int) -> ChannelOffer:
+        """With keys, no channel is offered without TLS."""
+        if self._server_key and not self._fingerprint:
+            return ChannelOffer()
+        return ChannelOffer(port, os.urandom(32), self._fingerprint, self._identity)
 
     def _admit(self, token: bytes) -> tuple[bytes, Role | None]:
         key = self._tokens.key_of(token)

@@ -119,7 +119,8 @@ def _settings(directory: LocalDirectory, given: Mapping[str, int], port: int) ->
         cluster=ID,
         listen=f"{HOST}:{port}",
         raft=f"{HOST}:{port + 1}",
-        data=directory.path / f"data-{PROTOCOL}",
+        data=directory.data,
+        shares_files=True,
         credentials=directory.keys,
         stop_grace_s=STOP_GRACE_S,
         discovery_wait_s=0.0,  # no other member has its address

@@ -44,6 +44,7 @@ from tiercluster.node.resources import tcp_places
 from tiercluster.node.security import NodeKeys
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore, drive
+from tiercluster.node.shard.events import ChannelArrived
 from tiercluster.node.shard.loop import Receive, ShardLoop
 from tiercluster.tiermap import MAX_MEMBERS, TierMap
 
@@ -96,6 +97,7 @@ class ShardWorker:
             self._context, poller, settings.id, keys, loop.reply_received, count_bad_reply
         )
         self._direct = DirectPort(poller, loop.frames_received, tcp_places(), counters, keys)
+        self._direct.tcp.on_channel = lambda *its: step(ChannelArrived(*its), monotonic())
         self._direct_port = 0  # its number
         self._offered_port = 0  # the same, or 0 while it is not offered
         self._redis: RedisSockets | None = None
@@ -118,6 +120,7 @@ class ShardWorker:
             direct.listen(settings.direct) if settings.direct else direct.listen(settings.listen, 0)
         )
         self._offer(self._direct_port)
+        self._offer_channels()
         if self._redis is not None:
             self._redis.tcp.listen(settings.redis)
             if settings.shared_redis:
@@ -180,6 +183,9 @@ class ShardWorker:
         self._offered_port = port
         self._core.reports.direct_port = 0 if self._has_keys else port
 
+    def _offer_channels(self) -> None:
+        self._core.engine.parts.use_offer(self._direct.channel_offer(self._direct_port))
+
     def _close(self) -> None:
         if self._redis is not None:
             self._redis.close()
@@ -214,6 +220,7 @@ class ShardWorker:
         self._clients.use_keys(keys)
         self._count_connections()  # the port may have read its monitor
         self._direct.use_keys(keys)
+        self._offer_channels()
         self._peers.use_keys(keys)
         if self._redis is not None:
             self._redis.use_keys(keys)

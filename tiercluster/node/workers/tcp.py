@@ -22,6 +22,7 @@ import structlog
 from tiercluster.cluster.net.stream import READ_BYTES, Stream
 from tiercluster.cluster.net.tls import TlsStream
 from tiercluster.common.addresses import join, resolve
+from tiercluster.large.tickets import MAGIC, PREAMBLE_BYTES
 from tiercluster.node.backpressure import (
     STRANGER_READ_BYTES,
     Connection,
@@ -44,9 +45,18 @@ log = structlog.get_logger("tiercluster.clients")
 
 class TcpClient(Connection):
     """One connection with its socket. ``events``: those that it is polled for. ``is_broken``: its
-    answers are thrown away."""
+    answers are thrown away. ``is_new``: it may still turn out to be the channel for a part."""
 
-    __slots__ = ("address", "events", "is_broken", "is_closed", "port", "socket", "stream")
+    __slots__ = (
+        "address",
+        "events",
+        "is_broken",
+        "is_closed",
+        "is_new",
+        "port",
+        "socket",
+        "stream",
+    )
 
     def __init__(self, port: TcpPort, connection: socket.socket, address: str, now: float) -> None:
         super().__init__(now)
@@ -55,6 +65,7 @@ class TcpClient(Connection):
         self.stream = Stream(connection) if port.tls is None else TlsStream(connection, port.tls)
         self.address = address
         self.events = READ
+        self.is_new = port.on_channel is not None
         self.is_broken = self.is_closed = False
 
     def is_idle(self) -> bool:
@@ -138,6 +149,8 @@ class TcpPort:
         self._listeners: list[socket.socket] = []
         self._is_accept_paused = False  # until the next chores
         self.tls: ssl.SSLContext | None = None  # for new connections
+        # Gets the number of a channel's ticket, and its socket, which is closed here afterwards.
+        self.on_channel: Callable[[bytes, int], None] | None = None
         self._now = 0.0
         self.due = 0.0  # when the next turn is needed, if nothing arrives
 
@@ -212,9 +225,28 @@ class TcpPort:
         if client.protocol.is_paused:
             client.protocol.resume()
         if events & client.events & READ and self._may_read(client):
+            if client.is_new and not self._is_for_us(client):
+                return
             client.read()
             client.received(self._now)
         self.flush(client)
+
+    def _is_for_us(self, client: TcpClient) -> bool:
+        """Look at a connection's first bytes, and pass it on if they begin a channel."""
+        assert self.on_channel is not None
+        try:
+            first = client.socket.recv(PREAMBLE_BYTES, socket.MSG_PEEK)
+            if first.startswith(MAGIC):
+                client.socket.recv(PREAMBLE_BYTES)
+        except BlockingIOError:
+            return False
+        except OSError:
+            first = b""
+        client.is_new = False
+        if first.startswith(MAGIC):
+            self.on_channel(first.removeprefix(MAGIC), client.socket.fileno())
+            self.drop(client)
+        return not client.is_closed
 
     def _may_read(self, client: TcpClient) -> bool:
         return not (client.stream.is_over or client.is_closed) and self._clients.may_read(client)

@@ -1,0 +1,177 @@
+"""Reading a large value: its parts come from several members at once, straight into one buffer.
+
+    the manifest --> are all parts there? --> each part, from the first member that has it
+
+If a member fails, the next one continues at the piece where it ended. A local client maps the file.
+"""
+
+from __future__ import annotations
+
+import mmap
+import os
+from contextlib import suppress
+from dataclasses import dataclass, field
+from io import BytesIO
+
+from tiercluster.cluster.protocol.messages import MovePart, PartState, Use, Via
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import check
+from tiercluster.cluster.session.steps import Procedure
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import SerializationError, TierclusterError, Unavailable
+from tiercluster.values.sections import Buffer
+
+from .channels import Channel
+from .part_files import PartFile
+from .parts import Manifest, Part, bytes_of
+from .transfer import MAX_CHANNELS, Access, Job, Transfer
+
+KEEP_S = 1.0  # between two reminders to keep the parts of a value that is being read
+
+GONE = "the value was overwritten, deleted or lost while it was being read"
+
+
+class PartGone(Unavailable):
+    """A part is missing: its value was overwritten, deleted, evicted or lost."""
+
+
+@dataclass(slots=True)
+class _Range:
+    """What is still to be read of one part: from ``start`` in the part, until ``into`` is full.
+    ``lacking``: the members that have said that they cannot serve it."""
+
+    part: Part
+    start: int
+    into: memoryview
+    lacking: set[str] = field(default_factory=set)
+
+    @property
+    def piece(self) -> memoryview:
+        """Where the next piece goes."""
+        return self.into[: bytes_of(1)]
+
+    def advance(self) -> None:
+        size_bytes = len(self.piece)
+        self.start, self.into = self.start + size_bytes, self.into[size_bytes:]
+
+    def receive(self, channel: Channel) -> None:
+        while self.into:
+            channel.receive(self.piece)
+            self.advance()
+
+    def read(self, file: PartFile) -> None:
+        while self.into:
+            file.read(self.start, self.piece)
+            self.advance()
+
+
+class Download:
+    """Reads the value that has this manifest under ``encoded_key``. ``router``: that of the
+    manifest's read. All methods raise `PartGone` if a part is missing."""
+
+    def __init__(
+        self, access: Access, router: Router | None, encoded_key: bytes, manifest: Manifest
+    ) -> None:
+        self.encoded_key, self.manifest = encoded_key, manifest
+        self._transfer = Transfer(access, router)
+        self._kept_at: float | None = None
+
+    def check(self) -> Procedure[None]:
+        """Make sure that all parts are there, and have their nodes keep them for a moment even if
+        the value is overwritten. The first call counts as a hit of the value."""
+        use = Use.HIT if self._kept_at is None else Use.KEEP
+        try:
+            if not (yield from self._transfer.is_whole(self.encoded_key, self.manifest, use)):
+                raise PartGone(GONE)
+        finally:
+            self._kept_at = monotonic()
+
+    def keep(self) -> Procedure[None]:
+        """Repeat `check` if that is due, without raising. A slow reader's own fetches are too rare,
+        and reach too few nodes, to keep the parts of an overwritten value."""
+        if self._kept_at is None or monotonic() >= self._kept_at + KEEP_S:
+            with suppress(TierclusterError):  # what is still needed may be on other nodes
+                yield from self.check()
+
+    def whole(self, is_writable: bool) -> Procedure[Buffer]:
+        """The value, in one buffer: as bytes, or one on which arrays can be built."""
+        yield from self.check()
+        if is_writable and self._transfer.local and len(self.manifest.numbers) == 1:
+            part = self.manifest.part(self.encoded_key, 0)
+            mapping = self._transfer.use_file(part, os.O_RDONLY, lambda file: file.map(True))
+            if mapped := (yield from mapping):
+                return mapped[0]
+        buffer = _buffer(self.manifest.size_bytes, is_writable)
+        if isinstance(buffer, BytesIO):
+            yield from self.read(0, buffer.getbuffer())
+            return buffer.getvalue()
+        yield from self.read(0, memoryview(buffer))
+        return memoryview(buffer)
+
+    def read(self, offset: int, into: memoryview) -> Procedure[None]:
+        """Fill the buffer with whole pieces of the value, from this position on."""
+        transfer, ranges = self._transfer, list[_Range]()
+        transfer.note_progress()
+        while (ranges := [one for one in ranges if one.into]) or into:
+            while into and len(ranges) < MAX_CHANNELS:
+                number, start = divmod(offset, self.manifest.part_bytes)
+                part = self.manifest.part(self.encoded_key, number)
+                ranges.append(_Range(part, start, some := into[: part.size_bytes - start]))
+                offset, into = offset + len(some), into[len(some) :]
+            yield from transfer.next_round()
+            yield from transfer.update_map()
+            before = [one.start for one in ranges]
+            yield from self._round(ranges)
+            if before != [one.start for one in ranges]:
+                yield from self.keep()
+                transfer.note_progress()
+
+    def _round(self, ranges: list[_Range]) -> Procedure[None]:
+        transfer, jobs = self._transfer, []
+        for wanted in ranges:
+            members = transfer.placement.members(wanted.part)
+            nodes = transfer.best_first(node for node in members if node not in wanted.lacking)
+            if transfer.local is not None:
+                yield from transfer.use_file(wanted.part, os.O_RDONLY, wanted.read)
+            elif not nodes:
+                if not (yield from transfer.find([wanted.part], Use.KEEP)):
+                    raise PartGone(GONE)
+                wanted.lacking.clear()
+            for node in nodes if wanted.into else ():
+                if job := (yield from self._ask(node, wanted)):
+                    jobs.append(job)
+                if node not in wanted.lacking:
+                    break
+        yield from transfer.run(jobs)
+
+    def _ask(self, node: str, wanted: _Range) -> Procedure[Job | None]:
+        """Get the job that fetches the range from this member, or else its next piece."""
+        via = self._transfer.via(node)
+        end = wanted.start + len(wanted.piece if via is Via.RELAY else wanted.into)
+        fields = MovePart(wanted.part.pack(), wanted.start, end, via)
+        answer, body = yield from self._transfer.move(node, fields)
+        if answer.state == PartState.READY and via is Via.CHANNEL:
+            return self._transfer.job(node, answer.ticket, wanted.receive)
+        if answer.state == PartState.READY:
+            check(len(body) == len(wanted.piece), "size of a piece")
+            wanted.piece[:] = body
+            wanted.advance()
+        elif answer.state not in (PartState.BUSY, PartState.FAILED):
+            wanted.lacking.add(node)
+        return None
+
+
+def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:
+    """A buffer for a download. Neither kind uses memory before it is written to. CPython's BytesIO
+    hands its bytes over without a copy, once no view of it is left."""
+    try:
+        if not is_writable:
+            return BytesIO(bytes(size_bytes))
+        memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)
+    except (MemoryError, OSError):
+        raise SerializationError(
+            f"this process does not have enough memory for a value of {size_bytes} bytes"
+        ) from None
+    with suppress(AttributeError, OSError):  # fewer page faults, as in NumPy's own allocator
+        memory.madvise(mmap.MADV_HUGEPAGE)
+    return memory

@@ -1,0 +1,149 @@
+"""A part as an immutable file: on a node's disk, or in a reader's ``disk_cache``.
+
+    the part's bytes | a checksum for each piece | `Part.pack` | the length of that
+
+The bytes come first, so that the arrays in a mapped file are aligned. A checksum is the XXH3-64 of
+its piece, seeded with the part's description and the piece's position. It is verified each time the
+piece is read or mapped, so a file that a power cut has torn is found to be damaged.
+
+A mapped page that the kernel cannot supply ends the process with SIGBUS. So a file has all its
+blocks before it is mapped, is never truncated, and leaves only by being unlinked, which keeps its
+mappings valid. Everything here raises OSError.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import errno
+import mmap
+import os
+import sys
+import weakref
+from collections.abc import Iterable
+from ctypes import c_int, c_long, c_size_t, c_void_p
+from functools import cache
+from typing import NoReturn
+
+from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_intdigest
+
+from tiercluster.common.files import write_all
+
+from .parts import Part, pieces
+
+CHECKSUM_BYTES, LENGTH_BYTES = 8, 2
+READ_BYTES = 2**20
+MADV_POPULATE_READ = 22  # since Linux 5.14
+_MAP_FAILED = c_void_p(-1).value
+
+
+class DamagedFile(OSError):
+    """The file is not the expected one, or its contents are corrupt or unreadable."""
+
+
+def file_bytes(part: Part) -> int:
+    """The size of the part's file."""
+    checksums_bytes = CHECKSUM_BYTES * len(pieces(0, part.size_bytes))
+    return part.size_bytes + checksums_bytes + len(part.pack()) + LENGTH_BYTES
+
+
+class PartFile:
+    """The open file of a part. Each ``start`` is the position of a piece in the part."""
+
+    def __init__(self, part: Part, descriptor: int) -> None:
+        self._part, self.descriptor = part, descriptor
+        self._seed = xxh3_64_intdigest(part.pack())
+        self._pieces = pieces(0, part.size_bytes)
+
+    def allocate(self) -> None:
+        """Prepare a new, empty file. Where the system can, all its space is allocated at once, so
+        that a full disk is noticed before any byte has been sent."""
+        size_bytes, description = file_bytes(self._part), self._part.pack()
+        if sys.platform == "linux":
+            try:
+                os.posix_fallocate(self.descriptor, 0, size_bytes)
+            except OSError as error:
+                if error.errno not in (errno.EOPNOTSUPP, errno.EINVAL):
+                    raise
+        trailer = description + len(description).to_bytes(LENGTH_BYTES, "big")
+        write_all(self.descriptor, trailer, size_bytes - len(trailer))
+
+    def write(self, start: int, buffers: Iterable[bytes | memoryview]) -> None:
+        """Write the one piece that these buffers make up."""
+        checksum, at = xxh3_64(seed=self._seed ^ start), start
+        for buffer in buffers:
+            checksum.update(buffer)
+            write_all(self.descriptor, buffer, at)
+            at += len(buffer)
+        write_all(self.descriptor, checksum.digest(), self._checksum_at(start))
+
+    def read(self, start: int, piece: memoryview) -> None:
+        """Read a piece into a buffer of its size; `DamagedFile` if it is corrupt."""
+        if os.preadv(self.descriptor, (piece,), start) < len(piece):
+            raise DamagedFile(f"{self._part.name} was truncated")
+        checksum = os.pread(self.descriptor, CHECKSUM_BYTES, self._checksum_at(start))
+        self._verify(start, piece, checksum)
+
+    def map(self, is_writable: bool) -> memoryview:
+        """All bytes of the part, or `DamagedFile`. Writes to the result are private to it. It stays
+        valid when the file is closed or unlinked, and holds no descriptor."""
+        if (size_bytes := os.fstat(self.descriptor).st_size) != file_bytes(self._part):
+            raise DamagedFile(f"{self._part.name} has the wrong size")
+        whole = _map(self.descriptor, size_bytes, is_writable)
+        content = whole[: self._part.size_bytes]
+        for start in self._pieces:
+            piece, at = content[start : start + self._pieces.step], self._checksum_at(start)
+            self._verify(start, piece, whole[at : at + CHECKSUM_BYTES])
+        return content
+
+    def _checksum_at(self, start: int) -> int:
+        return self._part.size_bytes + CHECKSUM_BYTES * self._pieces.index(start)
+
+    def _verify(self, start: int, piece: memoryview, checksum: bytes | memoryview) -> None:
+        if xxh3_64_digest(piece, self._seed ^ start) != checksum:
+            raise DamagedFile(f"{self._part.name} is corrupt")
+
+
+# --- mapping --------------------------------------------------------------------------------------
+
+
+def _map(descriptor: int, size_bytes: int, is_writable: bool) -> memoryview:
+    """Map a file copy-on-write, until the last view of it has gone.
+
+    Before Python 3.13 `mmap.mmap` keeps a descriptor, so a program that held a thousand results
+    could open no more files. Hence the C library's function."""
+    libc, protection = _libc(), mmap.PROT_READ | mmap.PROT_WRITE * is_writable
+    address = libc.mmap(None, size_bytes, protection, mmap.MAP_PRIVATE, descriptor, 0)
+    if address == _MAP_FAILED:
+        _raise_errno()
+    memory = (ctypes.c_ubyte * size_bytes).from_address(address)
+    weakref.finalize(memory, libc.munmap, address, size_bytes).atexit = False
+    if sys.platform != "linux" or libc.madvise(address, size_bytes, MADV_POPULATE_READ):
+        _read_through(descriptor, size_bytes)
+    view = memoryview(memory).cast("B")
+    return view if is_writable else view.toreadonly()
+
+
+def _read_through(descriptor: int, size_bytes: int) -> None:
+    """Load the file's pages, as MADV_POPULATE_READ does, so that a bad sector is an error here and
+    not a SIGBUS in the checksum."""
+    try:
+        for offset in range(0, size_bytes, READ_BYTES):
+            if len(os.pread(descriptor, READ_BYTES, offset)) < min(READ_BYTES, size_bytes - offset):
+                raise OSError("it was truncated")
+    except OSError as error:
+        raise DamagedFile(f"a file cannot be read: {error}") from error
+
+
+def _raise_errno() -> NoReturn:
+    number = ctypes.get_errno()
+    raise OSError(number, os.strerror(number))
+
+
+@cache
+def _libc() -> ctypes.CDLL:
+    libc = ctypes.CDLL(None, use_errno=True)
+    libc.mmap.argtypes = c_void_p, c_size_t, c_int, c_int, c_int, c_long
+    libc.mmap.restype = c_void_p
+    libc.munmap.argtypes = c_void_p, c_size_t
+    libc.madvise.argtypes = c_void_p, c_size_t, c_int
+    return libc

@@ -1,0 +1,114 @@
+"""The form of a large value: a manifest under its key, and immutable parts on the nodes' disks.
+
+    the user's key    an entry: envelope | flags of the value | size | bytes in a part | id
+    part 0, 1, ...    files (`part_files.py`); each belongs to a slot, by its id and number
+    PREFIX, id        an empty entry: the writer's lease, until the manifest is stored
+
+The id is random, and new for each write, so no part ever fits another manifest. A part can
+therefore never be stale, and any copy of it may be read. A manifest is always in an envelope, so
+only code that opens envelopes meets one. The reasons are in docs/decisions/0035-large-values.md.
+"""
+
+from __future__ import annotations
+
+from struct import Struct
+from struct import error as StructError
+from typing import NamedTuple
+
+from tiercluster.errors import SerializationError
+from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES, namespaced_key
+from tiercluster.values.limits import MAX_KEY_BYTES
+
+PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
+PART_PIECES = 32  # the most in one part, except in a local cache
+MAX_BYTES, MAX_PARTS = 2**60, 2**32  # of a value; the limits of the formats
+ID_BYTES = 16
+PREFIX = namespaced_key(b"\0uploads", b"")
+SUFFIX = ".part"
+
+_MANIFEST = Struct(f">BQQ{ID_BYTES}s")
+_PART = Struct(f">{ID_BYTES}sIQQ")
+
+
+class Part(NamedTuple):
+    """Describes ``size_bytes`` of the value ``id``, from ``offset`` on. ``key``: the encoded key of
+    its manifest. Nodes compare it, so a manifest that was copied to another key reads nothing."""
+
+    id: bytes
+    number: int
+    offset: int
+    size_bytes: int
+    key: bytes
+
+    @property
+    def name(self) -> str:
+        """The name of its file."""
+        return f"{self.id.hex()}-{self.number}{SUFFIX}"
+
+    def pack(self) -> bytes:
+        return _PART.pack(*self[:-1]) + self.key
+
+    def has_range(self, start: int, end: int) -> bool:
+        """Whether these positions in the part enclose whole pieces. The last one may be short."""
+        is_aligned = not start % PIECE_BYTES and (end == self.size_bytes or not end % PIECE_BYTES)
+        return is_aligned and 0 <= start <= end <= self.size_bytes
+
+
+class Manifest(NamedTuple):
+    """What a large value's key holds in place of the value: enough to find all parts.
+
+    ``flags``: the encoding of the value; ``part_bytes``: the size of each part but the last."""
+
+    flags: int
+    size_bytes: int
+    part_bytes: int
+    id: bytes
+
+    @property
+    def numbers(self) -> range:
+        """The numbers of the value's parts."""
+        return range(-(-self.size_bytes // self.part_bytes))
+
+    def part(self, encoded_key: bytes, number: int) -> Part:
+        offset = number * self.part_bytes
+        size_bytes = min(self.part_bytes, self.size_bytes - offset)
+        return Part(self.id, number, offset, size_bytes, encoded_key)
+
+    def pack(self) -> bytes:
+        return _MANIFEST.pack(*self)
+
+
+def read_manifest(data: bytes) -> Manifest:
+    """SerializationError if the bytes are not a valid manifest."""
+    if len(data) == _MANIFEST.size:
+        manifest = Manifest(*_MANIFEST.unpack(data))
+        max_bytes = min(MAX_BYTES, MAX_PARTS * manifest.part_bytes)
+        if 0 < manifest.size_bytes <= max_bytes and not manifest.part_bytes % PIECE_BYTES:
+            return manifest
+    raise SerializationError("stored bytes are not a valid manifest")
+
+
+def read_part(data: bytes) -> Part:
+    """The reverse of `Part.pack`. SerializationError if the bytes describe no valid part."""
+    try:
+        part = Part._make((*_PART.unpack_from(data), key := data[_PART.size :]))
+        has_key = key[0] <= MAX_USER_NAMESPACE_BYTES and 0 < len(key) - 1 - key[0] <= MAX_KEY_BYTES
+    except (StructError, IndexError):
+        has_key = False
+    if not has_key or not 0 < part.size_bytes <= MAX_BYTES - part.offset:
+        raise SerializationError("not a valid description of a part")
+    return part
+
+
+def lease_key(id: bytes) -> bytes:
+    """The encoded key of the writer's lease."""
+    return PREFIX + id.hex().encode()
+
+
+def pieces(start: int, end: int) -> range:
+    """The positions at which the pieces between these two begin; its step is their size."""
+    return range(start, end, PIECE_BYTES)
+
+
+def bytes_of(piece_count: int) -> int:
+    return piece_count * PIECE_BYTES

@@ -1,0 +1,59 @@
+"""Which members should have a part, and where to look for it. Pure; clients and nodes share it.
+
+A part belongs on the holders of its slot. If one of them cannot take it, the next member on the
+slot's preference list stands in, and hands it over later: the sloppy quorum and hinted handoff of
+G. DeCandia et al.: Dynamo. SOSP 2007, 4.6. Parts are immutable, so this costs no consistency.
+"""
+
+from __future__ import annotations
+
+from xxhash import xxh3_64_intdigest
+
+from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of
+from tiercluster.tiermap import Member, NodeState, Tier, TierMap
+
+from .parts import Part
+
+
+def slot_of_part(part: Part) -> int:
+    return xxh3_64_intdigest(part.id, part.number) % SLOTS
+
+
+def takes_parts(member: Member) -> bool:
+    """Whether the member's disk is in service, and neither is about to leave."""
+    is_staying = (member.serves or member.is_backfilling) and not member.stopping
+    return is_staying and member.tier(Tier.COLD).is_usable
+
+
+class Placement:
+    """The placement of parts under one map."""
+
+    def __init__(self, tier_map: TierMap) -> None:
+        self.map = tier_map
+        self._holders, self._ring = holders(tier_map), ring_of(tier_map)
+        self.up = {member.id: member for member in tier_map.members if member.state is NodeState.UP}
+        self._open = {node for node, member in self.up.items() if takes_parts(member)}
+
+    def holders(self, part: Part) -> tuple[str, ...]:
+        return self._holders[slot_of_part(part)]
+
+    def members(self, part: Part) -> list[str]:
+        """All members that are UP, in the order in which they are likely to have the part."""
+        slot = slot_of_part(part)
+        ranked = dict.fromkeys((*self._holders[slot], *self._ring.preference(slot), *self.up))
+        return [node for node in ranked if node in self.up]
+
+    def takers(self, part: Part) -> list[str]:
+        """Those of `members` that accept new parts."""
+        return [node for node in self.members(part) if node in self._open]
+
+    def search_order(self, part: Part) -> list[str]:
+        """The members that must say, one after the other, that they lack the part, before it
+        counts as lost."""
+        # Under one map, a member drops its copy only for members ahead of it. So the search ends
+        # by going backwards. With only the way forwards:
+        # 1. We ask the holder, which has not got the part yet.
+        # 2. The member that stood in for it hands the part over, and drops its own copy.
+        # 3. We ask that member, and conclude that nobody has the part.
+        members = self.members(part)
+        return members + members[-2::-1]

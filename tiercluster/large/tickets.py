@@ -1,0 +1,60 @@
+"""What opens a channel (`channels.py`), and the memory of the members to which none could be."""
+
+from __future__ import annotations
+
+from struct import Struct
+from typing import NamedTuple
+
+from tiercluster.errors import ProtocolError
+
+# Neither a record of TLS nor a valid frame of the direct port begins like this.
+MAGIC = b"PART\xff\xff\xff\x01"
+NUMBER_BYTES = SECRET_BYTES = 16
+PREAMBLE_BYTES = len(MAGIC) + NUMBER_BYTES
+MIN_DETOUR_S, MAX_DETOUR_S = 1.0, 300.0
+MAX_DETOURS = 4096
+
+_HEAD = Struct(f">H{NUMBER_BYTES}s{SECRET_BYTES}s")
+
+
+class Ticket(NamedTuple):
+    """``port``: the member's direct port. ``fingerprint``: the SHA-256 of its certificate; empty
+    for plain TCP."""
+
+    port: int
+    number: bytes
+    secret: bytes
+    fingerprint: bytes
+
+    def pack(self) -> bytes:
+        return _HEAD.pack(*self[:-1]) + self.fingerprint
+
+
+def read_ticket(data: bytes) -> Ticket:
+    """ProtocolError if the bytes are not a ticket."""
+    if len(data) < _HEAD.size:
+        raise ProtocolError("the ticket for a transfer is cut off")
+    return Ticket._make((*_HEAD.unpack_from(data), data[_HEAD.size :]))
+
+
+class Detours:
+    """The members whose direct port could not be reached, as behind a firewall. Their bytes go over
+    ZeroMQ and through the shard, for a time that doubles with each failure. Threads may share it:
+    a lost update costs one more try."""
+
+    def __init__(self) -> None:
+        self._by_node: dict[str, tuple[float, float]] = {}  # the end of the detour, and its length
+
+    def is_needed(self, node: str, now: float) -> bool:
+        return now < self._by_node.get(node, (now, 0.0))[0]
+
+    def note(self, node: str, now: float, *, was_opened: bool) -> None:
+        """Record the result of a try to open a channel."""
+        if was_opened:
+            self._by_node.pop(node, None)
+        elif not self.is_needed(node, now):
+            if len(self._by_node) >= MAX_DETOURS:
+                self._by_node.clear()
+            last_s = self._by_node.get(node, (now, 0.0))[1]
+            length_s = min(max(2 * last_s, MIN_DETOUR_S), MAX_DETOUR_S)
+            self._by_node[node] = now + length_s, length_s

@@ -1,0 +1,361 @@
+"""Writing a large value: its parts go to their holders, and then one small write makes it visible.
+
+    take a lease --> for each part and holder: reserve room, send --> are they all still there?
+                 --> the manifest --> give the lease up
+
+The manifest is an ordinary entry, so whatever holds for a key holds for the whole value. No client
+ever deletes a part: nodes remove those that have neither a lease nor a manifest.
+"""
+
+from __future__ import annotations
+
+import os
+from bisect import bisect_right
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import accumulate
+from math import inf
+
+from tiercluster.cluster.protocol.messages import (
+    Evicts,
+    Kind,
+    Mode,
+    MovePart,
+    PartState,
+    StatusQuery,
+    Use,
+    Via,
+)
+from tiercluster.cluster.protocol.node_status import decode_status
+from tiercluster.cluster.session.operations import (
+    DeleteOp,
+    NodeOp,
+    Operation,
+    StoreOp,
+    TouchOp,
+    check,
+)
+from tiercluster.cluster.session.steps import Procedure, with_deadline
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable, ValueTooLarge
+from tiercluster.tiermap import NodeState
+from tiercluster.values.sections import Buffer
+from tiercluster.values.serialization import (
+    MANIFEST,
+    RAW_FLAGS,
+    Large,
+    Metadata,
+    in_envelope,
+    in_one_entry,
+)
+
+from .channels import Channel
+from .part_files import PartFile
+from .parts import ID_BYTES, PART_PIECES, Manifest, Part, bytes_of, lease_key, pieces
+from .transfer import MAX_CHANNELS, Access, Job, Transfer
+
+LEASE_S = 30.0  # after which the parts of a writer that has crashed are removed
+RENEW_S = 10.0
+DISK_SHARE = 0.8  # of the disks, the most that one value may take
+MIN_DISK_PIECES = 16  # a smaller disk does not count
+MIN_DISK_PARTS = 8  # parts are smaller if a disk would hold fewer, so that they can fill it
+
+NO_DISK = "no disk could store a part of the value: they are failing, drained or too full"
+LOST = "a part of the value was lost or evicted before the rest was stored"
+NOT_WORTH = "the disk is full of values that would take much longer to compute again"
+GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
+
+Commit = Callable[[bytes], Procedure[int]]  # stores an envelope; returns its version, or 0
+
+
+class NotKept(Unavailable):
+    """The cluster answers, but has not kept all of a value."""
+
+
+def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
+    """Send the value, and return what ``commit`` does. Raises as the methods of `Upload`."""
+    upload = Upload(access, encoded_key, value.metadata)
+    try:
+        yield from upload.expect(value.size_bytes)
+        yield from upload.send(value.buffers, is_all=True)
+        return (yield from upload.finish(value.flags, commit))
+    except (NotKept, ValueTooLarge):
+        # A local client makes files of values that memory could hold, too.
+        if (entry := in_one_entry(value)) is None:
+            raise
+    return (yield from commit(entry))
+
+
+class _Content:
+    """Buffers as one sequence of bytes, which begins at ``offset`` in its value."""
+
+    def __init__(self, buffers: Sequence[Buffer], offset: int) -> None:
+        self._buffers = buffers
+        self._starts = list(accumulate(map(len, buffers), initial=offset))
+        self.end = self._starts[-1]
+
+    def views(self, start: int, end: int) -> Iterator[memoryview]:
+        """The bytes between these positions in the value, without a copy."""
+        index = bisect_right(self._starts, start) - 1
+        while (first := self._starts[index]) < end:
+            yield memoryview(self._buffers[index])[max(start - first, 0) : end - first]
+            index += 1
+
+
+@dataclass(slots=True)
+class _Outgoing:
+    """A part that is being sent.
+
+    Attributes:
+        written: By member, the bytes that it has confirmed; it has reserved the room.
+        farthest: By member, the most bytes that one try has moved. Only more is progress.
+        refused: The members that have no disk or no room for the part.
+    """
+
+    part: Part
+    content: _Content
+    written: dict[str, int] = field(default_factory=dict)
+    farthest: Counter[str] = field(default_factory=Counter)
+    refused: set[str] = field(default_factory=set)
+
+    def views(self, start: int, end: int) -> Iterator[memoryview]:
+        return self.content.views(self.part.offset + start, self.part.offset + end)
+
+    def send(self, channel: Channel) -> None:
+        for view in self.views(0, self.part.size_bytes):
+            channel.send(view)
+        channel.expect()
+
+    def write(self, start: int, end: int, file: PartFile) -> None:
+        for at in pieces(start, end):
+            file.write(at, self.views(at, min(at + bytes_of(1), end)))
+        if end == self.part.size_bytes:
+            os.fchmod(file.descriptor, 0o400)  # a write in place would change its readers' arrays
+
+
+class Upload:
+    """A value on its way to the cluster. ``pause_s``: how long the caller may take between two
+    calls.
+
+    ValueTooLarge if the cluster's disks are too small, `NotKept` if they have not kept all of it.
+    After any error it is of no further use."""
+
+    _transfer: Transfer  # from the first message on
+
+    def __init__(
+        self, access: Access, encoded_key: bytes, metadata: Metadata, pause_s: float = 0.0
+    ) -> None:
+        self._access, self._key, self._metadata = access, encoded_key, metadata
+        self._id = os.urandom(ID_BYTES)
+        self._lease = lease_key(self._id)
+        self._lease_s, self._pause_s = LEASE_S + 3 * access.timeout, pause_s
+        self._renewed_at = -inf
+        self._disks: _Disks | None = None  # from the first message on
+        self.size_bytes = self._part_bytes = 0
+
+    def expect(self, size_bytes: int) -> Procedure[None]:
+        """Take the lease, and check that the cluster's disks could hold this many bytes."""
+        return self._or_abandon(self._expect(size_bytes))
+
+    def send(self, buffers: Sequence[Buffer], *, is_all: bool = False) -> Procedure[None]:
+        """Append to the value, without copying the bytes. All calls but the last must bring the
+        same number of pieces, a power of two. ``is_all``: this is the only call."""
+        return self._or_abandon(self._send(_Content(buffers, self.size_bytes), is_all))
+
+    def renew_if_due(self) -> Procedure[None]:
+        if self._disks is not None and monotonic() >= self._renewed_at + RENEW_S:
+            yield from self._renew(self._lease_s + self._pause_s)
+
+    def finish(self, flags: int, commit: Commit) -> Procedure[int]:
+        manifest = Manifest(flags, self.size_bytes, self._part_bytes, self._id)
+        yield from self._or_abandon(self._confirm(manifest))
+        # If this fails the lease is left to expire, because the manifest may still arrive.
+        storing = commit(in_envelope(manifest.pack(), MANIFEST, self._metadata))
+        version = yield from with_deadline(self._renewed_at + self._lease_s - RENEW_S, storing)
+        yield from self.abandon()
+        return version
+
+    def abandon(self) -> Procedure[None]:
+        """Give up the lease, so that the parts stay only if they have a manifest."""
+        if self._disks is not None:
+            with suppress(TierclusterError):  # it expires
+                yield DeleteOp((self._lease,))
+
+    # --- the lease --------------------------------------------------------------------------------
+
+    def _or_abandon(self, procedure: Procedure[None]) -> Procedure[None]:
+        try:
+            yield from procedure
+        except GeneratorExit:  # no further steps will be run
+            raise
+        except BaseException as error:
+            if isinstance(error, NotKept | ValueTooLarge) or not isinstance(error, Exception):
+                yield from self.abandon()  # else the cluster fails, and would take another timeout
+            raise
+
+    def _expect(self, size_bytes: int) -> Procedure[None]:
+        if self._disks is None:
+            self._renewed_at, lease_s = monotonic(), self._lease_s + self._pause_s
+            take = StoreOp(Mode.SET, (self._lease,), (b"",), RAW_FLAGS, lease_s)
+            take.is_transfer = True
+            yield take
+            if not take.versions[0]:
+                raise NotKept(NO_DISK)
+            self._disks, self._transfer = _Disks(take), Transfer(self._access, take.router)
+        yield from self._disks.require(size_bytes)
+
+    def _confirm(self, manifest: Manifest) -> Procedure[None]:
+        if not (yield from self._transfer.is_whole(self._key, manifest, Use.NONE)):
+            raise NotKept(LOST)
+        # The lease must have lasted until now, and must outlast the call that stores the manifest:
+        # 1. This process is paused, and its lease expires. A node finds no manifest either.
+        # 2. We go on, and find all parts there.
+        # 3. That node removes its parts, and we acknowledge a value that nobody can read.
+        yield from self._renew(self._lease_s)
+
+    def _renew(self, lease_s: float) -> Procedure[None]:
+        self._renewed_at, touch = monotonic(), TouchOp((self._lease,), lease_s)
+        yield touch
+        self._transfer.use_router(touch.router)
+        if not touch.found[0]:
+            raise NotKept(GIVEN_UP)
+
+    # --- the parts --------------------------------------------------------------------------------
+
+    def _send(self, content: _Content, is_all: bool) -> Procedure[None]:
+        yield from self._expect(content.end)
+        self._part_bytes = self._part_bytes or self._choose_part_bytes(content.end, is_all)
+        manifest = Manifest(0, content.end, self._part_bytes, self._id)
+        numbers = manifest.numbers[self.size_bytes // self._part_bytes :]
+        self.size_bytes, going = content.end, list[_Outgoing]()
+        self._transfer.note_progress()
+        while (going := [one for one in going if self._lacking(one)]) or numbers:
+            fresh = numbers[: MAX_CHANNELS - len(going)]
+            going += [_Outgoing(manifest.part(self._key, number), content) for number in fresh]
+            numbers = numbers[len(fresh) :]
+            yield from self._transfer.next_round()
+            yield from self._transfer.update_map()
+            yield from self.renew_if_due()
+            yield from self._round(going)
+
+    def _choose_part_bytes(self, size_bytes: int, is_all: bool) -> int:
+        """A local value is one part, so that it can be mapped. Others have parts of equal size."""
+        assert self._disks is not None
+        count, most = len(pieces(0, size_bytes)), self._disks.part_pieces
+        if not is_all:
+            return bytes_of(min(count, most))
+        part_count = 1 if self._access.local else -(-count // most)
+        return bytes_of(-(-count // part_count))
+
+    def _lacking(self, outgoing: _Outgoing) -> list[str]:
+        """The members to which the part is still to be sent. It needs as many copies as the map
+        says, unless fewer members take it."""
+        part, placement = outgoing.part, self._transfer.placement
+        have = [node for node, size in outgoing.written.items() if size == part.size_bytes]
+        takers = [n for n in placement.takers(part) if n not in outgoing.refused and n not in have]
+        if not have and not takers:
+            raise NotKept(NO_DISK)
+        holders = {*have, *takers}.intersection(placement.holders(part))
+        count = max(placement.map.copies, len(holders)) - len(have)
+        # Holders beyond the usual number are not worth waiting for: the others will copy it there.
+        needed = max(placement.map.copies - len(have), 0)
+        chosen = self._transfer.best_first(takers)[: max(count, 0)]
+        return chosen[:needed] + [n for n in chosen[needed:] if not self._transfer.has_failed(n)]
+
+    def _round(self, going: list[_Outgoing]) -> Procedure[None]:
+        jobs: list[tuple[Job, _Outgoing]] = []
+        for outgoing in going:
+            for node in self._lacking(outgoing)[: MAX_CHANNELS - len(jobs)]:
+                if job := (yield from self._step(node, outgoing)):
+                    jobs.append((job, outgoing))
+        yield from self._transfer.run([job for job, _ in jobs])
+        for job, outgoing in jobs:
+            self._note_moved(job.node, outgoing, job.moved_bytes)
+            if job.error is None:
+                outgoing.written[job.node] = outgoing.part.size_bytes
+
+    def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
+        """Get the job that sends the part to this member, or else move its next bytes. The first
+        request only reserves the room."""
+        part, via, body = outgoing.part, self._transfer.via(node), b""
+        start = end = outgoing.written.get(node, 0)
+        if via is Via.CHANNEL:
+            start, end = 0, part.size_bytes
+        elif node in outgoing.written and via is Via.RELAY:
+            end = min(start + bytes_of(1), part.size_bytes)
+            body = b"".join(outgoing.views(start, end))
+        elif node in outgoing.written:
+            end = min(start + bytes_of(PART_PIECES), part.size_bytes)
+            write = partial(outgoing.write, start, end)
+            if not (yield from self._transfer.use_file(part, os.O_WRONLY, write)):
+                return None
+        evicts = Evicts.IF_WORTH_IT if self._metadata.is_optional else Evicts.ALWAYS
+        cost = self._metadata.cost_s / self.size_bytes
+        fields = MovePart(part.pack(), start, end, via, True, evicts, cost)
+        answer, _ = yield from self._transfer.move(node, fields, body)
+        if answer.state == PartState.READY and via is Via.CHANNEL:
+            return self._transfer.job(node, answer.ticket, outgoing.send)
+        self._note_answer(node, outgoing, answer.state, answer.written)
+        return None
+
+    def _note_answer(self, node: str, outgoing: _Outgoing, state: int, written: int) -> None:
+        if state in (PartState.READY, PartState.STORED):
+            check(outgoing.part.has_range(0, written), "bytes written")
+            is_first = node not in outgoing.written and not self._transfer.has_failed(node)
+            if is_first or written > outgoing.written.get(node, 0):
+                self._transfer.note_progress()
+            outgoing.written[node] = written
+        elif state == PartState.ABSENT:  # its reservation has ended
+            outgoing.written.pop(node, None)
+        elif state in (PartState.NO_DISK, PartState.NO_ROOM):
+            outgoing.refused.add(node)
+            self._transfer.note_progress()
+        elif state in (PartState.ENDED, PartState.NOT_WORTH_IT):
+            raise NotKept(LOST if state == PartState.ENDED else NOT_WORTH)
+
+    def _note_moved(self, node: str, outgoing: _Outgoing, moved_bytes: int) -> None:
+        if moved_bytes > outgoing.farthest[node]:
+            outgoing.farthest[node] = moved_bytes
+            self._transfer.note_progress()
+
+
+class _Disks:
+    """What the cluster's disks could hold. Only as many members are asked as a value needs, most
+    often the one that has just answered ``first``."""
+
+    def __init__(self, first: Operation) -> None:
+        assert first.router is not None
+        members = sorted(first.router.members, key=lambda member: member.id != first.answered_by)
+        self._unasked = [member.id for member in members if member.state is NodeState.UP][::-1]
+        self._copies, self._count = first.router.tier_map.copies, len(members)
+        self._sizes: list[int] = []
+
+    @property
+    def part_pieces(self) -> int:
+        """The most pieces in a part, a power of two."""
+        smallest = min(filter(None, self._sizes), default=0) // bytes_of(MIN_DISK_PARTS)
+        return min(1 << smallest.bit_length() - 1, PART_PIECES) if smallest else PART_PIECES
+
+    def require(self, size_bytes: int) -> Procedure[None]:
+        while size_bytes > self._room(0) and self._unasked:
+            ask = NodeOp(Kind.STATUS, self._unasked.pop(), StatusQuery())
+            with suppress(Unavailable, DeadlineExceeded):
+                yield ask
+                size = decode_status(ask.result).tier("cold").capacity_bytes
+                self._sizes.append(size if size >= bytes_of(MIN_DISK_PIECES) else 0)
+        room = self._room(self._count - len(self._sizes))
+        if self._sizes and size_bytes > room:
+            raise ValueTooLarge(
+                f"the value is {size_bytes / 2**20:.0f} MiB or more, but this cluster's disks "
+                f"can store at most {room / 2**20:.0f} MiB per value: give its nodes a larger "
+                "--cold"
+            )
+
+    def _room(self, silent: int) -> float:
+        """The largest value that fits, in bytes. ``silent`` members, whose disk size is unknown,
+        are assumed to match the largest known disk."""
+        total = sum(self._sizes) + silent * max(self._sizes, default=0)
+        return total * DISK_SHARE / self._copies

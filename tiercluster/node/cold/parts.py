@@ -1,0 +1,295 @@
+"""The cold process's work on the files of parts. It runs in threads, so blocks never wait for it.
+
+    one thread           creates, unlinks and lists files, in the order of the commands
+    one for a transfer   moves pieces between a file and a channel, with a buffer of one piece
+    the watchdog         fails a transfer whose read or write of the disk does not return
+
+Each command is answered once. A thread owns its file and its channel; others only interrupt it.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import re
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager, suppress
+from functools import lru_cache
+from socket import socket
+from typing import TYPE_CHECKING
+
+from tiercluster.errors import ProtocolError
+from tiercluster.large.channels import Channel, NotOpened, connect
+from tiercluster.large.part_files import DamagedFile, PartFile
+from tiercluster.large.parts import SUFFIX, bytes_of, pieces, read_part
+from tiercluster.large.tickets import MAGIC, read_ticket
+from tiercluster.node.cold_messages import (
+    MAX_TRANSFERS,
+    ColdAnswer,
+    ColdCreatePart,
+    ColdFailed,
+    ColdListParts,
+    ColdMovePart,
+    ColdPartCommand,
+    ColdPartDone,
+    ColdRemoveParts,
+)
+from tiercluster.node.failures import Failure, FailureKind, from_oserror
+from tiercluster.node.tiers.injected_faults import Faults
+
+from .directory import NAME
+from .disk import Flusher, drop_cached
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+MAX_THREADS = 2 * MAX_TRANSFERS  # with those that were given up, and still hang at the disk
+WATCH_S = 0.1  # between two looks of the watchdog, and of an injected delay
+DISK_S = 5.0  # for one piece; clients have turned to another node long before
+IDLE_S = 10.0  # without a byte from the other side
+PIECE_S = 60.0  # for the other side to send or take one piece
+FLUSHED_PIECES = 4  # at a time
+
+_FILE_NAME = re.compile(rf"[0-9a-f]+-[0-9]+{re.escape(SUFFIX)}")
+_SHED = Failure(FailureKind.SHED, "too many transfers")
+_HUNG = Failure(FailureKind.TIMEOUT, f"a read or write of a part has taken over {DISK_S:g} s")
+
+
+class PartWorkers:
+    """For the main thread. ``send`` takes the answers, from any thread."""
+
+    def __init__(self, directory: str, send: Callable[[ColdAnswer], None]) -> None:
+        self.directory, self.send = directory, send
+        self.faults, self.flusher = Faults(self._delay), Flusher()
+        self._in_order = ThreadPoolExecutor(1, "parts")
+        self._transfers: list[_Transfer] = []  # replaced, never changed: the watchdog reads it
+        self._has_begun = threading.Event()
+        threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
+
+    def carry_out(self, command: ColdPartCommand, connection: socket | None) -> None:
+        if not isinstance(command, ColdMovePart):
+            self._in_order.submit(self._change_directory, command)
+            return
+        transfer = _Transfer(self, command, connection)
+        running = [one for one in self._transfers if one.thread.is_alive()]
+        with suppress(RuntimeError):  # the system allows no more threads
+            if len(running) < MAX_THREADS:
+                transfer.thread.start()
+                self._transfers = [*running, transfer]
+                self._has_begun.set()
+                return
+        transfer.refuse()
+
+    def finish(self) -> None:
+        """End all transfers, and wait until no file is open."""
+        for transfer in self._transfers:
+            transfer.interrupt()
+        for transfer in self._transfers:
+            transfer.thread.join()
+        self._in_order.submit(self.flusher.wait).result()
+        with suppress(OSError):  # a part that was not written fails its checksums
+            self.flusher.check()
+
+    def _change_directory(self, command: ColdCreatePart | ColdRemoveParts | ColdListParts) -> None:
+        names = ""
+        try:
+            self.faults.before_io(writes=isinstance(command, ColdCreatePart))
+            match command:
+                case ColdCreatePart():
+                    self._create(command)
+                case ColdRemoveParts():
+                    for name in command.names.split():
+                        self._unlink(name)
+                case ColdListParts():
+                    names = " ".join(filter(_FILE_NAME.fullmatch, os.listdir(self.directory)))
+        except OSError as error:
+            self.send(ColdFailed(command.token, from_oserror(error), 0.0))
+        else:
+            self.send(ColdPartDone(command.token, names.encode()))
+
+    def _create(self, command: ColdCreatePart) -> None:
+        part = read_part(command.part)
+        self._unlink(part.name)  # never reuse a file: somebody may have mapped it
+        flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL
+        descriptor = os.open(os.path.join(self.directory, part.name), flags, 0o600)
+        try:
+            PartFile(part, descriptor).allocate()
+        except OSError:
+            self._unlink(part.name)  # at once: it may have taken the last free block
+            raise
+        finally:
+            os.close(descriptor)
+
+    def _unlink(self, name: str) -> None:
+        with suppress(FileNotFoundError):
+            os.unlink(os.path.join(self.directory, name))
+
+    def _watch(self) -> None:
+        """It counts its own looks, not the time, so a pause of the process is nobody's fault."""
+        while self._has_begun.wait():
+            self._has_begun.clear()
+            while running := [one for one in self._transfers if one.thread.is_alive()]:
+                time.sleep(WATCH_S)
+                for transfer in running:
+                    transfer.watch()
+
+    def _delay(self, seconds: float) -> None:
+        """An injected delay. It ends early when its plan is over or replaced."""
+        plan = self.faults.plan
+        while self.faults.plan is plan and seconds > 0:
+            time.sleep(min(seconds, WATCH_S))
+            seconds -= WATCH_S
+
+    def failure_of(self, error: OSError) -> Failure:
+        """A missing file or a bad sector costs only its part, if the disk as a whole is there."""
+        is_of_file = error.errno in (errno.ENOENT, errno.EIO) and self._is_disk_readable()
+        is_damage = is_of_file or isinstance(error, DamagedFile)
+        return Failure(FailureKind.CORRUPT, str(error)) if is_damage else from_oserror(error)
+
+    def _is_disk_readable(self) -> bool:
+        with suppress(OSError), open(os.path.join(self.directory, NAME), "rb", 0) as identity:
+            drop_cached(identity.fileno())
+            return bool(identity.read()) and self.faults.plan is None
+        return False
+
+
+class _DiskError(Exception):
+    """Tells a failure of the disk from one of the channel, which is an OSError too."""
+
+
+class _Transfer:
+    """One `ColdMovePart`, and its thread."""
+
+    def __init__(
+        self, workers: PartWorkers, order: ColdMovePart, connection: socket | None
+    ) -> None:
+        self._workers, self._order, self._part = workers, order, read_part(order.part)
+        self._channel = None if connection is None else Channel(connection)
+        self._lock = threading.Lock()  # so that a channel is not closed while it is interrupted
+        self._is_answered = self._is_at_disk = self._is_interrupted = False
+        self._waited_s = 0.0
+        self.thread = threading.Thread(target=self._run, name="transfer", daemon=True)
+
+    # --- for other threads ------------------------------------------------------------------------
+
+    def refuse(self) -> None:
+        self._answer(_SHED)
+        self._close()
+
+    def watch(self) -> None:
+        self._waited_s += WATCH_S
+        if self._is_at_disk and self._waited_s > DISK_S:
+            self._answer(_HUNG)
+            self.interrupt()
+        elif self._waited_s > PIECE_S:
+            self.interrupt()
+
+    def interrupt(self) -> None:
+        with self._lock:
+            self._is_interrupted = True
+            if self._channel is not None:
+                self._channel.interrupt()
+
+    def _answer(self, outcome: ColdPartDone | Failure) -> None:
+        with self._lock:
+            was_answered, self._is_answered = self._is_answered, True
+        if isinstance(outcome, Failure) and not was_answered:
+            self._workers.send(ColdFailed(self._order.token, outcome, 0.0))
+        elif isinstance(outcome, ColdPartDone) and not was_answered:
+            self._workers.send(outcome)
+
+    def _close(self) -> None:
+        with self._lock:
+            channel, self._channel = self._channel, None
+        if channel is not None:
+            channel.close()
+
+    # --- its own thread ---------------------------------------------------------------------------
+
+    def _run(self) -> None:
+        """The shard is answered before the channel closes, so it knows when the caller returns."""
+        was_opened = True
+        with ExitStack() as stack:
+            try:
+                self._open_channel(stack)
+                self._move(self._open_file(stack))
+            except _DiskError as error:
+                self._answer(error.args[0])
+            except (OSError, ProtocolError) as error:
+                was_opened = not isinstance(error, NotOpened | ProtocolError)
+            finally:
+                self._answer(ColdPartDone(self._order.token, b"", False, was_opened))
+                self._close()
+
+    def _open_channel(self, stack: ExitStack) -> None:
+        order = self._order
+        if order.to:
+            channel = connect(order.to, read_ticket(order.ticket), IDLE_S)
+            self._channel = stack.enter_context(channel)
+        elif self._channel is not None:
+            tls = _server_context(order.identity) if order.identity else None
+            self._channel.accept(tls, read_ticket(order.ticket).secret, IDLE_S)
+
+    def _open_file(self, stack: ExitStack) -> PartFile:
+        path = os.path.join(self._workers.directory, self._part.name)
+        with self._at_disk():
+            descriptor = os.open(path, os.O_WRONLY if self._order.is_write else os.O_RDONLY)
+        stack.callback(os.close, descriptor)
+        return PartFile(self._part, descriptor)
+
+    def _move(self, file: PartFile) -> None:
+        order, channel = self._order, self._channel
+        buffer = memoryview(order.data or bytearray(min(order.end - order.start, bytes_of(1))))
+        for start in pieces(order.start, order.end):
+            piece = buffer[: order.end - start]
+            if channel and order.is_write:
+                channel.receive(piece)
+            (self._write if order.is_write else self._read)(file, start, piece)
+            if channel and not order.is_write:
+                channel.send(piece)
+        if channel and order.to:
+            channel.expect()
+        self._answer(ColdPartDone(order.token, b"" if channel or order.is_write else bytes(buffer)))
+        if channel and order.is_write:
+            channel.send(MAGIC)
+
+    def _read(self, file: PartFile, start: int, piece: memoryview) -> None:
+        with self._at_disk():
+            self._workers.faults.before_io(writes=False)
+            file.read(start, piece)
+            if self._workers.faults.after_read(piece) is not piece:
+                raise DamagedFile(f"{self._part.name} is corrupt (injected)")
+
+    def _write(self, file: PartFile, start: int, piece: memoryview) -> None:
+        flusher, end = self._workers.flusher, start + len(piece)
+        with self._at_disk():
+            self._workers.faults.before_io(writes=True)
+            flusher.check()
+            file.write(start, (piece,))
+        first, is_last = start - start % bytes_of(FLUSHED_PIECES), end == self._part.size_bytes
+        if is_last or not end % bytes_of(FLUSHED_PIECES):
+            flusher.add(file.descriptor, first, end - first, is_last=is_last)
+
+    @contextmanager
+    def _at_disk(self) -> Iterator[None]:
+        if self._is_interrupted and self._channel is not None:
+            raise ConnectionAbortedError
+        self._waited_s, self._is_at_disk = 0.0, True
+        try:
+            yield
+        except OSError as error:
+            is_write = self._order.is_write
+            failure = from_oserror(error) if is_write else self._workers.failure_of(error)
+            raise _DiskError(failure) from error
+        finally:
+            self._is_at_disk, self._waited_s = False, 0.0
+
+
+@lru_cache(1)
+def _server_context(identity: bytes) -> SSLContext:
+    from tiercluster.cluster.net.tls import server_context  # noqa: PLC0415 - slow to import
+
+    return server_context(identity)

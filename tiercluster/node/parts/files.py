@@ -1,0 +1,195 @@
+"""The shard's orders to the cold process about the files of parts, and what their outcomes mean.
+
+Each outcome counts for or against the cold tier, like that of a block. A failure of the network
+does not.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from tiercluster.cluster.protocol.messages import PartState
+from tiercluster.large.parts import Part
+from tiercluster.large.placement import Placement, takes_parts
+from tiercluster.node.cold_messages import (
+    ColdCreatePart,
+    ColdListParts,
+    ColdMovePart,
+    ColdPartDone,
+    ColdRemoveParts,
+)
+from tiercluster.node.entries.cold_queue import ColdQueue, ColdResult
+from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.failover.recovery import FailedOperation, Recovery
+from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.map_view import MapView
+from tiercluster.node.tiers.entry import COLD
+
+from .table import HeldPart
+from .tasks import Done
+
+# The cold process itself notices a read or write that hangs, and a peer that is idle. These are
+# only for a process that has stopped answering.
+DIRECTORY_S, TRANSFER_S = 30.0, 3600.0
+LISTING_AGAIN_S = 5.0
+ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
+
+
+class PartFiles:
+    """``is_starting``: whether it is still open what the disk holds. ``moving``: the transfers
+    under way."""
+
+    def __init__(
+        self,
+        view: MapView,
+        store: EntryStore,
+        queue: ColdQueue,
+        recovery: Recovery,
+        is_starting: Callable[[], bool],
+    ) -> None:
+        self._view, self._store, self._queue, self._recovery = view, store, queue, recovery
+        self._table, self._tier = store.parts, store.tier_health.tiers[COLD]
+        self.is_starting = is_starting
+        self._placement: Placement | None = None
+        self._list_at = 0.0
+        self.moving = 0
+
+    # --- what this node can do now ----------------------------------------------------------------
+
+    @property
+    def placement(self) -> Placement:
+        if self._placement is None or self._placement.map is not self._view.map:
+            self._placement = Placement(self._view.map)
+        return self._placement
+
+    @property
+    def is_readable(self) -> bool:
+        return self._tier.is_readable and not self._store.is_sealed
+
+    @property
+    def takes_parts(self) -> bool:
+        me = self._view.me
+        is_member = me is not None and bool(self._view.incarnation) and takes_parts(me)
+        return is_member and self._tier.is_usable and self.is_readable and not self.is_starting()
+
+    def state_of(self, part: Part) -> PartState:
+        held = self._table.held.get(part)
+        if self.is_starting() and not self._tier.is_barred:
+            return PartState.BUSY
+        if held is None:
+            return PartState.ENDED if self._table.has_ended(part.id) else PartState.ABSENT
+        if not self.is_readable:
+            return PartState.OUT
+        return PartState.STORED if held.is_stored else PartState.ARRIVING
+
+    # --- one part ---------------------------------------------------------------------------------
+
+    def create(self, held: HeldPart, done: Done, now: float) -> None:
+        """Create the file of a part that was just reserved. ``done`` is as for `move`."""
+        self.unlink(now)
+        self._submit(ColdCreatePart(0, held.part.pack()), held, True, done, now)
+
+    def move(self, held: HeldPart, order: ColdMovePart, done: Done, now: float) -> bool:
+        """A `Call` that reads or writes. Its result is a `ColdPartDone`; None if the disk has
+        failed, or the part was removed meanwhile."""
+        if is_possible := held in self._table and self.is_readable:
+            self._submit(order, held, order.is_write, done, now)
+        return is_possible
+
+    def _submit(
+        self,
+        order: ColdCreatePart | ColdMovePart,
+        held: HeldPart,
+        is_write: bool,
+        done: Done,
+        now: float,
+    ) -> None:
+        operation = FailedOperation(is_write, self._tier.breaker.epoch, self._recovery.begun(COLD))
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            self.moving, held.writes = self.moving - 1, held.writes - is_write
+            held.written_at = now if is_write else held.written_at
+            if held in self._table and isinstance(outcome, Failure):
+                self._failed(held, outcome, operation, now)
+            elif held in self._table and isinstance(outcome, ColdPartDone):
+                self._succeeded(held, order, outcome, operation, now)
+                return done(outcome, now)
+            return done(None, now)
+
+        self.moving, held.writes = self.moving + 1, held.writes + is_write
+        has_channel = isinstance(order, ColdMovePart) and order.ticket
+        deadline_s = TRANSFER_S if has_channel else DIRECTORY_S
+        self._queue.submit(lambda token: replace(order, token=token), finish, now, deadline_s)
+
+    def _succeeded(
+        self,
+        held: HeldPart,
+        order: ColdCreatePart | ColdMovePart,
+        outcome: ColdPartDone,
+        operation: FailedOperation,
+        now: float,
+    ) -> None:
+        is_write, held.has_file = operation.is_write, True
+        # A disk that creates files and then cannot write them must not look half healthy.
+        if isinstance(order, ColdCreatePart):
+            self._recovery.succeeded(COLD, is_write, now)
+        elif outcome.is_complete:
+            self._recovery.succeeded(COLD, is_write, now)
+            self._store.tier_health.succeeded(COLD, now, operation.breaker_epoch, is_write=is_write)
+            way = "part_bytes_direct" if order.ticket else "part_bytes_relayed"
+            self._table.counts[way] += order.end - order.start
+            if is_write:
+                self._table.note_written(held, order.end)
+
+    def _failed(
+        self, held: HeldPart, failure: Failure, operation: FailedOperation, now: float
+    ) -> None:
+        """The part goes first, so that a full disk is not credited with the room that it lacked."""
+        if not held.is_stored or failure.kind is FailureKind.CORRUPT:
+            self._table.counts["parts_lost"] += held.is_stored
+            self._table.remove(held)
+        self._recovery.failed(COLD, failure, now, operation)
+
+    # --- the directory ----------------------------------------------------------------------------
+
+    def tick(self, now: float) -> None:
+        table = self._table
+        for held in [one for one in table.arriving if not one.is_active(now, ABANDONED_S)]:
+            table.remove(held)
+        self.unlink(now)
+        if not self.is_readable:  # anything may happen to the files meanwhile
+            table.needs_listing = True
+        elif table.needs_listing and now >= self._list_at and not self.is_starting():
+            table.needs_listing, self._list_at = False, now + LISTING_AGAIN_S
+            self._list(now)
+
+    def unlink(self, now: float) -> None:
+        """Have the files of all removed parts unlinked, also on a disk that is out: it may be out
+        because it is full."""
+        table = self._table
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            table.needs_listing |= isinstance(outcome, Failure)
+
+        if names := " ".join(table.unlinked):
+            table.unlinked = []
+            self._queue.submit(lambda token: ColdRemoveParts(token, names), finish, now, TRANSFER_S)
+
+    def _list(self, now: float) -> None:
+        """Remove the files that the table lacks, and the parts whose files are missing."""
+        table = self._table
+        arriving, before = set(table.arriving), list(table.held.values())
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            if not isinstance(outcome, ColdPartDone):
+                table.needs_listing = True
+                return
+            names = set(outcome.data.decode().split())
+            for held in before:
+                if held.part.name not in names and held not in arriving and held in table:
+                    table.counts["parts_lost"] += 1
+                    table.remove(held)
+            table.unlinked += sorted(names - {part.name for part in table.held})
+
+        self._queue.submit(ColdListParts, finish, now, DIRECTORY_S)

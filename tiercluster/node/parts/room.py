@@ -1,0 +1,136 @@
+"""Makes room on the disk for a part. What is worth least goes first, and values go whole.
+
+1. values that have ended: those known as such, then those that the collector finds at once
+2. the log's dead bytes, and what it has beyond its share (`ColdTier.log_share`)
+3. live values, by their priority (`table.py`); the other members are told, and drop them too
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+
+from tiercluster.cluster.protocol.messages import (
+    MAX_FOUND_PARTS,
+    DropValues,
+    Evicts,
+    Kind,
+    PartState,
+)
+from tiercluster.large.parts import Part
+from tiercluster.node.effects import Outbox, ToPeer
+from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.map_view import MapView
+
+from .collector import Collector
+from .table import LargeValue, room_for
+
+COLLECTOR_S = 0.5  # the longest that a writer waits for the collector
+POLL_S = 1.0  # a writer that waits for room asks again within this time
+MAX_WAITING = 1024  # parts
+# An optional value may take 1 / HUGE_SHARE of the disk whatever it is worth, so that a cheap
+# function is cached, too. Beyond that it evicts nothing that is worth WORTH_FACTOR times as much.
+HUGE_SHARE = WORTH_FACTOR = 8
+
+
+class Room:
+    """``full_bytes``: the configured size of the disk tier."""
+
+    def __init__(
+        self,
+        view: MapView,
+        store: EntryStore,
+        collector: Collector,
+        outbox: Outbox,
+        full_bytes: int,
+    ) -> None:
+        self._view, self._collector, self._outbox = view, collector, outbox
+        self._table, self._disk, self._full_bytes = store.parts, store.packed.disk, full_bytes
+        self._waiting = OrderedDict[Part, tuple[float, float]]()  # the first and the last request
+        self._wanted_until = 0.0
+
+    def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
+        """READY if the part fits now; otherwise why not."""
+        disk, needed = self._disk, room_for(part)
+        disk.fit(is_calm=False, more_bytes=needed)
+        max_bytes = disk.capacity - disk.log_share(value.size_bytes + needed) - needed
+        if value.size_bytes > max_bytes:
+            return PartState.NO_ROOM
+        if not self._remove_ended(max_bytes):
+            if not self._has_waited(part, now):
+                return PartState.BUSY
+            if refusal := self._evict_for(value, needed, max_bytes, evicts, now):
+                return refusal
+        if disk.used_bytes + needed > disk.capacity:  # the log has to shrink first
+            disk.want(needed, value.size_bytes + needed)
+            self._wanted_until = now + POLL_S
+            return PartState.BUSY
+        self._waiting.pop(part, None)
+        disk.want(0, 0)
+        return PartState.READY
+
+    def tick(self, now: float) -> None:
+        """Give way to a log that has grown within its share, or to a limit that has sunk."""
+        disk = self._disk
+        if now >= self._wanted_until:
+            disk.want(0, 0)
+        if disk.used_bytes > disk.capacity:
+            self.shrink(disk.capacity - min(disk.size_bytes, disk.log_share()), now)
+
+    def shrink(self, max_bytes: int, now: float) -> None:
+        """Evict until the parts take no more than this. Other copies stay: their disks may not be
+        short of room."""
+        if not self._remove_ended(max_bytes):
+            self._evict(self._table.victims(self._disk.file_bytes - max_bytes, now))
+
+    def _remove_ended(self, max_bytes: int) -> bool:
+        """Remove ended values, even under their readers; True once the parts are within a size."""
+        for value in sorted(self._table.ended, key=lambda value: value.read_at):
+            if self._disk.file_bytes > max_bytes:
+                self._table.remove_value(value)
+        return self._disk.file_bytes <= max_bytes
+
+    def _has_waited(self, part: Part, now: float) -> bool:
+        """Whether the collector has had its chance since the part's writer began to wait."""
+        since, last = self._waiting.pop(part, (now, now))
+        since = since if now < last + POLL_S else now
+        self._waiting[part] = since, now
+        if len(self._waiting) > MAX_WAITING:
+            self._waiting.popitem(last=False)
+        return self._collector.has_looked(since, now) or now >= since + COLLECTOR_S
+
+    def _evict_for(
+        self, value: LargeValue, needed: int, max_bytes: int, evicts: int, now: float
+    ) -> PartState | None:
+        """Evict live values for a part of this one, or say why not."""
+        table, excess = self._table, self._disk.file_bytes - max_bytes
+        victims = table.victims(excess, now, value) if evicts != Evicts.NEVER else []
+        if sum([victim.size_bytes for victim in victims]) < excess:
+            return PartState.NO_ROOM
+        ranked = [victim for victim in victims if victim.id != value.previous]
+        is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._disk.capacity
+        is_cheap = any(table.worth(one) > WORTH_FACTOR * table.new_worth(value) for one in ranked)
+        # The clock does not pass the newcomer, which by its priority should have gone instead:
+        # 1. A cheap value evicts one of many equally costly ones, and the clock rises to theirs.
+        # 2. The next cheap value ranks above all of them, and evicts another. And so on.
+        table.age(min(value.priority, max([one.priority for one in ranked], default=0.0)))
+        if evicts == Evicts.IF_WORTH_IT and is_huge and is_cheap:
+            table.counts["large_values_not_admitted"] += 1
+            return PartState.NOT_WORTH_IT
+        self._evict(victims)
+        if self._disk.capacity >= self._full_bytes:  # a sick disk must not empty the healthy ones
+            self._drop_everywhere([victim.id for victim in victims])
+        return None
+
+    def _evict(self, victims: list[LargeValue]) -> None:
+        self._table.counts["large_values_evicted"] += len(victims)
+        for victim in victims:
+            self._table.remove_value(victim)
+
+    def _drop_everywhere(self, ids: list[bytes]) -> None:
+        """A member that misses this learns it when it next looks for a part of the value."""
+        for id in ids:
+            self._table.end(id)
+        for at in range(0, len(ids), MAX_FOUND_PARTS):
+            drop = DropValues(tuple(ids[at : at + MAX_FOUND_PARTS]))
+            for node in self._view.others_up:
+                self._outbox.append(ToPeer(node, Kind.DROP_VALUES, drop, b"", 0))

@@ -1,0 +1,279 @@
+"""The requests about parts. The shard decides whether and where; the cold process moves the bytes.
+
+    MovePart --a write of a new part--> room is made --> its file is created --.
+        |<---------------------------------------------------------------------'
+        |--by CHANNEL--> a ticket --its connection arrives--> the cold process takes that over
+        |--by RELAY--> the cold process reads or writes one piece --> the answer
+        '--by FILE--> the client of a local node has written the pieces itself
+
+These requests need no lease and no ownership: a part never changes, so any copy of it is right.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable
+from dataclasses import dataclass, field, replace
+
+from tiercluster.cluster.protocol.messages import (
+    Ack,
+    DropValues,
+    Evicts,
+    FindParts,
+    MovePart,
+    PartMoved,
+    PartState,
+    PartStates,
+    Refusal,
+    Status,
+    Use,
+    Via,
+)
+from tiercluster.errors import SerializationError
+from tiercluster.large.parts import PART_PIECES, Part, bytes_of, read_part
+from tiercluster.large.tickets import NUMBER_BYTES, Ticket
+from tiercluster.node.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
+from tiercluster.node.effects import Answer, Origin, Outbox
+from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.map_view import MapView
+from tiercluster.node.peer_requests import PeerRequests
+from tiercluster.node.settings import NodeSettings
+
+from .collector import Collector
+from .files import PartFiles
+from .replicator import WRITER_S, Replicator
+from .room import Room
+from .table import HeldPart
+
+TICKET_S = 3.0  # within which its connection must arrive
+COUNTERS = (
+    *("large_values_evicted", "large_values_collected", "large_values_lost"),
+    *("large_values_not_admitted", "parts_copied", "parts_lost"),
+    *("part_bytes_direct", "part_bytes_relayed", "transfers_deferred"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class ChannelOffer:
+    """What the shell knows about channels. ``port``: the direct port; 0: no channels are offered.
+    ``secret``: random, for tickets. ``identity``: the certificate and its key in PEM, and
+    ``fingerprint``, are empty without TLS."""
+
+    port: int = 0
+    secret: bytes = field(default=b"", repr=False)
+    fingerprint: bytes = b""
+    identity: bytes = field(default=b"", repr=False)
+
+
+class PartService:
+    """All that a shard does with parts. ``owner_of`` is for `Collector`, ``expected`` for
+    `Replicator`."""
+
+    def __init__(
+        self,
+        settings: NodeSettings,
+        view: MapView,
+        store: EntryStore,
+        files: PartFiles,
+        peers: PeerRequests,
+        outbox: Outbox,
+        owner_of: Callable[[int], str],
+        expected: Callable[[float], set[str]],
+    ) -> None:
+        self._settings, self._store, self._files, self._outbox = settings, store, files, outbox
+        self._table = table = store.parts
+        self.replicator = Replicator(view, table, files, peers, expected)
+        table.on_removal = self.replicator.forget
+        self._collector = Collector(table, files, self.replicator, peers, owner_of)
+        self._room = Room(view, store, self._collector, outbox, settings.cold.capacity_bytes)
+        self._offer = ChannelOffer()
+        self._tickets: dict[bytes, tuple[float, HeldPart, ColdMovePart]] = {}  # the oldest first
+        self._issued = 0
+
+    def use_offer(self, offer: ChannelOffer) -> None:
+        """Earlier tickets become void, because their holders' credentials may have been revoked."""
+        self._offer, self._tickets = offer, {}
+
+    def counters(self) -> tuple[tuple[str, int], ...]:
+        return (
+            ("parts_held", len(self._table)),
+            ("parts_to_copy", self.replicator.missing if self._files.is_readable else 0),
+            ("parts_without_room", self.replicator.without_room),
+            *((name, self._table.counts[name]) for name in COUNTERS),
+        )
+
+    @property
+    def sole_parts(self) -> int:
+        """The parts for which a handover must wait; none if they cannot be read anyway."""
+        return self.replicator.sole_parts if self._table.held and self._files.is_readable else 0
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._store.packed.disk.wanted_bytes and (
+            not self._table.held or self.replicator.is_idle
+        )
+
+    def tick(self, now: float) -> None:
+        if self._table.changes or self._store.packed.disk.wanted_bytes:
+            if not self._store.is_sealed:
+                self._collector.tick(now)
+                self.replicator.tick(now)
+            self._room.tick(now)
+            self._files.tick(now)
+
+    def shrink(self, max_bytes: int, now: float) -> None:
+        """Evict until the parts take no more than this, and free their space."""
+        self._room.shrink(max_bytes, now)
+        self._files.unlink(now)
+
+    # --- requests ---------------------------------------------------------------------------------
+
+    def handle(
+        self, args: FindParts | MovePart | DropValues, body: bytes, origin: Origin, now: float
+    ) -> Answer | None:
+        """None if a `LateAnswer` will follow."""
+        try:
+            match args:
+                case FindParts():
+                    return self._find(args, list(map(read_part, args.parts)), now)
+                case MovePart():
+                    return self._move(args, self._checked(args, body), body, origin, now)
+        except SerializationError as error:
+            return Status.BAD_REQUEST, Refusal(str(error)), b""
+        for id in args.ids:
+            self._table.end(id)
+        return Status.OK, Ack(), b""
+
+    def _find(self, args: FindParts, parts: list[Part], now: float) -> Answer:
+        table = self._table
+        for part, hits in zip(parts, args.hits, strict=False):
+            if (value := table.values.get(part.id)) and value.key == part.key:
+                table.note_hits(value, hits)
+        ids = dict.fromkeys(part.id for part in parts if args.use and part in table.held)
+        for value in map(table.values.__getitem__, ids):
+            value.read_at = now
+            if args.use == Use.HIT:
+                table.note_hits(value, value.hits + 1)
+                self.replicator.recheck(value)
+        states = bytes(map(self._files.state_of, parts))
+        return Status.OK, PartStates(states, self._files.takes_parts), b""
+
+    def _checked(self, args: MovePart, body: bytes) -> Part:
+        """The request's part; SerializationError if no client of ours would send this."""
+        part, size_bytes = read_part(args.part), args.end - args.start
+        is_relayed, is_shared = args.via == Via.RELAY, self._settings.shares_files
+        if not part.has_range(args.start, args.end) or (is_relayed and size_bytes > bytes_of(1)):
+            raise SerializationError("not a range of whole pieces, or too many for one message")
+        if len(body) != (size_bytes if is_relayed and args.is_write else 0):
+            raise SerializationError("the body does not match the range of the part")
+        if args.via == Via.FILE and not (is_shared and args.is_write):
+            raise SerializationError("this node does not share its files")
+        if args.is_write and part.size_bytes > bytes_of(PART_PIECES) and not is_shared:
+            raise SerializationError(f"a part has at most {bytes_of(PART_PIECES)} bytes")
+        value = self._table.values.get(part.id)
+        is_new = args.is_write and part not in self._table.held
+        if is_new and value and (value.key != part.key or part.number in value.parts):
+            raise SerializationError("the part contradicts another of the same value")
+        return part
+
+    def _move(
+        self, args: MovePart, part: Part, body: bytes, origin: Origin, now: float
+    ) -> Answer | None:
+        state, held = self._files.state_of(part), self._table.held.get(part)
+        if args.is_write:
+            state = self._state_for_writer(args, state, held, now)
+        if state not in ((PartState.ABSENT, PartState.ARRIVING) if args.is_write else _STORED):
+            return _moved(state, held)
+        if not self._has_place(now):
+            self._table.counts["transfers_deferred"] += 1
+            return _moved(PartState.BUSY)
+        if held is None:
+            return self._reserve(args, part, body, origin, now)
+        return self._transfer(args, held, body, origin, now)
+
+    def _state_for_writer(
+        self, args: MovePart, state: PartState, held: HeldPart | None, now: float
+    ) -> PartState:
+        if state is PartState.OUT or (state is PartState.ABSENT and not self._files.takes_parts):
+            return PartState.NO_DISK
+        if held is None or state is not PartState.ARRIVING:
+            return state
+        # Writers of one part do no harm to each other, but a second copy need not race the first.
+        is_beginning = args.via == Via.CHANNEL or not args.end
+        is_raced = args.evicts == Evicts.NEVER and is_beginning and held.is_active(now, WRITER_S)
+        return PartState.BUSY if is_raced or not held.has_file else state
+
+    def _reserve(
+        self, args: MovePart, part: Part, body: bytes, origin: Origin, now: float
+    ) -> Answer | None:
+        if args.via == Via.FILE and args.end:  # they were written to a file that is gone
+            return _moved(PartState.ABSENT)
+        value = self._table.value_for(part, args.cost)
+        if (state := self._room.make(value, part, args.evicts, now)) is not PartState.READY:
+            return _moved(state)
+        held = self._table.reserve(value, part, now)
+
+        def created(outcome: ColdPartDone | None, now: float) -> None:
+            failed = _moved(PartState.FAILED)
+            if answer := self._transfer(args, held, body, origin, now) if outcome else failed:
+                self._outbox.answer(origin, answer)
+
+        self._files.create(held, created, now)
+        return None
+
+    def _transfer(
+        self, args: MovePart, held: HeldPart, body: bytes, origin: Origin, now: float
+    ) -> Answer | None:
+        def answer(data: bytes = b"") -> Answer:
+            is_done = args.is_write and held.is_stored
+            return _moved(PartState.STORED if is_done else PartState.READY, held, data)
+
+        def moved(outcome: ColdPartDone | None, now: float) -> None:
+            self._outbox.answer(
+                origin, answer(outcome.data) if outcome else _moved(PartState.FAILED)
+            )
+
+        if args.is_write:
+            held.written_at = now
+        else:
+            self._table.values[held.part.id].read_at = now
+        if args.start == args.end or args.start > held.written:  # tell the writer where to go on
+            return answer()
+        if args.via == Via.FILE:
+            self._table.note_written(held, args.end)
+            return answer()
+        order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
+        if args.via == Via.CHANNEL:
+            return Status.OK, PartMoved(PartState.READY, 0, self._ticket(held, order, now)), b""
+        return None if self._files.move(held, order, moved, now) else _moved(PartState.FAILED)
+
+    # --- channels ---------------------------------------------------------------------------------
+
+    def _has_place(self, now: float) -> bool:
+        """Whether one more transfer may begin. A ticket holds a place until it expires."""
+        for number in [number for number, its in self._tickets.items() if its[0] <= now]:
+            del self._tickets[number]
+        return self._files.moving + len(self._tickets) < MAX_TRANSFERS
+
+    def _ticket(self, held: HeldPart, order: ColdMovePart, now: float) -> bytes:
+        offer, self._issued = self._offer, self._issued + 1
+        if not offer.port:
+            return b""
+        drawn = hmac.digest(offer.secret, b"%d" % self._issued, "sha256")
+        ticket = Ticket(offer.port, drawn[:NUMBER_BYTES], drawn[NUMBER_BYTES:], offer.fingerprint)
+        order = replace(order, ticket=ticket.pack(), identity=offer.identity)
+        self._tickets[ticket.number] = now + TICKET_S, held, order
+        return order.ticket
+
+    def connected(self, number: bytes, descriptor: int, now: float) -> None:
+        """A connection has shown this number. If it is that of a ticket, the transfer begins."""
+        if (found := self._tickets.pop(number, None)) and now < found[0]:
+            _, held, order = found
+            self._files.move(held, replace(order, descriptor=descriptor), lambda *_: None, now)
+
+
+_STORED = (PartState.STORED,)
+
+
+def _moved(state: PartState, held: HeldPart | None = None, data: bytes = b"") -> Answer:
+    return Status.OK, PartMoved(state, held.written if held else 0), data
