@@ -67,7 +67,7 @@ class ChannelOffer:
 
 class PartService:
     """All that a shard does with parts. ``owner_of`` is for `Collector`, ``expected`` for
-    `Replicator`."""
+    `Replicator`. ``hits`` counts the reads of large values that have found parts here."""
 
     def __init__(
         self,
@@ -88,7 +88,7 @@ class PartService:
         self._room = Room(view, store, self._collector, outbox, settings.cold.capacity_bytes)
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, tuple[float, HeldPart, ColdMovePart]] = {}  # the oldest first
-        self._issued = 0
+        self._issued = self.hits = 0
 
     def use_offer(self, offer: ChannelOffer) -> None:
         """Earlier tickets become void, because their holders' credentials may have been revoked."""
@@ -154,6 +154,7 @@ class PartService:
             value.read_at = now
             if args.use == Use.HIT:
                 table.note_hits(value, value.hits + 1)
+                self.hits += 1
                 self.replicator.recheck(value)
         states = bytes(map(self._files.state_of, parts))
         return Status.OK, PartStates(states, self._files.takes_parts), b""

@@ -379,7 +379,7 @@ class ShardEngine:
             entries=store.count(place) + (len(store.parts) if place == COLD else 0),
             bytes=tier.size_bytes,
             capacity_bytes=tier.capacity,
-            hits=hits[place],
+            hits=hits[place] + (self.parts.hits if place == COLD else 0),
             # A lookup that ends in a later tier is a miss in this one.
             misses=sum(hits[place + 1 :]) + self.verbs.misses,
             note=self._recovery.note(place),
