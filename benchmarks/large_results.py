@@ -1,8 +1,8 @@
 """Large results, beside Redis, Valkey, Kvrocks and extstore: `python benchmarks/large_results.py`.
 
 Prints Markdown tables: our times beside those of the peers, and what each server has kept of ten
-times its memory. `--save` also replaces the run in large_results.json, and with it the tables in
-docs/benchmarks.md and the README's chart.
+times its memory. `--save` also replaces the run in large_results.json, and with it the tables and
+the chart in docs/benchmarks.md.
 
 The servers take turns, in another order in each round, and a ratio is the median of the rounds'
 ratios. Values are incompressible, and every value that is read is compared, off the clock.
@@ -74,7 +74,6 @@ from servers import READY_S, cluster_of, free_port, make_certificate, make_keys,
 from speed import ROUND_S, split_cpus
 
 from tiercluster import Client
-from tiercluster.large.chunks import CHUNK_BYTES
 
 HOT_SIZES = (KiB, MiB)
 ROUNDS_A_LARGE_ROUND = 4
@@ -380,8 +379,7 @@ def large_turn(uncached: bool, store: Store, entry: tuple[str, bytes]) -> tuple[
     time.sleep(REST_S)
     with ExitStack() as stack:
         if store.disk_reads:
-            piece = CHUNK_BYTES if store.name == OURS else len(value)
-            stack.enter_context(from_disk(store, uncached)).extend([piece] * (len(value) // piece))
+            stack.enter_context(from_disk(store, uncached)).append(len(value))
         read_s, found = timed(store.client.get, key)
     verify(store, {key: found}, lambda _: value)
     store.client.delete(key)

@@ -1,4 +1,4 @@
-"""A run of `large_results.py` as a JSON file, as Markdown tables and as the README's chart."""
+"""A run of `large_results.py` as a JSON file, as Markdown tables and as a chart."""
 
 from __future__ import annotations
 
@@ -234,18 +234,23 @@ def label_of(server: str) -> str:
 
 
 def chart(setup: Setup, figures: Sequence[Figure]) -> str:
+    title = f"{OURS} compared with Redis, Valkey, Kvrocks and memcached"
+    footer = f"One client, TLS, {setup.cores} cores; disk reads come from {setup.files}."
+    return svg(title, list(panels(figures)), footer)
+
+
+def svg(title: str, shown: Sequence[Panel], footer: str) -> str:
     """An SVG document. Each panel has a linear scale of its own, which starts at zero."""
     shapes, y = [], MARGIN + ROW
-    for panel in panels(figures):
+    for panel in shown:
         shapes += drawn(panel, y)
         y += ROW * (1 + len(panel.bars)) + GAP
-    footer = f"One client, TLS, {setup.cores} cores; disk reads come from {setup.files}."
     height = y + MARGIN
     return "\n".join(
         [
             f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" height="{height}" '
             f'viewBox="0 0 {WIDTH} {height}" role="img">',
-            f"<title>{OURS} compared with Redis, Valkey, Kvrocks and memcached</title>",
+            f"<title>{title}</title>",
             f"<style>{STYLE}</style>",
             f'<rect class="paper" width="{WIDTH}" height="{height}" rx="6"/>',
             *shapes,

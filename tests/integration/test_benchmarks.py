@@ -29,7 +29,9 @@ SHORT: dict[str, tuple[str, ...]] = {
     # With less memory, memcached has no room to read a batch of values back from its disk.
     "large_results": ("--rounds", "2", "--memory-mib", "32", "--large-mib", "16"),
     "map_changes": ("3",),
-    "mapped_results": ("--rounds", "1", "--mb", "10"),
+    "mapped_results": ("--rounds", "1", "--mb", "10", "--requests", "150"),
+    "file_threshold": ("--rounds", "1"),
+    "transfers": ("--rounds", "1", "--mb", "20"),
     "near_cache": ("--rounds", "1", "--writes", "20", "--seconds", "0.5"),
     "node_death": (str(TRACES / "web07.keys.gz"), "--requests", "2000"),
     "peers": ("--rounds", "1", "--seconds", "0.05"),
