@@ -1,0 +1,33 @@
+"""Large values of a few kilobytes, so that tests and worlds can afford many."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+from unittest.mock import patch
+
+from tiercluster.calls import files
+from tiercluster.large import disk_cache, parts, upload
+from tiercluster.node.parts import service
+from tiercluster.values import serialization
+
+PART_PIECES = 4
+
+
+@contextmanager
+def small_parts(piece_bytes: int, *more: tuple[Any, str, Any]) -> Iterator[None]:
+    """As in the product, a value of more than eight pieces is large; a part has at most four.
+
+    Only this process is patched, so the nodes must run in it. ``more``: other patches."""
+    changes = [
+        (parts, "PIECE_BYTES", piece_bytes),
+        *((module, "PART_PIECES", PART_PIECES) for module in (parts, upload, disk_cache, service)),
+        (disk_cache, "MAX_STEP_PIECES", 2 * PART_PIECES),
+        *((module, "MAX_VALUE_BYTES", 8 * piece_bytes) for module in (serialization, files)),
+        *more,
+    ]
+    with ExitStack() as stack:
+        for change in changes:
+            stack.enter_context(patch.object(*change))
+        yield
