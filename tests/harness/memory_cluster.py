@@ -251,7 +251,7 @@ class MemoryNode:
         )
         self._core: ShardCore | None = None  # many tests of the map never need one
         self._applied = 1  # states of the log
-        self._cold = FakeCold()
+        self.cold = FakeCold()
         self._admin = AdminRequests()
         self._replies: dict[int, Reply] = {}  # for the test
 
@@ -268,6 +268,10 @@ class MemoryNode:
     def skip_maps(self) -> None:
         """Of the maps that it has missed, the node gets only the newest, as by a snapshot."""
         self._applied = max(self._applied, len(self._cluster.log) - 1)
+
+    @property
+    def core(self) -> ShardCore:
+        return self._core or self._start()
 
     def asked(self, *kinds: Kind) -> list[Request]:
         return [request for request in self.seen if request.kind in kinds]
@@ -313,7 +317,7 @@ class MemoryNode:
         self._cluster.run_until_stable()
 
     def step(self, event: Event) -> None:
-        drive(self._core or self._start(), self, event, self._cluster.now)
+        drive(self.core, self, event, self._cluster.now)
 
     def _start(self) -> ShardCore:
         self._core = ShardCore(self._settings, self.process, self._cluster.now)
@@ -359,7 +363,7 @@ class MemoryNode:
         pass
 
     def tell_cold(self, command: ColdCommand) -> bool:
-        if (answer := self._cold.do(command)) is not None:
+        if (answer := self.cold.do(command)) is not None:
             self._cluster.post(self, answer)
         return True
 

@@ -6,20 +6,27 @@ import math
 from dataclasses import dataclass, field
 
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.large.parts import read_part
 from tiercluster.node.cold_messages import (
     ColdAnswer,
     ColdBlocks,
     ColdClose,
     ColdCommand,
+    ColdCreatePart,
     ColdDied,
     ColdDone,
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdListParts,
+    ColdMovePart,
     ColdOpen,
     ColdOpened,
+    ColdPartCommand,
+    ColdPartDone,
     ColdProbe,
     ColdRead,
+    ColdRemoveParts,
     ColdStop,
     ColdTrim,
     ColdWrite,
@@ -35,9 +42,11 @@ from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, record_at
 class FakeCold:
     """The cold process's contract on a dict. ``failing`` makes each operation fail; a full or
     read-only disk can still be read unless ``unreadable``, and damage shows on reading. ``silent``
-    carries operations out but does not answer, which is the worst case."""
+    carries operations out but does not answer, which is the worst case. ``files``: the bytes of
+    each part, by its name. No channel can be opened."""
 
     blocks: dict[int, bytes] = field(default_factory=dict)
+    files: dict[str, bytearray] = field(default_factory=dict)
     failing: FailureKind | None = None
     room_bytes: float = math.inf  # that other files leave
     silent: bool = False
@@ -56,13 +65,17 @@ class FakeCold:
         return None if self.silent else answer
 
     def _failure(self, command: ColdCommand) -> Failure | None:
-        is_read = isinstance(command, ColdRead)
+        is_read = isinstance(command, ColdRead | ColdListParts) or (
+            isinstance(command, ColdMovePart) and not command.is_write
+        )
         opens = isinstance(command, ColdOpen | ColdProbe) and not is_routine(command)
         if self.closed and not opens:
             return Failure(FailureKind.GONE)
         takes_room = isinstance(command, ColdProbe) or getattr(command, "blocks", ())
-        if takes_room and self.size_bytes >= self.room_bytes:
+        if takes_room and self.size_bytes + self.file_bytes >= self.room_bytes:
             return Failure(FailureKind.NO_SPACE)
+        if self.failing is FailureKind.NO_SPACE and isinstance(command, ColdRemoveParts):
+            return None
         if self.failing in (FailureKind.NO_SPACE, FailureKind.READ_ONLY):
             return Failure(self.failing) if not is_read or self.unreadable else None
         if self.failing is FailureKind.CORRUPT:
@@ -75,6 +88,10 @@ class FakeCold:
         failure = self._failure(command)
         if failure is not None:
             return ColdFailed(command.token, failure, 0.001)
+        if isinstance(command, ColdPartCommand):
+            outcome = self._do_part(command)
+            is_failure = isinstance(outcome, FailureKind)
+            return ColdFailed(command.token, Failure(outcome), 0.0) if is_failure else outcome
         match command:
             case ColdWrite(token, blocks, capacity):
                 self.blocks.update(blocks)
@@ -93,6 +110,7 @@ class FakeCold:
             case ColdOpen(token, wipe):
                 if wipe:
                     self.blocks.clear()
+                    self.files.clear()
                 self.closed = False
                 return ColdOpened(token, None, b"", self.oldest, self.size_bytes)
             case ColdClose(token, marker, index):
@@ -101,6 +119,35 @@ class FakeCold:
                     return self._do_trim(token, self.room_bytes - len(index))
                 return ColdDone(token, 0.001)
         return None
+
+    def _do_part(self, command: ColdPartCommand) -> ColdPartDone | FailureKind:
+        match command:
+            case ColdCreatePart():
+                part = read_part(command.part)
+                self.files.pop(part.name, None)
+                if self.size_bytes + self.file_bytes + part.size_bytes > self.room_bytes:
+                    return FailureKind.NO_SPACE
+                self.files[part.name] = bytearray(part.size_bytes)
+            case ColdMovePart():
+                return self._move(command)
+            case ColdRemoveParts():
+                for name in command.names.split():
+                    self.files.pop(name, None)
+            case ColdListParts():
+                return ColdPartDone(command.token, " ".join(self.files).encode())
+        return ColdPartDone(command.token)
+
+    def _move(self, order: ColdMovePart) -> ColdPartDone | FailureKind:
+        if order.ticket:
+            return ColdPartDone(order.token, is_complete=False, was_opened=False)
+        if (file := self.files.get(read_part(order.part).name)) is None:
+            return FailureKind.GONE if order.is_write else FailureKind.CORRUPT
+        if order.is_write:
+            memoryview(file)[order.start : order.end] = order.data
+            return ColdPartDone(order.token)
+        if self.failing is FailureKind.CORRUPT:
+            return FailureKind.CORRUPT
+        return ColdPartDone(order.token, bytes(file[order.start : order.end]))
 
     def _do_trim(self, token: int, capacity: float) -> ColdWritten:
         while self.size_bytes > capacity:
@@ -114,6 +161,10 @@ class FakeCold:
     @property
     def size_bytes(self) -> int:
         return sum(map(len, self.blocks.values()))
+
+    @property
+    def file_bytes(self) -> int:
+        return sum(map(len, self.files.values()))
 
     def opened(self) -> ColdOpened:
         """The state that the next process receives."""
