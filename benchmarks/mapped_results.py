@@ -101,7 +101,10 @@ def redis_client(stack: ExitStack, *flags: str) -> redis.Redis:
 
 
 def pickled(store: Store) -> Store:
-    return Store(lambda value: store.put(pickle.dumps(value, 5)), lambda: pickle.loads(store.get()))
+    return Store(
+        lambda value: store.put(pickle.dumps(value, 5)),
+        lambda: pickle.loads(store.get()),  # noqa: S301 - our own values
+    )
 
 
 def open_stores(stack: ExitStack, root: Path) -> dict[str, Store]:
