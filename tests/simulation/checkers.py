@@ -439,8 +439,11 @@ class Checkers:
 
     def at_next_write(self, moment: str, action: Callable[[str], None]) -> None:
         """Call ``action(node)`` once, when a node takes or answers a write, or a client gets the
-        answer ("taken", "answered", "told")."""
+        answer ("taken", "answered", "told"); or when a disk reads or writes a "piece"."""
         self._moments[moment] = action
+
+    def moves_piece(self, node: SimNode) -> None:
+        self._is_moment("piece", node.name)
 
     def _is_moment(self, moment: str, node: str) -> None:
         action = self._moments.pop(moment, None)

@@ -1,7 +1,8 @@
 """The disk of a node and the process that owns it, without a disk: blocks, faults, and time.
 
 Behaves as `node/cold/process.py`: commands one after the other, a marker only after a clean close,
-the oldest blocks go when there is no more room. The blocks outlive the process.
+the oldest blocks go when there is no more room. The blocks outlive the process, and so do the
+files of parts (`parts_model`).
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+from tiercluster.large.part_files import file_bytes
 from tiercluster.node.cold_messages import (
     ColdAnswer,
     ColdBlocks,
@@ -23,9 +25,9 @@ from tiercluster.node.cold_messages import (
     ColdKill,
     ColdOpen,
     ColdOpened,
+    ColdPartCommand,
     ColdProbe,
     ColdRead,
-    ColdStop,
     ColdTrim,
     ColdWrite,
     ColdWritten,
@@ -34,7 +36,8 @@ from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan
 
-from .loop import Loop
+from .network import Host, Network
+from .parts_model import File, PartsModel
 
 INBOX_LIMIT = 2048
 SERVICE_S = (0.00005, 0.0008)  # of one operation on a disk that is well
@@ -49,6 +52,7 @@ class Disk:
     """The state that outlives the process. ``plan`` is its injected fault."""
 
     blocks: dict[int, bytes] = field(default_factory=dict)
+    files: dict[str, File] = field(default_factory=dict)
     marker: tuple[str, int] | None = None
     index: bytes = b""
     plan: FaultPlan | None = None
@@ -58,10 +62,24 @@ class Disk:
     room_bytes: float = math.inf  # that other programs leave
     is_mounted: bool = True
     evicted: Callable[[bytes], None] = lambda block: None
+    moves_piece: Callable[[], None] = lambda: None
 
     @property
     def size_bytes(self) -> int:
+        """Of the blocks."""
         return sum(map(len, self.blocks.values()))
+
+    @property
+    def file_bytes(self) -> int:
+        return sum(file_bytes(file.part) for file in self.files.values())
+
+    @property
+    def used_bytes(self) -> int:
+        return self.size_bytes + self.file_bytes
+
+    def wipe(self) -> None:
+        self.blocks.clear()
+        self.files.clear()
 
     @property
     def is_sick(self) -> bool:
@@ -69,21 +87,22 @@ class Disk:
 
 
 class ColdModel:
-    """``tell`` receives the answers; ``is_running`` is False while the process is stopped."""
+    """``tell`` receives the answers. The process is stopped whenever ``host`` is."""
 
     def __init__(
         self,
-        loop: Loop,
+        network: Network,
+        host: Host,
         disk: Disk,
         tell: Callable[[ColdAnswer], None],
-        is_running: Callable[[], bool],
         slow_close_s: float = 0.0,
     ) -> None:
-        self._loop = loop
+        self._loop = network.loop
         self._slow_close_s = slow_close_s
-        self._disk = disk
+        self.disk = disk
         self._tell = tell
-        self._is_running = is_running
+        self._host = host
+        self.parts = PartsModel(self, network, host, tell)
         self.waiting: deque[ColdCommand] = deque()
         self._is_busy = False
         self._is_open = False
@@ -101,7 +120,7 @@ class ColdModel:
             return False
         if isinstance(command, ColdFault):
             kind = command.kind
-            self._disk.plan = FaultPlan(kind, command.ms, command.rate) if kind else None
+            self.disk.plan = FaultPlan(kind, command.ms, command.rate) if kind else None
             return True
         self.waiting.append(command)
         self.longest = max(self.longest, len(self.waiting))
@@ -111,6 +130,7 @@ class ColdModel:
     def _kill(self) -> None:
         """The next command starts another process."""
         self.waiting.clear()
+        self.parts.die()
         self._is_busy = self._is_open = self._is_known = False
         self._kills += 1
         self._loop.after(0.0, self._tell, ColdDied("killed"))
@@ -122,24 +142,33 @@ class ColdModel:
     def die(self) -> None:
         self._is_dead = True
         self.waiting.clear()
+        self.parts.die()
 
     def resume(self) -> None:
         """Start the next waiting command, if none is in progress."""
-        if self._is_busy or not self.waiting or self._is_dead or not self._is_running():
+        if self._is_busy or not self.waiting or self._is_dead or not self._host.is_running:
+            return
+        if isinstance(first := self.waiting[0], ColdPartCommand):
+            self.waiting.popleft()
+            self.parts.carry_out(first, self._closed())
+            self.resume()
+            return
+        if isinstance(first, ColdOpen | ColdClose) and not self.parts.is_idle:
+            self.parts.interrupt()
             return
         self._is_busy = True
         began = self._loop.now
         command = self.waiting.popleft()
-        took_s = self._service_s() + self._moved_bytes(command) / self._disk.bytes_per_s
+        took_s = self.service_s() + self._moved_bytes(command) / self.disk.bytes_per_s
         if self._slow_close_s and isinstance(command, ColdClose):
             took_s += self._loop.uniform(0.0, self._slow_close_s)
         if isinstance(command, ColdProbe) and not command.is_routine:
-            took_s, began = took_s + self._disk.sync_s, began + self._disk.sync_s
+            took_s, began = took_s + self.disk.sync_s, began + self.disk.sync_s
         self._loop.after(took_s, self._finish, command, began, self._kills)
 
-    def _service_s(self) -> float:
+    def service_s(self) -> float:
         took_s = self._loop.uniform(*SERVICE_S)
-        plan = self._disk.plan
+        plan = self.disk.plan
         if plan is not None and plan.delay_s and plan.hits(self._count):
             took_s += plan.delay_s
         return took_s
@@ -149,7 +178,7 @@ class ColdModel:
             case ColdWrite():
                 return sum(len(block) for _, block in command.blocks)
             case ColdRead():
-                blocks = self._disk.blocks
+                blocks = self.disk.blocks
                 return sum(len(blocks.get(n, b"")) for n in set(command.numbers)) / READS_FASTER
             case _:
                 return 0
@@ -157,7 +186,7 @@ class ColdModel:
     def _finish(self, command: ColdCommand, began: float, kills: int) -> None:
         if self._is_dead or kills != self._kills:
             return
-        if not self._is_running():  # a stopped process does not go on; `resume` comes later
+        if not self._host.is_running:  # a stopped process does not go on; `resume` comes later
             self._is_busy = False
             self.waiting.appendleft(command)
             return
@@ -185,14 +214,14 @@ class ColdModel:
                 return self._open(token, wipe, took_s)
             case ColdClose():
                 return self._close(command, took_s)
-            case ColdFault() | ColdStop() | ColdKill():
+            case _:
                 return None
 
-    def _failure(self, *, writes: bool, reads: bool = False) -> Failure | None:
+    def failure(self, *, writes: bool, reads: bool = False) -> Failure | None:
         """The disk's response to the next I/O."""
-        if not self._disk.is_mounted:
+        if not self.disk.is_mounted:
             return Failure(FailureKind.GONE, "not mounted")
-        plan = self._disk.plan
+        plan = self.disk.plan
         if plan is None:
             return None
         is_hit = plan.hits(self._count)
@@ -206,11 +235,11 @@ class ColdModel:
 
     def _failure_of_probe(self) -> Failure | None:
         """One that opens the store of an earlier process empties it first."""
-        size_bytes = self._disk.size_bytes if self._is_known else 0
-        return self._failure(writes=True, reads=True) or self._no_room(size_bytes + 1)
+        size_bytes = self.disk.used_bytes if self._is_known else 0
+        return self.failure(writes=True, reads=True) or self.no_room(size_bytes + 1)
 
-    def _no_room(self, size_bytes: int) -> Failure | None:
-        return Failure(FailureKind.NO_SPACE, "full") if size_bytes > self._disk.room_bytes else None
+    def no_room(self, size_bytes: int) -> Failure | None:
+        return Failure(FailureKind.NO_SPACE, "full") if size_bytes > self.disk.room_bytes else None
 
     def _closed(self) -> Failure | None:
         return None if self._is_open else Failure(FailureKind.GONE, "the store is closed")
@@ -224,33 +253,33 @@ class ColdModel:
         failure = self._failure_of_probe()
         if failure is None and not self._is_open:
             if not self._is_known:
-                self._disk.blocks.clear()
-            self._is_open, self._is_known, self._disk.marker = True, True, None
+                self.disk.wipe()
+            self._is_open, self._is_known, self.disk.marker = True, True, None
         if failure is None:
-            return ColdDone(token, took_s, not self._disk.blocks)
+            return ColdDone(token, took_s, not self.disk.blocks)
         return self._done(token, failure, took_s)
 
     def _write(self, write: ColdWrite, took_s: float) -> ColdAnswer:
-        failure = self._failure(writes=True) or self._closed()
+        failure = self.failure(writes=True) or self._closed()
         more_bytes = sum(len(block) for _, block in write.blocks)
         if more_bytes > write.capacity_bytes:
             failure = Failure(FailureKind.TOO_LARGE, "more at once than the store may hold")
-        if write.blocks and self._disk.room_bytes < math.inf:
-            size_bytes = self._disk.size_bytes + more_bytes
-            failure = failure or self._no_room(min(size_bytes, write.capacity_bytes))
+        if write.blocks and self.disk.room_bytes < math.inf:
+            size_bytes = min(self.disk.size_bytes + more_bytes, write.capacity_bytes)
+            failure = failure or self.no_room(size_bytes + self.disk.file_bytes)
         if failure is not None:
             return ColdFailed(write.token, failure, took_s)
-        blocks = self._disk.blocks
+        blocks = self.disk.blocks
         for number, block in write.blocks:
             blocks.setdefault(number, block)
-        self._disk.capacity_bytes = write.capacity_bytes
-        while self._disk.size_bytes > write.capacity_bytes:
-            self._disk.evicted(blocks.pop(min(blocks)))
-        return ColdWritten(write.token, min(blocks, default=0), self._disk.size_bytes, took_s)
+        self.disk.capacity_bytes = write.capacity_bytes
+        while self.disk.size_bytes > write.capacity_bytes:
+            self.disk.evicted(blocks.pop(min(blocks)))
+        return ColdWritten(write.token, min(blocks, default=0), self.disk.size_bytes, took_s)
 
     def _read(self, read: ColdRead, took_s: float) -> ColdAnswer:
-        blocks = tuple(map(self._disk.blocks.get, read.numbers))
-        failure = self._closed() or self._failure(writes=False, reads=any(blocks))
+        blocks = tuple(map(self.disk.blocks.get, read.numbers))
+        failure = self._closed() or self.failure(writes=False, reads=any(blocks))
         if failure is None:
             return ColdBlocks(read.token, _PACKER.cut(blocks, read.ordinals, read.heads), took_s)
         if failure.kind is FailureKind.CORRUPT:
@@ -258,22 +287,22 @@ class ColdModel:
         return ColdFailed(read.token, failure, took_s)
 
     def _open(self, token: int, wipe: bool, took_s: float) -> ColdAnswer:
-        failure = self._failure(writes=True)
+        failure = self.failure(writes=True)
         self._is_open = self._is_known = failure is None
         if failure is not None:
             return ColdFailed(token, failure, took_s)
-        disk = self._disk
+        disk = self.disk
         marker, disk.marker = disk.marker, None
         if wipe or marker is None:
             marker = None
-            disk.blocks.clear()
+            disk.wipe()
         index = disk.index if marker else b""
-        return ColdOpened(token, marker, index, min(disk.blocks, default=0), self._disk.size_bytes)
+        return ColdOpened(token, marker, index, min(disk.blocks, default=0), self.disk.size_bytes)
 
     def _close(self, close: ColdClose, took_s: float) -> ColdAnswer:
-        failure = self._failure(writes=True) if self._is_open else None
+        failure = self.failure(writes=True) if self._is_open else None
         if self._is_open and failure is None:
-            self._disk.marker, self._disk.index = close.marker, close.index
+            self.disk.marker, self.disk.index = close.marker, close.index
         self._is_open = False
         if failure is not None:
             return ColdFailed(close.token, failure, took_s)

@@ -218,6 +218,7 @@ class Directories:
         node.damage = "a file is damaged" if damage.endswith("damaged") else ""
         if damage == "emptied":
             node.disk.blocks, node.disk.marker, node.disk.index = {}, None, b""
+            node.disk.files = {}
         if damage == "older_copy":
             old = self._copies[node.name]
             node.disk, node.saved = _copied(old.disk), old.saved

@@ -90,6 +90,7 @@ class Excuses:
         self._stopped: set[str] = set()  # by the book, and not back yet
         self._spills: dict[str, int] = {}
         self._disturbed_until = self._cut_until = -INF
+        self._parts = _Slot()  # all parts of large values, which any node may hold
 
     # --- questions ------------------------------------------------------------------------------
 
@@ -104,11 +105,13 @@ class Excuses:
 
     def may_lose_any(self, since: float) -> bool:
         """`may_be_lost` for a value that has parts in all slots, on disks that evict nothing."""
-        return any(slot.lost_at >= since for slot in self._slots.values())
+        lost_at = max(self._parts.lost_at, *[slot.lost_at for slot in self._slots.values()])
+        return lost_at >= since and not self._plan.is_roomy
 
     def may_miss_any(self, since: float) -> bool:
         """`may_be_unreachable` for such a value."""
-        return any(slot.unreachable_at >= since for slot in self._slots.values())
+        unreachable_at = max(slot.unreachable_at for slot in self._slots.values())
+        return unreachable_at >= since and not self._plan.is_roomy
 
     def may_be_cut_off(self, since: float) -> bool:
         """Whether two living nodes may not have heard each other at some moment since then."""
@@ -124,7 +127,8 @@ class Excuses:
         are_ready = (
             m.id in serving and self._is_backfilled(m.id) and not m.out_of_sync for m in members
         )
-        return bool(members) and not self.map.old_ring and all(are_ready)
+        is_moving = self.map.old_ring or any(map(internals.is_copying_parts, self.nodes))
+        return bool(members) and not is_moving and all(are_ready)
 
     def _is_backfilled(self, name: str) -> bool:
         member, said = self.map.member(name), self.said.get(name)
@@ -254,6 +258,18 @@ class Excuses:
                 self._may_lose(slot, names, out)
             if is_disturbed and len(slot.out) > (NOBODY in slot.out):
                 slot.unreachable_at = now
+        if self._plan.has_large_values:
+            self._look_at_parts(out, clears)
+
+    def _look_at_parts(self, out: set[str], clears: bool) -> None:
+        """Parts are copied apart from their slots, and may be complete later. Planned work passes
+        on only one copy of each."""
+        parts = self._parts
+        if clears and parts.out and not self.faulty and self.is_complete():
+            parts.out = set()
+        parts.out |= self.faulty | {m.id for m in self.map.members if m.id in out and m.has_tier}
+        if self.faulty and len(parts.out) >= self.map.copies:
+            parts.lost_at = self._loop.now
 
     def _can_be_spread(self, owner: str) -> tuple[bool, bool]:
         """Whether the owner's copies can be in several domains, and on several machines."""

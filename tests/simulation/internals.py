@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import lru_cache
 from itertools import takewhile
 from typing import TYPE_CHECKING, Any
 
 from tiercluster.cluster.protocol.messages import Get
 from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.large.parts import Part
 from tiercluster.node.effects import Origin
 from tiercluster.node.entries.store import EntryStore, Found
 from tiercluster.node.failover.tier_health import NOT_LIVE
@@ -31,6 +32,22 @@ def counters(node: SimNode) -> dict[str, int]:
     """The counters of its status about lost entries and about replicas."""
     engine = _engine(node)
     return dict(engine.receiver.counters(), **engine.store.left)
+
+
+def parts(node: SimNode) -> Collection[Part]:
+    """The parts of large values that it believes to have, or to be getting."""
+    held: Collection[Part] = _engine(node).store.parts.held
+    return held
+
+
+def is_copying_parts(node: SimNode) -> bool:
+    """Whether its status says that some of its parts may lack a copy."""
+    return bool(node.core and parts(node) and dict(_engine(node).parts.counters())["parts_to_copy"])
+
+
+def cold_capacity(node: SimNode) -> int:
+    """The limit in force, which sinks for a while when the disk was full."""
+    return int(_engine(node).store.packed.disk.capacity)
 
 
 def uses_all_tiers(node: SimNode) -> bool:

@@ -1,13 +1,12 @@
 """Clients that write and read large values, and the checker of what they see and leave behind.
 
-They run the client's own scripts, with chunks of 500 bytes. Some calls are slow between their
-steps, and some writers crash. The checker knows what callers were told, and which chunks each write
+They run the client's own scripts, with pieces of 500 bytes. Some calls are slow between their
+steps, and some writers crash. The checker knows what callers were told, and which parts each write
 has sent.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from itertools import count
@@ -16,34 +15,40 @@ from random import Random
 from types import SimpleNamespace
 from typing import Any
 
-from tests.harness.small_chunks import small_chunks
+from tests.harness.small_parts import small_parts
 from tiercluster.calls import api, files, scans
 from tiercluster.cluster.options import make_options
-from tiercluster.cluster.session.steps import Pause, Procedure
+from tiercluster.cluster.protocol.messages import MovePart
+from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
 from tiercluster.errors import TierclusterError
-from tiercluster.large import transfer
-from tiercluster.node.entries import collector
+from tiercluster.large import download, transfer, upload
+from tiercluster.large.parts import Part, read_part
+from tiercluster.node.parts import collector, table
+from tiercluster.node.parts import files as part_files
 from tiercluster.values.keys import Space
 
+from .channel_model import Thread, run_job, run_thread
 from .client_model import SimClient
 from .excuses import Excuses
-from .internals import visible
 from .loop import Loop
+from .network import Network
 from .node_model import SimNode
+from .part_checkers import judge_files, watch_size
 from .plan import Plan
 from .promises import UNKNOWN_S, Call, Violation
 
-WHOLE, KEPT, LEFT = "a large value is whole", "a large value is kept", "no chunk is left behind"
+WHOLE, KEPT = "a large value is whole", "a large value is kept"
 STALE = "stale read"
-CHUNK_BYTES = 500
+PIECE_BYTES = 500
 SIZES = (20, 4500, 4500, 4500, 10_000, 10_000)  # few, so that a mix would have the right length
 KEYS = [f"big{number}" for number in range(5)]
 TAG = "t"
 USERS = 2  # for each client
 CALL_S = 1.0
 SLOW, SLOW_S = 0.2, 0.2  # of the calls wait so long before each step
+SLOW_MOVES = 0.1  # but only so many of the requests to move a part, of which there are dozens
 CRASHES = 0.1  # of the writes
-COLLECTED_S = 12.0  # until a lease has ended, and all chunks of a value have been asked for
+COLLECTED_S = 12.0  # until a lease has ended, and all parts of a value have been asked for
 CALLS = {
     "get": 30,
     "read_file": 8,
@@ -57,16 +62,22 @@ CALLS = {
 
 
 def scaled_down(loop: Loop) -> AbstractContextManager[None]:
-    """Small chunks and short times; the scripts have the world's clock, and ids from the seed."""
+    """Small parts and short times; the scripts have the world's clock, and ids from the seed."""
     seeded = SimpleNamespace(urandom=loop.random.randbytes)
-    return small_chunks(
-        CHUNK_BYTES,
-        *((module, "monotonic", lambda: loop.now) for module in (api, transfer, scans)),
-        *((module, "os", seeded) for module in (api, transfer)),
-        (transfer, "LEASE_S", 1.0),
-        (transfer, "RENEW_S", 0.3),
+    return small_parts(
+        PIECE_BYTES,
+        *(
+            (module, "monotonic", lambda: loop.now)
+            for module in (api, transfer, upload, download, scans)
+        ),
+        *((module, "os", seeded) for module in (api, upload)),
+        (upload, "LEASE_S", 1.0),
+        (upload, "RENEW_S", 0.3),
         (files, "MAX_PAUSE_S", 0.5),
-        (collector, "BUSY_PAUSE_S", 0.1),
+        (part_files, "ABANDONED_S", 2.0),
+        (part_files, "LISTING_AGAIN_S", 0.3),
+        (table, "WRITER_S", 1.0),
+        (collector, "BUSY_PAUSE_S", 0.2),
         (collector, "READER_S", 0.1),
         (collector, "ROUND_VALUES", 8),
     )
@@ -84,7 +95,7 @@ class Change:
     is_brief: bool = False
     latest: float = inf
     is_done: bool = False
-    chunks: list[bytes] = field(default_factory=list, repr=False)
+    parts: dict[Part, None] = field(default_factory=dict, repr=False)
 
 
 class _Quiet(api.Swallowed):
@@ -97,13 +108,14 @@ class LargeUsers:
 
     def __init__(
         self,
-        loop: Loop,
+        network: Network,
         plan: Plan,
         clients: list[SimClient],
         nodes: list[SimNode],
         excuses: Excuses,
     ) -> None:
-        self._loop, self._plan, self._nodes, self._excuses = loop, plan, nodes, excuses
+        self._loop, self._plan, self._nodes, self._excuses = network.loop, plan, nodes, excuses
+        self._network = network
         self._client, self._random = clients[0], Random(f"large users {plan.seed}")
         options = make_options("sim:1", "", None, "cbor", CALL_S, "raise", 0)
         self._api = api.Api(options, Space(b"large"), _Quiet())
@@ -113,22 +125,27 @@ class LargeUsers:
         self._steps = count()
         for client in clients * USERS:
             self._start(client, self._work())
+        for node in nodes:
+            watch_size(self._loop, node)
 
     def stop(self) -> None:
         self._is_on = False
 
     def finish(self) -> None:
-        """When all is well again, only the chunks of the values that can be read may stay."""
+        """When all is well again, the disks hold just the values that can be read."""
         self._wait()
         until = self._loop.now + COLLECTED_S
         while True:
             read: dict[str, bytes | None] = {}
             self._start(self._client, self._read_all(read))
             self._wait()
-            if not (left := next(self._left_behind(set(read.values())), "")):
+            hits = [one for one in self._changes if one.value and one.value in read.values()]
+            try:
+                judge_files(self._nodes, self._excuses.map, [p for one in hits for p in one.parts])
                 break
-            if self._loop.now >= until:
-                raise Violation(LEFT, left)
+            except Violation:
+                if self._loop.now >= until:
+                    raise
             self._loop.run(self._loop.now + 1.0)
         for miss in self._misses:
             self._judge_miss(*miss)
@@ -144,8 +161,10 @@ class LargeUsers:
         while self._is_on:
             yield Pause(self._random.uniform(0.0, 0.3))
             (name,) = self._random.choices([*calls], [*calls.values()])
-            with suppress(TierclusterError):
+            try:
                 yield from getattr(self, f"_{name}")(self._random.choice(KEYS))
+            except TierclusterError as error:
+                self._loop.note("-", f"a large {name} fails: {error!r}")
 
     def _read_all(self, read: dict[str, bytes | None]) -> Procedure[None]:
         for key in KEYS:
@@ -166,7 +185,7 @@ class LargeUsers:
 
     def _read(self, key: str, procedure: Procedure[bytes | None]) -> Procedure[bytes | None]:
         began = self._loop.now
-        found: bytes | None = yield from self._paced(procedure, [])
+        found: bytes | None = yield from self._paced(procedure, {})
         self._loop.note("-", f"{key} reads {found and found[:8]!r}")
         if found is not None:
             self._judge_value(key, found, began)
@@ -215,32 +234,34 @@ class LargeUsers:
     def _change(self, change: Change, procedure: Procedure[Any]) -> Procedure[Any]:
         self._changes.append(change)
         has_crash = change.value is not None and self._random.random() < CRASHES
-        steps = self._random.randint(1, 9) if has_crash else inf
+        steps = self._random.randint(1, 20) if has_crash else inf
         try:
-            result = yield from self._paced(procedure, change.chunks, steps)
+            result = yield from self._paced(procedure, change.parts, steps)
         except TierclusterError:
             change.latest = self._loop.now + CALL_S + UNKNOWN_S
             raise
         change.latest, change.is_done = self._loop.now, True
-        self._loop.note("-", f"{change} -> {result}")
+        self._loop.note("-", f"{change} -> {result} {[part.name for part in change.parts][-1:]}")
         return result
 
     def _paced(
-        self, procedure: Procedure[Any], chunks: list[bytes], steps: float = inf
+        self, procedure: Procedure[Any], parts: dict[Part, None], steps: float = inf
     ) -> Procedure[Any]:
-        """Note the chunks that it sends. After so many steps its process crashes."""
+        """Note the parts that it sends. After so many steps its process crashes."""
         is_slow, error = self._random.random() < SLOW, None
         while (steps := steps - 1) >= 0:
             try:
                 step = procedure.send(None) if error is None else procedure.throw(error)
             except StopIteration as end:
                 return end.value
-            chunks += step.keys if isinstance(step, transfer.ChunkStoreOp) else ()
+            is_move = False
+            if isinstance(step, transfer.PartOp) and isinstance(step.fields, MovePart):
+                parts[read_part(step.fields.part)], is_move = None, True
             try:
                 error = yield step
             except TierclusterError as raised:
                 error = raised
-            if is_slow:
+            if is_slow and (not is_move or self._random.random() < SLOW_MOVES):
                 yield Pause(SLOW_S)
         procedure.close()
         raise TierclusterError("crashed")
@@ -283,17 +304,24 @@ class LargeUsers:
         if seen and not (has_ended or is_invalid):
             raise Violation(KEPT, f"{key} is absent in [{began:.4f}, {ended:.4f}], beside {seen}")
 
-    def _left_behind(self, readable: set[bytes | None]) -> Iterator[str]:
-        for write in self._changes:
-            for chunk in write.chunks if write.value not in readable - {None} else ():
-                holders = [n.name for n in self._nodes if n.core and visible(n, chunk)]
-                yield from (f"{name} still has {chunk!r} of {write}" for name in holders)
-
     # --- running scripts ------------------------------------------------------------------------
 
     def _start(self, client: SimClient, procedure: Procedure[None]) -> None:
         self._working += 1
         self._go_on(client, procedure)
+
+    def _run_jobs(self, client: SimClient, procedure: Any, together: Any) -> None:
+        """In place of `transfer._run_together`."""
+        (jobs,), ended = together.args, count(1)
+
+        def thread(job: transfer.Job) -> Thread[None]:
+            yield from run_job(self._network, client, job)
+            self._loop.note(client.name, f"channel to {job.node}: {job.moved_bytes} {job.error!r}")
+            if next(ended) == len(jobs):
+                self._go_on(client, procedure)
+
+        for job in jobs:
+            run_thread(self._loop, thread(job), lambda: client.is_running)
 
     def _go_on(self, client: SimClient, procedure: Any, error: BaseException | None = None) -> None:
         if not client.is_running:
@@ -306,6 +334,9 @@ class LargeUsers:
             return
         if isinstance(step, Pause):
             self._loop.after(step.seconds, self._go_on, client, procedure)
+            return
+        if isinstance(step, FileWork):
+            self._run_jobs(client, procedure, step.function)
             return
         step.until = min(step.until, self._loop.now + CALL_S)
         name = b"-%d" % next(self._steps)  # the other checkers must not compare two of them

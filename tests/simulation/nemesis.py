@@ -26,6 +26,7 @@ KILL_S = 0.002  # after that
 DOUBT_S = 1.5  # until a member learns the outcome of its report
 SCATTERED_S = 1.0  # longer than a lease
 IN_A_CHECK = ("stop", "come_back", "crash", "disk", "cut")
+IN_A_TRANSFER = ("crash", "crash", "disk", "disk", "fill", "pause", "stop", "isolate", "cut_client")
 VOTED_S = (2.5, 6.0)  # before and after grantors that have just started vote a member out
 LOOK_S = 0.02  # between two checks of a condition
 
@@ -50,6 +51,7 @@ class Nemesis:
         self._checkers = checkers
         self._hosts = [node.name for node in nodes] + [ETCD] * plan.is_on_etcd
         self._is_on, self.is_restarting = True, False
+        self._target: SimNode | None = None  # of the fault that is being injected
         self._host = BusyHost(loop, nodes)
 
     def start(self) -> None:
@@ -70,7 +72,7 @@ class Nemesis:
         self._network.heal_all()
         self._consensus.lags = min(self._consensus.lags, USUAL_LAGS)
         for node in self._nodes:
-            node.disk.plan = None
+            node.disk.plan, node.disk.room_bytes = None, inf
             node.thaw()
             if not node.is_up:
                 node.start()
@@ -99,6 +101,9 @@ class Nemesis:
             return False
         if self._plan.faults is PLANNED:
             return True  # no safety check is needed
+        victims = [node for node in self._nodes if node.name in self._plan.victims]
+        if self._plan.is_roomy and any(map(internals.is_copying_parts, victims)):
+            return False
         return not self._plan.is_roomy or self._checkers.copies.are_kept_beside(self._plan.victims)
 
     def _heal_after(self, action: Callable[[], None], longest_s: float = 3.0) -> None:
@@ -109,7 +114,7 @@ class Nemesis:
 
     def _node(self) -> SimNode:
         nodes = [n for n in self._nodes if n.name in self._plan.victims] or self._nodes
-        return self._loop.random.choice(nodes)
+        return self._target or self._loop.random.choice(nodes)
 
     # --- processes ------------------------------------------------------------------------------
 
@@ -134,6 +139,25 @@ class Nemesis:
             self._loop.uniform(0.0, KILL_S), lambda: node.crash() if node.boot == boot else None
         )
         self._heal_after(lambda: None if node.is_up else node.start())
+
+    def _in_a_transfer(self) -> None:
+        """Something befalls a node while its disk reads or writes a piece of a large value."""
+        node, fault = self._node(), self._loop.random.choice(IN_A_TRANSFER)
+
+        def moved(name: str) -> None:
+            if name == node.name and self._loop.chance(0.2):
+                self._loop.after(0.0, strike)
+            else:
+                self._checkers.at_next_write("piece", moved)
+
+        def strike() -> None:
+            if self._is_on and self._may_strike():
+                self._loop.note("-", f"fault in a transfer: {fault} {node.name}")
+                self._target = node
+                getattr(self, f"_{fault}")()
+                self._target = None
+
+        self._checkers.at_next_write("piece", moved)
 
     def _two(self) -> None:
         """The second node dies while the cluster recovers from the first."""
@@ -496,6 +520,12 @@ class Nemesis:
             node.disk.plan = None
 
         self._heal_after(well, 2.0)
+
+    def _fill(self) -> None:
+        """Another program takes all free space of a disk."""
+        disk = self._node().disk
+        disk.room_bytes = disk.used_bytes
+        self._heal_after(lambda: setattr(disk, "room_bytes", inf), 2.0)
 
     def _operator(self) -> None:
         self._operators.act()

@@ -21,6 +21,7 @@ from tiercluster.node.control.identity import Start, plan_start
 from tiercluster.node.control.loop import ControlMessage
 from tiercluster.node.membership.serving_lease import RELINK_S
 from tiercluster.node.messages import ShardReport, may_wait
+from tiercluster.node.parts.service import ChannelOffer
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.workers.saved_map import PAUSE_S as SAVE_PAUSE_S
@@ -62,11 +63,13 @@ class SimNode:
         self.settings = settings
         self.boot = 0
         self.direct_port = 0  # that it offers to clients
+        self.channels = ""  # one of `plan.CHANNELS`
         self.has_redis = False
         self.has_saved_always = True  # in its clean stops
         self.is_up = False
         self.is_running = False
         self.disk = Disk(evicted=checkers.excuses.evicted)
+        self.disk.moves_piece = lambda: checkers.moves_piece(self)
         self.saved = NO_STATE  # beside the Raft files
         self.damage = ""  # a file that cannot be read
         self._saved_at = 0.0
@@ -126,13 +129,15 @@ class SimNode:
             self.core, self, self._loop, self._network, self._checkers, self._uses_wire
         )
         self.cold = ColdModel(
-            self._loop,
+            self._network,
+            self,
             self.disk,
             self.bound(self.shard.cold_says),
-            lambda: self.is_running,
             self._slow_close_s,
         )
         self.core.reports.direct_port = self.direct_port
+        if self.channels:
+            self.core.engine.parts.use_offer(ChannelOffer(1, token.encode()))
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
         self.control = ControlSeat(start, self, self._consensus, self._loop)
         self.shard.loop.start(f"boot {self.reboots}")

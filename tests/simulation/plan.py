@@ -89,6 +89,9 @@ LAYOUTS = (
     (1, "/h1 /h2 /h1 /h2"),
 )
 PLACES = ("/h1", "/h1", "/h2", "a/h3", "a/h3", "a/h4", "b/h5", "/")
+# What becomes of a channel to a node. "": it offers none; a firewall has "dropped" its packets.
+CHANNELS = ("open", "", "refused", "dropped")
+IN_A_TRANSFER = ("in_a_transfer", 40)
 SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in FAULTS)
 
 
@@ -160,8 +163,9 @@ class Plan:
     largest_bytes: int = 900  # of the users' values
     disk_bytes_per_s: float = math.inf
     has_locks: bool = False  # clients take, extend and release locks (`lockers`)
-    has_large_values: bool = False  # clients write and read values in chunks (`large_users`)
+    has_large_values: bool = False  # clients write and read values in parts (`large_users`)
     evicts_large_values: bool = False  # the disks are too small for them
+    channels: tuple[str, ...] = ()  # one of CHANNELS for each node
     work: tuple[str, ...] = ()  # what operators do by the book, one thing after the other
     has_clock_steps: bool = False  # wall clocks jump by hours (`clock_steps`)
     has_reboots: bool = False  # also, machines reboot between two processes
@@ -433,17 +437,49 @@ def locks_plan(plan: Plan) -> Plan:
 
 
 def large_plan(plan: Plan) -> Plan:
-    """Clients write and read large values. Odd seeds are run by the book. Of the others, half
-    have all faults and small disks, and half only faults that leave the disks alone."""
-    if plan.seed % 2:
-        plan = replace(users_plan(plan), has_users=False, has_surges=False, cold_bytes=2**23)
-    elif plan.seed % 4:
-        rough = rough_plan(plan.seed, *OF_ONE_NODE, "cut", "one_way", "pause_client")
-        plan = replace(rough, replicas=plan.replicas, fault_every_s=1.5, cold_bytes=2**23)
-    else:
-        rough = replace(rough_plan(plan.seed), replicas=plan.replicas, fault_every_s=0.8)
-        plan = replace(rough, faults=ALL_STOP, cold_bytes=60_000, evicts_large_values=True)
-    return replace(plan, has_large_values=True, call_every_s=0.3, rough_s=6.0, is_starved=False)
+    """Clients write and read large values, in eight kinds of worlds by turns. In a third of them
+    channels do not reach some of the nodes."""
+    seed, random = plan.seed, Random(f"large plan {plan.seed}")
+    plan = _for_large_values(seed % 8, plan_of(seed // 8), random)
+    channels = random.choices(CHANNELS if random.random() < 1 / 3 else CHANNELS[:1], k=plan.nodes)
+    return replace(
+        plan,
+        seed=seed,
+        has_large_values=True,
+        channels=tuple(channels),
+        cold_bytes=random.choice((25_000, 60_000)) if plan.evicts_large_values else 2**23,
+        keys=plan.keys[:8],
+        has_users=False,
+        has_surges=False,
+        call_every_s=0.3,
+        rough_s=6.0,
+        is_starved=False,
+        compares=False,
+    )
+
+
+def _for_large_values(kind: int, plan: Plan, random: Random) -> Plan:
+    """Odd kinds have planned work, even ones faults. In 3, 4 and 7 no loss is ever excused."""
+    rough = rough_plan(plan.seed, *OF_ONE_NODE, "cut", "one_way", "pause_client")
+    rough = replace(rough, replicas=plan.replicas, uses_wire=plan.uses_wire, fault_every_s=1.5)
+    late = random.randrange(2)
+    match kind:
+        case 0 | 6:
+            faults = (*ALL_STOP, IN_A_TRANSFER)
+            return replace(rough, faults=faults, fault_every_s=0.8, evicts_large_values=not kind)
+        case 1:
+            return users_plan(plan)
+        case 2:
+            return replace(rough, faults=(*rough.faults, IN_A_TRANSFER))
+        case 4:
+            roomy = roomy_plan(rough, late)
+            return replace(roomy, faults=(*roomy.faults, IN_A_TRANSFER), fault_every_s=0.6)
+        case 5:
+            return stops_plan(plan)
+        case _:
+            planned = planned_plan(rough, late)
+            planned = replace(planned, fault_every_s=random.choice((0.4, 1.0)))
+            return planned if kind == 3 else replace(planned, replicas=1)
 
 
 def transactions_plan(plan: Plan) -> Plan:

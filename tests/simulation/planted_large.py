@@ -7,14 +7,19 @@ from typing import Any
 from xxhash import xxh3_128_digest
 
 from tiercluster.calls.api import Api
-from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.large.chunks import lease_key
-from tiercluster.large.transfer import Upload
-from tiercluster.node.entries import collector
-from tiercluster.node.entries.tiering import Tiering
+from tiercluster.cluster.protocol.messages import PartState
+from tiercluster.large.parts import lease_key
+from tiercluster.large.upload import Upload
+from tiercluster.node.parts import collector
+from tiercluster.node.parts.collector import Collector
+from tiercluster.node.parts.files import PartFiles
+from tiercluster.node.parts.replicator import Replicator
+from tiercluster.node.parts.room import Room
+from tiercluster.node.parts.service import PartService
 
-from .large_users import KEPT, LEFT, WHOLE
-from .planting import Bug, only, set_to, wrapped
+from .large_users import KEPT, WHOLE
+from .part_checkers import COPIED, FITS, LEFT
+from .planting import Bug, all_of, only, set_to, wrapped
 
 # Nothing explains a miss: no delete, no fault and no eviction.
 NO_EXCUSES = {
@@ -27,33 +32,25 @@ NO_EXCUSES = {
 
 
 def _named_after_its_key(original: Any) -> Any:
-    def begin(self: Any, encoded_key: bytes, *rest: Any) -> None:
-        original(self, encoded_key, *rest)
+    def begin(self: Any, access: Any, encoded_key: bytes, *rest: Any) -> None:
+        original(self, access, encoded_key, *rest)
         self._id = xxh3_128_digest(encoded_key)
         self._lease = lease_key(self._id)
 
     return begin
 
 
-def _without_leases(original: Any) -> Any:
-    def ended(table: Any, values: Any) -> Any:
-        round_ = original(table, values)
-        wanted = round_.send(dict.fromkeys(next(round_)))
-        try:
-            while True:
-                wanted = round_.send((yield wanted))
-        except StopIteration as end:
-            return end.value
-
-    return ended
+def _without_leases(self: Any, values: Any) -> Any:
+    yield from ()
+    return values
 
 
 def _silence_is_absence(original: Any) -> Any:
-    def answered(self: Any, keys: Any, reply: Any, now: float) -> None:
-        self._entries.update(dict.fromkeys(keys))
-        original(self, keys, reply, now)
+    def inspect(self: Any, keys: Any) -> Any:
+        absent = dict.fromkeys(keys)
+        return absent | (yield from original(self, absent))
 
-    return answered
+    return inspect
 
 
 def _never_again(self: Any, read: Any, index: int, sealed: bytes, tries: int) -> Any:
@@ -62,13 +59,30 @@ def _never_again(self: Any, read: Any, index: int, sealed: bytes, tries: int) ->
 
 
 def _only_as_owner(original: Any) -> Any:
-    def put(self: Any, record: Any, slot: int, expires: float, now: float) -> int:
-        place: int = original(self, record, slot, expires, now)
-        if not self._store.directory.owned[slot_of(record.key)]:
-            self._store.chunks._strike(record.key)
-        return place
+    def next_values(self: Any, count: int) -> Any:
+        me, holders = self._peers._node, self._files.placement.holders
+        values = original(self, count)
+        return [v for v in values if any(me in holders(h.part)[:1] for h in v.parts.values())]
 
-    return put
+    return next_values
+
+
+def _drops_at_once(original: Any) -> Any:
+    def order_copies(self: Any, held: Any, placement: Any, states: Any) -> Any:
+        if not self._is_surplus(held.part, placement):
+            return original(self, held, placement, states)
+        self._table.remove(held)
+        return True
+
+    return order_copies
+
+
+def _only_when_leaving(original: Any) -> Any:
+    def order_copies(self: Any, held: Any, placement: Any, states: Any) -> Any:
+        is_holder = not (self._is_leaving or self._is_surplus(held.part, placement))
+        return is_holder or original(self, held, placement, states)
+
+    return order_copies
 
 
 def _bug(plant: Any, seed: int, invariant: str) -> Bug:
@@ -76,22 +90,45 @@ def _bug(plant: Any, seed: int, invariant: str) -> Bug:
 
 
 LARGE_BUGS = {
-    "the writes of a key share their chunks": _bug(
+    "the writes of a key share their parts": _bug(
         wrapped(Upload, "__init__", _named_after_its_key), 2, WHOLE
     ),
-    "chunks are collected under their writer": _bug(
-        wrapped(collector, "ended", _without_leases), 1, KEPT
+    "parts are collected under their writer": _bug(
+        set_to(Collector, "_without_lease", _without_leases), 1, KEPT
     ),
     "a collector takes silence for absence": _bug(
-        wrapped(collector.Collector, "_answered", _silence_is_absence), 1, KEPT
+        wrapped(Collector, "_inspect", _silence_is_absence), 1, KEPT
     ),
     "a reader that is overtaken does not look again": _bug(
         set_to(Api, "_read_again", _never_again), 1, KEPT
     )._replace(changes=NO_EXCUSES),
-    "replicas do not collect their chunks": _bug(
-        wrapped(Tiering, "_put_chunk", _only_as_owner), 1, LEFT
+    "replicas do not collect their parts": _bug(
+        wrapped(Collector, "_next_values", _only_as_owner), 1, LEFT
     ),
     "a collector looks only at the manifest": _bug(
-        set_to(collector, "_lacks", lambda wanted, found: False), 5, LEFT
+        set_to(collector, "_samples", lambda value, manifest: []), 5, LEFT
+    ),
+    "a collector ignores tags": _bug(
+        set_to(collector, "_has_changed", lambda tokens, found: False), 5, LEFT
+    ),
+    "a file that could not be unlinked stays": _bug(
+        set_to(PartFiles, "_list", lambda self, now: None), 0, LEFT
+    ),
+    "a node hands over without waiting for its parts": _bug(
+        set_to(PartService, "sole_parts", 0), 7, KEPT
+    ),
+    "a surplus copy is dropped unconfirmed": _bug(
+        wrapped(Replicator, "_order_copies", _drops_at_once), 7, KEPT
+    ),
+    "a lost copy of a part is not made again": _bug(
+        wrapped(Replicator, "_order_copies", _only_when_leaving), 4, COPIED
+    ),
+    "a part always finds room": _bug(
+        all_of(
+            set_to(Room, "make", lambda *asked: PartState.READY),
+            set_to(Room, "tick", lambda self, now: None),
+        ),
+        0,
+        FITS,
     ),
 }

@@ -70,7 +70,7 @@ KINDS: dict[str, tuple[Kind, str]] = {
     "idle": (idle_plan, "tiers fail while nobody calls"),
     "locks": (locks_plan, "clients take and extend locks"),
     "clocks": (clocks_plan, "wall clocks jump, machines reboot"),
-    "large": (large_plan, "values in chunks"),
+    "large": (large_plan, "values in parts"),
     "returns": (_in_domains(returns_plan), "nodes return with their disks"),
     "domains": (domains_plan, "whole hosts and zones fail"),
     "stops": (stops_plan, "the whole cluster stops and starts"),

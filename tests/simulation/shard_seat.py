@@ -15,14 +15,15 @@ from tiercluster.cluster.protocol.codec import (
 )
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Fields, Kind, Reply, Request
 from tiercluster.node.backpressure import UnreadAnswers
-from tiercluster.node.cold_messages import ColdAnswer, ColdCommand
+from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdMovePart
 from tiercluster.node.messages import ShardOrder, ShardReport, ShardStopped, UseMap
 from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.shard.core import ShardCore, drive
-from tiercluster.node.shard.events import Event, Requested, TurnBegan
+from tiercluster.node.shard.events import ChannelArrived, Event, Requested, TurnBegan
 from tiercluster.node.shard.loop import ShardLoop
 from tiercluster.tiermap import TierMap
 
+from .channel_model import End
 from .checkers import Checkers
 from .loop import Loop
 from .network import Connection, Network
@@ -57,6 +58,8 @@ class ShardSeat:
         self._cold_answers: deque[ColdAnswer] = deque()
         self._replies: deque[tuple[str, Any]] = deque()
         self._requests: deque[tuple[bytes, Any]] = deque()
+        self._channels: deque[tuple[bytes, End]] = deque()
+        self._socket: End | None = None  # of the channel that the core is deciding about
         self._turn_due = self._is_over = self._is_in_mid_turn = False
         self._busy_until, self._ring_version = 0.0, 0
         never: Any = None  # a world has its own faults, and its network takes any answer at once
@@ -134,6 +137,12 @@ class ShardSeat:
     def serve_tcp(self, now: float) -> None:
         if self.redis is not None:
             self.redis.turn()
+        while self._channels:
+            number, self._socket = self._channels.popleft()
+            self._step(ChannelArrived(number, 0), now)
+            if self._socket is not None:
+                self._socket.close()
+            self._socket = None
 
     def do_chores(self, now: float) -> None:
         pass
@@ -146,6 +155,11 @@ class ShardSeat:
     def arrived(self, identity: bytes, message: Any) -> None:
         """Something for the ROUTER socket."""
         self._requests.append((identity, message))
+        if self._node.is_running:
+            self._wake()
+
+    def channel_arrived(self, number: bytes, end: End) -> None:
+        self._channels.append((number, end))
         if self._node.is_running:
             self._wake()
 
@@ -199,6 +213,9 @@ class ShardSeat:
     def tell_cold(self, command: ColdCommand) -> bool:
         self._checkers.cold_asked(self._node, command)
         assert self._node.cold is not None
+        if isinstance(command, ColdMovePart) and command.descriptor >= 0:
+            assert self._socket is not None, "a descriptor is used after its step"
+            self._node.cold.parts.sockets[command.token], self._socket = self._socket, None
         return self._node.cold.command(command)
 
     def tell_control(self, report: ShardReport) -> object:

@@ -135,6 +135,7 @@ class World:
             self.plan.slow_close_s,
         )
         node.direct_port = int(self.plan.is_direct)
+        node.channels = dict(zip(self.plan.names, self.plan.channels, strict=False)).get(name, "")
         node.has_redis = self.plan.has_users or self.plan.has_transactions
         node.disk.bytes_per_s = self.plan.disk_bytes_per_s
         self.consensus.seat(node)
@@ -243,7 +244,7 @@ class World:
     def _large_users(self) -> LargeUsers | None:
         if not self.plan.has_large_values:
             return None
-        return LargeUsers(self.loop, self.plan, self.clients, self.nodes, self.checkers.excuses)
+        return LargeUsers(self.network, self.plan, self.clients, self.nodes, self.checkers.excuses)
 
     def _transactors(self) -> Transactors | None:
         if not self.plan.has_transactions:

@@ -1,0 +1,145 @@
+"""The channels that carry parts (`large/channels.py`), and the threads that block on them.
+
+A thread is a generator that yields how long it sleeps. A channel loses and reorders nothing; it
+carries nothing while its path is cut, and breaks when the process at its other end is gone.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Generator
+from typing import Any, TypeVar, cast
+
+from tiercluster.large.channels import MAX_OPENING_S, Channel, NotOpened
+from tiercluster.large.tickets import MAGIC, Ticket
+from tiercluster.large.transfer import Job
+
+from .loop import Loop
+from .network import Host, Network
+
+T = TypeVar("T")
+Thread = Generator[float, None, T]
+
+MIN_POLL_S, MAX_POLL_S = 0.001, 0.03
+_HUNG_UP = b""
+
+
+def run_thread(loop: Loop, thread: Thread[None], is_running: Callable[[], bool]) -> None:
+    """Run it until it returns or is closed. It stands still while its process does."""
+    has_ended = cast(Any, thread).gi_frame is None
+    sleep_s = next(thread, None) if has_ended or is_running() else MAX_POLL_S
+    if sleep_s is not None:
+        loop.after(sleep_s, run_thread, loop, thread, is_running)
+
+
+class End:
+    """One end of a channel."""
+
+    def __init__(self, network: Network, host: Host) -> None:
+        self._network, self._host, self._boot = network, host, host.boot
+        self._inbox: deque[tuple[float, bytes]] = deque()  # with the times of arrival
+        self._is_closed = False
+        self.other = self
+
+    def send(self, data: bytes) -> None:
+        if self._is_closed:
+            raise BrokenPipeError
+        delay_s = self._network.delay(self._host.name, self.other._host.name)
+        self.other._inbox.append((self._network.loop.now + delay_s, data))
+
+    def close(self) -> None:
+        if not self._is_closed:
+            self.send(_HUNG_UP)
+            self._is_closed = True
+
+    def receive(self, idle_s: float) -> Thread[bytes]:
+        """What the other end has sent next, or OSError."""
+        loop, peer = self._network.loop, self.other._host
+        began = loop.now
+        while not self._is_closed:
+            if self._network.is_free(self._host, peer):
+                if not peer.is_up or peer.boot != self.other._boot:
+                    break
+                if self._inbox and self._inbox[0][0] <= loop.now:
+                    if self._inbox[0][1] == _HUNG_UP:
+                        break
+                    return self._inbox.popleft()[1]
+            if loop.now >= began + idle_s:
+                raise TimeoutError("timed out")
+            yield min(MIN_POLL_S + (loop.now - began) / 2, MAX_POLL_S)
+        raise ConnectionResetError("the other side has hung up")
+
+
+def connect(
+    network: Network, host: Host, address: str, ticket: Ticket, idle_s: float
+) -> Thread[End]:
+    """The caller's end of an open channel, or `NotOpened`."""
+    server: Any = network.servers[address]
+    ours, theirs = End(network, host), End(network, server)
+    ours.other, theirs.other = theirs, ours
+    yield network.round_trip(host, server)
+    if server.channels == "refused":
+        theirs.close()
+    elif server.channels == "open" and server.is_up and network.is_free(host, server):
+        server.shard.channel_arrived(ticket.number, theirs)
+    try:
+        ours.send(ticket.secret)
+        yield from ours.receive(min(idle_s, MAX_OPENING_S))
+    except OSError as error:
+        ours.close()
+        raise NotOpened(str(error)) from error
+    return ours
+
+
+class _WouldBlock(Exception):
+    pass
+
+
+class _ClientChannel:
+    """A `Channel` for work that is called again whenever it would block. A download then goes on
+    where it was; an upload has sent everything in its first call."""
+
+    def __init__(self, end: End) -> None:
+        self._end = end
+        self.received, self.has_blocked, self.moved_bytes = bytearray(), False, 0
+
+    def send(self, data: bytes | memoryview) -> None:
+        if data and not self.has_blocked:
+            self._end.send(bytes(data))
+            self.moved_bytes += len(data)
+
+    def receive(self, into: memoryview) -> None:
+        if len(self.received) < len(into):
+            self.has_blocked = True
+            raise _WouldBlock
+        into[:], self.received = self.received[: len(into)], self.received[len(into) :]
+        self.moved_bytes += len(into)
+
+    def expect(self) -> None:
+        self.receive(found := memoryview(bytearray(len(MAGIC))))
+        assert found == MAGIC
+
+
+def run_job(network: Network, client: Host, job: Job) -> Thread[None]:
+    """As `Job.run`."""
+    try:
+        end = yield from connect(network, client, job.address, job.ticket, job.idle_s)
+    except NotOpened as error:
+        job.error = error
+        return
+    channel = _ClientChannel(end)
+    try:
+        while _blocks(job, channel):
+            channel.received += yield from end.receive(job.idle_s)
+    except OSError as error:
+        job.error = error.with_traceback(None)
+    job.moved_bytes = channel.moved_bytes
+    end.close()
+
+
+def _blocks(job: Job, channel: _ClientChannel) -> bool:
+    try:
+        job.work(cast(Channel, channel))
+    except _WouldBlock:
+        return True
+    return False

@@ -1,0 +1,200 @@
+"""The cold process's work on the files of parts, as in `node/cold/parts.py`.
+
+One thread creates, unlinks and lists, in order. Each transfer has its own, and moves one piece at a
+time, so any fault can come between two pieces. A file that is unlinked stays usable while open.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from tiercluster.large.channels import NotOpened
+from tiercluster.large.part_files import file_bytes
+from tiercluster.large.parts import Part, bytes_of, pieces, read_part
+from tiercluster.large.tickets import MAGIC, read_ticket
+from tiercluster.node.cold_messages import (
+    ColdAnswer,
+    ColdCreatePart,
+    ColdFailed,
+    ColdListParts,
+    ColdMovePart,
+    ColdPartCommand,
+    ColdPartDone,
+    ColdRemoveParts,
+)
+from tiercluster.node.failures import Failure, FailureKind
+
+from .channel_model import End, Thread, connect, run_thread
+from .network import Host, Network
+
+if TYPE_CHECKING:
+    from .cold_model import ColdModel
+
+DISK_S, IDLE_S = 1.0, 2.0  # a fifth of the product's
+PIECE_S = 0.004  # the most that a piece takes longer than a block
+
+
+@dataclass(slots=True)
+class File:
+    """``pieces``: those that were written, by their position."""
+
+    part: Part
+    pieces: dict[int, bytes] = field(default_factory=dict)
+
+    @property
+    def is_whole(self) -> bool:
+        return sum(map(len, self.pieces.values())) == self.part.size_bytes
+
+
+class _DiskError(Exception):
+    pass
+
+
+class PartsModel:
+    """``sockets``: the connections that the shard has passed on, by the token of their command."""
+
+    def __init__(
+        self, cold: ColdModel, network: Network, host: Host, tell: Callable[[ColdAnswer], None]
+    ) -> None:
+        self._cold, self._disk, self._tell = cold, cold.disk, tell
+        self._network, self._loop, self._host = network, network.loop, host
+        self._in_order: deque[ColdCreatePart | ColdRemoveParts | ColdListParts] = deque()
+        self._threads: dict[int, Thread[None]] = {}  # by the token of their first command
+        self.sockets: dict[int, End] = {}
+
+    @property
+    def is_idle(self) -> bool:
+        return not self._threads
+
+    def carry_out(self, command: ColdPartCommand, failure: Failure | None) -> None:
+        if failure is not None:
+            self._answer(command, failure)
+            self._hang_up(command.token)
+        elif isinstance(command, ColdMovePart):
+            self._start(command.token, self._transfer(command))
+        else:
+            self._in_order.append(command)
+            if len(self._in_order) == 1:
+                self._start(command.token, self._change_directory())
+
+    def interrupt(self) -> None:
+        """Break the channels of the transfers under way."""
+        for token in self._threads:
+            self._hang_up(token)
+
+    def die(self) -> None:
+        for token in list(self.sockets):
+            self._hang_up(token)
+        while self._threads:
+            self._threads.popitem()[1].close()
+        self._in_order.clear()
+
+    def _start(self, token: int, work: Thread[None]) -> None:
+        def thread() -> Thread[None]:
+            yield from work
+            del self._threads[token]
+            self._cold.resume()
+
+        self._threads[token] = started = thread()
+        self._loop.after(0.0, run_thread, self._loop, started, lambda: self._host.is_running)
+
+    def _hang_up(self, token: int) -> None:
+        if end := self.sockets.pop(token, None):
+            end.close()
+
+    def _answer(self, command: ColdPartCommand, outcome: bytes | Failure) -> None:
+        if isinstance(outcome, Failure):
+            self._note(f"fails a {type(command).__name__}: {outcome.kind}")
+            self._tell(ColdFailed(command.token, outcome, 0.0))
+        else:
+            self._tell(ColdPartDone(command.token, outcome))
+
+    def _note(self, what: str) -> None:
+        self._loop.note(self._host.name, what)
+
+    # --- the directory --------------------------------------------------------------------------
+
+    def _change_directory(self) -> Thread[None]:
+        while self._in_order:
+            yield self._cold.service_s()
+            command = self._in_order.popleft()
+            failure = self._cold.failure(writes=isinstance(command, ColdCreatePart))
+            self._answer(command, failure or self._change(command))
+
+    def _change(self, command: ColdCreatePart | ColdRemoveParts | ColdListParts) -> bytes | Failure:
+        files = self._disk.files
+        match command:
+            case ColdCreatePart():
+                part = read_part(command.part)
+                files.pop(part.name, None)
+                if failure := self._cold.no_room(self._disk.used_bytes + file_bytes(part)):
+                    return failure
+                self._note(f"creates {part.name}")
+                files[part.name] = File(part)
+            case ColdRemoveParts():
+                for name in command.names.split():
+                    self._note(f"unlinks {name}")
+                    files.pop(name, None)
+            case ColdListParts():
+                return " ".join(files).encode()
+        return b""
+
+    # --- transfers ------------------------------------------------------------------------------
+
+    def _transfer(self, order: ColdMovePart) -> Thread[None]:
+        try:
+            end = (yield from self._open_channel(order)) if order.ticket else None
+            data = yield from self._move(order, end)
+            if end and (order.to or order.is_write):
+                end.send(MAGIC) if order.is_write else (yield from end.receive(IDLE_S))
+            self._answer(order, b"" if end or order.is_write else data)
+        except _DiskError as error:
+            self._answer(order, error.args[0])
+        except OSError as error:
+            self._note(f"loses the channel for {read_part(order.part).name}: {error!r}")
+            self._tell(ColdPartDone(order.token, b"", False, not isinstance(error, NotOpened)))
+        self._hang_up(order.token)
+
+    def _open_channel(self, order: ColdMovePart) -> Thread[End]:
+        ticket = read_ticket(order.ticket)
+        if order.to:
+            opening = connect(self._network, self._host, order.to, ticket, IDLE_S)
+            return self.sockets.setdefault(order.token, (yield from opening))
+        end = self.sockets.get(order.token)
+        if end is None or (yield from end.receive(IDLE_S)) != ticket.secret:
+            raise ConnectionAbortedError
+        end.send(MAGIC)
+        return end
+
+    def _move(self, order: ColdMovePart, end: End | None) -> Thread[bytes]:
+        """Returns the last piece that was read."""
+        name, data = read_part(order.part).name, order.data
+        if (file := self._disk.files.get(name)) is None:
+            kind = FailureKind.GONE if order.is_write else FailureKind.CORRUPT
+            raise _DiskError(Failure(kind, f"there is no {name}"))
+        for start in pieces(order.start, order.end):
+            size_bytes = min(bytes_of(1), order.end - start)
+            while end and order.is_write and len(data) < size_bytes:
+                data += yield from end.receive(IDLE_S)
+            yield from self._at_disk(order.is_write)
+            if order.is_write:
+                file.pieces[start], data = data[:size_bytes], data[size_bytes:]
+                continue
+            assert start in file.pieces, f"{name} is read at {start}, where nobody has written"
+            data = file.pieces[start]
+            if end:
+                end.send(data)
+        if order.is_write and file.is_whole:
+            self._note(f"has all of {name}")
+        return data
+
+    def _at_disk(self, is_write: bool) -> Thread[None]:
+        self._disk.moves_piece()
+        took_s = self._cold.service_s() + self._loop.uniform(0.0, PIECE_S)
+        yield min(took_s, DISK_S)
+        failure = self._cold.failure(writes=is_write, reads=not is_write)
+        if failure or took_s > DISK_S:
+            raise _DiskError(failure or Failure(FailureKind.TIMEOUT, "it hangs"))
