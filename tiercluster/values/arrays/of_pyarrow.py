@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
-from struct import calcsize
+from struct import calcsize, pack
 from typing import Any, Final, Literal
 
 import pyarrow
@@ -16,6 +16,9 @@ from tiercluster.values.sections import Buffer, Section, digest
 from tiercluster.values.shapes import Shape
 
 from .ipc import padding_needed
+
+LONG_ROWS = 10_000  # in a chunk; see `_validate`
+MAX_ASCII_BYTES = 256  # for each row; more would be long strings, or the rest of a sliced array
 
 _WRITE = pyarrow.ipc.IpcWriteOptions(use_threads=False)  # else the environment picks the version
 _READ = pyarrow.ipc.IpcReadOptions(use_threads=False)
@@ -32,7 +35,7 @@ class Stream(Section):
         self._table = table
 
     def buffers(self) -> Sequence[Buffer]:
-        self._table.validate(full=True)  # as its readers will
+        _validate(self._table)  # as its readers will
         stream = _written(self._table)
         return [*stream, bytes(padding_needed(stream))]
 
@@ -50,8 +53,31 @@ def read_stream(section: Any) -> Any:
     table = pyarrow.ipc.open_stream(pyarrow.py_buffer(section), options=_READ).read_all()
     if not all(column.num_chunks for column in table.columns):
         raise ValueError("an Arrow stream has no batch")
-    table.validate(full=True)  # or an offset may point anywhere in this process
+    _validate(table)  # or an offset may point anywhere in this process
     return table
+
+
+def _validate(table: Any) -> None:
+    """Like ``validate(full=True)``, which checks the UTF-8 of each string separately. Where all
+    bytes of a long column are ASCII, checking them at once takes a third of that time."""
+    table.validate()
+    for column in table.columns:
+        is_text = types.is_string(column.type) or types.is_large_string(column.type)
+        is_long_text = is_text and len(column) >= LONG_ROWS * column.num_chunks
+        for array in map(_binary_if_ascii, column.chunks) if is_long_text else (column,):
+            array.validate(full=True)
+
+
+def _binary_if_ascii(text: Any) -> Any:
+    buffers, make = text.buffers(), pyarrow.Array.from_buffers
+    if buffers[-1] is None or len(buffers[-1]) > MAX_ASCII_BYTES * len(text):
+        return text
+    offsets = pyarrow.py_buffer(pack("qq", 0, len(buffers[-1])))
+    joined = make(pyarrow.large_string(), 1, [None, offsets, buffers[-1]])
+    if not pyarrow.compute.string_is_ascii(joined)[0].as_py():
+        return text
+    kind = pyarrow.binary() if types.is_string(text.type) else pyarrow.large_binary()
+    return make(kind, len(text), buffers, text.null_count, text.offset)
 
 
 class _Sink:

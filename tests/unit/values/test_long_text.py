@@ -1,0 +1,40 @@
+"""Long columns of ASCII are validated by a shortcut, which must refuse all that Arrow refuses."""
+
+from __future__ import annotations
+
+from array import array
+
+import pyarrow
+import pytest
+
+from tiercluster.values.arrays.of_pyarrow import LONG_ROWS, read_stream
+
+ASCII, ALL_VALID = b"ab" * LONG_ROWS, b"\xff" * LONG_ROWS
+
+
+def stream_of(kind: str, data: bytes = ASCII, offset: int = 2, nulls: int = 0) -> memoryview:
+    """Strings of two bytes, but the first ends at ``offset``."""
+    offsets = array("i" if kind == "string" else "q", range(0, len(data) + 1, 2))
+    offsets[1] = offset
+    buffers = [*map(pyarrow.py_buffer, (ALL_VALID, offsets, data))]
+    column = pyarrow.Array.from_buffers(getattr(pyarrow, kind)(), LONG_ROWS, buffers, nulls)
+    table, sink = pyarrow.table({"text": column}), pyarrow.BufferOutputStream()
+    with pyarrow.ipc.new_stream(sink, table.schema) as writer:
+        writer.write_table(table)
+    return memoryview(sink.getvalue().to_pybytes())
+
+
+@pytest.mark.parametrize("kind", ["string", "large_string"])
+def test_a_long_column_of_text_is_read_only_if_it_is_valid(kind: str) -> None:
+    accents = "é".encode() * LONG_ROWS
+    assert read_stream(stream_of(kind))[0][-1].as_py() == "ab"
+    assert read_stream(stream_of(kind, accents))[0][-1].as_py() == "é"
+    for flawed in (
+        stream_of(kind, ASCII[:-1] + b"\xff"),
+        stream_of(kind, accents, offset=1),  # within a character
+        stream_of(kind, offset=2**30),
+        stream_of(kind, offset=-1),
+        stream_of(kind, nulls=5),
+    ):
+        with pytest.raises(pyarrow.ArrowInvalid):
+            read_stream(flawed)
