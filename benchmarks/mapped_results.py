@@ -4,7 +4,7 @@ Prints Markdown tables; `--save` also puts them into docs/benchmarks.md, and red
 chart. The first has milliseconds, each with its ratio to diskcache's time. The stores take turns,
 in another order in each round, and a ratio is the median of the rounds' ratios.
 
-    store       a new value, as after a miss. Nobody waits for an fsync
+    store       under a new key, as after a miss. Nobody waits for an fsync
     first read  of that value. For `disk_cache` it includes the download
     hit         a later read. Every page of the array, or of the frame's first column, is touched
 
@@ -37,7 +37,6 @@ from collections import OrderedDict, defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack
 from datetime import date
-from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import Any, NamedTuple
@@ -59,6 +58,7 @@ CHART = ROOT / "docs" / "images" / "mapped-results.svg"
 BEGIN, END = "<!-- mapped_results.py: begin -->", "<!-- mapped_results.py: end -->"
 FUNCTIONS = 12  # each with a typical size and cost
 HITS = 5  # in each round
+REST_S = 6.0  # in which the nodes unlink the files of deleted values
 ROOM = 8 * 2**30
 ROW_BYTES = 47  # of a frame, roughly
 Times = dict[str, dict[str, list[float]]]  # seconds in each round, by operation and store
@@ -68,20 +68,22 @@ Times = dict[str, dict[str, list[float]]]  # seconds in each round, by operation
 
 
 class Store(NamedTuple):
-    put: Callable[[Any], object]
-    get: Callable[[], Any]
+    put: Callable[[str, Any], object]
+    get: Callable[[str], Any]
+    delete: Callable[[str], object]
 
 
 def by_key(cache: Any) -> Store:
-    return Store(partial(cache.set, "result"), partial(cache.get, "result"))
+    return Store(cache.set, cache.get, cache.delete)
 
 
-def in_joblib(path: Path, mmap_mode: str | None) -> Store:
-    def put(value: Any) -> None:
-        path.unlink(missing_ok=True)  # ext4 would flush a file that is overwritten
-        joblib.dump(value, path)
-
-    return Store(put, partial(joblib.load, path, mmap_mode))
+def in_joblib(directory: Path, mmap_mode: str | None) -> Store:
+    directory.mkdir()
+    return Store(
+        lambda key, value: joblib.dump(value, directory / key),
+        lambda key: joblib.load(directory / key, mmap_mode),
+        lambda key: (directory / key).unlink(),
+    )
 
 
 def in_ray(stack: ExitStack) -> Store:
@@ -90,7 +92,11 @@ def in_ray(stack: ExitStack) -> Store:
     ray.init(num_cpus=1, object_store_memory=2**31, include_dashboard=False, logging_level="ERROR")
     stack.callback(ray.shutdown)
     held: dict[str, Any] = {}
-    return Store(lambda value: held.update(result=ray.put(value)), lambda: ray.get(held["result"]))
+    return Store(
+        lambda key, value: held.update({key: ray.put(value)}),
+        lambda key: ray.get(held[key]),
+        held.pop,
+    )
 
 
 def redis_client(stack: ExitStack, *flags: str) -> redis.Redis:
@@ -102,8 +108,9 @@ def redis_client(stack: ExitStack, *flags: str) -> redis.Redis:
 
 def pickled(store: Store) -> Store:
     return Store(
-        lambda value: store.put(pickle.dumps(value, 5)),
-        lambda: pickle.loads(store.get()),  # noqa: S301 - our own values
+        lambda key, value: store.put(key, pickle.dumps(value, 5)),
+        lambda key: pickle.loads(store.get(key)),  # noqa: S301 - our own values
+        store.delete,
     )
 
 
@@ -137,9 +144,9 @@ def touch(value: Any) -> float:
     return numpy.asarray(value["x"] if isinstance(value, pandas.DataFrame) else value)[::512].sum()
 
 
-def timed_read(store: Store, expected: float) -> float:
+def timed_read(store: Store, key: str, expected: float) -> float:
     began = time.perf_counter()
-    found = touch(store.get())  # which includes freeing the value
+    found = touch(store.get(key))  # which includes freeing the value
     took_s = time.perf_counter() - began
     if found != expected:
         raise SystemExit("a store has returned another value")
@@ -149,15 +156,19 @@ def timed_read(store: Store, expected: float) -> float:
 def measure(stores: dict[str, Store], value: Any, rounds: int) -> Times:
     times: Times = defaultdict(lambda: defaultdict(list))
     expected = touch(value)
-    for number in range(rounds):
+    keys = [f"result{number}" for number in range(rounds)]
+    for number, key in enumerate(keys):
         order = random.Random(number).sample(list(stores.items()), len(stores))
         for name, store in order:
             began = time.perf_counter()
-            store.put(value)
+            store.put(key, value)
             times["store"][name].append(time.perf_counter() - began)
-            times["first read"][name].append(timed_read(store, expected))
+            times["first read"][name].append(timed_read(store, key, expected))
         for name, store in order * HITS:
-            times["hit"][name].append(timed_read(store, expected))
+            times["hit"][name].append(timed_read(store, key, expected))
+    for store in stores.values():
+        list(map(store.delete, keys))
+    time.sleep(REST_S)
     return times
 
 
