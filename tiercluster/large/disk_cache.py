@@ -35,8 +35,8 @@ from tiercluster.common.units import short_size
 from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
 
 from .download import Download
-from .part_files import DamagedFile, PartFile, file_bytes
-from .parts import PART_PIECES, Part, bytes_of, pieces
+from .part_files import WRITTEN_PIECES, DamagedFile, PartFile, file_bytes
+from .parts import PART_PIECES, Part, bytes_of
 
 T = TypeVar("T")
 
@@ -90,14 +90,14 @@ def _find_or_reserve(
 
 def _fill(copy: _Copy, download: Download, timeout: float) -> Procedure[memoryview]:
     """Each step doubles while steps are quick: waiting processes must see the file grow."""
-    size_bytes, start, count = download.manifest.size_bytes, 0, 1
+    size_bytes, start, count = download.manifest.size_bytes, 0, WRITTEN_PIECES
     buffer = memoryview(bytearray(min(size_bytes, bytes_of(MAX_STEP_PIECES))))
     while some := buffer[: min(bytes_of(count), size_bytes - start)]:
         began = monotonic()
         yield from download.read(start, some)
         yield from copy.run(partial(copy.write, start, some))
         is_quick = monotonic() - began < timeout / QUICK_SHARE
-        count = min(2 * count, MAX_STEP_PIECES) if is_quick else max(count // 2, 1)
+        count = min(2 * count, MAX_STEP_PIECES) if is_quick else max(count // 2, WRITTEN_PIECES)
         start += len(some)
     return (yield from copy.run(copy.publish))
 
@@ -236,8 +236,7 @@ class _Copy:
 
     def write(self, start: int, data: memoryview) -> None:
         assert self._partial is not None
-        for at in pieces(0, len(data)):
-            self._partial.writer.write(start + at, (data[at : at + bytes_of(1)],))
+        self._partial.writer.write(start, (data,))
 
     def publish(self) -> memoryview:
         """Complete the file, give it its name unless it was removed meanwhile, and map it."""

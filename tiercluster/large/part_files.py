@@ -19,9 +19,10 @@ import mmap
 import os
 import sys
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from ctypes import c_int, c_long, c_size_t, c_void_p
 from functools import cache
+from itertools import chain, islice
 from typing import NoReturn
 
 from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_intdigest
@@ -31,6 +32,9 @@ from tiercluster.common.files import write_all
 from .parts import Part, pieces
 
 CHECKSUM_BYTES, LENGTH_BYTES = 8, 2
+# Linux may cache a write of 2 MiB as one huge page, which is mapped in a tenth of the time.
+WRITTEN_PIECES = 2
+MAX_GATHERED = 1024  # buffers in one system call
 READ_BYTES = 2**20
 MADV_POPULATE_READ = 22  # since Linux 5.14
 _MAP_FAILED = c_void_p(-1).value
@@ -68,13 +72,20 @@ class PartFile:
         write_all(self.descriptor, trailer, size_bytes - len(trailer))
 
     def write(self, start: int, buffers: Iterable[bytes | memoryview]) -> None:
-        """Write the one piece that these buffers make up."""
-        checksum, at = xxh3_64(seed=self._seed ^ start), start
-        for buffer in buffers:
-            checksum.update(buffer)
-            write_all(self.descriptor, buffer, at)
-            at += len(buffer)
-        write_all(self.descriptor, checksum.digest(), self._checksum_at(start))
+        """Write the whole pieces that these buffers make up."""
+        unwritten = _divided(buffers, self._pieces.step)
+        while some := list(islice(unwritten, WRITTEN_PIECES)):
+            starts = pieces(start, self._part.size_bytes)
+            checksums = b"".join(map(self._checksum, starts, some))
+            _write_gathered(self.descriptor, list(chain.from_iterable(some)), start)
+            write_all(self.descriptor, checksums, self._checksum_at(start))
+            start += len(some) * starts.step
+
+    def _checksum(self, start: int, piece: list[memoryview]) -> bytes:
+        checksum = xxh3_64(seed=self._seed ^ start)
+        for view in piece:
+            checksum.update(view)
+        return checksum.digest()
 
     def read(self, start: int, piece: memoryview) -> None:
         """Read a piece into a buffer of its size; `DamagedFile` if it is corrupt."""
@@ -101,6 +112,26 @@ class PartFile:
     def _verify(self, start: int, piece: memoryview, checksum: bytes | memoryview) -> None:
         if xxh3_64_digest(piece, self._seed ^ start) != checksum:
             raise DamagedFile(f"{self._part.name} is corrupt")
+
+
+def _divided(buffers: Iterable[bytes | memoryview], size_bytes: int) -> Iterator[list[memoryview]]:
+    """The same bytes in groups of this size, without a copy. The last one may be smaller."""
+    group, room = list[memoryview](), size_bytes
+    for rest in map(memoryview, buffers):
+        while len(rest) >= room:
+            yield [*group, rest[:room]]
+            group, rest, room = [], rest[room:], size_bytes
+        if rest:
+            group.append(rest)
+            room -= len(rest)
+    if group:
+        yield group
+
+
+def _write_gathered(descriptor: int, views: list[memoryview], at: int) -> None:
+    written = os.pwritev(descriptor, views[:MAX_GATHERED], at)
+    if written < sum(map(len, views)):
+        write_all(descriptor, b"".join(views)[written:], at + written)
 
 
 # --- mapping --------------------------------------------------------------------------------------

@@ -130,8 +130,7 @@ class _Outgoing:
         channel.expect()
 
     def write(self, start: int, end: int, file: PartFile) -> None:
-        for at in pieces(start, end):
-            file.write(at, self.views(at, min(at + bytes_of(1), end)))
+        file.write(start, self.views(start, end))
         if end == self.part.size_bytes:
             os.fchmod(file.descriptor, 0o400)  # a write in place would change its readers' arrays
 
