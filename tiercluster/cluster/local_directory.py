@@ -36,6 +36,8 @@ from tiercluster.errors import Unavailable
 
 from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_keys
 
+DATA, COPIES = f"data-{PROTOCOL}", "copies"
+PARTS = f"{DATA}/cold"  # the files of large values, which clients write and map
 START_S = 120.0  # for a node to start, or to save its entries and stop
 MAX_TEXT_BYTES = 64 * 1024  # that are read of a file
 SPARE_PARENT = Path("/var/tmp")
@@ -140,18 +142,10 @@ class LocalDirectory:
     def __init__(self, parent: Path, path: Path | None = None) -> None:
         self.parent, self.name = parent, parent / f"tiercluster-{os.geteuid()}"
         self.path = path = path or self.name
-        self.keys, self.log, self.copies = path / "keys", path / "log", path / "copies"
+        self.keys, self.log, self.copies = path / "keys", path / "log", path / COPIES
+        self.data = path / DATA
         self.users, self.starting = path / "users", path / "starting"
         self.running, self.serving = path / "running", path / "serving"
-
-    @property
-    def data(self) -> Path:
-        return self.path / f"data-{PROTOCOL}"
-
-    @property
-    def cold(self) -> Path:
-        """Where the node has the files of large values, which its clients write and map."""
-        return self.data / "cold"
 
     def prepare(self) -> None:
         """Create what is missing. Unavailable if no local node may use this place."""
@@ -186,6 +180,15 @@ class LocalDirectory:
             raise
         finally:
             held.close()
+
+    def open_file(self, relative: str, flags: int) -> int:
+        """The descriptor of one existing file. It is as safe as `opened`, and much quicker."""
+        directory = os.open(self.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+        try:
+            self._check_private(os.fstat(directory))
+            return os.open(relative, flags | os.O_NONBLOCK, dir_fd=directory)
+        finally:
+            os.close(directory)
 
     def enter(self) -> LocalDirectory:
         """Like `opened`, for the life of this process and its children. It becomes their current

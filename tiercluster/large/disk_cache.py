@@ -27,7 +27,13 @@ from typing import NamedTuple, TypeVar
 
 from xxhash import xxh3_128_hexdigest
 
-from tiercluster.cluster.local_directory import TAGS, LocalDirectory, LockFile, network_file_system
+from tiercluster.cluster.local_directory import (
+    COPIES,
+    TAGS,
+    LocalDirectory,
+    LockFile,
+    network_file_system,
+)
 from tiercluster.cluster.options import DiskCacheOptions
 from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
 from tiercluster.common.clock import monotonic
@@ -153,7 +159,7 @@ class _Copy:
             self._working.release()
             if ours is not None:
                 with suppress(OSError, Unavailable), self._folder() as folder:
-                    if _is_at(ours.file, path := folder / f"{self._name}{PARTIAL}"):
+                    if _is_at(ours.file.descriptor, path := folder / f"{self._name}{PARTIAL}"):
                         path.unlink()
                 ours.file.close()
 
@@ -166,19 +172,21 @@ class _Copy:
 
     def find(self) -> memoryview | None:
         """None if there is no copy. A damaged one is reported and removed."""
-        with suppress(FileNotFoundError), self._folder() as folder:
-            path = folder / self._name
-            file = LockFile(path, os.O_RDONLY | os.O_NONBLOCK)
-            try:
-                with suppress(OSError):  # a read-only file system still serves what it has
-                    os.utime(file.descriptor)
-                return PartFile(self._part, file.descriptor).map(self._is_writable)
-            except DamagedFile as damage:
-                self._report(self._error(damage))
-                if file.is_in_place:
+        try:
+            descriptor = self._directory.open_file(f"{COPIES}/{self._name}", os.O_RDONLY)
+        except FileNotFoundError:
+            return None
+        try:
+            with suppress(OSError):  # a read-only file system still serves what it has
+                os.utime(descriptor)
+            return PartFile(self._part, descriptor).map(self._is_writable)
+        except DamagedFile as damage:
+            self._report(self._error(damage))
+            with suppress(FileNotFoundError), self._folder() as folder:
+                if _is_at(descriptor, path := folder / self._name):
                     path.unlink()
-            finally:
-                file.close()
+        finally:
+            os.close(descriptor)
         return None
 
     # --- a miss -----------------------------------------------------------------------------------
@@ -244,7 +252,7 @@ class _Copy:
         file, writer = self._partial
         os.fchmod(file.descriptor, 0o400)  # a write in place would change its readers' arrays
         with suppress(FileNotFoundError), self._folder() as folder:
-            if _is_at(file, path := folder / f"{self._name}{PARTIAL}"):
+            if _is_at(file.descriptor, path := folder / f"{self._name}{PARTIAL}"):
                 path.rename(folder / self._name)
         value = writer.map(self._is_writable)
         self._partial = None
@@ -296,9 +304,9 @@ def _is_being_written(path: Path) -> bool:
         return False
 
 
-def _is_at(file: LockFile, path: Path) -> bool:
+def _is_at(descriptor: int, path: Path) -> bool:
     """FileNotFoundError if nothing is there."""
-    return os.path.samestat(file.stat(), path.stat())
+    return os.path.samestat(os.fstat(descriptor), path.stat())
 
 
 def _mtime(path: Path) -> int:

@@ -15,13 +15,12 @@ from __future__ import annotations
 import os
 import threading
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import TypeVar
 
-from tiercluster.cluster.local_directory import LocalDirectory
+from tiercluster.cluster.local_directory import PARTS, LocalDirectory
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
     Fields,
@@ -245,8 +244,11 @@ class Transfer:
         node: it then meets the failure itself, and holds it against its disk."""
 
         def with_file(local: LocalDirectory) -> T:
-            with _opened(local, part, flags) as file:
-                return work(file)
+            descriptor = local.open_file(f"{PARTS}/{part.name}", flags)
+            try:
+                return work(PartFile(part, descriptor))
+            finally:
+                os.close(descriptor)
 
         assert self.local is not None
         try:
@@ -330,13 +332,3 @@ def _run_together(jobs: Sequence[Job]) -> None:
         job.run()
     for thread in threads:
         thread.join()
-
-
-@contextmanager
-def _opened(local: LocalDirectory, part: Part, flags: int) -> Iterator[PartFile]:
-    with local.opened() as directory:
-        descriptor = os.open(directory.cold / part.name, flags | os.O_NONBLOCK)
-    try:
-        yield PartFile(part, descriptor)
-    finally:
-        os.close(descriptor)
