@@ -41,7 +41,7 @@ WHOLE, KEPT = "a large value is whole", "a large value is kept"
 STALE = "stale read"
 PIECE_BYTES = 500
 SIZES = (20, 4500, 4500, 4500, 10_000, 10_000)  # few, so that a mix would have the right length
-KEYS = [f"big{number}" for number in range(5)]
+KEYS = [f"big{number}" for number in range(3)]
 TAG = "t"
 USERS = 2  # for each client
 CALL_S = 1.0
@@ -52,7 +52,8 @@ COLLECTED_S = 12.0  # until a lease has ended, and all parts of a value have bee
 CALLS = {
     "get": 30,
     "read_file": 8,
-    "set": 22,
+    "set": 16,
+    "set_once": 6,
     "write_file": 6,
     "delete": 2,
     "touch": 1,
@@ -123,6 +124,7 @@ class LargeUsers:
         self._misses: list[tuple[str, float, float]] = []  # that no fault excuses
         self._is_on, self._working = True, 0
         self._steps = count()
+        self._lasting: list[str] = []  # keys that are written once, and so meet all later faults
         for client in clients * USERS:
             self._start(client, self._work())
         for node in nodes:
@@ -137,8 +139,11 @@ class LargeUsers:
         until = self._loop.now + COLLECTED_S
         while True:
             read: dict[str, bytes | None] = {}
-            self._start(self._client, self._read_all(read))
+            for key in (*KEYS, *self._lasting):
+                self._start(self._client, self._read_at_last(key, read))
             self._wait()
+            while self._misses:
+                self._judge_miss(*self._misses.pop(0))
             hits = [one for one in self._changes if one.value and one.value in read.values()]
             try:
                 judge_files(self._nodes, self._excuses.map, [p for one in hits for p in one.parts])
@@ -147,8 +152,6 @@ class LargeUsers:
                 if self._loop.now >= until:
                     raise
             self._loop.run(self._loop.now + 1.0)
-        for miss in self._misses:
-            self._judge_miss(*miss)
 
     def _wait(self) -> None:
         while self._working:
@@ -158,18 +161,20 @@ class LargeUsers:
 
     def _work(self) -> Procedure[None]:
         calls = dict.fromkeys(self._plan.only_calls, 1.0) or CALLS
+        name = "set_once"
         while self._is_on:
             yield Pause(self._random.uniform(0.0, 0.3))
-            (name,) = self._random.choices([*calls], [*calls.values()])
+            is_lasting = name == "get" and self._lasting and self._random.random() < 0.3
+            key = self._random.choice(self._lasting if is_lasting else KEYS)
             try:
-                yield from getattr(self, f"_{name}")(self._random.choice(KEYS))
+                yield from getattr(self, f"_{name}")(key)
             except TierclusterError as error:
                 self._loop.note("-", f"a large {name} fails: {error!r}")
+            (name,) = self._random.choices([*calls], [*calls.values()])
 
-    def _read_all(self, read: dict[str, bytes | None]) -> Procedure[None]:
-        for key in KEYS:
-            with suppress(TierclusterError):
-                read[key] = yield from self._get(key)
+    def _read_at_last(self, key: str, read: dict[str, bytes | None]) -> Procedure[None]:
+        with suppress(TierclusterError):
+            read[key] = yield from self._get(key)
 
     def _get(self, key: str) -> Procedure[bytes | None]:
         return self._read(key, self._api.get(key, None))
@@ -196,7 +201,8 @@ class LargeUsers:
     def _new_write(self, key: str) -> tuple[Change, float | None, tuple[str, ...]]:
         random = self._random
         value = (b"%d;" % len(self._changes) + random.randbytes(SIZES[-1]))[: random.choice(SIZES)]
-        write = Change([key], self._loop.now, value, random.random() < 0.3, random.random() < 0.1)
+        has_tag, is_brief = (key in KEYS and random.random() < share for share in (0.3, 0.1))
+        write = Change([key], self._loop.now, value, has_tag, is_brief)
         return write, 0.5 if write.is_brief else None, (TAG,) * write.has_tag
 
     def _set(self, key: str) -> Procedure[None]:
@@ -205,6 +211,10 @@ class LargeUsers:
             write.value, write.has_tag, write.is_brief = None, False, False  # like a delete
             if self._plan.is_spacious and not self._may_be_lost(write.began):
                 raise Violation(KEPT, f"no fault explains that {write} was not stored")
+
+    def _set_once(self, key: str) -> Procedure[None]:
+        self._lasting.append(f"lasting{len(self._lasting)}")
+        return self._set(self._lasting[-1])
 
     def _write_file(self, key: str) -> Procedure[None]:
         write, ttl, tags = self._new_write(key)
@@ -261,7 +271,7 @@ class LargeUsers:
                 error = yield step
             except TierclusterError as raised:
                 error = raised
-            if is_slow and (not is_move or self._random.random() < SLOW_MOVES):
+            if is_slow and self._is_on and (not is_move or self._random.random() < SLOW_MOVES):
                 yield Pause(SLOW_S)
         procedure.close()
         raise TierclusterError("crashed")
