@@ -67,9 +67,10 @@ class _Part:
 
 class Flusher:
     """Flushes appended data to disk in a thread, so that closing the store is quick. `check` and
-    `finish` raise the OSError of an earlier flush that failed."""
+    `finish` raise the OSError of an earlier flush that failed. ``flushes`` counts those ended."""
 
     def __init__(self) -> None:
+        self.flushes = 0
         self._changed = threading.Condition()
         self._waiting: deque[_Part] = deque()
         self._unsynced = 0
@@ -119,6 +120,7 @@ class Flusher:
             with self._changed:
                 self._error = self._error or error
                 self._unsynced -= part.size
+                self.flushes += 1
                 self._changed.notify_all()
 
     def _next(self) -> _Part | None:

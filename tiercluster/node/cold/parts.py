@@ -2,7 +2,7 @@
 
     one thread           creates, unlinks and lists files, in the order of the commands
     one for a transfer   moves pieces between a file and a channel, with a buffer of one piece
-    the watchdog         fails a transfer whose read or write of the disk does not return
+    the watchdog         fails a transfer whose read, write or flush does not return
 
 Each command is answered once. A thread owns its file and its channel; others only interrupt it.
 """
@@ -132,9 +132,10 @@ class PartWorkers:
         while self._has_begun.wait():
             self._has_begun.clear()
             while running := [one for one in self._transfers if one.thread.is_alive()]:
+                flushes = self.flusher.flushes
                 time.sleep(WATCH_S)
                 for transfer in running:
-                    transfer.watch()
+                    transfer.watch(self.flusher.flushes > flushes)
 
     def _delay(self, seconds: float) -> None:
         """An injected delay. It ends early when its plan is over or replaced."""
@@ -169,7 +170,7 @@ class _Transfer:
         self._workers, self._order, self._part = workers, order, read_part(order.part)
         self._channel = None if connection is None else Channel(connection)
         self._lock = threading.Lock()  # so that a channel is not closed while it is interrupted
-        self._is_answered = self._is_at_disk = self._is_interrupted = False
+        self._is_answered = self._is_at_disk = self._is_flushing = self._is_interrupted = False
         self._waited_s = 0.0
         self.thread = threading.Thread(target=self._run, name="transfer", daemon=True)
 
@@ -179,8 +180,9 @@ class _Transfer:
         self._answer(_SHED)
         self._close()
 
-    def watch(self) -> None:
-        self._waited_s += WATCH_S
+    def watch(self, has_flushed: bool) -> None:
+        """A long wait behind the flushes of other transfers is no hang, as long as those end."""
+        self._waited_s = 0.0 if self._is_flushing and has_flushed else self._waited_s + WATCH_S
         if self._is_at_disk and self._waited_s > DISK_S:
             self._answer(_HUNG)
             self.interrupt()
@@ -271,7 +273,10 @@ class _Transfer:
             file.write(start, (piece,))
         first, is_last = start - start % bytes_of(FLUSHED_PIECES), end == self._part.size_bytes
         if is_last or not end % bytes_of(FLUSHED_PIECES):
-            flusher.add(file.descriptor, first, end - first, is_last=is_last)
+            self._is_flushing = True
+            with self._at_disk():
+                flusher.add(file.descriptor, first, end - first, is_last=is_last)
+            self._is_flushing = False
 
     @contextmanager
     def _at_disk(self) -> Iterator[None]:

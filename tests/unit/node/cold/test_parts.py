@@ -1,0 +1,315 @@
+"""The cold process's threads for parts, with real files and channels, with and without TLS."""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import replace
+from pathlib import Path
+from queue import SimpleQueue
+from random import Random
+from typing import Any
+from unittest.mock import Mock
+
+import pytest
+
+from tests.harness.small_parts import small_parts
+from tiercluster.large import channels
+from tiercluster.large.channels import Channel, NotOpened, connect
+from tiercluster.large.parts import Part
+from tiercluster.large.tickets import MAGIC, PREAMBLE_BYTES, Ticket
+from tiercluster.node.cold import disk as disk_module
+from tiercluster.node.cold import parts
+from tiercluster.node.cold.directory import NAME
+from tiercluster.node.cold.parts import PartWorkers
+from tiercluster.node.cold_messages import (
+    ColdAnswer,
+    ColdCreatePart,
+    ColdFailed,
+    ColdListParts,
+    ColdMovePart,
+    ColdPartCommand,
+    ColdPartDone,
+    ColdRemoveParts,
+)
+from tiercluster.node.failures import FailureKind
+from tiercluster.node.tiers.injected_faults import FaultPlan
+from tiercluster.node.workers.certificate import new_certificate
+
+PIECE, WAIT_S, ADDRESS = 1000, 60.0, "127.0.0.1:1"
+CONTENT = Random(1).randbytes(3 * PIECE + 500)
+PART = Part(b"i" * 16, 0, 0, len(CONTENT), b"\0key")
+READ = ColdMovePart(1, PART.pack(), 0, len(CONTENT))
+WRITE = replace(READ, is_write=True)
+DONE, BROKEN_OFF = ColdPartDone(1), ColdPartDone(1, is_complete=False)
+
+pytestmark = pytest.mark.processes
+only_plain = pytest.mark.parametrize("certificate", ["plain"], indirect=True)
+
+
+class Disk:
+    """The workers, with the empty file of PART. This stands in for their shard."""
+
+    def __init__(self, directory: Path, identity: bytes, fingerprint: bytes) -> None:
+        directory.mkdir()
+        (directory / NAME).write_text("ours")
+        self.file, self._identity = directory / PART.name, identity
+        self._answers = SimpleQueue[ColdAnswer]()
+        self.workers = PartWorkers(str(directory), self._answers.put)
+        self.port = socket.create_server(("127.0.0.1", 0))
+        self.port.settimeout(WAIT_S)
+        self.ticket = Ticket(self.port.getsockname()[1], b"n" * 16, b"s" * 16, fingerprint)
+        assert self.ask(ColdCreatePart(1, PART.pack())) == DONE
+
+    def close(self) -> None:
+        self.workers.finish()
+        self.port.close()
+        assert self._answers.empty(), "a command was answered twice"
+
+    def answer(self) -> Any:
+        """The next one; of a failure only the kind."""
+        answer = self._answers.get(timeout=WAIT_S)
+        return answer.failure.kind if isinstance(answer, ColdFailed) else answer
+
+    def ask(self, command: ColdPartCommand) -> Any:
+        self.workers.carry_out(command, None)
+        return self.answer()
+
+    def accept(self, order: ColdMovePart) -> None:
+        connection, _ = self.port.accept()
+        assert connection.recv(PREAMBLE_BYTES) == MAGIC + self.ticket.number
+        order = replace(order, ticket=self.ticket.pack(), identity=self._identity)
+        self.workers.carry_out(order, connection)
+
+    @contextmanager
+    def channel(self, order: ColdMovePart, **forged: Any) -> Iterator[Channel]:
+        with ThreadPoolExecutor(1) as pool:
+            accepted = pool.submit(self.accept, order)
+            with connect(ADDRESS, self.ticket._replace(**forged), WAIT_S) as channel:
+                accepted.result()
+                yield channel
+
+    def store(self) -> None:
+        with self.channel(WRITE) as channel:
+            channel.send(CONTENT)
+            channel.expect()
+        assert self.answer() == DONE
+
+
+def assert_hung_up(channel: Channel) -> None:
+    with pytest.raises(OSError) as raised:  # noqa: PT011 - TLS has its own
+        channel.receive(memoryview(bytearray(1)))
+    assert not isinstance(raised.value, TimeoutError)
+
+
+@pytest.fixture(params=["plain", "tls"])
+def certificate(request: pytest.FixtureRequest) -> tuple[bytes, bytes]:
+    return new_certificate() if request.param == "tls" else (b"", b"")
+
+
+@pytest.fixture
+def disk(tmp_path: Path, certificate: tuple[bytes, bytes]) -> Iterator[Disk]:
+    """Each test also shows that no descriptor is left open."""
+    before = set(os.listdir("/dev/fd"))
+    patient = (channels, "MAX_OPENING_S", WAIT_S), (parts, "IDLE_S", 2 * WAIT_S)
+    with (
+        small_parts(PIECE, (parts, "WATCH_S", 0.005), *patient),
+        closing(Disk(tmp_path / "cold", *certificate)) as disk,
+    ):
+        yield disk
+    assert set(os.listdir("/dev/fd")) <= before
+
+
+@pytest.fixture
+def mended(disk: Disk) -> Iterator[threading.Event]:
+    """For a system call to hang on until the test is over."""
+    yield (event := threading.Event())
+    event.set()
+
+
+# --- all is well ----------------------------------------------------------------------------------
+
+
+def test_what_a_channel_has_written_is_read_from_any_piece_on(disk: Disk) -> None:
+    disk.store()
+    for start, end in ((0, len(CONTENT)), (PIECE, 2 * PIECE), (3 * PIECE, len(CONTENT))):
+        with disk.channel(replace(READ, start=start, end=end)) as channel:
+            channel.expect(CONTENT[start:end])
+            assert_hung_up(channel)
+        assert (disk.answer(), channel.moved_bytes) == (DONE, end - start)
+
+
+@only_plain
+def test_a_piece_is_written_and_read_without_a_channel(disk: Disk) -> None:
+    last = CONTENT[3 * PIECE :]
+    assert disk.ask(replace(WRITE, start=3 * PIECE, data=last)) == DONE
+    assert disk.ask(replace(READ, start=3 * PIECE)) == ColdPartDone(1, last)
+
+
+def test_a_copy_to_another_disk_is_complete_only_if_that_has_stored_it(
+    disk: Disk, tmp_path: Path, certificate: tuple[bytes, bytes]
+) -> None:
+    disk.store()
+    with closing(Disk(tmp_path / "other", *certificate)) as other:
+        copy = replace(READ, ticket=other.ticket.pack(), to=ADDRESS)
+        last_fails = FaultPlan("eio", rate=0.25), (BROKEN_OFF, FailureKind.IO_ERROR)
+        for plan, answers in (last_fails, (None, (DONE, DONE))):
+            other.workers.faults.use(plan)
+            disk.workers.carry_out(copy, None)
+            other.accept(WRITE)
+            assert (disk.answer(), other.answer()) == answers
+    assert other.file.read_bytes() == disk.file.read_bytes()
+    for unreachable in (copy, replace(copy, ticket=b"cut"), replace(copy, to="a..b:1")):
+        assert disk.ask(unreachable) == replace(BROKEN_OFF, was_opened=False)
+
+
+@only_plain
+def test_files_are_listed_and_removed_but_never_reused(disk: Disk) -> None:
+    disk.store()
+    with disk.file.open("rb") as earlier:
+        assert disk.ask(ColdCreatePart(1, PART.pack())) == DONE
+        assert (earlier.read(9), disk.file.read_bytes()[:9]) == (CONTENT[:9], bytes(9))
+    disk.file.with_name("notes.part").touch()
+    assert disk.ask(ColdListParts(1)).data == PART.name.encode()
+    assert disk.ask(ColdRemoveParts(1, f"00-0.part {PART.name}")) == DONE
+    assert disk.ask(ColdListParts(1)).data == b""
+
+
+# --- the other side fails, which is not held against the disk -------------------------------------
+
+
+def test_a_wrong_secret_opens_nothing(disk: Disk) -> None:
+    with pytest.raises(NotOpened), disk.channel(READ, secret=b"x" * 16):
+        pass
+    assert disk.answer() == BROKEN_OFF
+
+
+@pytest.mark.parametrize("certificate", ["tls"], indirect=True)
+@pytest.mark.parametrize("fingerprint", [bytes(32), b""], ids=["another", "no TLS"])
+def test_only_the_announced_certificate_opens_a_channel(disk: Disk, fingerprint: bytes) -> None:
+    with pytest.raises(NotOpened), disk.channel(READ, fingerprint=fingerprint):
+        pass
+    assert disk.answer() == BROKEN_OFF
+
+
+def test_a_writer_that_hangs_up_early_has_completed_nothing(disk: Disk) -> None:
+    with disk.channel(WRITE) as channel:
+        channel.send(CONTENT[:-1])
+    assert disk.answer() == BROKEN_OFF
+
+
+@pytest.mark.parametrize("limit", ["IDLE_S", "PIECE_S"])
+def test_a_caller_that_shows_only_the_number_is_hung_up_on(disk: Disk, limit: str) -> None:
+    with (
+        pytest.MonkeyPatch.context() as patch,
+        socket.create_connection(disk.port.getsockname(), WAIT_S) as connection,
+    ):
+        patch.setattr(parts, limit, 0.01)
+        connection.sendall(MAGIC + disk.ticket.number)
+        disk.accept(READ)
+        assert disk.answer() == BROKEN_OFF
+
+
+def test_a_writer_that_takes_too_long_for_a_piece_is_hung_up_on(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with disk.channel(WRITE) as channel:
+        channel.send(CONTENT[: PIECE + 1])
+        monkeypatch.setattr(parts, "PIECE_S", 0.01)
+        assert_hung_up(channel)
+    assert disk.answer() == BROKEN_OFF
+
+
+def test_closing_ends_the_transfers_under_way_and_later_ones_work(disk: Disk) -> None:
+    with disk.channel(WRITE) as first, disk.channel(WRITE) as second:
+        first.send(CONTENT[: PIECE + 1])
+        disk.workers.finish()
+        for channel in (first, second):
+            assert_hung_up(channel)
+            assert disk.answer() == BROKEN_OFF
+    disk.store()
+
+
+def test_a_transfer_beyond_the_limit_is_shed(disk: Disk, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(parts, "MAX_THREADS", 1)
+    with disk.channel(WRITE), pytest.raises(NotOpened), disk.channel(WRITE):
+        pass
+    assert (disk.answer(), disk.answer()) == (FailureKind.SHED, BROKEN_OFF)
+
+
+# --- the disk fails -------------------------------------------------------------------------------
+
+
+def test_no_byte_of_a_damaged_piece_is_sent(disk: Disk) -> None:
+    disk.store()
+    with disk.file.open("r+b") as file:
+        os.pwrite(file.fileno(), b"damage", 3 * PIECE - 6)
+    with disk.channel(READ) as channel:
+        channel.expect(CONTENT[: 2 * PIECE])
+        assert_hung_up(channel)
+    assert disk.answer() is FailureKind.CORRUPT
+
+
+@only_plain
+@pytest.mark.parametrize("number", [errno.ENOENT, errno.EIO])
+def test_an_unreadable_file_is_damaged_only_if_its_disk_can_be_read(
+    disk: Disk, number: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(number, "")))
+    assert disk.ask(replace(READ, end=PIECE)) is FailureKind.CORRUPT
+    disk.file.with_name(NAME).unlink()
+    assert disk.ask(replace(READ, end=PIECE)) in set(FailureKind) - {FailureKind.CORRUPT}
+
+
+@only_plain
+def test_a_file_for_which_there_is_no_space_is_removed(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.ENOSPC, "")))
+    assert disk.ask(ColdCreatePart(1, PART.pack())) is FailureKind.NO_SPACE
+    assert not disk.file.exists()
+
+
+@only_plain
+def test_a_flush_that_has_failed_fails_the_next_write(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "fsync", Mock(side_effect=OSError(errno.EIO, "")))
+    disk.store()
+    disk.workers.flusher.wait()
+    assert disk.ask(replace(WRITE, end=PIECE, data=CONTENT[:PIECE])) is FailureKind.IO_ERROR
+
+
+@pytest.mark.parametrize("call", ["preadv", "pwrite", "fsync"])
+def test_a_call_that_hangs_fails_its_transfer_and_holds_up_nothing_else(
+    disk: Disk, call: str, mended: threading.Event, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    hangs, real = threading.Event(), getattr(os, call)
+    monkeypatch.setattr(os, call, lambda *its: (hangs.set(), mended.wait(), real(*its))[-1])
+    monkeypatch.setattr(disk_module, "UNSYNCED_LIMIT", 0)
+    with disk.channel(READ if call == "preadv" else WRITE) as channel:
+        channel.send(b"" if call == "preadv" else CONTENT)
+        assert hangs.wait(WAIT_S)
+        monkeypatch.setattr(parts, "DISK_S", 0.01)
+        assert disk.answer() is FailureKind.TIMEOUT
+        assert_hung_up(channel)
+    assert disk.ask(ColdRemoveParts(1, PART.name)) == DONE
+
+
+@only_plain
+@pytest.mark.alone
+def test_a_long_wait_for_a_disk_that_keeps_flushing_is_no_failure(
+    disk: Disk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "fsync", lambda _: time.sleep(0.05))
+    monkeypatch.setattr(disk_module, "UNSYNCED_LIMIT", 0)
+    monkeypatch.setattr(parts, "DISK_S", 0.5)
+    for _ in range(30):
+        disk.workers.carry_out(replace(WRITE, start=3 * PIECE, data=CONTENT[3 * PIECE :]), None)
+    assert {disk.answer() for _ in range(30)} == {DONE}
