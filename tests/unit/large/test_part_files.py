@@ -1,0 +1,119 @@
+"""The file of a part gives its own bytes or an error, whatever has happened to it."""
+
+from __future__ import annotations
+
+import errno
+import os
+import sys
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from random import Random
+from unittest.mock import Mock
+
+import pytest
+
+from tests.harness.small_parts import small_parts
+from tiercluster.large.part_files import CHECKSUM_BYTES, DamagedFile, PartFile, file_bytes
+from tiercluster.large.parts import Part, pieces, read_part
+
+PIECE = 16
+CONTENT = Random(1).randbytes(2 * PIECE + 5)
+PART = Part(b"i" * 16, 1, 4 * PIECE, len(CONTENT), b"\0key")
+CHECKED_BYTES = len(CONTENT) + 3 * CHECKSUM_BYTES
+
+Load = Callable[[PartFile], bytes]
+
+
+def read(file: PartFile) -> bytes:
+    whole = memoryview(bytearray(len(CONTENT)))
+    for start in pieces(0, len(CONTENT)):
+        file.read(start, whole[start : start + PIECE])
+    return bytes(whole)
+
+
+def mapped(file: PartFile) -> bytes:
+    return bytes(file.map(False))
+
+
+both_ways = pytest.mark.parametrize("load", [read, mapped])
+
+
+@pytest.fixture
+def descriptor(tmp_path: Path) -> Iterator[int]:
+    with (tmp_path / "part").open("w+b") as opened:
+        yield opened.fileno()
+
+
+@pytest.fixture
+def file(descriptor: int) -> Iterator[PartFile]:
+    with small_parts(PIECE):
+        (file := PartFile(PART, descriptor)).allocate()
+        for start in reversed(pieces(0, len(CONTENT))):
+            file.write(start, (CONTENT[start : start + 3], b"", CONTENT[start + 3 : start + PIECE]))
+        yield file
+
+
+def test_a_file_has_its_bytes_and_describes_itself(file: PartFile) -> None:
+    raw = os.pread(file.descriptor, 1000, 0)
+    assert (read(file), mapped(file), len(raw)) == (CONTENT, CONTENT, file_bytes(PART))
+    assert read_part(raw[-2 - int.from_bytes(raw[-2:]) : -2]) == PART
+
+
+@both_ways
+def test_a_wrong_bit_in_any_piece_or_checksum_is_found(file: PartFile, load: Load) -> None:
+    for at, good in enumerate(os.pread(file.descriptor, CHECKED_BYTES, 0)):
+        os.pwrite(file.descriptor, bytes([good ^ 1]), at)
+        with pytest.raises(DamagedFile):
+            load(file)
+        os.pwrite(file.descriptor, bytes([good]), at)
+
+
+@both_ways
+def test_a_file_that_is_cut_off_anywhere_is_damaged(file: PartFile, load: Load) -> None:
+    for size_bytes in reversed(range(CHECKED_BYTES)):
+        os.ftruncate(file.descriptor, size_bytes)
+        with pytest.raises(DamagedFile):
+            load(file)
+
+
+@both_ways
+def test_the_file_of_another_part_is_damaged(file: PartFile, load: Load) -> None:
+    for change in ({"id": b"j" * 16}, {"number": 2}, {"offset": 0}, {"key": b"\0kez"}):
+        with pytest.raises(DamagedFile):
+            load(PartFile(PART._replace(**change), file.descriptor))
+
+
+@both_ways
+def test_a_piece_at_the_wrong_place_is_found_despite_its_checksum(
+    file: PartFile, load: Load
+) -> None:
+    for at, size_bytes in ((0, PIECE), (len(CONTENT), CHECKSUM_BYTES)):
+        os.pwrite(file.descriptor, os.pread(file.descriptor, size_bytes, at), at + size_bytes)
+    with pytest.raises(DamagedFile):
+        load(file)
+
+
+@both_ways
+def test_a_file_that_was_never_written_is_damaged(descriptor: int, load: Load) -> None:
+    (file := PartFile(PART, descriptor)).allocate()
+    with pytest.raises(DamagedFile):
+        load(file)
+
+
+def test_a_write_to_a_mapping_reaches_neither_the_file_nor_another(file: PartFile) -> None:
+    ours, other = file.map(True), file.map(False)
+    ours[0] ^= 1
+    assert (other.readonly, other, read(file)) == (True, CONTENT, CONTENT)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs posix_fallocate")
+def test_the_space_is_allocated_first_if_the_file_system_can(
+    descriptor: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (file := PartFile(PART._replace(size_bytes=2**17), descriptor)).allocate()
+    assert 512 * os.fstat(descriptor).st_blocks > 2**17
+    errors = [OSError(errno.EOPNOTSUPP, "unsupported"), OSError(errno.ENOSPC, "full")]
+    monkeypatch.setattr(os, "posix_fallocate", Mock(side_effect=errors))
+    file.allocate()
+    with pytest.raises(OSError, match="full"):
+        file.allocate()
