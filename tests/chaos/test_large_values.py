@@ -99,7 +99,7 @@ def test_large_values_outlast_a_killed_node_and_a_failing_disk(tmp_path: Path) -
         # A node is killed in the middle of a set.
         began, value = time.monotonic(), b"".join(pieces(1))
         writing = pool.submit(client.set, "first", value)
-        wait_until(lambda: count(cluster, "chunks_held", "n1") >= SIZE_MIB // 8, "chunks", LONG_S)
+        wait_until(lambda: count(cluster, "parts_held", "n1") > 0, "a part", LONG_S)
         assert not writing.done()
         cluster.kill("n1")
         assert writing.result() is True
@@ -141,7 +141,7 @@ def test_large_values_outlast_a_killed_node_and_a_failing_disk(tmp_path: Path) -
         assert last is None or xxh3_128_digest(last) == digest(pieces(2))
 
         client.clear()
-        wait_until(lambda: count(cluster, "chunks_held", "n1", "n2") == 0, "no chunks", LONG_S)
+        wait_until(lambda: count(cluster, "parts_held", "n1", "n2") == 0, "no parts", LONG_S)
     memory = {"get_mib": get_bytes, "file_write_mib": write_bytes, "file_read_mib": read_bytes}
     figures = {name: size / MIB for name, size in memory.items()}
     report("large_values", size_mib=SIZE_MIB, written_with_a_kill_s=written_s, **figures)
@@ -167,5 +167,4 @@ def test_readers_beside_overwriters_see_whole_values_and_no_miss(tmp_path: Path)
         readers = [pool.submit(read) for _ in range(2)]
         assert [writer.result() for writer in writers] == [None, None]
         assert len(set().union(*(reader.result() for reader in readers))) > 1
-        chunks = len(client.get("k")) // MIB + 1
-        wait_until(lambda: count(cluster, "chunks_held") == 2 * chunks, "one value is left", LONG_S)
+        wait_until(lambda: count(cluster, "parts_held") == 2, "one value is left", LONG_S)

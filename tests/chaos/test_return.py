@@ -10,7 +10,7 @@ import pytest
 from tests.harness.cluster import ClusterUnderTest, wait_until
 
 SIZES = {"hot": "2MiB", "warm": "2MiB", "cold": "256MiB"}
-LARGE_BYTES = 20 * 2**20  # in chunks
+LARGE_BYTES = 20 * 2**20  # in parts
 
 
 def counters(cluster: ClusterUnderTest, node: str) -> dict[str, int]:

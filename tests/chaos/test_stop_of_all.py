@@ -29,7 +29,7 @@ SIZES = {"hot": "64MiB", "warm": "64MiB", "cold": f"{2 * MB + 200}MB"}
 LARGE_BYTES, SMALL_BYTES = 9_000_000, 100_000
 STOP_S = 600.0
 TTL_S = 3.0
-# A tenth of the bytes is in values with chunks.
+# A tenth of the bytes is in values with parts.
 KEPT = {f"large{i}": LARGE_BYTES for i in range(max(1, MB // 90))}
 KEPT |= {f"k{i}": SMALL_BYTES for i in range(9 * MB)} | {f"tiny{i}": 10 for i in range(200)}
 GONE = [f"{kind}{i}" for kind in ("deleted", "expired", "cleared", "tagged") for i in range(20)]

@@ -34,6 +34,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
 )
+from tiercluster.large.parts import ID_BYTES, PART_PIECES, Part, pieces
 from tiercluster.node.backpressure import MAX_UNREAD_REQUEST_BYTES
 from tiercluster.node.redis.changes import MAX_WORDS, pack_words
 from tiercluster.node.redis.resp import (
@@ -166,6 +167,7 @@ PEERS_KEYS = tuple(b"\0" + key[-400:] for key in LONG[:MAX_KEYS])  # as long as 
 BIG_KEYS = tuple(b"\0" + key for key in BIG)
 TEXT = "x" * (wire.MAX_HEADER_BYTES - 200)
 SLOTS = tuple(range(1024))
+PARTS = [Part(key[-ID_BYTES:], 0, 0, 1, key) for key in KEYS[: wire.MAX_FOUND_PARTS]]
 
 
 def plain(*forms: Fields) -> Forms:
@@ -195,6 +197,17 @@ def locks() -> Forms:
     return plain(wire.Locks("n2", "", 1, 0, SLOTS, SLOTS, SLOTS, SLOTS, keys, ones, ones, ones))
 
 
+def move_parts() -> Forms:
+    """The largest part is written and read through the shard."""
+    part = Part(random.randbytes(ID_BYTES), 0, 0, PART_PIECES * MIB, KEYS[0])
+    relay, evicts, piece = wire.Via.RELAY, wire.Evicts.ALWAYS, bytes(MIB)
+    return [
+        (wire.MovePart(part.pack(), at, at + MIB, relay, bool(body), evicts), body)
+        for body in (piece, b"")
+        for at in pieces(0, part.size_bytes)
+    ]
+
+
 REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.GET: lambda: plain(
         wire.Get(KEYS, True), wire.Get(KEYS, False, True), wire.Get(BIG_KEYS * 125)
@@ -211,7 +224,12 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
         wire.NearLease(0),
     ),
     Kind.PEEK: lambda: plain(wire.Peek(KEYS)),
-    Kind.INSPECT: lambda: plain(wire.Inspect(KEYS, True), wire.Inspect(BIG_KEYS * 125)),
+    Kind.INSPECT: lambda: plain(wire.Inspect(KEYS), wire.Inspect(BIG_KEYS * 125)),
+    Kind.MOVE_PART: move_parts,
+    Kind.FIND_PARTS: lambda: plain(
+        wire.FindParts(tuple(map(Part.pack, PARTS)), wire.Use.HIT, (1,) * len(PARTS))
+    ),
+    Kind.DROP_VALUES: lambda: plain(wire.DropValues(tuple(part.id for part in PARTS))),
     Kind.TOUCH: lambda: plain(wire.Touch(KEYS, 9999.0), wire.Touch(BIG_KEYS * 125, 9999.0)),
     Kind.INCR: lambda: plain(wire.Incr(BIG_KEYS[0], 1, 0, None)),
     Kind.TRANSACT: lambda: transact(b"SET", bytes(9000), b"EX", b"999"),

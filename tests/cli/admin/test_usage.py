@@ -81,7 +81,7 @@ def test_the_table_has_the_largest_first_and_no_control_character(used: ServedCl
     ]
 
 
-def test_a_value_in_chunks_is_one_large_key(used: ServedCluster) -> None:
+def test_a_value_in_parts_is_one_large_key(used: ServedCluster) -> None:
     assert ran(used, "keys", "--big", "--limit", "2", "--json").json == {
         "keys": [
             {"namespace": "models", "key": "weights", "bytes": pytest.approx(LARGE, abs=1024)},

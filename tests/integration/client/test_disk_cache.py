@@ -19,13 +19,13 @@ import numpy
 import pytest
 
 from tests.harness.served_cluster import ServedCluster
-from tests.harness.small_chunks import small_chunks
+from tests.harness.small_parts import small_parts
 from tests.integration.both_clients import Make
 from tiercluster import AsyncClient, Client
 from tiercluster.contrib.signing import SignedCodec
-from tiercluster.large import disk_cache, value_files
-from tiercluster.large.transfer import Download
-from tiercluster.large.value_files import ValueFileWriter
+from tiercluster.large import disk_cache, part_files
+from tiercluster.large.download import Download
+from tiercluster.large.part_files import PartFile
 
 LARGE, OTHER = Random(1).randbytes(100_000), Random(2).randbytes(100_000)  # ten fit in 1 MiB
 ARRAY = numpy.arange(12_500.0)
@@ -36,13 +36,13 @@ FAILED_ONCE = {"DiskCacheError": 1}
 @pytest.fixture(autouse=True)
 def downloads() -> Iterator[list[bytes]]:
     """The keys of the large values that were fetched from the cluster."""
-    keys, chunks = list[bytes](), Download.chunks
+    keys, read = list[bytes](), Download.read
 
-    def noted(download: Download, wanted: range) -> Any:
-        keys.extend([download.encoded_key] * (wanted.start == 0))
-        return chunks(download, wanted)
+    def noted(download: Download, offset: int, into: memoryview) -> Any:
+        keys.extend([download.encoded_key] * (offset == 0))
+        return read(download, offset, into)
 
-    with small_chunks(10_000, (Download, "chunks", noted)):
+    with small_parts(10_000, (Download, "read", noted)):
         yield keys
 
 
@@ -61,15 +61,15 @@ def blocking(triple: ServedCluster, tmp_path: Path) -> Iterator[Client]:
 @pytest.fixture
 def stall(monkeypatch: pytest.MonkeyPatch) -> Iterator[SimpleNamespace]:
     """The first write to a copy waits until ``over`` is set."""
-    append, begun, over = ValueFileWriter.append, threading.Event(), threading.Event()
+    write, begun, over = PartFile.write, threading.Event(), threading.Event()
 
-    def stalling(writer: ValueFileWriter, buffers: Any) -> None:
+    def stalling(file: PartFile, start: int, buffers: Any) -> None:
         if not begun.is_set():
             begun.set()
             over.wait(WAIT_S)
-        append(writer, buffers)
+        write(file, start, buffers)
 
-    monkeypatch.setattr(ValueFileWriter, "append", stalling)
+    monkeypatch.setattr(PartFile, "write", stalling)
     yield SimpleNamespace(begun=begun, over=over)
     over.set()
 
@@ -144,7 +144,7 @@ def test_arrays_are_private_outlive_the_file_and_hold_no_descriptor(
     assert str(tmp_path) not in Path("/proc/self/maps").read_text()
 
 
-@pytest.mark.parametrize("damage", ["first byte", "last byte", "cut", "empty", "another value"])
+@pytest.mark.parametrize("damage", ["first byte", "checksum", "cut", "empty", "another value"])
 def test_a_damaged_copy_is_reported_and_replaced(
     blocking: Client, tmp_path: Path, downloads: list[bytes], damage: str
 ) -> None:
@@ -156,7 +156,7 @@ def test_a_damaged_copy_is_reported_and_replaced(
     good = path.read_bytes()
     contents = {
         "first byte": bytes([good[0] ^ 1]) + good[1:],
-        "last byte": good[:-1] + bytes([good[-1] ^ 1]),
+        "checksum": good[: len(OTHER)] + bytes(8) + good[len(OTHER) + 8 :],
         "cut": good[:5000],
         "empty": b"",
         "another value": earlier,
@@ -170,7 +170,7 @@ def test_a_damaged_copy_is_reported_and_replaced(
 def test_an_older_kernel_finds_a_bad_sector_by_reading(
     blocking: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(value_files, "MADV_POPULATE_READ", -1)
+    monkeypatch.setattr(part_files, "MADV_POPULATE_READ", -1)
     assert (blocking.get("k"), blocking.stats().errors) == (LARGE, 0)
     monkeypatch.setattr(os, "pread", failing(errno.EIO))
     assert (blocking.get("k"), blocking.stats().errors) == (LARGE, 2)  # the new copy, too

@@ -14,24 +14,24 @@ import numpy
 import pytest
 
 from tests.harness.served_cluster import ServedCluster
-from tests.harness.small_chunks import bytes_in_a_chunk, small_chunks
+from tests.harness.small_parts import small_parts
 from tests.integration.both_clients import Make
 from tiercluster import AsyncClient, Client, errors
-from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.cluster.protocol.messages import Kind, Via
 from tiercluster.contrib.signing import SignedCodec
 
-CHUNK = 10_000
-LARGE, OTHER = Random(1).randbytes(20 * CHUNK), Random(2).randbytes(9 * CHUNK)
+PIECE = 10_000
+LARGE, OTHER = Random(1).randbytes(20 * PIECE), Random(2).randbytes(9 * PIECE)
 
 
 @pytest.fixture(autouse=True)
 def _small() -> Iterator[None]:
-    with small_chunks(CHUNK):
+    with small_parts(PIECE):
         yield
 
 
 def test_large_values_of_each_kind_come_back_as_they_were(client: Any) -> None:
-    for value in (LARGE, LARGE[: 9 * bytes_in_a_chunk("k")], LARGE.hex(), {"a": [LARGE, 1]}):
+    for value in (LARGE, LARGE[: 9 * PIECE + 1], LARGE.hex(), {"a": [LARGE, 1]}):
         assert client.set("k", value)
         assert (found := client.get("k")) == value
         assert type(found) is type(value)
@@ -96,7 +96,7 @@ def test_an_overwrite_that_fails_in_silence_hides_the_old_value(triple: ServedCl
 # --- files ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("content", [b"", b"small", OTHER[: 8 * CHUNK], LARGE], ids=len)
+@pytest.mark.parametrize("content", [b"", b"small", OTHER[: 8 * PIECE], LARGE], ids=len)
 def test_a_file_is_the_same_value_as_bytes_are(caller: Client, content: bytes) -> None:
     with caller.open("k", "wb", 100, tags=["t"]) as file:
         for at in range(0, len(content), 7000):
@@ -117,10 +117,12 @@ def test_a_file_seeks_like_any_and_fetches_little_for_it(
     with caller.open("k") as file:
         file.seek(-10, io.SEEK_END)
         assert file.read() == LARGE[-10:]
-        assert sum(len(node.asked(Kind.GET)) for node in triple.nodes.values()) == 2
+        moves = [one.fields for n in triple.nodes.values() for one in n.asked(Kind.MOVE_PART)]
+        reads = [one for one in moves if one.via == Via.RELAY and not one.is_write]
+        assert [one.end - one.start for one in reads] == [PIECE]
         random, model = Random(3), io.BytesIO(LARGE)
         for _ in range(20):
-            at, size = random.randrange(len(LARGE) + CHUNK), random.randrange(3 * CHUNK)
+            at, size = random.randrange(len(LARGE) + PIECE), random.randrange(3 * PIECE)
             assert (file.seek(at), file.read(size)) == (model.seek(at), model.read(size))
 
 
@@ -175,7 +177,7 @@ def test_a_file_whose_write_has_failed_cannot_be_stored(
 ) -> None:
     with pytest.raises(errors.ValueTooLarge):
         caller.open("k", "wb", size=2**40)
-    monkeypatch.setattr("tiercluster.large.transfer.DISK_SHARE", 0.0)
+    monkeypatch.setattr("tiercluster.large.upload.DISK_SHARE", 0.0)
     file = caller.open("k", "wb")
     with pytest.raises(errors.ValueTooLarge):
         file.write(LARGE)
