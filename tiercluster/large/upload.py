@@ -343,8 +343,10 @@ class _Disks:
             ask = NodeOp(Kind.STATUS, self._unasked.pop(), StatusQuery())
             with suppress(Unavailable, DeadlineExceeded):
                 yield ask
-                size = decode_status(ask.result).tier("cold").capacity_bytes
-                self._sizes.append(size if size >= bytes_of(MIN_DISK_PIECES) else 0)
+                disk = decode_status(ask.result).tier("cold")
+                if disk.note != "shrunk":  # else its limit is low only until it has space again
+                    size = disk.capacity_bytes
+                    self._sizes.append(size if size >= bytes_of(MIN_DISK_PIECES) else 0)
         room = self._room(self._count - len(self._sizes))
         if self._sizes and size_bytes > room:
             raise ValueTooLarge(
