@@ -146,7 +146,8 @@ print(cache.set("halted", b"x" * 9 * 2**20))
 def test_a_caller_that_is_killed_while_it_writes_leaves_nothing(cache: Client, home: Path) -> None:
     cache.set("halted", "old")
     with program(STOPS_WRITING, home) as writer:
-        assert (path := Path(said(writer))) in files(home)
+        path = Path(said(writer))
+        assert path in files(home)
     wait_until(lambda: not path.exists())
     assert cache.get("halted") == "old"
 
@@ -156,7 +157,8 @@ def test_a_caller_that_pauses_until_its_file_is_gone_writes_it_again(
     cache: Client, home: Path
 ) -> None:
     with program(STOPS_WRITING, home) as writer:
-        assert (path := Path(said(writer))) in files(home)
+        path = Path(said(writer))
+        assert path in files(home)
         wait_until(lambda: not path.exists())
         assert writer.communicate("\n\n")[0].split()[-1] == "True"
     assert cache.get("halted") == b"x" * 9 * MIB
@@ -183,7 +185,7 @@ def assert_memory_suffices(cache: Client) -> None:
         assert cache.set(f"{mib}", array(mib), tags=["t"])
         assert cache.add(f"bytes {mib}", array(mib).tobytes())
         assert cache.get(f"{mib}").tobytes() == cache.get(f"bytes {mib}") == array(mib).tobytes()
-        function = cache.cached(key=f"cached {mib}")(lambda size: os.urandom(size))  # noqa: PLW0108
+        function = cache.cached(key=f"cached {mib}")(lambda size: os.urandom(size))
         assert function(int(mib * MIB)) == function(int(mib * MIB))
 
 

@@ -103,7 +103,7 @@ class Disk:
 
 
 def assert_hung_up(channel: Channel) -> None:
-    with pytest.raises(OSError) as raised:  # noqa: PT011 - TLS has its own
+    with pytest.raises(OSError) as raised:
         channel.receive(memoryview(bytearray(1)))
     assert not isinstance(raised.value, TimeoutError)
 
