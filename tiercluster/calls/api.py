@@ -353,7 +353,9 @@ class Api:
         if (tagged := (yield from self._metadata_to_overwrite((key,), tags))) is None:
             return False
         data, flags = seal(data, flags, metadata._replace(tokens=tagged.tokens))
-        return (yield from self._put_encoded(encoded_key, data, flags, ttl, is_fill=False))
+        return (
+            yield from self._put_encoded(encoded_key, data, flags, ttl, metadata, is_fill=False)
+        )
 
     def _metadata_to_overwrite(
         self, keys: Sequence[Key], tags: Iterable[Key]
@@ -379,7 +381,9 @@ class Api:
         data, flags = self.values.encode(value, encoded_key)
         if metadata is not NO_METADATA:
             data, flags = seal(data, flags, metadata)
-        return (yield from self._put_encoded(encoded_key, data, flags, ttl, is_fill=is_fill))
+        return (
+            yield from self._put_encoded(encoded_key, data, flags, ttl, metadata, is_fill=is_fill)
+        )
 
     def _put_encoded(
         self,
@@ -387,12 +391,15 @@ class Api:
         data: bytes | Large,
         flags: int,
         ttl: TTL | Default,
+        metadata: Metadata,
         *,
         is_fill: bool,
     ) -> Procedure[bool]:
         if isinstance(data, Large):
             return (yield from self.put_large(encoded_key, data, self.ttl_of(ttl), is_fill=is_fill))
         operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), self.ttl_of(ttl))
+        if metadata is not NO_METADATA:
+            operation.is_costly = metadata.is_costly
         try:  # `Unconfirmed.invalidating` without its generator
             yield operation
         except TierclusterError as error:
@@ -492,7 +499,10 @@ class Api:
         not hold. Unavailable if it held but the value could not be stored."""
         encoded_key = self.space.encode_key(key)
         data, flags = seal(*self.values.encode(value, encoded_key), metadata)
-        return (yield from self.store_encoded_once(mode, encoded_key, data, flags, ttl, expected))
+        store = self.store_encoded_once(
+            mode, encoded_key, data, flags, ttl, expected, metadata.is_costly
+        )
+        return (yield from store)
 
     def store_encoded_once(
         self,
@@ -502,14 +512,15 @@ class Api:
         flags: int,
         ttl: TTL | Default,
         expected: int = 0,
+        is_costly: bool = False,
     ) -> Procedure[int]:
-        """`store_once` for a value that is encoded already."""
+        """`store_once` for a value that is encoded already. An ADD ignores ``is_costly``."""
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         if isinstance(data, Large):
             return (yield from self.store_large_once(mode, encoded_key, data, ttl_s, expected))
         if mode is Mode.ADD:
             return (yield from self.add_entry(encoded_key, ttl_s, flags, data))
-        return (yield from _store_if(mode, encoded_key, ttl_s, expected, flags, data))
+        return (yield from _store_if(mode, encoded_key, ttl_s, expected, flags, data, is_costly))
 
     def add(
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
@@ -704,9 +715,16 @@ class Api:
 
 
 def _store_if(
-    mode: Mode, encoded_key: bytes, ttl_s: float | None, expected: int, flags: int, data: bytes
+    mode: Mode,
+    encoded_key: bytes,
+    ttl_s: float | None,
+    expected: int,
+    flags: int,
+    data: bytes,
+    is_costly: bool = False,
 ) -> Procedure[int]:
     operation = OnceStoreOp(mode, (encoded_key,), (data,), bytes((flags,)), ttl_s, expected)
+    operation.is_costly = is_costly
     yield operation
     if operation.versions[0] == UNSTORED:
         raise Unavailable(NO_ROOM)

@@ -199,7 +199,8 @@ class Client(Handle[Pool]):
                 client's ``default_ttl``. With 0, the value expires immediately.
             tags: Up to 32 tags. `invalidate_tag` on any of them invalidates the value.
             cost: How long the value took to compute, in seconds or as a timedelta. A full disk
-                keeps the large values that save the most time per byte.
+                keeps the large values that save the most time per byte, and admits every small
+                value that took 0.1 s or more.
 
         Returns:
             True if the value was stored. False if no tier could take it, or if the cluster failed

@@ -33,13 +33,12 @@ from tiercluster.values.serialization import (
     DEFAULT,
     ENVELOPE,
     NO_METADATA,
-    RAW,
     TOKEN_BYTES,
     TTL,
     Default,
     Metadata,
-    in_envelope,
-    unseal,
+    claim_placeholder,
+    is_claim,
 )
 
 from .function_keys import FunctionKeys, KeyMaker, Version
@@ -59,8 +58,6 @@ T = TypeVar("T")
 MAX_EARLY = 100.0  # the largest value of the ``early`` option
 CLAIM_S = MAX_SINGLE_FLIGHT_LOCK_S  # a claim's TTL; a result that takes longer is not stored
 CLAIM_TRIES = 3  # to claim a key while others delete it
-# The tag of every claim. It never has a token, so all reads treat a claim as an invalidated value.
-_NO_TAG = bytes(16)
 
 
 def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
@@ -307,7 +304,9 @@ class ClaimedLoader(Loader):
 
     With a claim, step 2 deletes the placeholder and step 3 fails, as it does if the placeholder is
     lost in any other way. Callers that miss at the same time share one claim. Claims are the leases
-    of R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1."""
+    of R. Nishtala et al.: Scaling Memcache at Facebook. NSDI 2013, 3.2.1.
+
+    Nodes pin a placeholder against eviction, and also the entry that makes its ADD fail."""
 
     _version = 0  # of the claimed entry; 0: none yet
     _owns_claim = False  # that entry is a placeholder that we stored, so we must remove it
@@ -333,8 +332,7 @@ class ClaimedLoader(Loader):
         Our placeholder is withdrawn unless something has replaced it, also after an exception.
         Otherwise it would stay for CLAIM_S."""
         api = self.api
-        metadata = Metadata(((_NO_TAG, os.urandom(TOKEN_BYTES)),))
-        placeholder, flags = in_envelope(b"", RAW, metadata), ENVELOPE
+        placeholder, flags = claim_placeholder(os.urandom(TOKEN_BYTES)), ENVELOPE
         self._version, self._owns_claim = 0, False
         try:
             claim = with_one_timeout(self._claim(placeholder, flags))
@@ -402,7 +400,7 @@ class ClaimedLoader(Loader):
         yield read
         if (found := read.found(0)) is None:
             return 0
-        if _is_claim(found.data, found.flags) and (found.ttl or 0.0) > CLAIM_S / 2:
+        if is_claim(found.data, found.flags) and (found.ttl or 0.0) > CLAIM_S / 2:
             return found.version
         return (yield from self._put_claim(Mode.CAS, placeholder, flags, found.version))
 
@@ -431,14 +429,6 @@ class ClaimedLoader(Loader):
                 self._version, self._owns_claim = found.version, True
         if self._owns_claim:
             yield DeleteOp((self.encoded_key,), self._version)
-
-
-def _is_claim(data: bytes, flags: int) -> bool:
-    """Whether a stored entry is the placeholder of a claim."""
-    try:
-        return flags == ENVELOPE and _NO_TAG in dict(unseal(data).metadata.tokens)
-    except SerializationError:
-        return False
 
 
 def _false() -> Procedure[bool]:

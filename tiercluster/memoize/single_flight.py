@@ -135,7 +135,7 @@ class Loader:
         hold: The latest attempt to get the single-flight lock, if any.
         holds_lock: We hold the single-flight lock, and a second read under it still missed.
         relies_on: The encoded keys of the tokens and the claim without which the value cannot be
-            cached. A `RollingHold` keeps reading them, so that they are not evicted meanwhile.
+            cached. A `RollingHold` keeps reading them, in case their node has not pinned them.
     """
 
     is_superseded = is_unprepared = holds_lock = False

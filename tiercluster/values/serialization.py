@@ -430,8 +430,12 @@ class ValueCodec:
 
 MAX_TAGS = 32  # of one entry
 TOKEN_BYTES = 8
+COSTLY_S: Final = 0.1  # a full disk admits every entry that took so long to compute
+# The tag of every claim. It never has a token, so all reads treat a claim as an invalidated value.
+_NO_TAG = bytes(16)
 _HEAD = struct.Struct(">BBf")
 _TAG = struct.Struct(f">16s{TOKEN_BYTES}s")
+_CLAIM_HEAD = _HEAD.pack(RAW, 1, 0.0) + _NO_TAG
 
 Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it had
 
@@ -449,6 +453,10 @@ class Metadata(NamedTuple):
     cost_s: float = 0.0
     keeps_cost: bool = True
     is_optional: bool = False
+
+    @property
+    def is_costly(self) -> bool:
+        return self.cost_s >= COSTLY_S
 
 
 NO_METADATA = Metadata()
@@ -532,6 +540,16 @@ def with_cost(cost: float | timedelta) -> Metadata:
 def is_manifest(data: bytes, flags: int) -> bool:
     """Whether this entry stands for a large value."""
     return flags == ENVELOPE and data[:1] == bytes((MANIFEST,))
+
+
+def claim_placeholder(token: bytes) -> bytes:
+    """The envelope with which a cached function claims an absent key."""
+    return _CLAIM_HEAD + token
+
+
+def is_claim(data: bytes, flags: int) -> bool:
+    """Whether this entry is a `claim_placeholder`."""
+    return flags == ENVELOPE and data.startswith(_CLAIM_HEAD)
 
 
 def unseal(sealed: bytes) -> Envelope:

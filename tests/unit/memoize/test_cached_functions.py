@@ -13,13 +13,15 @@ import pytest
 
 from tests.harness.memory_node import Going, Memory
 from tests.harness.seeds import seeds
-from tiercluster.cluster.session.operations import GetOp, LockOp, OnceStoreOp
+from tiercluster.cluster.protocol.messages import Store
+from tiercluster.cluster.session.operations import GetOp, LockOp, OnceStoreOp, StoreOp
 from tiercluster.cluster.session.steps import Compute
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.memoize.cached_calls import CLAIM_S, CachedCalls, Caching, Freshness
 from tiercluster.memoize.function_keys import FunctionKeys
-from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S
+from tiercluster.memoize.single_flight import SINGLE_FLIGHT_LOCK_S, get_or_set
 from tiercluster.values.keys import encode_key
+from tiercluster.values.serialization import COSTLY_S, ENVELOPE
 
 TTL_S = 60.0
 
@@ -412,6 +414,27 @@ def test_with_on_error_miss_callers_wait_for_the_holder_of_the_lock(memory: Memo
         waiting.step()
     assert [finished(holder), finished(waiting)] == [1, 1]
     assert sum(isinstance(step, Compute) for step in memory.steps) == 1
+
+
+@pytest.mark.parametrize("cost_s", [COSTLY_S / 2, COSTLY_S * 2])
+@pytest.mark.parametrize("how", ["cached", "get_or_set", "set", "tagged"])
+def test_the_owner_learns_that_a_value_was_costly(memory: Memory, how: str, cost_s: float) -> None:
+    def make() -> int:
+        memory.now += cost_s
+        return 1
+
+    api, caching = memory.api, Caching(TTL_S, "r", True, None, Freshness(), (), None)
+    calls = {
+        "cached": CachedCalls(api, make, caching).call((), {}),
+        "get_or_set": get_or_set(api, "r", make, TTL_S, None),
+        "set": api.set("r", 1, TTL_S, (), cost_s),
+        "tagged": api.set("r", 1, TTL_S, ["t"], cost_s),
+    }
+    memory.run(calls[how])
+    fields, _ = [one for one in memory.steps if isinstance(one, StoreOp)][-1].build_request((0,))
+    assert isinstance(fields, Store)
+    assert fields.is_costly == (cost_s > COSTLY_S)
+    assert (ENVELOPE in fields.flags) == (how == "tagged")
 
 
 def test_what_a_long_call_relies_on_is_read_so_that_it_is_not_evicted(memory: Memory) -> None:

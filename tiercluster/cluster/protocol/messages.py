@@ -519,7 +519,7 @@ class Get(Fields):
 class Store(Fields):
     """The values are in the body. ``ttls`` has one element for all keys, or one per key; None:
     never expires. ``versions`` is only for CAS. ``is_at``: ``ttls`` are Unix times, by the wall
-    clock of the keys' owner."""
+    clock of the keys' owner. ``is_costly``: a full disk must admit the values."""
 
     mode: Annotated[int, Range(0, len(Mode) - 1)]
     keys: Keys
@@ -528,6 +528,7 @@ class Store(Fields):
     ttls: Ttls
     versions: Int64s = ()
     is_at: bool = False
+    is_costly: bool = False
 
     def check(self, body_bytes: int) -> None:
         count, ttls = len(self.keys), len(self.ttls)

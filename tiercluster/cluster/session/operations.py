@@ -271,10 +271,11 @@ class WatchOp(GetOp):
 
 class StoreOp(Operation):
     """``versions``: the version now stored for each key, 0 if the value was not stored. ``ttls``:
-    one for each key, in place of ``ttl``."""
+    one for each key, in place of ``ttl``. ``is_costly``: as in `Store`."""
 
     kind = Kind.STORE
     is_repeatable = True
+    is_costly = False
     ttls: Sequence[float | None] = ()
 
     def __init__(
@@ -306,7 +307,7 @@ class StoreOp(Operation):
         expected = (self.expected,) if self.mode is _CAS else ()
         ttls = picked(self.ttls, part) if self.ttls else (self.ttl,)
         sizes, is_at = tuple(map(len, datas)), type(self.ttl) is UnixTime
-        fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at)
+        fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at, self.is_costly)
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
     def read_reply(self, part: Part, reply: Reply) -> Part:

@@ -2,6 +2,8 @@
 
     missed once, stored by the application, never read in hot --> rejected, while that pays off
     missed again, or read in hot, or written without a miss    --> admitted
+    costly to compute, which counts as a read in hot           --> admitted
+    a claim, a lease, a manifest or a tag's token              --> pinned in hot, or else admitted
 
 In most caches most keys are requested only once, and each evicts a better entry from the disk
 (CacheLib's "reject first", Berg et al., OSDI 2020). Rejecting them costs a second miss for those
@@ -18,8 +20,11 @@ from collections import OrderedDict
 
 from xxhash import xxh3_64_intdigest
 
+from tiercluster.large.parts import PREFIX as LEASES
 from tiercluster.node.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
-from tiercluster.node.tiers.eviction import Ghosts
+from tiercluster.node.tiers.eviction import FOR_VALUES, FOR_WORK, PINNED_SHARE, Ghosts
+from tiercluster.values.keys import TAGS_MARK
+from tiercluster.values.serialization import ENVELOPE, is_claim, is_manifest
 
 from .store import EntryStore, Found
 
@@ -32,6 +37,14 @@ DUEL_KEYS = 1024  # in each miniature
 LEAD_SHARE = 8  # the lead is capped at keys / LEAD_SHARE hits, so that it can reverse quickly
 _AGAIN, _FINGERPRINT = 1, 0xFFFE
 _ALL = 1 << 64
+
+
+def pinned_for(key: bytes, flags: int, value: bytes) -> int:
+    """The queue in which hot pins this entry; 0 for an ordinary entry. These entries are tiny and
+    seldom read, but much is lost with them. A replica can tell them as well as their owner."""
+    if flags == ENVELOPE:
+        return FOR_VALUES if is_manifest(value, flags) else FOR_WORK * is_claim(value, flags)
+    return FOR_VALUES if key.startswith(TAGS_MARK, 1) else FOR_WORK * key.startswith(LEASES)
 
 
 class Retention:
@@ -62,6 +75,14 @@ class Retention:
         if self.admission is not None:
             self.admission.note_read(key, is_miss=True)
 
+    def belongs_in_hot(self, key: bytes, found: Found) -> bool:
+        """Whether hot would pin this entry, and has ample room for that. A restart, for one, leaves
+        such entries on the disk."""
+        if not (queue := pinned_for(key, found.flags, found.value)):
+            return False
+        hot = self._store.hot
+        return 2 * PINNED_SHARE * hot.policy.pinned_bytes(queue) < hot.capacity
+
     def note_hit(self, key: bytes, found: Found) -> bool:
         """Count a read below hot; True if the entry should move up.
 
@@ -72,6 +93,8 @@ class Retention:
         if found.place == REMOTE:
             return True
         was_read = self._packed.mark(found.address)
+        if self.belongs_in_hot(key, found):
+            return True
         if self.admission is None:
             return was_read
         self.admission.note_read(key, is_miss=False)

@@ -343,6 +343,8 @@ class EntryStore:
                 rows[key] = row
                 if packed.index.count:
                     packed.forget(key, slot)
+            elif old in hot.policy.pinned:
+                hot.policy.unpin(old)
         return None
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:

@@ -29,11 +29,12 @@ from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, REMOTE, WARM, Entry
+from tiercluster.node.tiers.eviction import FOR_WORK, PINNED_SHARE
 
 from .block_writer import BlockWriter
 from .clears import MAX_MARKS
 from .cold_queue import BATCH_BYTES, TIMEOUT_S, ColdQueue, Parts
-from .retention import Retention
+from .retention import Retention, pinned_for
 from .store import EntryStore, Found
 
 LEAVING_SHARE = 8  # above capacity - capacity / LEAVING_SHARE warm begins to move blocks to disk
@@ -45,6 +46,7 @@ DEMOTED_BYTES = 8192  # of a value count as one more entry
 FREE_INDEX_BYTES = 2**19  # roughly the size of an empty index
 WARM_INDEX_SHARE, HOT_INDEX_SHARE = 0.75, 0.5  # the most that a tier gives up for the index
 HOT_SPARE_SHARE = 0.25  # the most that hot is charged for unused rows
+CLAIMED_SHARE = 4 * PINNED_SHARE  # a claimed value above 1 / CLAIMED_SHARE of hot is not pinned
 
 MAX_LENT_BYTES = 256 * 2**20  # how far the blocks that wait for the disk may exceed warm
 LENT_WHILE_OUT_BYTES = 32 * 2**20  # and while the disk is out: what may be on its way then
@@ -195,7 +197,10 @@ class Tiering:
             victim = hot.entry(row)
             self._may_demote = max(self._may_demote - 1 - len(victim.value) // DEMOTED_BYTES, 0)
             slot = slot_of(victim.key)
-            if admission and policy.is_new(row) and not admission.admits(victim.key):
+            queue = pinned_for(victim.key, victim.flags, victim.value)
+            if queue and row not in policy.pinned and store.is_visible(victim.key, slot, now):
+                policy.pin(row, queue)
+            elif admission and policy.is_new(row) and not admission.admits(victim.key):
                 self._leave_out(victim, slot, now)
             else:
                 self.demote(victim, slot, now)
@@ -349,8 +354,22 @@ class Tiering:
 
     def promote(self, key: bytes, slot: int, found: Found, now: float) -> None:
         """Move an entry up to hot, if hot takes it and there is room for what it displaces."""
+        if not self.is_full:
+            self._move_up(key, slot, found, now)
+
+    def pin_claimed(self, key: bytes, slot: int, found: Found, now: float) -> None:
+        """Keep an entry that serves a running function as its claim, until it is overwritten."""
+        store = self._store
+        if len(found.value) * CLAIMED_SHARE > store.hot.capacity:
+            return
+        if found.place != HOT:
+            self._move_up(key, slot, found, now)
+        if row := store.directory.rows[slot].get(key):
+            store.hot.policy.pin(row, FOR_WORK)
+
+    def _move_up(self, key: bytes, slot: int, found: Found, now: float) -> None:
         store, hot, writable = self._store, self._store.hot, self._tier_health.writable
-        has_room = not self.is_full and (COLD in writable or self._has_room(hot.largest))
+        has_room = COLD in writable or self._has_room(hot.largest)
         if HOT not in writable or len(found.value) > hot.largest or not has_room:
             return
         if key in store.directory.rows[slot] and not store.clean(key, slot, now):

@@ -50,6 +50,7 @@ from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.node.usage.reads import ReadCounts
 from tiercluster.node.wall_clock import WallClock
+from tiercluster.values.serialization import is_claim
 
 from .block_reads import PORTION_BYTES
 from .clears import MAX_MARKS, Mark
@@ -262,17 +263,18 @@ class Verbs:
         """Answer an `Inspect`: which of the keys exist, with the values of small entries. An entry
         in a tier that is out may come back, so it is left out, not reported as a miss.
 
-        Large values depend on these entries, so a full disk gives them a second chance."""
+        Large values depend on these entries, so they return to hot, or get a second chance."""
         store, keys = self._store, list(zip(args.keys, slots, strict=True))
         gathering = Gathering(False, [0] * len(keys), [0] * len(keys), [b""] * len(keys))
 
         def answer(outcomes: list[Outcome], now: float) -> Answer:
+            max_promoted = self._tiering.promoted + MAX_PROMOTED
             for at, one in enumerate(outcomes):
                 if isinstance(one, Found):
                     is_shown = len(one.value) <= MAX_INSPECTED_BYTES
                     gathering.fill(at, one if is_shown else one._replace(value=b""))
                     if one.address:
-                        store.packed.mark(one.address)
+                        self._keep_inspected(*keys[at], one, max_promoted, now)
                 else:
                     is_sure = one is None and store.place_of(*keys[at], now) == GONE
                     gathering.sizes[at] = MISS if is_sure else LEFT_OUT
@@ -283,6 +285,14 @@ class Verbs:
             Query(keys, answer, origin, until, False, max_bytes=PORTION_BYTES), now
         )
 
+    def _keep_inspected(
+        self, key: bytes, slot: int, found: Found, max_promoted: int, now: float
+    ) -> None:
+        self._store.packed.mark(found.address)
+        tiering = self._tiering
+        if tiering.promoted < max_promoted and tiering.retention.belongs_in_hot(key, found):
+            tiering.promote(key, slot, found, now)
+
     # --- STORE ------------------------------------------------------------------------------------
 
     def store(
@@ -291,12 +301,17 @@ class Verbs:
         if self.is_disk_behind(slots):
             return DISK_BEHIND
         if args.mode == _SET:
-            return self._write(self._batch_of(args, slots, body, now), _stored, origin, now)
+            batch = self._batch_of(args, slots, body, now)
+            return self._write(batch, _stored, origin, now, args.is_costly)
+        claims = args.mode == Mode.ADD and len(slots) == 1 and is_claim(body, args.flags[0])
 
         def change(found: list[Found | None], now: float) -> Answer | None:
+            if claims and found[0]:  # the caller will take this entry for its claim
+                self._tiering.pin_claimed(args.keys[0], slots[0], found[0], now)
             return self._store_if(args, self._batch_of(args, slots, body, now), found, origin, now)
 
-        return self._change(list(zip(args.keys, slots, strict=True)), change, origin, now)
+        keys = list(zip(args.keys, slots, strict=True))
+        return self._change(keys, change, origin, now, heads=not claims)
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
         """Whether writes must be refused for now, by this node or a replica."""
@@ -335,19 +350,24 @@ class Verbs:
 
         if not allowed:
             return answer(())
-        return self._write(batch.select(allowed), answer, origin, now)
+        return self._write(batch.select(allowed), answer, origin, now, args.is_costly)
 
     # --- what all writes share --------------------------------------------------------------------
 
-    def _write(self, batch: Batch, answer: Stores, origin: Origin, now: float) -> Answer | None:
+    def _write(
+        self, batch: Batch, answer: Stores, origin: Origin, now: float, is_costly: bool = False
+    ) -> Answer | None:
         """Store and replicate the entries. ``answer`` gets their versions, NOT_STORED for those
-        that found no place."""
+        that found no place. Costly entries count as read once, so a full disk admits them."""
         replication, places, is_full = self._replication, [], False
         idempotency_key = idempotency_key_of(origin, now) if replication.is_on else None
         if len(batch.keys) > ROOM_EACH:
             self._tiering.spend(STORED_US * len(batch.keys))
         for part in batch.split(ROOM_EACH) if batch.keys else ():
             places += self._put(part, idempotency_key, now)
+            if is_costly:
+                for key, slot in zip(part.keys, part.slots, strict=True):
+                    self._store.directory.hit(key, slot)
             is_full = self._tiering.make_room(now)
         if is_full or replication.is_pressed or GONE in places or COLD in places:
             return self._answer_after_disks(batch, places, answer, origin, now)

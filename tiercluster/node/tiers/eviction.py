@@ -17,6 +17,9 @@ WAYS = 4  # associativity of the ghost table
 _TIME_MASK = 2**32 - 1
 
 _SMALL, _MAIN = 0, 1  # each queue is a circular list, whose sentinel is the row of this number
+FOR_WORK, FOR_VALUES = _PINNED = 2, 3  # the queues of pinned entries, by what depends on them
+PINNED_SHARE = 16  # each keeps up to 1 / PINNED_SHARE of a full tier's bytes
+_QUEUES = 4
 
 
 class Ghosts:
@@ -81,6 +84,8 @@ class S3Fifo:
     it, the small queue is too large (as in ARC, Megiddo and Modha 2003). So this policy resists
     scans, and where only recency counts it comes within 5 % of LRU.
 
+    A *pinned* entry waits in a queue apart, which evicts only while it is above its share.
+
     An entry is identified by its *row*, a positive number that is reused after its removal. A hit
     only raises ``freq[row]``, which readers may do themselves.
     """
@@ -91,23 +96,27 @@ class S3Fifo:
         "_ghosts",
         "_newer",
         "_older",
+        "_pinned_bytes",
         "_queues",
         "_share",
         "_small_bytes",
         "count",
         "freq",
         "keys",
+        "pinned",
         "size_bytes",
     )
 
     def __init__(self) -> None:
         self._share = SMALL_SHARE
         self._ghosts = Ghosts(), Ghosts()
-        self.keys = [b"", b""]
-        self.freq = bytearray(2)
-        self._queues = bytearray(2)
-        self._costs = array("I", (0, 0))
-        self._older, self._newer = [_SMALL, _MAIN], [_SMALL, _MAIN]
+        self.keys = [b""] * _QUEUES
+        self.freq = bytearray(_QUEUES)
+        self._queues = bytearray(_QUEUES)
+        self._costs = array("I", (0,)) * _QUEUES
+        self._older, self._newer = list(range(_QUEUES)), list(range(_QUEUES))
+        self.pinned: dict[int, int] = {}  # by row: the cost with which it was pinned
+        self._pinned_bytes = dict.fromkeys(_PINNED, 0)
         self._free = array("I")  # rows
         self.count = self.size_bytes = self._small_bytes = 0
 
@@ -153,6 +162,20 @@ class S3Fifo:
         """Whether the entry is still on probation. For a victim, this means it was never read."""
         return self._queues[row] == _SMALL
 
+    def pin(self, row: int, queue: int) -> None:
+        """Make the entry the newest of FOR_WORK or FOR_VALUES."""
+        self._unlink(row)
+        self._push(row, queue)
+        self.pinned[row] = self._costs[row]
+        self._pinned_bytes[queue] += self._costs[row]
+
+    def unpin(self, row: int) -> None:
+        self._unlink(row)
+        self._push(row, _MAIN)
+
+    def pinned_bytes(self, queue: int) -> int:
+        return self._pinned_bytes[queue]
+
     def resize(self, row: int, more_bytes: int) -> None:
         """Adjust the cost of an entry whose value was replaced; it keeps its rank."""
         self._costs[row] += more_bytes
@@ -174,20 +197,29 @@ class S3Fifo:
         self.size_bytes -= self._costs[row]
 
     def victim(self) -> int:
-        """The row to evict, which the caller must `remove` next; 0 if there is none."""
+        """The row to evict, which the caller must `remove` or `pin` next; 0 if there is none."""
         newer, freq = self._newer, self.freq
         # Each turn moves an entry from small to main, or uses up one of its second chances.
         while self.count:
             is_small = newer[_MAIN] == _MAIN or self._small_bytes > self._share * self.size_bytes
             queue = _SMALL if is_small else _MAIN
+            if self.pinned:
+                queue = self._overfull_or(queue)
             row = newer[queue]
             if not freq[row]:
-                self._ghosts[queue].remember(self.keys[row], (self.count - 1) * GHOST_SHARE)
+                if queue <= _MAIN:
+                    self._ghosts[queue].remember(self.keys[row], (self.count - 1) * GHOST_SHARE)
                 return row
-            freq[row] = 0 if is_small else freq[row] - 1
+            freq[row] = 0 if queue == _SMALL else freq[row] - 1
             self._unlink(row)
             self._push(row, _MAIN)
         return 0
+
+    def _overfull_or(self, queue: int) -> int:
+        for pinned, size_bytes in self._pinned_bytes.items():
+            if size_bytes * PINNED_SHARE > self.size_bytes:
+                return pinned
+        return queue
 
     def _push(self, row: int, queue: int) -> None:
         older, newer = self._older, self._newer
@@ -203,10 +235,12 @@ class S3Fifo:
         self._newer[before], self._older[after] = after, before
         if self._queues[row] == _SMALL:
             self._small_bytes -= self._costs[row]
+        elif row in self.pinned:
+            self._pinned_bytes[self._queues[row]] -= self.pinned.pop(row)
 
     def hottest_first(self) -> Iterator[bytes]:
         """All keys; the policy must not change during the iteration."""
-        for queue in (_MAIN, _SMALL):
+        for queue in (*_PINNED, _MAIN, _SMALL):
             row = queue
             while (row := self._older[row]) != queue:
                 yield self.keys[row]

@@ -7,12 +7,14 @@ from random import Random
 
 import pytest
 
+from tests.unit.node.entries.test_pins import A_MANIFEST, TOO_MANY
 from tests.unit.node.shard_world import World, counter, fill, key, noise, only, settings
-from tiercluster.cluster.protocol.messages import DeletePrefix
+from tiercluster.cluster.protocol.messages import DeletePrefix, Mode, Store
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.cold_messages import ColdRead
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import Tier
+from tiercluster.values.serialization import ENVELOPE
 
 ROOM = 200  # about this many values of `noise` fit into all tiers, 139 of them on disk
 
@@ -87,6 +89,35 @@ def test_an_entry_that_was_used_in_hot_is_admitted(use: Callable[[World, str], o
         write(world, [number := next(numbers)])  # a miss might push them out of the history
         world.get(number)
     assert (world.place("used"), world.place("unused")) == ("warm", None)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("mode", [Mode.SET, Mode.CAS])
+def test_a_costly_entry_is_admitted(mode: Mode) -> None:
+    world = selective(World())
+    for name in ("costly", "cheap"):
+        assert world.get(name) is None
+        versions = (world.store(name, b""),) if mode is Mode.CAS else ()
+        fields = int(mode), (key(name),), (1,), b"\0", (None,), versions
+        world.ask(Store(*fields, is_costly=name == "costly"), b"1")
+    numbers = iter(range(5000, 6000))
+    while world.place("costly") == "hot":
+        write(world, [number := next(numbers)])
+        world.get(number)
+    assert (world.place("costly"), world.place("cheap")) == ("warm", None)
+
+
+@pytest.mark.slow
+def test_a_manifest_that_hot_has_no_room_to_pin_is_admitted() -> None:
+    world = selective(World())
+    assert world.get("first") is world.get("plain") is None
+    world.store("plain", b"1")
+    for name in ("first", *range(6000, 6000 + TOO_MANY)):
+        world.store(name, A_MANIFEST, flags=ENVELOPE)
+    numbers = iter(range(5000, 6000))
+    while world.place("first") == "hot":
+        write(world, [next(numbers)])
+    assert (world.place("first"), world.place("plain")) == ("warm", None)
 
 
 @pytest.mark.slow
