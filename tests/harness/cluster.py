@@ -254,10 +254,11 @@ def with_keys(
     applications: Sequence[str] = ("web",),
     program: Sequence[str] = PROGRAM,
     sizes: Mapping[str, str] = SIZES,
+    env: dict[str, str] | None = None,
 ) -> Iterator[ClusterUnderTest]:
     """A cluster whose keys are in ``directory``/keys, with those of these applications."""
     keys = directory / "keys"
-    env = {"TIERCLUSTER_CREDENTIALS": str(keys)}
+    env = {"TIERCLUSTER_CREDENTIALS": str(keys)} | (env or {})
     cluster = ClusterUnderTest(directory, nodes=nodes, sizes=sizes, env=env, program=program)
     flags = [flag for name in applications for flag in ("--client", name)]
     assert cluster.cli("keygen", "--out", str(keys), *flags).code == 0

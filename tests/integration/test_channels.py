@@ -1,0 +1,246 @@
+"""The way of a large value's bytes on real nodes, with and without credentials."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest.mock import Mock, patch
+
+import pytest
+
+from tests.harness.cluster import ClusterUnderTest, wait_until, with_keys
+from tests.harness.process import WAIT_TIMEOUT_S, python_output
+from tiercluster import AsyncClient, Client
+from tiercluster.large import channels, transfer
+from tiercluster.large.channels import Channel, NotOpened, connect
+from tiercluster.large.tickets import MAGIC, Ticket, read_ticket
+from tiercluster.node.cold_messages import MAX_TRANSFERS
+from tiercluster.node.parts.service import TICKET_S
+
+MIB = 2**20
+SIZES = {"cold": "1GiB"}
+# A failover on a busy machine would move parts, and the tests count bytes.
+PATIENT = {
+    f"TIERCLUSTER_{name}_S": "10"
+    for name in ("DETECTOR_DOWN_AFTER", "DETECTOR_QUORUM_GRACE", "COLD_DEADLINE")
+}
+
+pytestmark = pytest.mark.slow
+
+
+class Site:
+    """Three nodes. ``value`` has one part."""
+
+    def __init__(self, cluster: ClusterUnderTest, credentials: Path | None) -> None:
+        self.cluster, self.credentials = cluster, credentials
+        self.value = Random(1).randbytes(9 * MIB + 1)
+
+    def client(self, **options: Any) -> Client:
+        return self.cluster.client(credentials=self.credentials, **options)
+
+    def counters(self) -> Counter[str]:
+        with self.cluster.admin(timeout_s=WAIT_TIMEOUT_S) as admin:
+            statuses = [admin.status_of(self.cluster.address(node)) for node in self.cluster.ids]
+        return sum((Counter(dict(status.counters)) for status in statuses if status), Counter())
+
+    def moved(self, before: Counter[str], total: int) -> tuple[int, int]:
+        """The bytes that went around the shards and through them, once so many are counted."""
+
+        def both() -> tuple[int, int]:
+            new = self.counters() - before
+            return new["part_bytes_direct"], new["part_bytes_relayed"]
+
+        wait_until(lambda: sum(both()) >= total, "the bytes are counted")
+        return both()
+
+    def files(self, key: str, node: str = "") -> list[Path]:
+        nodes = [node] if node else self.cluster.ids
+        paths = [path for one in nodes for path in self.cluster.data(one).glob("cold/*.part")]
+        return [path for path in paths if key.encode() in _trailer(path)]
+
+
+def _trailer(path: Path) -> bytes:
+    with suppress(OSError), path.open("rb") as file:
+        file.seek(-100, os.SEEK_END)
+        return file.read()
+    return b""
+
+
+@pytest.fixture(scope="module", params=["plain", "tls"])
+def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Any:
+    directory, is_plain = tmp_path_factory.mktemp("channels"), request.param == "plain"
+    start = ClusterUnderTest if is_plain else with_keys
+    with start(directory, sizes=SIZES, env=PATIENT) as cluster:
+        cluster.wait_until_stable()
+        yield Site(cluster, None if is_plain else directory / "keys")
+
+
+@pytest.fixture
+def cache(site: Site, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Iterator[Client]:
+    """It has the value under "k", and does not take a busy machine for a failing node."""
+    monkeypatch.setattr(channels, "MAX_OPENING_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(transfer, "MAX_PATIENCE_S", WAIT_TIMEOUT_S)
+    assert site.cluster.order("status", "--wait", f"--timeout={WAIT_TIMEOUT_S}").code == 0
+    with site.client(namespace=namespace) as client:
+        assert client.set("k", site.value)
+        yield client
+        client.clear()
+
+
+def unused_ticket(cache: Client) -> tuple[str, Ticket]:
+    """The address and the ticket with which a read was about to begin."""
+    with patch.object(transfer, "connect", Mock(side_effect=EOFError)) as held, suppress(EOFError):
+        cache.get("k")
+    return held.call_args.args[:2]
+
+
+def opens(address: str, ticket: Ticket) -> bool:
+    with suppress(NotOpened), connect(address, ticket, WAIT_TIMEOUT_S):
+        return True
+    return False
+
+
+def test_the_bytes_go_around_the_shard(site: Site, cache: Client) -> None:
+    before, value = site.counters(), site.value * 4
+    assert (cache.set("two parts", value), cache.get("two parts") == value) == (True, True)
+    assert site.moved(before, 3 * len(value)) == (3 * len(value), 0)
+
+
+@pytest.mark.parametrize("firewall", ["refuses", "is silent"])
+def test_they_go_through_it_while_the_direct_port_cannot_be_reached(
+    site: Site, cache: Client, firewall: str
+) -> None:
+    before, value = site.counters(), site.value
+    with socket.socket() as wall, pytest.MonkeyPatch.context() as patches:
+        wall.bind(("127.0.0.1", 0))
+        if firewall == "is silent":
+            wall.listen()
+        port = wall.getsockname()[1]
+        patches.setattr(channels, "MAX_OPENING_S", 0.1)
+        patches.setattr(transfer, "read_ticket", lambda its: read_ticket(its)._replace(port=port))
+        assert (cache.set("j", value), cache.get("j") == value) == (True, True)
+        assert site.moved(before, 3 * len(value)) == (0, 3 * len(value))
+    wait_until(lambda: cache.get("j") == value and site.moved(before, 0)[0] > 0, "a channel")
+
+
+def test_a_ticket_opens_one_channel_for_its_holder_and_not_for_long(
+    site: Site, cache: Client
+) -> None:
+    address, ticket = unused_ticket(cache)
+    assert bool(ticket.fingerprint) == bool(site.credentials)
+    assert not opens(address, ticket._replace(number=bytes(16)))
+    assert (opens(address, ticket), opens(address, ticket)) == (True, False)
+    address, second = unused_ticket(cache)
+    assert not opens(address, second._replace(secret=ticket.secret))
+    late = unused_ticket(cache)
+    time.sleep(TICKET_S)
+    assert not opens(*late)
+
+
+def test_tickets_that_are_never_used_only_delay_a_read(site: Site, cache: Client) -> None:
+    for _ in range(MAX_TRANSFERS):
+        unused_ticket(cache)
+    assert cache.get("k") == site.value
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_channels_that_are_broken_off_cost_no_descriptor_and_no_tier(
+    site: Site, cache: Client
+) -> None:
+    def descriptors() -> int:
+        pids = [str(process.pid) for process in site.cluster.processes.values()]
+        lists = [path for pid in pids for path in Path("/proc", pid).glob("task/*/children")]
+        pids += [child for path in lists for child in path.read_text().split()]
+        return sum(len(os.listdir(f"/proc/{pid}/fd")) for pid in pids)
+
+    before, rounds = descriptors(), MAX_TRANSFERS + 1
+    for number in range(rounds):
+        assert opens(*unused_ticket(cache))
+        _, ticket = unused_ticket(cache)
+        with socket.create_connection(("127.0.0.1", ticket.port)) as connection:
+            connection.sendall((MAGIC + ticket.number + b"x" * rounds)[:number])
+    wait_until(lambda: descriptors() < before + rounds // 4, "they are closed")
+    assert set(site.cluster.states().values()) == {"UP"}
+
+
+def test_a_read_goes_on_at_the_replica_from_the_damaged_piece_and_the_copy_is_replaced(
+    site: Site, cache: Client, namespace: str
+) -> None:
+    address, _ = unused_ticket(cache)
+    (node,) = [one for one in site.cluster.ids if site.cluster.address(one) == address]
+    (path,), before = site.files(namespace, node), site.counters()
+    good = path.read_bytes()
+    with path.open("r+b") as file:
+        os.pwrite(file.fileno(), b"damage", 6 * MIB + 5)
+    with patch.object(transfer.Job, "run", autospec=True, side_effect=transfer.Job.run) as run:
+        assert cache.get("k") == site.value
+    moved = [(call.args[0].node == node, call.args[0].moved_bytes) for call in run.call_args_list]
+    assert moved == [(True, 6 * MIB), (False, 3 * MIB + 1)]
+    wait_until(lambda: (site.counters() - before)["parts_copied"] > 0, "it is copied")
+    new = site.counters() - before
+    assert (path.read_bytes() == good, new["parts_lost"], new["part_bytes_relayed"]) == (True, 1, 0)
+
+
+@pytest.mark.parametrize("call", ["get", "set"])
+def test_a_cancelled_call_blocks_no_other_and_leaves_the_old_value(
+    site: Site, cache: Client, namespace: str, call: str
+) -> None:
+    begun, cancelled = threading.Event(), threading.Event()
+    name = "receive" if call == "get" else "send"
+    real = getattr(Channel, name)
+
+    def stalling(channel: Channel, data: memoryview) -> None:
+        if len(data) >= MIB:
+            begun.set()
+            assert cancelled.wait(WAIT_TIMEOUT_S)
+        real(channel, data)
+
+    async def cancel() -> None:
+        options: Any = {"credentials": site.credentials, "timeout": WAIT_TIMEOUT_S}
+        async with AsyncClient(site.cluster.addresses, namespace=namespace, **options) as client:
+            task = asyncio.create_task(
+                client.get("k") if call == "get" else client.set("k", site.value[::-1])
+            )
+            assert await asyncio.to_thread(begun.wait, WAIT_TIMEOUT_S)
+            task.cancel()
+            await asyncio.wait([task])
+            assert (task.cancelled(), await client.exists("k")) == (True, True)
+            cancelled.set()
+
+    with patch.object(Channel, name, stalling):
+        asyncio.run(cancel())
+    assert cache.get("k") == site.value
+    wait_until(lambda: len(site.files(namespace)) == 2, "only the old value has files")
+
+
+GEVENT = """
+from gevent import monkey
+monkey.patch_all()
+import os, sys
+import gevent
+from tiercluster import Client
+
+def use(key):
+    value = os.urandom(2**20 + 1) * 33
+    return cache.set(key, value, 120) and cache.get(key) == value
+
+with Client(sys.argv[1], credentials=sys.argv[2] or None, timeout=120) as cache:
+    print(*[one.get() for one in [gevent.spawn(use, key) for key in "ab"]])
+"""
+
+
+def test_greenlets_use_channels(site: Site) -> None:
+    pytest.importorskip("gevent")
+    before = site.counters()
+    output = python_output("-c", GEVENT, site.cluster.addresses, site.credentials or "")
+    assert (output, site.moved(before, 0)[0] > 0) == ("True True\n", True)
