@@ -33,7 +33,7 @@ from .excuses import Excuses
 from .loop import Loop
 from .network import Network
 from .node_model import SimNode
-from .part_checkers import judge_files, watch_size
+from .part_checkers import LOOK_S, judge_files, watch_size
 from .plan import Plan
 from .promises import UNKNOWN_S, Call, Violation
 
@@ -99,9 +99,13 @@ class Change:
     parts: dict[Part, None] = field(default_factory=dict, repr=False)
 
 
-class _Quiet(api.Swallowed):
+class _Traced(api.Swallowed):
+    def __init__(self, loop: Loop) -> None:
+        super().__init__()
+        self._loop = loop
+
     def note(self, error: TierclusterError, consequence: str = "") -> None:
-        pass
+        self._loop.note("-", f"{consequence}: {error}")
 
 
 class LargeUsers:
@@ -119,7 +123,7 @@ class LargeUsers:
         self._network = network
         self._client, self._random = clients[0], Random(f"large users {plan.seed}")
         options = make_options("sim:1", "", None, "cbor", CALL_S, "raise", 0)
-        self._api = api.Api(options, Space(b"large"), _Quiet())
+        self._api = api.Api(options, Space(b"large"), _Traced(self._loop))
         self._changes: list[Change] = []
         self._misses: list[tuple[str, float, float]] = []  # that no fault excuses
         self._is_on, self._working = True, 0
@@ -129,6 +133,8 @@ class LargeUsers:
             self._start(client, self._work())
         for node in nodes:
             watch_size(self._loop, node)
+        if plan.is_roomy:
+            self._watch_lasting()
 
     def stop(self) -> None:
         self._is_on = False
@@ -166,10 +172,8 @@ class LargeUsers:
             yield Pause(self._random.uniform(0.0, 0.3))
             is_lasting = name == "get" and self._lasting and self._random.random() < 0.3
             key = self._random.choice(self._lasting if is_lasting else KEYS)
-            try:
+            with suppress(TierclusterError):
                 yield from getattr(self, f"_{name}")(key)
-            except TierclusterError as error:
-                self._loop.note("-", f"a large {name} fails: {error!r}")
             (name,) = self._random.choices([*calls], [*calls.values()])
 
     def _read_at_last(self, key: str, read: dict[str, bytes | None]) -> Procedure[None]:
@@ -264,6 +268,9 @@ class LargeUsers:
                 step = procedure.send(None) if error is None else procedure.throw(error)
             except StopIteration as end:
                 return end.value
+            except TierclusterError as raised:
+                self._loop.note("-", f"a {'slow' if is_slow else 'quick'} call fails: {raised!r}")
+                raise
             is_move = False
             if isinstance(step, transfer.PartOp) and isinstance(step.fields, MovePart):
                 parts[read_part(step.fields.part)], is_move = None, True
@@ -290,6 +297,16 @@ class LargeUsers:
             is_end = other.value is not None or not spares
             if is_end and other.is_done and write.latest < other.began <= other.latest < began:
                 raise Violation(STALE, f"{write} is read at {began:.4f}, after {other}")
+
+    def _watch_lasting(self) -> None:
+        """Where nothing may be lost, not even for the moment until a node is back with its disk."""
+        self._loop.after(LOOK_S, self._watch_lasting)
+        disks = [node.disk.files for node in self._nodes if node.is_stable_member]
+        for write in () if self._excuses.map.is_stopped else self._changes:
+            is_lasting = write.is_done and write.value and write.keys[0] not in KEYS
+            for name in [part.name for part in write.parts if is_lasting]:
+                if not any(name in disk and disk[name].is_whole for disk in disks):
+                    raise Violation(KEPT, f"no member has {name} at {self._loop.now:.4f}: {write}")
 
     def _candidates(self, key: str, began: float, ended: float) -> list[Change]:
         """The changes of which a read may see the effect; none if the key never had a value."""

@@ -479,6 +479,8 @@ def _for_large_values(kind: int, plan: Plan, random: Random) -> Plan:
         case _:
             planned = planned_plan(rough, late)
             planned = replace(planned, fault_every_s=random.choice((0.4, 1.0)))
+            if plan.seed % 3 == 2:
+                planned = replace(planned, faults=(), work=WORK)
             return planned if kind == 3 else replace(planned, replicas=1)
 
 

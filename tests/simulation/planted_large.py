@@ -8,6 +8,7 @@ from xxhash import xxh3_128_digest
 
 from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.messages import PartState
+from tiercluster.large.download import Download
 from tiercluster.large.parts import lease_key
 from tiercluster.large.upload import Upload
 from tiercluster.node.parts import collector
@@ -17,7 +18,7 @@ from tiercluster.node.parts.replicator import Replicator
 from tiercluster.node.parts.room import Room
 from tiercluster.node.parts.service import PartService
 
-from .large_users import KEPT, WHOLE
+from .large_users import KEPT, STALE, WHOLE
 from .part_checkers import COPIED, FITS, LEFT
 from .planting import Bug, all_of, only, set_to, wrapped
 
@@ -58,13 +59,14 @@ def _never_again(self: Any, read: Any, index: int, sealed: bytes, tries: int) ->
     return {}
 
 
-def _only_as_owner(original: Any) -> Any:
-    def next_values(self: Any, count: int) -> Any:
-        me, holders = self._peers._node, self._files.placement.holders
-        values = original(self, count)
-        return [v for v in values if any(me in holders(h.part)[:1] for h in v.parts.values())]
+def _skips(original: Any) -> Any:
+    def ask(self: Any, node: str, wanted: Any) -> Any:
+        job = yield from original(self, node, wanted)
+        if node in wanted.lacking:
+            wanted.advance()
+        return job
 
-    return next_values
+    return ask
 
 
 def _drops_at_once(original: Any) -> Any:
@@ -91,34 +93,32 @@ def _bug(plant: Any, seed: int, invariant: str) -> Bug:
 
 LARGE_BUGS = {
     "the writes of a key share their parts": _bug(
-        wrapped(Upload, "__init__", _named_after_its_key), 2, WHOLE
+        wrapped(Upload, "__init__", _named_after_its_key), 1, STALE
     ),
+    "a reader skips a piece that a member lacks": _bug(wrapped(Download, "_ask", _skips), 3, WHOLE),
     "parts are collected under their writer": _bug(
         set_to(Collector, "_without_lease", _without_leases), 1, KEPT
     ),
     "a collector takes silence for absence": _bug(
-        wrapped(Collector, "_inspect", _silence_is_absence), 1, KEPT
+        wrapped(Collector, "_inspect", _silence_is_absence), 3, KEPT
     ),
     "a reader that is overtaken does not look again": _bug(
-        set_to(Api, "_read_again", _never_again), 1, KEPT
+        set_to(Api, "_read_again", _never_again), 2, KEPT
     )._replace(changes=NO_EXCUSES),
-    "replicas do not collect their parts": _bug(
-        wrapped(Collector, "_next_values", _only_as_owner), 1, LEFT
+    "a surplus copy stays": _bug(
+        set_to(Replicator, "_is_surplus", lambda self, part, placement: False), 3, LEFT
     ),
     "a collector looks only at the manifest": _bug(
-        set_to(collector, "_samples", lambda value, manifest: []), 5, LEFT
-    ),
-    "a collector ignores tags": _bug(
-        set_to(collector, "_has_changed", lambda tokens, found: False), 5, LEFT
+        set_to(collector, "_samples", lambda value, manifest: []), 42, LEFT
     ),
     "a file that could not be unlinked stays": _bug(
-        set_to(PartFiles, "_list", lambda self, now: None), 0, LEFT
-    ),
+        set_to(PartFiles, "_list", lambda self, now: None), 14, LEFT
+    )._replace(changes={"faults": (("disk", 1),), "fault_every_s": 0.4}),
     "a node hands over without waiting for its parts": _bug(
         set_to(PartService, "sole_parts", 0), 7, KEPT
     ),
     "a surplus copy is dropped unconfirmed": _bug(
-        wrapped(Replicator, "_order_copies", _drops_at_once), 7, KEPT
+        wrapped(Replicator, "_order_copies", _drops_at_once), 15, KEPT
     ),
     "a lost copy of a part is not made again": _bug(
         wrapped(Replicator, "_order_copies", _only_when_leaving), 4, COPIED
@@ -128,7 +128,7 @@ LARGE_BUGS = {
             set_to(Room, "make", lambda *asked: PartState.READY),
             set_to(Room, "tick", lambda self, now: None),
         ),
-        0,
+        8,
         FITS,
     ),
 }
