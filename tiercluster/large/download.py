@@ -156,6 +156,7 @@ class Download:
             check(len(body) == len(wanted.piece), "size of a piece")
             wanted.piece[:] = body
             wanted.advance()
+            self._transfer.note_progress()
         elif answer.state not in (PartState.BUSY, PartState.FAILED):
             wanted.lacking.add(node)
         return None

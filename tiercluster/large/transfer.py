@@ -164,13 +164,17 @@ class Transfer:
     # --- requests ---------------------------------------------------------------------------------
 
     def _ask(self, ask: PartOp) -> Procedure[bool]:
-        """False if the member has not answered."""
+        """False if the member has not answered. One that has failed before gets only the time that
+        is left, or each part of a round would wait for it in turn."""
         assert ask.node is not None
-        ask.until = until = monotonic() + self._patience_s(ask.node)
+        until = monotonic() + self._patience_s(ask.node)
+        ask.until = until = min(until, self._until) if self.has_failed(ask.node) else until
         try:
             yield ask
         except (DeadlineExceeded, Unavailable) as error:
             if ask.until < until and monotonic() >= ask.until:  # the deadline of the whole call
+                raise
+            if self.has_failed(ask.node) and monotonic() >= self._until:
                 raise
             self.note_failure(ask.node, error)
             return False
