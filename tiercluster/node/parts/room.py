@@ -45,7 +45,9 @@ class Room:
     ) -> None:
         self._view, self._collector, self._outbox = view, collector, outbox
         self._table, self._disk, self._full_bytes = store.parts, store.packed.disk, full_bytes
-        self._waiting = OrderedDict[Part, tuple[float, float]]()  # the first and the last request
+        self._store = store
+        # The times of the first and the last request for room; None stands for the log.
+        self._waiting = OrderedDict[Part | None, tuple[float, float]]()
         self._wanted_until = 0.0
 
     def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
@@ -73,8 +75,13 @@ class Room:
         disk = self._disk
         if now >= self._wanted_until:
             disk.want(0, 0)
-        if disk.used_bytes > disk.capacity:
-            self.shrink(disk.capacity - min(disk.size_bytes, disk.log_share()), now)
+        if disk.used_bytes <= disk.capacity:
+            return
+        max_bytes = disk.capacity - min(disk.size_bytes, disk.log_share())
+        is_urgent = disk.capacity < self._full_bytes or self._store.is_sealed
+        if self._remove_ended(max_bytes) or is_urgent or self._has_waited(None, now):
+            self._waiting.pop(None, None)
+            self.shrink(max_bytes, now)
 
     def shrink(self, max_bytes: int, now: float) -> None:
         """Evict until the parts take no more than this. Other copies stay: their disks may not be
@@ -89,7 +96,7 @@ class Room:
                 self._table.remove_value(value)
         return self._disk.file_bytes <= max_bytes
 
-    def _has_waited(self, part: Part, now: float) -> bool:
+    def _has_waited(self, part: Part | None, now: float) -> bool:
         """Whether the collector has had its chance since the part's writer began to wait."""
         since, last = self._waiting.pop(part, (now, now))
         since = since if now < last + POLL_S else now
