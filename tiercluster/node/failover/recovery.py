@@ -25,7 +25,7 @@ from tiercluster.node.messages import RecoveryAttempted
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TIERS, Tier, TierRecord, evidence
 
-from .recovery_table import Context, Strategy, decide, opens_breaker, shrunk_capacity
+from .recovery_table import SHRINK_LIMIT, Context, Strategy, decide, opens_breaker, shrunk_capacity
 from .tier_health import TierHealth
 
 SHRINK_QUIET_S = 30.0  # the full limit returns after this long without NO_SPACE, if writes work
@@ -43,11 +43,13 @@ class Sized(Protocol):
 @dataclass(frozen=True, slots=True)
 class FailedOperation:
     """The operation that failed. ``breaker_epoch`` and ``shrinks`` of the tier are from when
-    it began, None for a synchronous one."""
+    it began, None for a synchronous one. ``had_room``: all its space was reserved within the limit,
+    so that one shrink is enough unless another program takes whatever is freed."""
 
     is_write: bool
     breaker_epoch: int | None = None
     shrinks: int | None = None
+    had_room: bool = False
 
 
 MEMORY_WRITE = FailedOperation(is_write=True)  # a synchronous write to hot or warm: never waits
@@ -138,9 +140,10 @@ class Recovery:
         used = self._sized[place].size_bytes
         while remedies.shrunk_at and remedies.shrunk_at[0] <= now - self._windows_s[place]:
             remedies.shrunk_at.popleft()
+        was_in_vain = operation.had_room and remedies.unproven
         return Context(
             is_tripped=not local.breaker.allows(now),
-            shrinks=len(remedies.shrunk_at),
+            shrinks=SHRINK_LIMIT if was_in_vain else len(remedies.shrunk_at),
             can_shrink=used > 0 and operation.is_write,
             is_read_only=local.is_read_only,
             reads_work=remedies.reads_work,

@@ -105,7 +105,8 @@ class PartFiles:
         done: Done,
         now: float,
     ) -> None:
-        operation = FailedOperation(is_write, self._tier.breaker.epoch, self._recovery.begun(COLD))
+        epoch, shrinks = self._tier.breaker.epoch, self._recovery.begun(COLD)
+        operation = FailedOperation(is_write, epoch, shrinks, isinstance(order, ColdCreatePart))
 
         def finish(outcome: ColdResult, now: float) -> None:
             self.moving, held.writes = self.moving - 1, held.writes - is_write
