@@ -39,6 +39,7 @@ from tiercluster.node.messages import (
     AdminAnswer,
     AdminRequested,
     ConsensusReport,
+    DrainDone,
     Probed,
     RunProbe,
     ShardReport,
@@ -236,12 +237,13 @@ class MemoryNode:
 
     ``scripts`` answer clients in place of the core, by kind: with an answer, with raw frames, or
     with None for silence. ``tamper`` may change what the core sends to clients, or lose it (None).
-    ``seen``: the requests of clients in the order of arrival."""
+    ``seen``: the requests of clients in the order of arrival. ``drained``: its ended drains."""
 
     def __init__(self, cluster: MemoryCluster, member: Member) -> None:
         self.id, self.address, self.process = member.id, member.address, member.process
         self.is_running = True
         self.seen: list[Request] = []
+        self.drained: list[DrainDone] = []
         self.scripts: dict[Kind, Script] = {}
         self.tamper: Callable[[Reply], Reply | None] = lambda reply: reply
         self.outgoing: deque[tuple[bytes, Reply | list[bytes]]] = deque()  # for clients
@@ -369,6 +371,8 @@ class MemoryNode:
 
     def tell_control(self, report: ShardReport) -> None:
         """Only operators' requests are attended to."""
+        if isinstance(report, DrainDone) and report not in self.drained:
+            self.drained.append(report)
         if isinstance(report, AdminRequested):
             orders = self._decide(report)
         else:

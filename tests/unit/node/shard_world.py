@@ -16,6 +16,9 @@ from tiercluster.cluster.protocol.messages import (
     Incr,
     Kind,
     Mode,
+    MovePart,
+    PartMoved,
+    PartState,
     Request,
     Result,
     Status,
@@ -23,8 +26,10 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
     Transact,
     Values,
+    Via,
 )
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
+from tiercluster.large.parts import Part
 from tiercluster.node.cold_messages import (
     ColdCommand,
 )
@@ -72,6 +77,9 @@ KINDS = {
     "Transact": Kind.TRANSACT,
     "Scan": Kind.SCAN,
     "DeletePrefix": Kind.DELETE_PREFIX,
+    "FindParts": Kind.FIND_PARTS,
+    "MovePart": Kind.MOVE_PART,
+    "DropValues": Kind.DROP_VALUES,
     "Fault": Kind.FAULT,
     "ReplicaGet": Kind.REPLICA_GET,
     "ReplicaKeys": Kind.REPLICA_KEYS,
@@ -164,6 +172,12 @@ class World:
         self.map = replace(self.map, version=version, members=members)
         self.use_map()
         return record
+
+    def join(self) -> None:
+        """The map names the first process, which therefore takes parts."""
+        me, *others = self.map.members
+        self.map = replace(self.map, members=(replace(me, incarnation="boot-1"), *others))
+        self.use_map()
 
     def hand_over(self) -> None:
         """Others have the keys of this node, of which an operator drains every tier."""
@@ -276,6 +290,12 @@ class World:
         result = self.ask(fields, value)
         assert isinstance(result, Stored)
         return result.versions[0]
+
+    def store_part(self, part: Part) -> None:
+        """Of one piece, after `join`."""
+        size = part.size_bytes
+        moved = self.ask(MovePart(part.pack(), 0, size, Via.RELAY, True), noise(0, size))
+        assert moved == PartMoved(PartState.STORED, size)
 
     def get(self, name: str | int) -> bytes | None:
         values, body = self.get_meta(name)
