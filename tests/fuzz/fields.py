@@ -7,17 +7,19 @@ from types import NoneType
 from typing import Annotated, Any, NamedTuple, get_args, get_origin
 
 from tiercluster.cluster.protocol.messages import EncodedKey, Int32, Prefix, Ttl
-from tiercluster.common.codec import Unsigned, annotations_of
+from tiercluster.common.codec import Range, Unsigned, annotations_of
 
 _NAMED = (Int32, Prefix, Ttl, Unsigned, EncodedKey)  # they have values of their own in the tests
 
 
 class Field(NamedTuple):
-    """``item``: the type of the field or, if it ``is_list``, of its items; without None."""
+    """``item``: the type of the field or, if it ``is_list``, of its items; without None.
+    ``range``: its limits, unless ``item`` implies them."""
 
     item: Any
     is_optional: bool = False
     is_list: bool = False
+    range: Range | None = None
 
 
 def fields_of(cls: type[Any]) -> list[Field]:
@@ -29,7 +31,8 @@ def field_of(annotation: Any) -> Field:
     if origin is None or annotation in _NAMED:
         return Field(annotation)
     if origin is Annotated:
-        return field_of(inner[0])
+        field = field_of(inner[0])
+        return field._replace(range=inner[1]) if isinstance(inner[1], Range) else field
     if origin in (tuple, Sequence):
         return field_of(inner[0])._replace(is_list=True)
     return field_of(inner[0])._replace(is_optional=NoneType in inner)

@@ -20,9 +20,11 @@ from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     KINDS,
     EncodedKey,
+    FindParts,
     Int32,
     Kind,
     MapUpdate,
+    MovePart,
     Prefix,
     Refusal,
     Replicate,
@@ -34,6 +36,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.common import codec
 from tiercluster.common.codec import Unsigned
+from tiercluster.large.parts import PIECE_BYTES, Manifest
 from tiercluster.node.cold.marker import MARKER_NAME
 from tiercluster.node.cold.store import ColdStore
 from tiercluster.node.control.node_view import NodeView
@@ -95,6 +98,8 @@ _ONE: dict[Any, Any] = {
     Prefix: b"\x00k",
     Int32: 3,
 }
+_MANIFEST = Manifest(0, 3, PIECE_BYTES, bytes(16))
+_PART = _MANIFEST.part(b"\x00key", 0).pack()
 
 
 def _filled(cls: type[Any]) -> Any:
@@ -107,6 +112,12 @@ def requests() -> list[list[bytes]]:
     made = [
         Request(kind, 1, 2, 3, client, False, _filled(spec.request)) for kind, spec in KINDS.items()
     ]
+    for kind, fields, body in (
+        (Kind.MOVE_PART, MovePart(_PART, 0, 3, 1, True, 2, 1.5), b"abc"),
+        (Kind.MOVE_PART, MovePart(_PART, 0, 3, 0), b""),
+        (Kind.FIND_PARTS, FindParts((_PART,), 2, (1,)), b""),
+    ):
+        made.append(Request(kind, 1, 2, 3, client, False, fields, body))
     return [encode_request(r) for r in made] + [_store(), _replicate()]
 
 
@@ -315,6 +326,10 @@ def values() -> tuple[bytes, ...]:
 
 
 @functools.cache
+def parts() -> tuple[bytes, ...]:
+    return _MANIFEST.pack(), _PART
+
+
 def cold_markers() -> tuple[bytes, ...]:
     """The files that a store leaves after a clean close."""
     with tempfile.TemporaryDirectory() as directory:

@@ -31,6 +31,8 @@ from tiercluster.cluster.protocol.node_status import decode_status, encode_statu
 from tiercluster.cluster.protocol.usage import decode_usage, encode_usage
 from tiercluster.cluster.session.members import MapFeed
 from tiercluster.errors import InvalidKey, ProtocolError, SerializationError
+from tiercluster.large.parts import read_manifest, read_part
+from tiercluster.large.tickets import read_ticket
 from tiercluster.node.cold import marker
 from tiercluster.node.cold.disk import Damaged
 from tiercluster.node.failures import Failure, FailureKind
@@ -302,6 +304,20 @@ def value(data: bytes) -> None:
             ValueCodec(serializer).decode(stored, flags)
 
 
+def part(data: bytes) -> None:
+    """As a part, a manifest and a ticket. A valid manifest has only valid parts."""
+    with contextlib.suppress(SerializationError):
+        assert read_part(data).pack() == data
+    with contextlib.suppress(ProtocolError):
+        assert read_ticket(data).pack() == data
+    try:
+        manifest = read_manifest(data)
+    except SerializationError:
+        return
+    last = read_part(manifest.part(b"\0k", manifest.numbers[-1]).pack())
+    assert last.offset + last.size_bytes == manifest.size_bytes
+
+
 def key(data: bytes) -> None:
     assert encode_text(decode_text(data)) == data
     with contextlib.suppress(InvalidKey):
@@ -338,6 +354,7 @@ def _all() -> dict[str, Fuzzed]:
         "value": Fuzzed(value, seeds.values()),
         "key": Fuzzed(key, (b"key", b"\xff\xfe", "\U0001f600".encode())),
         "cold_marker": Fuzzed(cold_marker, seeds.cold_markers(), slow=True),
+        "part": Fuzzed(part, seeds.parts()),
         "block": Fuzzed(block, seeds.blocks()),
         "http": Fuzzed(http, seeds.http_requests()),
         "redis_port": Fuzzed(redis_port, SEEDS, slow=True),

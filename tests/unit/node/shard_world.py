@@ -294,7 +294,7 @@ class World:
     def store_part(self, part: Part) -> None:
         """Of one piece, after `join`."""
         size = part.size_bytes
-        moved = self.ask(MovePart(part.pack(), 0, size, Via.RELAY, True), noise(0, size))
+        moved = self.ask(MovePart(part.pack(), 0, size, Via.RELAY, True), b"p" * size)
         assert moved == PartMoved(PartState.STORED, size)
 
     def get(self, name: str | int) -> bytes | None:

@@ -13,7 +13,8 @@ EVERYBODY = {
     Kind.INCR,
     Kind.TOUCH,
     Kind.PEEK,
-    Kind.INSPECT,
+    Kind.FIND_PARTS,
+    Kind.MOVE_PART,
     Kind.SCAN,
     Kind.DELETE_PREFIX,
     Kind.WATCH_GET,
@@ -26,6 +27,8 @@ EVERYBODY = {
 }
 ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT, Kind.TOP_KEYS}
 NODES = {
+    Kind.INSPECT,
+    Kind.DROP_VALUES,
     Kind.TRANSACT,
     Kind.TRANSACT_READ,
     Kind.PEER_PING,

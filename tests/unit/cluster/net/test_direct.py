@@ -13,7 +13,7 @@ import pytest
 from tests.harness.direct_node import KEYS, NOW, Node, soon
 from tiercluster.cluster.net import direct as direct_module
 from tiercluster.cluster.net.direct import DOUBT_S, GREETING_S, SILENT_S, Direct
-from tiercluster.cluster.net.tls import PinnedStream, TlsStream
+from tiercluster.cluster.net.tls import PinnedStream, TlsStream, server_context
 from tiercluster.cluster.protocol.framing import LARGE_BYTES, Body
 from tiercluster.node.backpressure import SLOW_S
 from tiercluster.node.workers.certificate import new_certificate
@@ -144,9 +144,9 @@ def test_an_answer_sent_before_the_end_of_the_connection_still_counts(node: Node
 
 
 def test_what_follows_a_body_in_the_same_tls_record_is_not_left_behind() -> None:
-    (context, fingerprint), (near, far) = new_certificate(), socket.socketpair()
+    (identity, fingerprint), (near, far) = new_certificate(), socket.socketpair()
     with near, far:
-        client, server = PinnedStream(near, fingerprint), TlsStream(far, context)
+        client, server = PinnedStream(near, fingerprint), TlsStream(far, server_context(identity))
         while not client.open():
             server.receive(None)
         assert client.send(b"bodyrest") == 8

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from tiercluster.cluster.net.tls import TlsStream
+from tiercluster.cluster.net.tls import TlsStream, server_context
 from tiercluster.node.workers.certificate import new_certificate
 
 HANDSHAKE = b"\x16\x03\x03"  # how such a record begins
@@ -51,7 +51,7 @@ def records(keys: bytes, content: bytes) -> Iterator[bytes]:
 
 def test_a_peer_that_provokes_alerts_and_reads_none_is_hung_up_on(tmp_path: Path) -> None:
     """OpenSSL refuses each request to renegotiate with one, and goes on."""
-    context, _ = new_certificate()
+    context = server_context(new_certificate()[0])
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     ours, peer = socket.socketpair()
     with ours, peer:

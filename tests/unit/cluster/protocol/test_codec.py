@@ -66,6 +66,10 @@ ONE: dict[Any, st.SearchStrategy[Any]] = {
 
 def field_values(field: Field) -> st.SearchStrategy[Any]:
     one = ONE[field.item]
+    if field.range:
+        one = (st.floats if field.item is float else st.integers)(
+            field.range.least, field.range.most
+        )
     if field.is_optional:
         one = st.none() | one
     return st.lists(one, max_size=5).map(tuple) if field.is_list else one

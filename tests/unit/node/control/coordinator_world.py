@@ -85,6 +85,7 @@ class World:
         self.others, self.silent = list(others), set[str]()
         self.stuck: dict[str, TierMap] = {}  # members that stay at an earlier map
         self.now, self.commits = 100.0, True
+        self.sole_parts = 0
         self.lacking: dict[str, int] = {}  # slots, by member
         self.fully_synced: set[str] = set()  # members that say so
         self.is_shard_silent = False
@@ -140,7 +141,7 @@ class World:
         for _ in range(round(seconds / 0.05)):
             self.now += 0.05
             if not self.is_shard_silent:
-                self.tell(ShardTurn(self.now, self.withheld))
+                self.tell(ShardTurn(self.now, self.withheld, sole_parts=self.sole_parts))
             for node in self.others:
                 member = self.state.map.member(node)
                 if node not in self.silent and member is not None:

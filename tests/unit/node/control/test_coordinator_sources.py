@@ -32,6 +32,7 @@ from tiercluster.tiermap import (
     ChangeVoters,
     Drain,
     Drained,
+    HandedOver,
     MapState,
     NodeJoined,
     NodeStopped,
@@ -299,6 +300,21 @@ def stopping_while_n2_lacks(*counts: int) -> World:
         world.lacking["n2"] = count
         world.run(0.4 * HAND_OVER_S)
     return world
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("left", [0, 10])
+def test_a_hand_over_waits_for_parts_while_they_become_fewer(left: int) -> None:
+    world = stopping_while_n2_lacks()
+    world.fully_synced = {"n2", "n3"}
+    for world.sole_parts in (40, 30, 20, 10):
+        world.run(0.4 * HAND_OVER_S)
+    assert world.of(HandedOver) == world.of(StopServing) == []
+    world.sole_parts = left
+    world.run(0.7 * HAND_OVER_S)
+    assert world.of(StopServing)
+    assert bool(world.of(HandedOver)) is (not left)
+    assert world.logged("others_may_lack_parts") == ([{"parts": left}] if left else [])
 
 
 def test_a_hand_over_goes_on_while_the_others_complete_slots() -> None:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from random import Random
-
 import pytest
 
 from tests.unit.node.shard_world import (
@@ -23,14 +21,13 @@ from tiercluster.cluster.protocol.messages import Get, Kind, Mode, Request, Stat
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.cold_messages import ColdRead, ColdWrite
 from tiercluster.node.effects import Origin
-from tiercluster.node.entries import block_writer, tiering, verbs
+from tiercluster.node.entries import tiering, verbs
 from tiercluster.node.entries.store import VERSION_SHIFT
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import NEVER
 from tiercluster.tiermap import Tier
-from tiercluster.values.serialization import CHUNK
 
 
 def take_away(world: World, ring: int) -> None:
@@ -167,41 +164,20 @@ def test_large_values_count_as_many_and_answers_of_the_disk_do_not_lengthen_a_tu
     assert counter(world, "demoted") == before + 2
 
 
-def test_a_flow_of_chunks_takes_turns_at_the_disk_with_a_warm_tier_that_is_full(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    monkeypatch.setattr(block_writer, "MESSAGE_BYTES", 1)
-    world = World(is_alone=True)
-    world.hold_cold = True
-    shard = world.shard
-    for number in range(140):
-        flags, value = CHUNK * (number < 10), Random(number).randbytes(20_000)
-        record = Record(key(f"k{number}"), 1, flags, value)
-        shard.tiering.place(record, slot_of(record.key), NEVER, world.now)
-    world.tick()
-    packed = shard.store.packed
-    before = len(packed.warm.blocks.by_number), len(packed.leaving.by_number)
-    assert shard.tiering.is_full
-    for _ in range(3):
-        world.release_cold(1)
-    assert 0 < len(packed.warm.blocks.by_number) < before[0]
-    assert 0 < len(packed.leaving.by_number) < before[1]
-
-
-def test_chunks_that_are_replaced_on_their_way_to_the_disk_hold_up_no_writer_afterwards(
+def test_values_that_are_replaced_on_their_way_to_the_disk_hold_up_no_writer_afterwards(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(tiering, "FULL_LEAVING_BYTES", 100_000)
-    world = World(is_alone=True)
+    world = only(Tier.COLD)
     world.hold_cold = True
     for name in "a" + "b" * 10:
-        record = Record(key(name), 1, CHUNK, noise(0, 60_000))
+        record = Record(key(name), 1, 0, noise(0, 60_000))
         world.shard.tiering.place(record, slot_of(record.key), NEVER, world.now)
     world.hold_cold = False
     world.tick()
     world.run()
     assert not world.shard.store.packed.leaving.size_bytes
-    assert not world.shard.tiering.is_full_without_chunks
+    assert not world.shard.tiering.is_full
 
 
 def test_a_value_that_displaces_thousands_does_so_over_several_turns(

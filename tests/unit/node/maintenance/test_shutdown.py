@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 
 from tests.unit.node.shard_world import World, fill, key, noise, only, settings
-from tiercluster.cluster.protocol.messages import DeletePrefix, Store, Touch
+from tiercluster.cluster.protocol.messages import DeletePrefix, MovePart, Touch, Via
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.large.chunks import chunk_key, head_for, lease_key
+from tiercluster.large import parts
 from tiercluster.node.cold_messages import ColdOpen
 from tiercluster.node.entries.cold_queue import SERVICE_DEADLINE_S
 from tiercluster.node.entries.packed_index import Part
@@ -21,7 +21,6 @@ from tiercluster.node.messages import ColdAwaited, Probed, StoreClosed, TierTrip
 from tiercluster.node.settings import MiB
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import AdminState, Health, MapState, Tier
-from tiercluster.values.serialization import CHUNK
 
 WALL = 1_000_000.0  # the wall clock is so far ahead of the first process's clock
 
@@ -188,26 +187,17 @@ def test_a_step_of_the_wall_clock_during_a_stop_brings_no_expired_entry_back(
     assert found == pytest.approx(left_s, abs=1.0)
 
 
-def test_the_next_process_knows_whose_chunks_it_has() -> None:
-    world, lease, chunk = World(is_alone=True), lease_key(bytes(16)), head_for(key("k"))
-    world.send(Store(0, (chunk_key(lease, 0),), (len(chunk),), bytes((CHUNK,)), (None,)), chunk)
-    stop(world)
-    assert restarted(world).shard.store.chunks.saved() == [(chunk_key(lease, 0), key("k"))]
-
-
-def test_after_a_restart_no_large_value_makes_way_for_others_that_were_saved() -> None:
+def test_the_next_process_keeps_and_serves_the_parts_of_a_full_disk() -> None:
     world = World(is_alone=True)
-    for number in range(60):  # they fill the disk
-        name = chunk_key(lease_key(number.to_bytes(16)), 0)
-        chunk = head_for(key("k")) + noise(number, 70_000)
-        world.send(Store(0, (name,), (len(chunk),), bytes((CHUNK,)), (None,)), chunk)
+    world.join()
+    stored = [parts.Part(number.to_bytes(16), 0, 0, 100, key("k")) for number in range(31)]
+    for part in stored:
+        world.store_part(part)
     stop(world)
-    table = restarted(world).shard.store.chunks
-    saved = table.saved()
-    for value in list(table.values.values())[:10]:  # the collector's first round
-        table.note_finished(value)
-    world.tick(0.01, 10)
-    assert table.saved() == saved
+    restarted(world).tick(0.01, 10)
+    for part in stored:
+        rid = world.send(MovePart(part.pack(), 0, 100, Via.RELAY))
+        assert world.answers[rid][2] == b"p" * 100
 
 
 def test_deletes_touches_and_clears_hold_after_a_restart() -> None:

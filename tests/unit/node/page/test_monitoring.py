@@ -84,12 +84,13 @@ def test_a_node_in_a_minority_with_a_failing_disk_is_ready_unless_it_answers_not
 
 def test_the_slots_that_lack_copies_are_a_gauge_with_the_reason(scraped: Monitored) -> None:
     assert scraped.metric("slots_to_backfill") == 0
-    scraped.count(slots_to_backfill=7, backfill_waits_for_room=1, prefix_marks=2)
+    scraped.count(slots_to_backfill=7, backfill_waits_for_room=1, prefix_marks=2, parts_held=3)
     assert "# TYPE tiercluster_slots_to_backfill gauge" in scraped.metrics()
     assert (scraped.metric("slots_to_backfill"), scraped.event("slots_to_backfill")) == (7, None)
     assert scraped.metric('backfill_waits{reason="room"}') == 1
     assert scraped.metric('backfill_waits{reason="restart"}') == 0
     assert (scraped.metric("prefix_marks"), scraped.event("prefix_marks")) == (2, None)
+    assert (scraped.metric("parts_held"), scraped.event("parts_held")) == (3, None)
 
 
 @pytest.mark.parametrize("is_stopping", [False, True])

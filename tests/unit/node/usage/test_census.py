@@ -13,7 +13,6 @@ from tests.unit.node.shard_world import NOISE, World, settings
 from tiercluster.cluster.protocol.messages import (
     Delete,
     DeletePrefix,
-    Mode,
     Store,
     TopKeysQuery,
     UsageQuery,
@@ -26,7 +25,7 @@ from tiercluster.cluster.protocol.usage import (
     Usage,
     decode_usage,
 )
-from tiercluster.large.chunks import chunk_key, head_for, lease_key
+from tiercluster.large import parts
 from tiercluster.node.cold_messages import ColdRead
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
@@ -35,7 +34,6 @@ from tiercluster.node.usage import census
 from tiercluster.node.usage.census import PERIOD_S, STABLE_AFTER_S
 from tiercluster.tiermap import Tier
 from tiercluster.values.keys import Space, namespace_of, namespaced_key
-from tiercluster.values.serialization import CHUNK
 
 
 class Filled(World):
@@ -209,14 +207,14 @@ def test_a_node_names_its_largest_namespaces() -> None:
     assert (len(held), held[None].entries, b"9" in held) == (MAX_NAMESPACES + 1, 10, False)
 
 
-def test_chunks_with_odd_keys_or_heads_do_no_harm() -> None:
-    world, head = Filled(), head_for(namespaced_key(b"web", b"k"))
-    for n, (end, body) in enumerate(((b":x", head), (b":" + b"9" * 900, head), (b":0", b"?"))):
-        key = lease_key(bytes((n,)) * 16) + end
-        world.send(Store(Mode.SET, (key,), (len(body),), bytes((CHUNK,)), (None,)), body)
-    world.put([(lease_key(bytes(16)), 0), (chunk_key(lease_key(bytes(16)), 7), 5)])
-    assert world.held().keys() == {b"web"}
-    assert all(size < 1024 for _, size in world.counted(TopKeysQuery).big)
+def test_parts_count_for_their_key_however_odd_and_leases_for_none() -> None:
+    world, key = Filled(), namespaced_key(b"web", b"k")
+    world.join()
+    world.store_part(parts.Part(bytes(16), 0, 0, 1000, key))
+    world.store_part(parts.Part(bytes(16), 2**32 - 1, parts.MAX_BYTES - 5, 5, key))
+    world.put([(parts.lease_key(bytes(16)), 0)])
+    assert {name: one.size_bytes for name, one in world.held().items()} == {b"web": 1005}
+    assert world.counted(TopKeysQuery).big == ((key, parts.MAX_BYTES),)
 
 
 def test_a_tier_that_is_out_is_not_read_and_the_count_says_that_it_lacks_entries() -> None:

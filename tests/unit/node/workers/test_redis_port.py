@@ -14,6 +14,7 @@ import pytest
 
 from tests.harness.direct_node import soon
 from tiercluster.cluster.net.sockets import new_context
+from tiercluster.cluster.net.tls import server_context
 from tiercluster.node import backpressure
 from tiercluster.node.backpressure import MAX_STRANGER_READS, MIN_STEP_S, PORT_TURN_S
 from tiercluster.node.security import RedisSecrets
@@ -45,7 +46,8 @@ class Port:
         return self._stack.enter_context(socket.create_connection(("127.0.0.1", self._number)))
 
     def connect_with_tls(self) -> socket.socket:
-        self.tcp.tls, context = new_certificate()[0], ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        self.tcp.tls = server_context(new_certificate()[0])
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
         client = context.wrap_socket(self.connect(), do_handshake_on_connect=False)
         self._stack.enter_context(client).setblocking(False)
