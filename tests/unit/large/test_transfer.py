@@ -97,6 +97,7 @@ def test_the_parts_of_a_writer_that_crashed_leave_after_its_lease(three: Nodes) 
     assert three.held() == 0
 
 
+@pytest.mark.slow
 def test_a_slow_writer_keeps_its_parts_and_one_that_stalls_is_told(three: Nodes) -> None:
     three.before = lambda operation: is_write(operation) and three.wait(0.1)
     assert three.set("k", value(1)) is True
@@ -144,6 +145,7 @@ def test_parts_stay_while_the_tier_with_their_manifest_is_out(make: Make) -> Non
     assert three.held() == PARTS
 
 
+@pytest.mark.slow
 def test_more_values_than_one_round_takes_leave_in_several(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -168,6 +170,7 @@ def test_a_value_is_written_and_read_beside_a_disk_that_is_out(three: Nodes) -> 
     assert three.held("hot") <= 4
 
 
+@pytest.mark.slow
 def test_a_node_without_a_disk_is_backfilled_with_the_small_values_once(
     three: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -236,6 +239,7 @@ def test_a_large_add_takes_the_place_of_an_invalidated_value(three: Nodes) -> No
     assert three.run(three.api.add("k", value(1), None)) is True
 
 
+@pytest.mark.slow
 def test_a_reader_finishes_the_value_that_it_began_or_gets_the_newer_one(three: Nodes) -> None:
     def overwrite(seed: int, wait_s: float) -> None:
         three.before = lambda operation: None
@@ -285,6 +289,7 @@ def test_a_file_whose_read_has_failed_skips_nothing_and_goes_on_after_a_seek(
     assert three.run(file.read(-1)) == value(1)
 
 
+@pytest.mark.slow
 def test_a_reader_that_is_always_outrun_says_so(three: Nodes) -> None:
     def overwrite(operation: Operation) -> None:
         if is_read(operation):
@@ -297,6 +302,7 @@ def test_a_reader_that_is_always_outrun_says_so(three: Nodes) -> None:
         three.get("k")
 
 
+@pytest.mark.slow
 def test_the_timeout_limits_the_time_without_progress(three: Nodes) -> None:
     def silent(operation: Operation) -> None:
         if is_write(operation):
@@ -387,6 +393,7 @@ def test_a_value_that_the_disks_could_never_hold_is_refused_unsent(make: Make) -
     assert three.set("k", value(1, MiB))
 
 
+@pytest.mark.slow
 def test_a_full_disk_evicts_whole_values_even_if_their_parts_came_mixed(make: Make) -> None:
     one = make(nodes=1, replicas=1, cold_bytes=4 * MiB)
     opened = [one.run(files.open_file(one.api, f"k{n}", "wb", None, (), 0)) for n in range(10)]
@@ -403,6 +410,7 @@ def test_a_full_disk_evicts_whole_values_even_if_their_parts_came_mixed(make: Ma
     assert one.count("large_values_evicted") == 10 - len(kept) > 0
 
 
+@pytest.mark.slow
 def test_a_value_is_not_evicted_under_its_writer_for_those_that_were_read(make: Make) -> None:
     one = make(nodes=1, replicas=1, cold_bytes=2 * MiB)
     for seed in range(5):
