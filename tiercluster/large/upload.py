@@ -112,14 +112,14 @@ class _Outgoing:
     Attributes:
         written: By member, the bytes that it has confirmed; it has reserved the room.
         farthest: By member, the most bytes that one try has moved. Only more is progress.
-        refused: The members that have no disk or no room for the part.
+        refused: By member, the version of the map under which it had no disk or no room for it.
     """
 
     part: Part
     content: _Content
     written: dict[str, int] = field(default_factory=dict)
     farthest: Counter[str] = field(default_factory=Counter)
-    refused: set[str] = field(default_factory=set)
+    refused: dict[str, int] = field(default_factory=dict)
 
     def views(self, start: int, end: int) -> Iterator[memoryview]:
         return self.content.views(self.part.offset + start, self.part.offset + end)
@@ -254,7 +254,8 @@ class Upload:
         says, unless fewer members take it."""
         part, placement = outgoing.part, self._transfer.placement
         have = [node for node, size in outgoing.written.items() if size == part.size_bytes]
-        takers = [n for n in placement.takers(part) if n not in outgoing.refused and n not in have]
+        refused = [n for n, version in outgoing.refused.items() if version == placement.map.version]
+        takers = [n for n in placement.takers(part) if n not in refused and n not in have]
         if not have and not takers:
             raise NotKept(NO_DISK)
         holders = {*have, *takers}.intersection(placement.holders(part))
@@ -310,7 +311,7 @@ class Upload:
         elif state == PartState.ABSENT:  # its reservation has ended
             outgoing.written.pop(node, None)
         elif state in (PartState.NO_DISK, PartState.NO_ROOM):
-            outgoing.refused.add(node)
+            outgoing.refused[node] = self._transfer.placement.map.version
             self._transfer.note_progress()
         elif state in (PartState.ENDED, PartState.NOT_WORTH_IT):
             raise NotKept(LOST if state == PartState.ENDED else NOT_WORTH)
