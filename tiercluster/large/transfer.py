@@ -187,14 +187,23 @@ class Transfer:
         if router is not None and router.version > self.placement.map.version:
             self.placement = Placement(router.tier_map)
 
+    @property
+    def knows_all_members(self) -> bool:
+        """Whether it is final that no member of our map has a part, or takes one. It is not while
+        the cluster is stopped: its members come back with their disks."""
+        tier_map = self.placement.map
+        return self._newest_version <= tier_map.version and not tier_map.is_stopped
+
     def update_map(self) -> Procedure[None]:
         """Fetch the map if a newer one exists, or may tell what has become of a failing member."""
         is_stuck = self._pause_s > MIN_PAUSE_S and bool(self._failures)
-        if is_stuck or self._newest_version > self.placement.map.version:
+        if is_stuck or not self.knows_all_members:
             newest = MapOp()
             newest.until = self._until
             yield newest
             self.use_router(newest.router)
+        if self.placement.map.is_stopped:
+            self._error = Unavailable(self.placement.map.why_stopped)
 
     def via(self, node: str) -> Via:
         if self.local is not None:
@@ -285,7 +294,8 @@ class Transfer:
             parts, unsure = yield from self._search(parts, use, hits)
             if not parts:
                 return True
-            if not unsure.issuperset(parts) and self._newest_version <= placement.map.version:
+            is_final = placement is self.placement and self.knows_all_members
+            if is_final and not unsure.issuperset(parts):
                 return False
 
     def _search(

@@ -121,6 +121,11 @@ class _Outgoing:
     farthest: Counter[str] = field(default_factory=Counter)
     refused: dict[str, int] = field(default_factory=dict)
 
+    @property
+    def copies(self) -> list[str]:
+        """The members that have all of it."""
+        return [node for node, size in self.written.items() if size == self.part.size_bytes]
+
     def views(self, start: int, end: int) -> Iterator[memoryview]:
         return self.content.views(self.part.offset + start, self.part.offset + end)
 
@@ -231,7 +236,7 @@ class Upload:
         numbers = manifest.numbers[self.size_bytes // self._part_bytes :]
         self.size_bytes, going = content.end, list[_Outgoing]()
         self._transfer.note_progress()
-        while (going := [one for one in going if self._lacking(one)]) or numbers:
+        while (going := [one for one in going if self._lacking(one) or not one.copies]) or numbers:
             fresh = numbers[: MAX_CHANNELS - len(going)]
             going += [_Outgoing(manifest.part(self._key, number), content) for number in fresh]
             numbers = numbers[len(fresh) :]
@@ -252,11 +257,10 @@ class Upload:
     def _lacking(self, outgoing: _Outgoing) -> list[str]:
         """The members to which the part is still to be sent. It needs as many copies as the map
         says, unless fewer members take it."""
-        part, placement = outgoing.part, self._transfer.placement
-        have = [node for node, size in outgoing.written.items() if size == part.size_bytes]
+        part, have, placement = outgoing.part, outgoing.copies, self._transfer.placement
         refused = [n for n, version in outgoing.refused.items() if version == placement.map.version]
         takers = [n for n in placement.takers(part) if n not in refused and n not in have]
-        if not have and not takers:
+        if not have and not takers and self._transfer.knows_all_members:
             raise NotKept(NO_DISK)
         holders = {*have, *takers}.intersection(placement.holders(part))
         count = max(placement.map.copies, len(holders)) - len(have)

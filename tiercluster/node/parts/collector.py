@@ -137,7 +137,9 @@ class Collector:
     def _look_for(self, parts: list[Part]) -> Steps[None]:
         """End the values of which a part is nowhere, as after the loss of all its holders."""
         placement = self._files.placement
-        orders = {part: placement.search_order(part) for part in parts if placement.up}
+        if placement.map.is_stopped or not placement.up:  # members come back with their disks
+            return
+        orders = {part: placement.search_order(part) for part in parts}
         while any(orders.values()):
             asked = [(order.pop(0), part) for part, order in orders.items()]
             states = yield from self._replicator.find(asked, placement)
