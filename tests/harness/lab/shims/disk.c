@@ -212,6 +212,20 @@ VECTOR_READER(preadv64v2, off64_t)
 WRITER(pwrite, off_t)
 WRITER(pwrite64, off64_t)
 
+#define VECTOR_WRITER(name, offset) \
+    ssize_t name(int fd, const struct iovec *parts, int count, offset at, int flags) { \
+        NEXT(ssize_t, #name, int, const struct iovec *, int, offset, int); \
+        enum verdict verdict = is_watched(fd) ? judge(WRITE) : PASS; \
+        if (verdict == PASS) return buffered(fd, next(fd, parts, count, at, flags)); \
+        int error = errno; \
+        struct iovec half = {parts->iov_base, parts->iov_len / 2}; \
+        if (verdict == TORN && next(fd, &half, 1, at, flags) < 0) return -1; \
+        errno = error; \
+        return -1; \
+    }
+VECTOR_WRITER(pwritev2, off_t)
+VECTOR_WRITER(pwritev64v2, off64_t)
+
 #define SYNCER(name) \
     int name(int fd) { \
         NEXT(int, #name, int); \
