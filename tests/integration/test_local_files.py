@@ -125,19 +125,19 @@ def test_a_damaged_file_is_a_miss_and_costs_no_other_value(cache: Client, damage
 def test_the_node_writes_the_file_for_a_caller_that_cannot(
     cache: Client, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(os, "pwrite", Mock(side_effect=OSError(errno.EFBIG, "ulimit -f")))
+    monkeypatch.setattr(os, "pwritev", Mock(side_effect=OSError(errno.EFBIG, "ulimit -f")))
     assert cache.set("sent", array(2))
     assert file_under(hit := cache.get("sent")) in files(home)
     assert numpy.array_equal(hit, array(2))
 
 
 STOPS_WRITING = """
-def pwrite(descriptor, data, at, real=os.pwrite):
-    if at == 2**20:
+def pwritev(descriptor, data, at, real=os.pwritev):
+    if at == 2**22:
         input(os.readlink(f"/proc/self/fd/{descriptor}") + "\\n")
     return real(descriptor, data, at)
 
-cache, os.pwrite = tiercluster.local(place, timeout=120), pwrite
+cache, os.pwritev = tiercluster.local(place, timeout=120), pwritev
 print(cache.set("halted", b"x" * 9 * 2**20))
 """
 

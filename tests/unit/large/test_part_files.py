@@ -13,6 +13,7 @@ from unittest.mock import Mock
 import pytest
 
 from tests.harness.small_parts import small_parts
+from tiercluster.large import part_files
 from tiercluster.large.part_files import CHECKSUM_BYTES, DamagedFile, PartFile, file_bytes
 from tiercluster.large.parts import Part, pieces, read_part
 
@@ -117,3 +118,13 @@ def test_the_space_is_allocated_first_if_the_file_system_can(
     file.allocate()
     with pytest.raises(OSError, match="full"):
         file.allocate()
+
+
+@pytest.mark.parametrize("gathered", [1, 1024])
+def test_several_pieces_are_written_at_once_even_if_a_write_is_short(
+    descriptor: int, gathered: int
+) -> None:
+    with small_parts(PIECE, (part_files, "MAX_GATHERED", gathered)):
+        (file := PartFile(PART, descriptor)).allocate()
+        file.write(0, [CONTENT[at : at + 7] for at in range(0, len(CONTENT), 7)])
+        assert read(file) == CONTENT
