@@ -492,8 +492,8 @@ def test_a_value_is_deleted_if_it_cannot_be_added_to_its_tag(
     tagged: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def use() -> None:
-        cache = tagged()
         monkeypatch.setattr("tiercluster.values.serialization.MAX_VALUE_BYTES", 1000)
+        cache = tagged()
         monkeypatch.setattr("tiercluster.large.upload.DISK_SHARE", 0.0)
         await cache.set_add("_tag:full", "x" * 900)
         with pytest.raises(ValueTooLarge):

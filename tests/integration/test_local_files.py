@@ -15,7 +15,7 @@ import pytest
 
 from tests.harness import mounts
 from tiercluster import Client
-from tiercluster.cluster.local_directory import LocalDirectory
+from tiercluster.cluster.local_directory import PARTS, LocalDirectory
 from tiercluster.errors import ValueTooLarge
 
 from .test_local import end_node, local, new_place, program, said, slow, starts, wait_until
@@ -30,7 +30,7 @@ def array(mib: float, first: int = 0) -> Any:
 
 
 def files(place: Path) -> set[Path]:
-    return set(LocalDirectory(place).cold.glob("*.part"))
+    return set(LocalDirectory(place).path.glob(f"{PARTS}/*.part"))
 
 
 def file_under(value: Any) -> Path:
@@ -201,7 +201,7 @@ def test_values_that_fit_in_memory_need_no_room_on_the_disk(place: Path) -> None
 def test_values_that_fit_in_memory_need_no_disk(place: Path) -> None:
     with local(place, timeout=30) as cache:
         assert cache.set("before", array(2))
-        (cold := LocalDirectory(place).cold).rename(cold.with_name("away"))
+        (cold := LocalDirectory(place).path / PARTS).rename(cold.with_name("away"))
         cold.touch()
         assert_memory_suffices(cache)
         assert (cache.get("before"), cache.set("large", array(9))) == (None, False)
