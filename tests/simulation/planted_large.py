@@ -10,6 +10,7 @@ from tiercluster.calls.api import Api
 from tiercluster.cluster.protocol.messages import PartState
 from tiercluster.large.download import Download
 from tiercluster.large.parts import lease_key
+from tiercluster.large.transfer import Transfer
 from tiercluster.large.upload import Upload
 from tiercluster.node.parts import collector
 from tiercluster.node.parts.collector import Collector
@@ -87,6 +88,10 @@ def _only_when_leaving(original: Any) -> Any:
     return order_copies
 
 
+def _even_if_stopped(self: Any) -> Any:
+    return self._newest_version <= self.placement.map.version
+
+
 def _bug(plant: Any, seed: int, invariant: str) -> Bug:
     return Bug(plant, seed, only(invariant), has_large_values=True)
 
@@ -105,6 +110,9 @@ LARGE_BUGS = {
     "a reader that is overtaken does not look again": _bug(
         set_to(Api, "_read_again", _never_again), 2, KEPT
     )._replace(changes=NO_EXCUSES),
+    "a transfer takes stopped members for lost": _bug(
+        set_to(Transfer, "knows_all_members", property(_even_if_stopped)), 69, KEPT
+    ),
     "a surplus copy stays": _bug(
         set_to(Replicator, "_is_surplus", lambda self, part, placement: False), 3, LEFT
     ),
