@@ -120,14 +120,17 @@ class Download:
                 offset, into = offset + len(some), into[len(some) :]
             yield from transfer.next_round()
             yield from transfer.update_map()
-            before = [one.start for one in ranges]
             yield from self._round(ranges)
-            if before != [one.start for one in ranges]:
+
+    def _round(self, ranges: list[_Range]) -> Procedure[None]:
+        transfer, jobs, seen = self._transfer, [], [one.start for one in ranges]
+
+        def keep_if_moving() -> Procedure[None]:
+            if seen != (starts := [one.start for one in ranges]):
+                seen[:] = starts
                 yield from self.keep()
                 transfer.note_progress()
 
-    def _round(self, ranges: list[_Range]) -> Procedure[None]:
-        transfer, jobs = self._transfer, []
         for wanted in ranges:
             members = transfer.placement.members(wanted.part)
             nodes = transfer.best_first(node for node in members if node not in wanted.lacking)
@@ -142,7 +145,8 @@ class Download:
                     jobs.append(job)
                 if node not in wanted.lacking:
                     break
-        yield from transfer.run(jobs)
+        yield from transfer.run(jobs, keep_if_moving)
+        yield from keep_if_moving()
 
     def _ask(self, node: str, wanted: _Range) -> Procedure[Job | None]:
         """Get the job that fetches the range from this member, or else its next piece."""

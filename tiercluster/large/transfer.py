@@ -54,6 +54,7 @@ MAX_CHANNELS = 4  # of one call, at a time
 PATIENCE_SHARE, MAX_PATIENCE_S = 3, 2.0
 MIN_PAUSE_S, MAX_PAUSE_S = 0.001, 0.05  # after a round without progress
 MAX_QUEUED_S = 30.0  # without progress, while a member says that it is busy
+SLICE_S = 1.0  # the longest that a call waits for its channels without doing anything else
 
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
 
@@ -235,10 +236,13 @@ class Transfer:
         self._access.detours.note(node, monotonic(), was_opened=False)
         return None
 
-    def run(self, jobs: Sequence[Job]) -> Procedure[None]:
-        """Run the jobs at the same time, and note their failures."""
-        if jobs:
-            yield FileWork(partial(_run_together, jobs))
+    def run(self, jobs: Sequence[Job], keep: Callable[[], Procedure[None]]) -> Procedure[None]:
+        """Run the jobs at the same time, and note their failures. On a slow link that takes
+        minutes, so ``keep`` is run now and then to keep the nodes from removing the value."""
+        running = (yield FileWork(partial(_run_together, jobs))) if jobs else None
+        while running:
+            yield from keep()
+            running = yield FileWork(partial(_wait_for, running))
         for job in jobs:
             was_opened = not isinstance(job.error, NotOpened)
             self._access.detours.note(job.node, monotonic(), was_opened=was_opened)
@@ -332,10 +336,11 @@ class Transfer:
         return ask.result.states
 
 
-def _run_together(jobs: Sequence[Job]) -> None:
-    """After a KeyboardInterrupt the other threads finish their parts, and nobody looks at them."""
-    ours, threads = [jobs[0]], []
-    for job in jobs[1:]:
+def _run_together(jobs: Sequence[Job]) -> list[threading.Thread]:
+    """Start the jobs, and `_wait_for` them. If the call fails or is interrupted, the threads finish
+    their parts, and nobody looks at them."""
+    ours, threads = [], []
+    for job in jobs:
         thread = threading.Thread(target=job.run, name="tiercluster-transfer", daemon=True)
         try:
             thread.start()
@@ -344,5 +349,12 @@ def _run_together(jobs: Sequence[Job]) -> None:
             ours.append(job)
     for job in ours:
         job.run()
+    return _wait_for(threads)
+
+
+def _wait_for(threads: list[threading.Thread]) -> list[threading.Thread]:
+    """The threads that are still running after SLICE_S."""
+    until = monotonic() + SLICE_S
     for thread in threads:
-        thread.join()
+        thread.join(until - monotonic())
+    return [thread for thread in threads if thread.is_alive()]

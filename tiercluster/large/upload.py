@@ -275,7 +275,7 @@ class Upload:
             for node in self._lacking(outgoing)[: MAX_CHANNELS - len(jobs)]:
                 if job := (yield from self._step(node, outgoing)):
                     jobs.append((job, outgoing))
-        yield from self._transfer.run([job for job, _ in jobs])
+        yield from self._transfer.run([job for job, _ in jobs], self.renew_if_due)
         for job, outgoing in jobs:
             self._note_moved(job.node, outgoing, job.moved_bytes)
             if job.error is None:
@@ -314,6 +314,9 @@ class Upload:
             outgoing.written[node] = written
         elif state == PartState.ABSENT:  # its reservation has ended
             outgoing.written.pop(node, None)
+            # The node cannot see our writes to its file, so if they are that slow it would end
+            # each new reservation, too. It does see the bytes on a channel.
+            self._transfer.local = None
         elif state in (PartState.NO_DISK, PartState.NO_ROOM):
             outgoing.refused[node] = self._transfer.placement.map.version
             self._transfer.note_progress()
