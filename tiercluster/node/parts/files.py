@@ -38,7 +38,7 @@ ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
 
 class PartFiles:
     """``is_starting``: whether it is still open what the disk holds. ``moving``: the transfers
-    under way."""
+    under way. ``are_shared``: clients write and map the files themselves."""
 
     def __init__(
         self,
@@ -47,10 +47,11 @@ class PartFiles:
         queue: ColdQueue,
         recovery: Recovery,
         is_starting: Callable[[], bool],
+        are_shared: bool,
     ) -> None:
         self._view, self._store, self._queue, self._recovery = view, store, queue, recovery
         self._table, self._tier = store.parts, store.tier_health.tiers[COLD]
-        self.is_starting = is_starting
+        self.is_starting, self._are_shared = is_starting, are_shared
         self._placement: Placement | None = None
         self._list_at = 0.0
         self.moving = 0
@@ -150,7 +151,10 @@ class PartFiles:
         if not held.is_stored or failure.kind is FailureKind.CORRUPT:
             self._table.counts["parts_lost"] += held.is_stored
             self._table.remove(held)
-        self._recovery.failed(COLD, failure, now, operation)
+        # We read a shared file only after a client has failed to, so the breaker would see no
+        # successes. A few files that the user has deleted would trip it, and empty the whole disk.
+        if not (self._are_shared and failure.kind is FailureKind.CORRUPT):
+            self._recovery.failed(COLD, failure, now, operation)
 
     # --- the directory ----------------------------------------------------------------------------
 
