@@ -369,7 +369,8 @@ class AsyncClient(Handle[Loops]):
                 await asyncio.sleep(seconds)
                 return None
             case FileWork(function):
-                return await asyncio.to_thread(function)
+                threads = self._connection.file_threads()
+                return await asyncio.get_running_loop().run_in_executor(threads, function)
             case Compute(function, context):
                 with context():
                     return await _awaited(function())

@@ -14,6 +14,7 @@ import math
 import os
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from itertools import chain
 from typing import Protocol, TypeVar, cast
 
@@ -23,7 +24,7 @@ from tiercluster.cluster.net.sockets import end_with, new_context
 from tiercluster.cluster.protocol.messages import LEFT_OUT, Fields, Get, Kind, Reply, Values
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.common.clock import monotonic
-from tiercluster.common.threads import fork_lock
+from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 
 from .attempt import Attempt
@@ -34,6 +35,8 @@ MIN_S = 0.002  # with less time left, a merged read is not retried alone
 MAX_MERGED = 100  # reads in one request
 DEADLINES_S = 0.01  # reads whose deadlines differ by more are not merged
 _TOO_LATE = DeadlineExceeded("the value was not in memory, and no time was left to fetch it")
+
+MAX_FILE_THREADS = 32  # of one client
 
 
 class _Call:
@@ -277,6 +280,7 @@ class Loops:
         self._current: LoopSession | None = None  # the one used last
         self._sessions: dict[asyncio.AbstractEventLoop, LoopSession] = {}
         self._inherited: list[LoopSession] = []
+        self._file_threads: dict[tuple[int, int], ThreadPoolExecutor] = {}  # by process
 
     def current(self) -> LoopSession | SharedLoopSession:
         """What makes the calls of the running loop. Unavailable once closed."""
@@ -301,6 +305,15 @@ class Loops:
         own = self._session_of(asyncio.get_running_loop(), math.inf)
         assert own is not None
         return own
+
+    def file_threads(self) -> ThreadPoolExecutor:
+        """What does `FileWork`. Not the loop's default executor: the application may keep its few
+        threads busy for any time, or wait in them for this very call. Unavailable once closed."""
+        if self.is_closed:
+            raise Unavailable("the client is closed")
+        return self._file_threads.get(process()) or self._file_threads.setdefault(
+            process(), ThreadPoolExecutor(MAX_FILE_THREADS, "tiercluster-files")
+        )
 
     def _session_of(self, loop: asyncio.AbstractEventLoop, most: float) -> LoopSession | None:
         self._close_ended()
@@ -347,6 +360,7 @@ class Loops:
             self._close(session)
         self._current = None
         self._overflow.close()
+        self._file_threads.pop(process(), None)  # its threads end when their work is done
 
     def _close(self, session: LoopSession) -> None:
         if session.pid != os.getpid():

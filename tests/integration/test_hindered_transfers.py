@@ -1,0 +1,102 @@
+"""Large values on a slow link or disk, beside a busy application, and after files were deleted."""
+
+# ruff: noqa: SLF001
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from tiercluster import Client, async_local
+from tiercluster.cluster.local_directory import PARTS, LocalDirectory
+from tiercluster.large import upload
+from tiercluster.large.channels import Channel
+from tiercluster.large.part_files import PartFile
+
+from .test_local import local, new_place, slow, wait_until
+
+VALUE = b"v" * 9 * 2**20
+WAIT_S = 30.0
+
+pytestmark = slow
+
+
+def files(home: Path) -> set[Path]:
+    return set((LocalDirectory(home).path / PARTS).glob("*.part"))
+
+
+@pytest.fixture(scope="module")
+def home() -> Iterator[Path]:
+    with new_place() as path:
+        yield path
+
+
+@pytest.fixture(scope="module")
+def cache(home: Path) -> Iterator[Client]:
+    with local(home, cold="256MiB") as client:
+        yield client
+
+
+def test_a_writer_renews_its_lease_in_the_middle_of_a_part(cache: Client) -> None:
+    renewed, renew, send = threading.Event(), upload.Upload._renew, upload._Outgoing.send
+
+    def noted_renew(*arguments: Any) -> Any:
+        yield from renew(*arguments)
+        renewed.set()
+
+    def slow_send(outgoing: Any, channel: Channel) -> None:
+        renewed.clear()
+        assert renewed.wait(WAIT_S)
+        send(outgoing, channel)
+
+    with (
+        patch.object(PartFile, "write", side_effect=OSError),  # so a channel is used
+        patch.object(upload, "RENEW_S", 0.0),
+        patch.object(upload.Upload, "_renew", noted_renew),
+        patch.object(upload._Outgoing, "send", slow_send),
+    ):
+        assert cache.set("far", VALUE)
+    assert cache.get("far") == VALUE
+
+
+def test_a_write_that_outlasts_its_reservation_is_not_repeated(cache: Client, home: Path) -> None:
+    before, tried = files(home), threading.Event()
+
+    def slow_write(*_: Any) -> None:
+        assert not tried.is_set()
+        tried.set()
+        wait_until(lambda: files(home) <= before)
+
+    with patch.object(PartFile, "write", slow_write):
+        assert cache.set("slow", VALUE)
+    assert cache.get("slow") == VALUE
+
+
+def test_an_async_call_needs_no_thread_of_the_default_executor(cache: Client, home: Path) -> None:
+    async def main() -> None:
+        async with async_local(home) as client:
+            loop, done = asyncio.get_running_loop(), threading.Event()
+            loop.set_default_executor(ThreadPoolExecutor(1))
+            busy = loop.run_in_executor(None, done.wait, WAIT_S)
+            assert await client.set("async", VALUE)
+            done.set()
+            assert await busy
+
+    asyncio.run(main())
+    assert cache.get("async") == VALUE
+
+
+def test_many_deleted_files_cost_no_other_value(cache: Client, home: Path) -> None:
+    assert cache.set("kept", VALUE)
+    before, keys = files(home), [f"deleted{number}" for number in range(40)]
+    assert not cache.set_many(dict.fromkeys(keys, VALUE[: 2**20 + 1]))
+    for path in files(home) - before:
+        path.unlink()
+    assert not cache.get_many(keys)
+    assert cache.exists("kept")
