@@ -22,6 +22,7 @@ from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.map_view import MapView
 
 from .collector import Collector
+from .replicator import Replicator
 from .table import LargeValue, room_for
 
 COLLECTOR_S = 0.5  # the longest that a writer waits for the collector
@@ -49,6 +50,7 @@ class Room:
         # The times of the first and the last request for room; None stands for the log.
         self._waiting = OrderedDict[Part | None, tuple[float, float]]()
         self._wanted_until = 0.0
+        self._is_loan_ending = False
 
     def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
         """READY if the part fits now; otherwise why not."""
@@ -82,6 +84,20 @@ class Room:
         if self._remove_ended(max_bytes) or is_urgent or self._has_waited(None, now):
             self._waiting.pop(None, None)
             self.shrink(max_bytes, now)
+
+    def lend(self, max_bytes: int) -> None:
+        """`ColdTier.lend`, but a loan that parts still need ends only when they have moved. The
+        supervisor goes by the map, which changes as soon as the entries have."""
+        disk = self._disk
+        is_needed = disk.file_bytes + disk.log_share() > self._full_bytes
+        self._is_loan_ending = not max_bytes and bool(self._table) and is_needed
+        if not self._is_loan_ending:
+            disk.lend(max_bytes)
+
+    def end_loan_if_due(self, replicator: Replicator) -> None:
+        if self._is_loan_ending and not (self._view.map.old_ring or replicator.missing):
+            self._is_loan_ending = False
+            self._disk.lend(0)
 
     def shrink(self, max_bytes: int, now: float) -> None:
         """Evict until the parts take no more than this. Other copies stay: their disks may not be

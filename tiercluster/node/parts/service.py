@@ -118,8 +118,12 @@ class PartService:
             if not self._store.is_sealed:
                 self._collector.tick(now)
                 self.replicator.tick(now)
+                self._room.end_loan_if_due(self.replicator)
             self._room.tick(now)
             self._files.tick(now)
+
+    def lend(self, max_bytes: int) -> None:
+        self._room.lend(max_bytes)
 
     def shrink(self, max_bytes: int, now: float) -> None:
         """Evict until the parts take no more than this, and free their space."""

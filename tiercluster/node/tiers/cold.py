@@ -234,7 +234,8 @@ class ColdTier:
         needed = LOG_FACTOR * (self.live_bytes + self.next_bytes) + 3 * self.longest
         largest = max(value_bytes, self.largest_value_bytes, self._wanting_bytes)
         most = max(min(self.capacity // 2, self.capacity - largest), self.capacity // 8)
-        return min(int(needed) + self.capacity // DUE_SHARE // 2, most)
+        # The hand keeps two segments ahead. With less room it would move the entries for ever.
+        return min(int(needed) + self._old_segment_bytes + self.capacity // DUE_SHARE // 2, most)
 
     @property
     def target_bytes(self) -> int:
@@ -255,6 +256,11 @@ class ColdTier:
         return min(max(self.room // DUE_SHARE // 2, MIN_SEGMENT_BYTES), MAX_SEGMENT_BYTES)
 
     @property
+    def _old_segment_bytes(self) -> int:
+        """The most that an existing segment holds."""
+        return min(self.segments[0][1], self.size_bytes) if self.segments else 0
+
+    @property
     def _margin(self) -> int:
         """The most that a write adds, and the most that a segment written now holds."""
         return min(max(self._segment_bytes, self.longest), self.room // 8)
@@ -266,7 +272,7 @@ class ColdTier:
         # 1. A disk of 4 GiB is written in segments of 64 MiB, and then divided among 16 shards.
         # 2. The hand keeps ahead by two segments of the new size, 8 MiB.
         # 3. A write needs one byte, and the store evicts 64 MiB, with all that is alive in them.
-        margin, oldest = self._margin, self.segments[0][1] if self.segments else 0
+        margin, oldest = self._margin, self._old_segment_bytes
         return self.ahead_bytes + max(margin, self.next_bytes) + max(margin, oldest) - self.room
 
     def has_room(self, size_bytes: int) -> bool:
