@@ -6,8 +6,6 @@ from random import Random
 from types import SimpleNamespace
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from tiercluster.cluster.protocol.messages import MAX_FOUND_PARTS, Evicts, PartState
 from tiercluster.large.parts import Part
@@ -78,7 +76,7 @@ def test_a_flood_of_cheap_values_takes_the_place_of_one_costly_value_at_most(cos
     disk = Disk(20)
     for key in range(costly):
         disk.use(key, 600)
-    disk.flood(200, 0.1)
+    disk.flood(200, 2)
     assert sum(key in disk for key in range(costly)) == min(costly, 19)
 
 
@@ -217,7 +215,7 @@ def test_a_limited_number_of_writers_wait_for_a_silent_collector_for_a_limited_t
 
 # --- accounting -----------------------------------------------------------------------------------
 
-VERBS = [*["reserve", "write"] * 3, "hit", "finish", "end", "remove", "evict", "restart", "clear"]
+VERBS = ("reserve reserve write write hit finish end remove evict " * 9 + "restart clear").split()
 
 
 def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> None:
@@ -257,13 +255,12 @@ def change(table: PartTable, model: dict[Part, bool], verb: str, part: Part) -> 
 
 
 @pytest.mark.slow
-@given(
-    st.lists(st.tuples(st.sampled_from(VERBS), st.integers(0, 4), st.integers(0, 1)), min_size=30)
-)
-def test_the_table_adds_up_after_any_changes(steps: list[tuple[str, int, int]]) -> None:
-    table, model = PartTable(tier := ColdTier(0)), dict[Part, bool]()
-    for verb, id, number in steps:
-        change(table, model, verb, part_of(id, number, 1 + id * MiB))
+@pytest.mark.parametrize("seed", range(3))
+def test_the_table_adds_up_after_any_changes(seed: int) -> None:
+    table, model, random = PartTable(tier := ColdTier(0)), dict[Part, bool](), Random(seed)
+    for verb in random.choices(VERBS, k=5000):
+        id = random.randrange(5)
+        change(table, model, verb, part_of(id, random.randrange(2), 1 + id * MiB))
         values = set(table.values.values())
         sizes = [value.size_bytes for value in values]
         assert {part: held.is_stored for part, held in table.held.items()} == model
