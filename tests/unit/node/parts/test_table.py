@@ -272,3 +272,25 @@ def test_the_table_adds_up_after_any_changes(seed: int) -> None:
         assert values >= {*table.ended, *table.unfinished}
         ranks = [victim.priority for victim in table.victims(2**60, 0.0)]
         assert ranks == sorted(value.priority for value in values)
+
+
+@pytest.mark.slow
+def test_a_loop_hits_on_an_old_disk_where_measured_costs_leave_no_ties() -> None:
+    table, drawn, ids = PartTable(ColdTier(0)), Random(1), dict[int, bytes]()
+
+    def is_hit(key: int) -> bool:
+        if found := table.values.get(ids.get(key, b"")):
+            table.note_hits(found, found.hits + 1)
+            return True
+        ids[key] = drawn.randbytes(16)
+        part = Part(ids[key], 0, 0, 1, b"\0%d" % key)
+        new = table.value_for(part, drawn.uniform(0.98, 1.02))
+        for victim in table.victims(1, 0.0) if len(table) == 40 else ():
+            table.age(min(new.priority, victim.priority))
+            table.remove_value(victim)
+        table.reserve(new, part, 0.0)
+        return False
+
+    assert not any(map(is_hit, range(100, 20_000)))
+    hits = [sum(map(is_hit, range(42))) for _ in range(4)]
+    assert hits[-1] > 28
