@@ -117,7 +117,8 @@ class PartFile:
 def _divided(buffers: Iterable[bytes | memoryview], size_bytes: int) -> Iterator[list[memoryview]]:
     """The same bytes in groups of this size, without a copy. The last one may be smaller."""
     group, room = list[memoryview](), size_bytes
-    for rest in map(memoryview, buffers):
+    for buffer in buffers:
+        rest = memoryview(buffer)
         while len(rest) >= room:
             yield [*group, rest[:room]]
             group, rest, room = [], rest[room:], size_bytes

@@ -120,7 +120,9 @@ class Transfer:
         self.local = access.local  # None once the use of a file has failed
         self._failures = Counter[str]()
         self._newest_version = 0  # of the maps under which members have answered
-        self._error: TierclusterError = Unavailable("the nodes are too busy with large values")
+        self._error: TierclusterError = Unavailable(
+            "a large value has made no progress: its nodes are busy, or are starting"
+        )
         self.note_progress()
 
     # --- time -------------------------------------------------------------------------------------
