@@ -361,6 +361,7 @@ class EntryStore:
         """Remove the key from all tiers, in service or not."""
         self.directory.remove(key, slot)
         self.packed.forget(key, slot)
+        self.parts.note_deleted(key)
 
     def clean(self, key: bytes, slot: int, now: float) -> bool:
         """Remove the key's entry in hot if it is garbage; return whether it was."""

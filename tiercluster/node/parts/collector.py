@@ -41,7 +41,6 @@ from .table import LargeValue, PartTable
 from .tasks import Steps, Task, ask
 
 ROUND_VALUES = 128  # checked in one round
-HURRIED_VALUES = 32  # in one for which a writer waits, and as many that may have just ended
 BUSY_PAUSE_S, QUIET_PAUSE_S = 1.0, 10.0  # between two rounds
 BUSY_S = 60.0  # after a part has come or gone
 READER_S = 5.0  # for which a value stays after a read, so that an overwrite does not cut it short
@@ -88,7 +87,7 @@ class Collector:
 
     def _hurried_round(self, began: float) -> Steps[None]:
         before = self._table.counts["large_values_collected"]
-        yield from self._check(self._next_values(HURRIED_VALUES))
+        yield from self._check(self._next_values(ROUND_VALUES))
         if self._table.counts["large_values_collected"] == before:
             self._clean_since = began
 

@@ -176,6 +176,11 @@ class PartTable:
         value.is_finished = True
         self.unfinished.pop(value, None)
 
+    def note_deleted(self, key: bytes) -> None:
+        """This key's entry was removed here. If it had a large value, that is checked next."""
+        if id := self._newest.get(key):
+            self.values.move_to_end(id, last=False)
+
     def note_hits(self, value: LargeValue, hits: int) -> None:
         """The value has been read this often, here or elsewhere."""
         if hits > value.hits:

@@ -72,13 +72,15 @@ def test_a_value_that_has_just_ended_goes_before_any_live_one(make: Make, end: s
 
 
 @pytest.mark.slow
-def test_one_dead_value_is_found_among_many_live_ones_within_a_round(make: Make) -> None:
+def test_a_deleted_value_is_found_at_once_among_more_than_a_round_takes(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tiercluster.node.parts.collector.ROUND_VALUES", 8)
     one = alone(make, 8)
     live = fill(one, "live", 82)
     one.wait(SOON_S)
     for at in (70, 10, 40, 55):
         delete(one, live.pop(at))
-        one.wait(SOON_S)
         live += fill(one, f"new{at}", 1)
     assert kept(one, live) == 82
 
