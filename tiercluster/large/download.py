@@ -29,6 +29,7 @@ from .transfer import MAX_CHANNELS, Access, Job, Transfer
 KEEP_S = 1.0  # between two reminders to keep the parts of a value that is being read
 
 GONE = "the value was overwritten, deleted or lost while it was being read"
+_TRIED = PartState.READY, PartState.FAILED  # after any other answer the next member is asked
 
 
 class PartGone(Unavailable):
@@ -123,7 +124,7 @@ class Download:
             yield from self._round(ranges)
 
     def _round(self, ranges: list[_Range]) -> Procedure[None]:
-        transfer, jobs, seen = self._transfer, [], [one.start for one in ranges]
+        transfer, jobs, seen = self._transfer, list[Job](), [one.start for one in ranges]
 
         def keep_if_moving() -> Procedure[None]:
             if seen != (starts := [one.start for one in ranges]):
@@ -141,29 +142,28 @@ class Download:
                     raise PartGone(GONE)
                 wanted.lacking.clear()
             for node in nodes if wanted.into else ():
-                if job := (yield from self._ask(node, wanted)):
-                    jobs.append(job)
-                if node not in wanted.lacking:
+                if (yield from self._ask(node, wanted, jobs)) in _TRIED:
                     break
         yield from transfer.run(jobs, keep_if_moving)
         yield from keep_if_moving()
 
-    def _ask(self, node: str, wanted: _Range) -> Procedure[Job | None]:
-        """Get the job that fetches the range from this member, or else its next piece."""
+    def _ask(self, node: str, wanted: _Range, jobs: list[Job]) -> Procedure[int]:
+        """Add the job that fetches the range from this member, or else fetch its next piece.
+        Returns the member's `PartState`."""
         via = self._transfer.via(node)
         end = wanted.start + len(wanted.piece if via is Via.RELAY else wanted.into)
         fields = MovePart(wanted.part.pack(), wanted.start, end, via)
         answer, body = yield from self._transfer.move(node, fields)
         if answer.state == PartState.READY and via is Via.CHANNEL:
-            return self._transfer.job(node, answer.ticket, wanted.receive)
-        if answer.state == PartState.READY:
+            jobs += filter(None, [self._transfer.job(node, answer.ticket, wanted.receive)])
+        elif answer.state == PartState.READY:
             check(len(body) == len(wanted.piece), "size of a piece")
             wanted.piece[:] = body
             wanted.advance()
             self._transfer.note_progress()
         elif answer.state not in (PartState.BUSY, PartState.FAILED):
             wanted.lacking.add(node)
-        return None
+        return answer.state
 
 
 def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:
