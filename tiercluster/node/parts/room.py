@@ -129,13 +129,12 @@ class Room:
         victims = table.victims(excess, now, value) if evicts != Evicts.NEVER else []
         if sum([victim.size_bytes for victim in victims]) < excess:
             return PartState.NO_ROOM
-        ranked = [victim for victim in victims if victim.id != value.previous]
         is_huge = HUGE_SHARE * (value.size_bytes + needed) > self._disk.capacity
-        is_cheap = any(table.worth(one) > WORTH_FACTOR * table.new_worth(value) for one in ranked)
+        is_cheap = any(table.worth(one) > WORTH_FACTOR * table.new_worth(value) for one in victims)
         # The clock does not pass the newcomer, which by its priority should have gone instead:
         # 1. A cheap value evicts one of many equally costly ones, and the clock rises to theirs.
         # 2. The next cheap value ranks above all of them, and evicts another. And so on.
-        table.age(min(value.priority, max([one.priority for one in ranked], default=0.0)))
+        table.age(min(value.priority, max([one.priority for one in victims])))
         if evicts == Evicts.IF_WORTH_IT and is_huge and is_cheap:
             table.counts["large_values_not_admitted"] += 1
             return PartState.NOT_WORTH_IT

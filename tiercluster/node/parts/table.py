@@ -254,11 +254,10 @@ class PartTable:
     def victims(
         self, size_bytes: int, now: float, newcomer: LargeValue | None = None
     ) -> list[LargeValue]:
-        """The values to evict for so much room, or all that may be if they do not free as much. The
-        first is the one that ``newcomer`` is about to overwrite."""
+        """The values to evict for so much room, or all that may be if they do not free as much."""
         chosen: dict[LargeValue, None] = {}
         popped: dict[bytes, LargeValue] = {}
-        for value in self._candidates(newcomer, popped):
+        for value in self._candidates(popped):
             is_spared = newcomer is not None and (value is newcomer or value.is_being_written(now))
             if not is_spared and value not in chosen:
                 chosen[value] = None
@@ -268,11 +267,7 @@ class PartTable:
             heapq.heappush(self._heap, (value.priority, value.id))
         return list(chosen)
 
-    def _candidates(
-        self, newcomer: LargeValue | None, popped: dict[bytes, LargeValue]
-    ) -> Iterator[LargeValue]:
-        if newcomer is not None and newcomer.previous in self.values:
-            yield self.values[newcomer.previous]
+    def _candidates(self, popped: dict[bytes, LargeValue]) -> Iterator[LargeValue]:
         while self._heap:
             priority, id = heapq.heappop(self._heap)
             if (value := self.values.get(id)) is None:

@@ -86,8 +86,8 @@ def test_a_deleted_value_is_found_at_once_among_more_than_a_round_takes(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("count", "replicas", "others"), [(1, 1, 9), (1, 1, 8), (3, 2, 8)])
-def test_overwrites_of_one_key_evict_no_other(
+@pytest.mark.parametrize(("count", "replicas", "others"), [(1, 1, 8), (3, 2, 8)])
+def test_overwrites_of_one_key_evict_no_other_if_two_of_its_values_fit(
     make: Make, count: int, replicas: int, others: int
 ) -> None:
     nodes = make(replicas, count, MiB)

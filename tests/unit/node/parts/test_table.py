@@ -125,12 +125,12 @@ def test_a_loop_a_little_larger_than_the_disk_hits_most_of_the_time(
     assert min(rates) > 0.6, rates
 
 
-def test_an_overwrite_takes_the_room_of_its_old_value_however_costly() -> None:
+def test_an_overwrite_leaves_a_costly_old_value_until_it_is_complete() -> None:
     disk = Disk(3)
     for key, cost_s in enumerate((1, 1, 600)):
         disk.write(key, cost_s)
     assert disk.write(2, 1, evicts=Evicts.IF_WORTH_IT) is PartState.READY
-    assert all(key in disk for key in range(3))
+    assert (0 in disk) != (1 in disk)
 
 
 @pytest.mark.parametrize(
