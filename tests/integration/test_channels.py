@@ -31,8 +31,12 @@ MIB = 2**20
 SIZES = {"cold": "1GiB"}
 # A failover on a busy machine would move parts, and the tests count bytes.
 PATIENT = {
-    f"TIERCLUSTER_{name}_S": "10"
-    for name in ("DETECTOR_DOWN_AFTER", "DETECTOR_QUORUM_GRACE", "COLD_DEADLINE")
+    "TIERCLUSTER_DETECTOR_HEARTBEAT_S": "0.3",
+    "TIERCLUSTER_DETECTOR_STALL_S": "3",
+    "TIERCLUSTER_DETECTOR_LEASE_S": "4",
+    "TIERCLUSTER_DETECTOR_QUORUM_GRACE_S": "4",
+    "TIERCLUSTER_DETECTOR_DOWN_AFTER_S": "5",
+    "TIERCLUSTER_COLD_DEADLINE_S": "3",
 }
 
 pytestmark = pytest.mark.slow
