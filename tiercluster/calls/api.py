@@ -43,7 +43,7 @@ from tiercluster.errors import (
     Unavailable,
     public_name,
 )
-from tiercluster.large import disk_cache, upload
+from tiercluster.large import upload
 from tiercluster.large.download import Download, PartGone
 from tiercluster.large.parts import read_manifest
 from tiercluster.large.transfer import Access, Transfer
@@ -202,6 +202,8 @@ class Api:
         """A large value by way of ``disk_cache``; None if there is none, or it fails."""
         if (on_disk := self.options.disk_cache) is None:
             return None
+        from tiercluster.large import disk_cache  # noqa: PLC0415 - most clients never need it
+
         report = functools.partial(self.swallowed.note, consequence="read from the cluster")
         timeout = self.options.timeout
         return (yield from disk_cache.read(on_disk, download, is_writable, timeout, report))

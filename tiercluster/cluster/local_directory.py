@@ -37,7 +37,7 @@ from tiercluster.errors import Unavailable
 from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_keys
 
 DATA, COPIES = f"data-{PROTOCOL}", "copies"
-PARTS = f"{DATA}/cold"  # the files of large values, which clients write and map
+PARTS = f"{DATA}/cold"
 START_S = 120.0  # for a node to start, or to save its entries and stop
 MAX_TEXT_BYTES = 64 * 1024  # that are read of a file
 SPARE_PARENT = Path("/var/tmp")
@@ -189,6 +189,10 @@ class LocalDirectory:
             return os.open(relative, flags | os.O_NONBLOCK, dir_fd=directory)
         finally:
             os.close(directory)
+
+    def open_part(self, name: str, flags: int) -> int:
+        """`open_file` for one of the node's large values, which its clients write and map."""
+        return self.open_file(f"{PARTS}/{name}", flags)
 
     def enter(self) -> LocalDirectory:
         """Like `opened`, for the life of this process and its children. It becomes their current

@@ -18,9 +18,8 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
-from tiercluster.cluster.local_directory import PARTS, LocalDirectory
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
     Fields,
@@ -46,6 +45,9 @@ from .part_files import PartFile
 from .parts import Manifest, Part
 from .placement import Placement
 from .tickets import Detours, Ticket, read_ticket
+
+if TYPE_CHECKING:
+    from tiercluster.cluster.local_directory import LocalDirectory
 
 T = TypeVar("T")
 
@@ -263,7 +265,7 @@ class Transfer:
         node: it then meets the failure itself, and holds it against its disk."""
 
         def with_file(local: LocalDirectory) -> T:
-            descriptor = local.open_file(f"{PARTS}/{part.name}", flags)
+            descriptor = local.open_part(part.name, flags)
             try:
                 return work(PartFile(part, descriptor))
             finally:
