@@ -100,3 +100,23 @@ def test_many_deleted_files_cost_no_other_value(cache: Client, home: Path) -> No
         path.unlink()
     assert not cache.get_many(keys)
     assert cache.exists("kept")
+
+
+@pytest.mark.parametrize("is_queued", [False, True], ids=["at exit", "too many threads"])
+def test_an_async_call_works_if_no_thread_can_be_had(
+    cache: Client, home: Path, is_queued: bool
+) -> None:
+    def refuse(*arguments: Any) -> None:
+        if is_queued:
+            submit(*arguments)
+        raise RuntimeError
+
+    async def main() -> None:
+        async with async_local(home) as client:
+            await client.delete("threadless")
+            with patch.object(ThreadPoolExecutor, "submit", refuse):
+                assert await client.set("threadless", VALUE)
+                assert await client.get("threadless") == VALUE
+
+    submit = ThreadPoolExecutor.submit
+    asyncio.run(main())

@@ -16,6 +16,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
+from concurrent.futures import Executor, Future
 from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, overload
@@ -369,8 +370,7 @@ class AsyncClient(Handle[Loops]):
                 await asyncio.sleep(seconds)
                 return None
             case FileWork(function):
-                threads = self._connection.file_threads()
-                return await asyncio.get_running_loop().run_in_executor(threads, function)
+                return await _in_thread(self._connection.file_threads(), function)
             case Compute(function, context):
                 with context():
                     return await _awaited(function())
@@ -386,6 +386,20 @@ def disconnect(client: AsyncClient) -> None:
     unconfirmed invalidations, and its next call connects again."""
     connection_of(client).leave_loop()
     disconnect_near_cache(client)
+
+
+async def _in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
+    """Call the function in one of these threads. If there is none to be had, as after the main
+    thread has ended, call it here."""
+    is_accepted = Future[bool]()  # an executor that cannot start a thread keeps the work queued
+    work = None
+    try:
+        work = threads.submit(lambda: function() if is_accepted.result() else None)
+    except RuntimeError:
+        return function()
+    finally:
+        is_accepted.set_result(work is not None)
+    return await asyncio.wrap_future(work)
 
 
 async def _awaited(value: Any) -> Any:
