@@ -134,9 +134,10 @@ class Drains:
 
     @property
     def _lost(self) -> int:
-        """The number of entries lost to tier failures so far, without those of drained tiers. Any
-        increase during a drain is reported to the operator as left behind."""
-        return self._store.left["unreadable"] + self._store.left["tier_lost"] - self._closed_with
+        """The number of entries and parts lost to failures so far, without those of drained tiers.
+        Any increase during a drain is reported to the operator as left behind."""
+        left, parts = self._store.left, self._store.parts.counts["parts_lost"]
+        return left["unreadable"] + left["tier_lost"] + parts - self._closed_with
 
     def _evacuation(self, place: int) -> Evacuation | None:
         """The evacuation of a tier; None for cold, whose entries are read from replicas instead."""

@@ -17,7 +17,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from functools import partial
-from itertools import chain, islice
+from itertools import islice
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -70,6 +70,7 @@ class Replicator:
         self._copiers = [Task() for _ in range(MAX_COPIES)]
         self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
         self._rechecks: dict[HeldPart, None] = {}  # verified, but their turn has come again
+        self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
         self._full: dict[HeldPart, set[str]] = {}  # the members that have had no room for it
         self._stranded: set[HeldPart] = set()  # last copies that no member takes
         self._detours = Detours()
@@ -117,10 +118,11 @@ class Replicator:
     # --- what sets it to work ---------------------------------------------------------------------
 
     def use_map(self) -> None:
-        """Any change of the map may have cost a copy, or moved a slot."""
+        """Any change of the map may have cost a copy, or moved a slot. The parts that are still
+        unverified stay ahead, or frequent changes would keep the last ones from their turn."""
         if self._version != self._view.version:
             self._version, table = self._view.version, self._table
-            table.unverified = dict.fromkeys(table.held.values())
+            table.unverified |= dict.fromkeys(table.held.values())
             for held in table.arriving:
                 del table.unverified[held]
             self._to_copy, self._full, self._stranded, self._round_at = {}, {}, set(), 0.0
@@ -144,13 +146,19 @@ class Replicator:
         if not self._view.others_up and not self._is_leaving:
             table.unverified.clear()
         due = (held for held in table.unverified if not held.is_active(now, WRITER_S))
-        batch = dict.fromkeys(chain(islice(due, ROUND_PARTS), islice(self._rechecks, ROUND_PARTS)))
+        # Deferred parts do not wait for their next turn. Otherwise:
+        # 1. A full member says BUSY, and looks for ended values before it evicts or refuses.
+        # 2. We offer it all our other parts, and it forgets that this one has waited (`POLL_S`).
+        # 3. It says BUSY again, for ever.
+        queues, self._deferred = (self._deferred, due, self._rechecks), {}
+        batch = dict.fromkeys(held for queue in queues for held in islice(queue, ROUND_PARTS))
         if batch and self._view.incarnation and not self._view.map.is_stopped:
             self._task.start(self._verify(list(batch)), now)
 
     def forget(self, held: HeldPart) -> None:
         """The part was removed from the table."""
         self._rechecks.pop(held, None)
+        self._deferred.pop(held, None)
         self._full.pop(held, None)
         self._stranded.discard(held)
 
@@ -268,10 +276,16 @@ class Replicator:
 
     def _copy_all(self, task: Task) -> Steps[None]:
         while self._to_copy:
-            (node, held), evicts = self._to_copy.popitem()
+            node, held = next(iter(self._to_copy))
+            evicts, version = self._to_copy.pop((node, held)), self._view.version
             state = yield from self._copy(task, node, held, evicts)
             if state == PartState.NO_ROOM and held in self._table:
                 self._full.setdefault(held, set()).add(node)
+            elif state == PartState.BUSY and held in self._table:
+                self._deferred[held] = None
+            elif state == PartState.STORED and self._is_leaving and version == self._view.version:
+                # Not only at its next turn: a stop gives up unless `sole_parts` keeps falling.
+                self._table.unverified.pop(held, None)
             elif state == PartState.FAILED:  # each of the others would wait for a timeout, too
                 self._to_copy = {to: how for to, how in self._to_copy.items() if to[0] != node}
             if state in (PartState.STORED, PartState.NO_ROOM):

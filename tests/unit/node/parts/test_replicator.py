@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import replace
 from random import Random
 from typing import Any
@@ -346,3 +347,86 @@ def test_a_handover_does_not_wait_for_parts_that_cannot_be_read(
     stop(three, "n1")
     three.wait(8)
     assert sole_parts(three, "n1") == 0
+
+
+@pytest.mark.slow
+def test_a_drain_reports_the_parts_that_it_finds_damaged(make: Make) -> None:
+    three = make(1)
+    three.set("k", WIDE)
+    three.cluster["n1"].cold.files.popitem()
+    drain(three, "n1")
+    three.wait(3)
+    assert [done.left_behind for done in three.cluster["n1"].drained] == [1]
+
+
+# --- far more parts than one round takes ----------------------------------------------------------
+
+
+@pytest.fixture
+def short_rounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(replicator, "ROUND_PARTS", 1)
+    monkeypatch.setattr(replicator.Replicator, "recheck", lambda self, value: None)  # it is rare
+
+
+def before_each(nodes: Nodes, meant: Kind, do: Callable[[], object]) -> None:
+    """Call ``do`` whenever n1 sends such a request."""
+
+    def send_peer(node: str, kind: Kind, *rest: Any) -> bool:
+        if kind is meant:
+            do()
+        return send(node, kind, *rest)
+
+    send, nodes.cluster["n1"].send_peer = nodes.cluster["n1"].send_peer, send_peer
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_rounds")
+def test_a_drain_to_a_full_disk_ends(make: Make) -> None:
+    two = make(1, 2, MiB)
+    for seed in range(12):
+        two.set(f"k{seed}", value(seed))
+    two.wait(7)
+    drain(two, "n1")
+    two.wait(20)
+    assert two.cluster["n1"].drained
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_rounds")
+def test_a_full_cluster_comes_to_rest_after_the_loss_of_a_node(make: Make) -> None:
+    three = make(cold_bytes=2 * MiB)
+    for seed in range(16):
+        three.set(f"k{seed}", value(seed))
+    kill(three, "n3")
+    three.wait(20)
+    assert three.count("parts_without_room") > three.count("parts_to_copy") == 0
+
+
+@pytest.mark.slow
+def test_each_copy_counts_as_progress_of_a_handover(make: Make) -> None:
+    two, counts = make(1, 2), list[int]()
+    two.set("k", WIDE)
+    two.wait(SOON_S)
+    before_each(two, Kind.MOVE_PART, lambda: counts.append(sole_parts(two, "n1")))
+    stop(two, "n1")
+    two.wait(0.5)
+    assert counts[0] > replicator.MAX_COPIES >= counts[-1]
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("short_rounds")
+def test_all_parts_get_their_turn_under_a_map_that_keeps_changing(make: Make) -> None:
+    def change_now_and_then() -> None:
+        sizes.append(len(two.table("n2")))
+        if len(sizes) % 5 == 0 and len(sizes) <= 100:
+            state = two.cluster.state
+            newer = replace(state.map, version=state.map.version + 1)
+            two.cluster.state = replace(state, map=newer)
+
+    two, sizes = make(1, 2), list[int]()
+    two.set("k", value(1, 160 * PIECE))
+    two.wait(SOON_S)
+    before_each(two, Kind.FIND_PARTS, change_now_and_then)
+    stop(two, "n1")
+    two.wait(10)
+    assert sizes[:100][-1] == len(two.sent_parts())
