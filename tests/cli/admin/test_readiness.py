@@ -293,3 +293,12 @@ def test_a_restore_names_its_own_tier_and_not_another_that_fails(
     cluster.commit(failed("n1/warm"))
     cluster.said = {"n2": {"tiers": [{"tier": "cold", "breaker": "open"}]}}
     assert "after 0 s: n2/cold is failing" in run("tier", "restore", "n2/cold", *NOW).err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("counter", ["parts_to_copy", "parts_without_room"])
+def test_a_drain_says_that_it_waits_for_its_parts(
+    run: Run, cluster: StagedCluster, counter: str
+) -> None:
+    cluster.said = {"n2": {"counters": {counter: 7}}}
+    assert "7 parts of large values" in run("tier", "drain", "n2/cold", *NOW).err

@@ -193,7 +193,18 @@ def _holding_up(goal: Goal, view: View, member: Member) -> list[str]:
     causes = [one.text for one in findings(view) if one.kind is FindingKind.NO_QUORUM]
     if goal.restores:
         return causes
+    if Tier.COLD in goal.tiers:
+        causes += _parts_to_pass_on(view, member.id)
     return [*causes, *lacks_of_others(view, goal.nodes), *_earlier_drains(goal, view, member)]
+
+
+def _parts_to_pass_on(view: View, node: str) -> list[str]:
+    status = view.statuses.get(node)
+    if status and (parts := status.count("parts_to_copy")):
+        return [f"{node} is passing on {parts:,} parts of large values"]
+    if status and (parts := status.count("parts_without_room")):
+        return [f"no other disk takes {parts:,} parts of large values from {node}"]
+    return []
 
 
 def _earlier_drains(goal: Goal, view: View, member: Member) -> list[str]:

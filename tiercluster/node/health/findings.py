@@ -747,7 +747,7 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
         advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
     elif parts := status.count("parts_without_room"):
-        text = f"{parts:,} parts of large values on {node} lack a replica, because disks are full"
+        text = f"{parts:,} parts of large values on {node} lack a replica, as no disk has room"
         advice = "they may be lost with this node; bring absent nodes back, or increase --cold"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
     if lost := status.count("slots_lost"):

@@ -108,8 +108,8 @@ class Replicator:
 
     @property
     def without_room(self) -> int:
-        """The parts that lack a copy because its holder is full."""
-        return len(self._full)
+        """The parts that lack a copy because its holder is full, or no member takes them."""
+        return len(self._stranded.union(self._full))
 
     @property
     def is_idle(self) -> bool:

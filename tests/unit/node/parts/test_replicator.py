@@ -430,3 +430,13 @@ def test_all_parts_get_their_turn_under_a_map_that_keeps_changing(make: Make) ->
     stop(two, "n1")
     two.wait(10)
     assert sizes[:100][-1] == len(two.sent_parts())
+
+
+@pytest.mark.slow
+def test_parts_that_wait_for_a_disk_in_service_are_reported(three: Nodes) -> None:
+    fail(three, "n2")
+    three.set("k", value(1))
+    stop(three, "n3")
+    stop(three, "n1")
+    three.wait(SOON_S)
+    assert three.count("parts_without_room") == 2 * PARTS
