@@ -44,7 +44,7 @@ from tiercluster.errors import (
     public_name,
 )
 from tiercluster.large import upload
-from tiercluster.large.download import Download, PartGone
+from tiercluster.large.download import Download, PartGone, out_of_memory
 from tiercluster.large.parts import read_manifest
 from tiercluster.large.transfer import Access, Transfer
 from tiercluster.large.upload import NotKept
@@ -195,6 +195,8 @@ class Api:
                 whole = copy if is_writable else (yield FileWork(copy.tobytes))
         except PartGone:
             return False
+        except MemoryError:
+            raise out_of_memory(manifest.size_bytes) from None
         read.put(index, whole, manifest.flags)
         return True
 

@@ -166,6 +166,12 @@ class Download:
         return answer.state
 
 
+def out_of_memory(size_bytes: int) -> SerializationError:
+    return SerializationError(
+        f"this process does not have enough memory for a value of {size_bytes} bytes"
+    )
+
+
 def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:
     """A buffer for a download. Neither kind uses memory before it is written to. CPython's BytesIO
     hands its bytes over without a copy, once no view of it is left."""
@@ -174,9 +180,7 @@ def _buffer(size_bytes: int, is_writable: bool) -> BytesIO | mmap.mmap:
             return BytesIO(bytes(size_bytes))
         memory = mmap.mmap(-1, size_bytes, flags=mmap.MAP_PRIVATE)
     except (MemoryError, OSError):
-        raise SerializationError(
-            f"this process does not have enough memory for a value of {size_bytes} bytes"
-        ) from None
+        raise out_of_memory(size_bytes) from None
     with suppress(AttributeError, OSError):  # fewer page faults, as in NumPy's own allocator
         memory.madvise(mmap.MADV_HUGEPAGE)
     return memory
