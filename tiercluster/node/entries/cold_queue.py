@@ -164,6 +164,10 @@ class ColdQueue:
     def is_idle(self) -> bool:
         return not (self._in_flight or self._wanted)
 
+    @property
+    def unanswered(self) -> int:
+        return len(self._in_flight) + len(self._wanted)
+
     def flush(self, now: float) -> None:
         """Send queued reads while the window has room."""
         queued = self._wanted

@@ -113,7 +113,9 @@ class Replicator:
 
     @property
     def is_idle(self) -> bool:
-        return not (self._table.unverified or self._rechecks) or not self._files.is_readable
+        """False while rounds follow each other at once. A retry can wait for a routine tick."""
+        has_work = (self._table.unverified or self._rechecks) and self._files.is_readable
+        return not has_work or self._round_at > self._ticked_at
 
     # --- what sets it to work ---------------------------------------------------------------------
 

@@ -108,6 +108,11 @@ class PartService:
         return self.replicator.sole_parts if self._table.held and self._files.is_readable else 0
 
     @property
+    def moving(self) -> int:
+        """The transfers that the cold process is carrying out."""
+        return self._files.moving
+
+    @property
     def is_idle(self) -> bool:
         return not self._store.packed.disk.wanted_bytes and (
             not self._table.held or self.replicator.is_idle

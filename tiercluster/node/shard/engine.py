@@ -307,8 +307,9 @@ class ShardEngine:
     @property
     def is_working(self) -> bool:
         """True while there is background work that `tick` can continue when an answer arrives."""
+        is_disk_idle = self.cold_queue.unanswered == self.parts.moving  # those need no ticks
         is_idle = (
-            (self.cold_queue.is_idle and self.peers.is_idle and not self._reads.ready)
+            (is_disk_idle and self.peers.is_idle and not self._reads.ready)
             and (self.writer.is_idle and not self.tiering.held_writers)
             and not (
                 self._purge.is_ready or self._second_chance.is_needed or self.tiering.is_overfull
