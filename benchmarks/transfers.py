@@ -2,7 +2,7 @@
 
 Three nodes with credentials and two copies; one client writes an array, and reads it. Prints the
 seconds of each, and the CPU seconds of the three node processes meanwhile, without their disk
-processes: that is their shards, plus ZeroMQ, Raft and heartbeats. With `--before`, this checkout
+processes. The busiest thread of each is taken for its shard. With `--before`, this checkout
 and the other take turns, and the ratios are printed, too. Needs Linux.
 """
 
@@ -15,6 +15,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections import Counter
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
@@ -26,9 +27,10 @@ from servers import cluster_of, make_keys, server
 import tiercluster
 
 
-def cpu_s(pids: list[int]) -> float:
-    files = [file for pid in pids for file in Path(f"/proc/{pid}/task").glob("*/schedstat")]
-    return sum(int(file.read_text().split()[0]) for file in files) / 1e9
+def cpu_ns(pid: int) -> Counter[Path]:
+    """For each thread of the process."""
+    files = Path(f"/proc/{pid}/task").glob("*/schedstat")
+    return Counter({file: int(file.read_text().split()[0]) for file in files})
 
 
 def measure(root: Path, size_bytes: int) -> dict[str, float]:
@@ -44,10 +46,12 @@ def measure(root: Path, size_bytes: int) -> dict[str, float]:
         stack.enter_context(client).set("first", value[: 2**21])
         calls = {"write": partial(client.set, "key", value), "read": partial(client.get, "key")}
         for name, call in calls.items():
-            used_s, began = cpu_s(pids), time.perf_counter()
+            before, began = {pid: cpu_ns(pid) for pid in pids}, time.perf_counter()
             found = call()
             figures[f"{name}, seconds"] = time.perf_counter() - began
-            figures[f"{name}, CPU seconds of the nodes"] = cpu_s(pids) - used_s
+            used = [(cpu_ns(pid) - before[pid]).values() for pid in pids]
+            figures[f"{name}, CPU seconds of nodes"] = sum(map(sum, used)) / 1e9
+            figures[f"{name}, CPU seconds of shards"] = sum(map(max, used)) / 1e9
     if not numpy.array_equal(found, value):
         raise SystemExit("the cluster has returned another value")
     return figures
