@@ -53,7 +53,9 @@ class _Range:
 
     def advance(self) -> None:
         size_bytes = len(self.piece)
-        self.start, self.into = self.start + size_bytes, self.into[size_bytes:]
+        self.start += size_bytes
+        # Even an empty view of the buffer would make `BytesIO.getvalue` copy it.
+        self.into = self.into[size_bytes:] or memoryview(b"")
 
     def receive(self, channel: Channel) -> None:
         while self.into:
