@@ -113,7 +113,7 @@ def _in_another_order(original: Any) -> Any:
 
     def answer(self: Gathering, *args: Any) -> Any:
         self.sizes.reverse()
-        self.chunks.reverse()
+        self.values.reverse()
         return original(self, *args)
 
     return answer

@@ -61,11 +61,11 @@ def _never_again(self: Any, read: Any, index: int, sealed: bytes, tries: int) ->
 
 
 def _skips(original: Any) -> Any:
-    def ask(self: Any, node: str, wanted: Any) -> Any:
-        job = yield from original(self, node, wanted)
+    def ask(self: Any, node: str, wanted: Any, jobs: Any) -> Any:
+        state = yield from original(self, node, wanted, jobs)
         if node in wanted.lacking:
             wanted.advance()
-        return job
+        return state
 
     return ask
 
