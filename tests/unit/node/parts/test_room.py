@@ -14,6 +14,7 @@ from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.messages import RunProbe
 from tiercluster.node.settings import MiB, TierSettings
+from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import Tier
 from tiercluster.values.limits import MAX_COST_S
 from tiercluster.values.serialization import Metadata
@@ -236,5 +237,7 @@ def test_a_disk_that_is_full_for_three_seconds_costs_few_values_and_none_with_re
         nodes.wait(0.3)
     if count == 1:
         assert node.cold.file_bytes >= 0.8 * before
-    else:  # writers go elsewhere, and the disk's own probes shrink it SHRINK_LIMIT times
-        assert (kept(nodes, keys), nodes.count("reallocations")) == (20, SHRINK_LIMIT)
+    else:  # probes shrink it SHRINK_LIMIT times, unless the failure of a part trips it sooner
+        assert kept(nodes, keys) == 20
+        assert 0 < nodes.count("reallocations") <= SHRINK_LIMIT
+        assert node.core.engine.tier_health.tiers[COLD].is_barred
