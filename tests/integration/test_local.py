@@ -457,8 +457,8 @@ def test_waiting_for_a_start_counts_towards_the_timeout_and_follows_on_error(pla
 def test_a_directory_that_no_longer_names_its_cluster_begins_empty(place: Path) -> None:
     with tiercluster.local(place, linger=0, timeout=WAIT_TIMEOUT_S) as cache:
         cache.set("k", 1)
-    wait_until(lambda: bool(list(place.glob("*/data-*/cold/clean"))))
-    for pattern in ("*/data-*/cluster", "*/data-*/raft/member"):
+    wait_until(lambda: bool(list(place.glob("*/data/cold/clean"))))
+    for pattern in ("*/data/cluster", "*/data/raft/member"):
         (path,) = place.glob(pattern)
         path.write_bytes(b"damaged")
     with tiercluster.local(place, linger=0, timeout=WAIT_TIMEOUT_S) as cache:
@@ -641,18 +641,15 @@ def test_the_holder_of_a_lock_keeps_it_at_a_node_that_another_client_has_started
 def test_new_sizes_replace_a_node_that_only_lingers_and_keep_its_values(place: Path) -> None:
     with local(place, linger=600, cold="64MiB") as cache:
         cache.set("a", 1)
-    older = LocalDirectory(place).path / "data-0"
-    older.mkdir()
     with local(place, cold="32MiB", hot="4MiB") as cache:
         assert cache.get("a") == 1
         assert [t.capacity_bytes for t in cache.tiers() if t.tier == "cold"] == [32 * 2**20]
-    assert not older.exists(), "the values of another version would be out of date"
 
 
 @slow
 def test_a_start_that_fails_says_why(place: Path) -> None:
     tiercluster.async_local(place)
-    (LocalDirectory(place).path / f"data-{PROTOCOL}").touch()
+    LocalDirectory(place).data.touch()
     with pytest.raises(Unavailable, match="cannot start: cannot use --data"):
         local(place)
 

@@ -6,7 +6,7 @@
         starting     locked until a new node serves; its text: why the last start failed
         running      locked by the node, until its process ends
         serving      locked by the node, until it begins to stop; its text: a `Serving`
-        data-N/      the node's --data; N is the version of the protocol
+        data/        the node's --data
         log, log.1
         copies/      the `disk_cache` of clients, if they name this DIRECTORY; it needs no node
 
@@ -31,12 +31,12 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
-from tiercluster.common.codec import PROTOCOL
+from tiercluster.common.formats import check_formats
 from tiercluster.errors import Unavailable
 
 from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_keys
 
-DATA, COPIES = f"data-{PROTOCOL}", "copies"
+DATA, COPIES = "data", "copies"
 PARTS = f"{DATA}/cold"
 START_S = 120.0  # for a node to start, or to save its entries and stop
 MAX_TEXT_BYTES = 64 * 1024  # that are read of a file
@@ -162,6 +162,7 @@ class LocalDirectory:
         self.parent.mkdir(0o700, parents=True, exist_ok=True)
         self.path.mkdir(0o700, exist_ok=True)
         with self.opened() as directory:
+            check_formats(directory.data)
             if not directory.keys.exists():
                 directory._furnish()
 

@@ -37,6 +37,7 @@ from tiercluster.cluster.local_directory import (
 from tiercluster.cluster.options import DiskCacheOptions
 from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
 from tiercluster.common.clock import monotonic
+from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.units import short_size
 from tiercluster.errors import DiskCacheError, TierclusterError, Unavailable
 
@@ -183,6 +184,7 @@ class _Copy:
         except DamagedFile as damage:
             self._report(self._error(damage))
             with suppress(FileNotFoundError), self._folder() as folder:
+                check_formats(folder)  # a newer format looks like damage
                 if _is_at(descriptor, path := folder / self._name):
                     path.unlink()
         finally:
@@ -203,6 +205,7 @@ class _Copy:
                 # In this order, or a download that is renamed between the two would be missed.
                 if not is_our_turn or _is_being_written(path) or (folder / self._name).exists():
                     return _mtime(folder)
+                record_formats(folder, ("copies", "parts"))
                 _make_room(folder, self._key, file_bytes(self._part), self._options.size_bytes)
                 self._partial = self._begin(path)
         return None

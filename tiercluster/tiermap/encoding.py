@@ -12,12 +12,14 @@ from __future__ import annotations
 import re
 from typing import Any, Final, TypeVar, get_args
 
-from tiercluster.common.codec import PROTOCOL, dumps, from_plain, loads, other_protocol, to_plain
+from tiercluster.common.codec import dumps, from_plain, loads, to_plain
+from tiercluster.common.formats import FORMATS
 
 from .commands import Command, NodeBackfilled, ReplicaInSync, ReplicaOutOfSync, ResolveSplitBrain
 from .delta import MapDelta
 from .types import Event, MapState, TierMap
 
+VERSION: Final = FORMATS["map"]  # not that of the protocol: disks and etcd hold these frames
 MAX_COMMAND_BYTES: Final = 64 * 1024
 MAX_EVENT_BYTES: Final = 16 * 1024
 MAX_STATE_BYTES: Final = 16 * 1024 * 1024
@@ -101,7 +103,7 @@ def _encode(kind: str, value: object, max_bytes: int) -> bytes:
     """Build a frame. Runs the decoder's checks too, so that no unreadable frame enters the log."""
     fields = to_plain(value)
     from_plain(type(value), fields)  # for its checks
-    frame = dumps([PROTOCOL, kind, *fields])
+    frame = dumps([VERSION, kind, *fields])
     if len(frame) > max_bytes:
         raise ValueError(f"{kind} of {len(frame)} bytes; the limit is {max_bytes}")
     return frame
@@ -116,10 +118,11 @@ def _decode(expected: str, cls: type[T], frame: bytes, max_bytes: int) -> T:
 
 
 def _parse_frame(frame: bytes, max_bytes: int) -> tuple[str, list[Any]]:
-    """Check a frame's size and protocol version, and return its kind and its unchecked fields."""
+    """Check a frame's size and format version, and return its kind and its unchecked fields."""
     match loads(frame, max_bytes):
         case [version, str(kind), *fields] if type(version) is int:
-            if version != PROTOCOL:
-                raise ValueError(other_protocol("its writer", version, "this reader"))
+            if version != VERSION:
+                older = "this reader" if version > VERSION else "its writer"
+                raise ValueError(f"tier map format {version}, not {VERSION}: upgrade {older}")
             return kind, fields
     raise ValueError("not a frame of the tier map")

@@ -85,6 +85,18 @@ def failing(number: int) -> Callable[..., None]:
     return fail
 
 
+def test_copies_in_a_newer_format_are_left_alone(blocking: Client, tmp_path: Path) -> None:
+    blocking.get("k")
+    (copy,) = files_in(tmp_path)
+    copy.unlink()
+    copy.write_text("in a new format")
+    copy.with_name("formats").write_text('{"parts": 99}')
+    assert blocking.get("k") == LARGE
+    blocking.set("k", OTHER)
+    assert blocking.get("k") == OTHER
+    assert [file.read_bytes() for file in files_in(tmp_path)] == [b"in a new format"]
+
+
 def test_each_kind_of_read_uses_the_copy(reader: Any, downloads: list[bytes]) -> None:
     for count, value in enumerate((LARGE, LARGE.hex()), 1):
         reader.set("k", value)

@@ -181,7 +181,7 @@ def test_the_error_of_a_malformed_frame_names_its_fault(strange: bytes, words: s
 
 
 def test_another_version_is_named() -> None:
-    told = "its writer speaks protocol 2, this reader 1: upgrade this reader"
+    told = "tier map format 2, not 1: upgrade this reader"
     with pytest.raises(ValueError, match=told):
         decode_command(frame(2, "barrier", "b", "n1", 0.0, "more"))
 

@@ -27,6 +27,7 @@ from tiercluster.client.admin import Admin
 from tiercluster.common.addresses import split
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import replace_file
+from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.interpreter import python_command, python_environment
 from tiercluster.common.signals import accept_reloads, blocked
 from tiercluster.errors import TierclusterError
@@ -65,6 +66,7 @@ def read_layout(settings: NodeSettings) -> Layout | None:
     try:
         if not (settings.shards or settings.cold_dirs or os.path.exists(settings.data / RECORD)):
             return None
+        check_formats(settings.data)
         return lay_out(settings, _read_record(settings.data))
     except OSError as error:
         raise _unusable(settings.data, error) from error
@@ -81,6 +83,7 @@ def open_machine(settings: NodeSettings) -> Layout | None:
         lock_directory((settings.data / RECORD).parent)  # until this process ends
         layout = read_layout(settings)  # the last holder of the lock may have changed the record
         assert layout is not None
+        record_formats(settings.data)
         if not layout.is_supervised:
             _write_record(settings.data, layout.record)
     except BlockingIOError as error:

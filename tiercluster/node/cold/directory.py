@@ -17,6 +17,7 @@ from pathlib import Path
 
 from tiercluster.common.clock import awake_time
 from tiercluster.common.files import replace_file, sync_directory, write_all
+from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.large.parts import SUFFIX
 
 from .disk import Damaged, drop_cached
@@ -43,6 +44,7 @@ class ColdDirectory:
         self._directory = directory
         absolute = Path(directory).absolute()
         _check_mount(absolute, Path(data) if data else absolute.parent)
+        check_formats(directory)  # the disk may come from another node
         os.makedirs(directory, exist_ok=True)
         path = os.path.join(directory, NAME)
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
@@ -54,6 +56,7 @@ class ColdDirectory:
             # 3. The disk answers. The old process finishes its command, and truncates or deletes
             #    files by their names, which are now those of its successor.
             _lock(self._fd, path)
+            record_formats(directory)
             self._inodes = self._inodes_now()
         except BaseException:
             self.close()
@@ -134,7 +137,7 @@ def remove_marker(directory: str) -> None:
 
 
 def remove_files(directory: str) -> None:
-    """Remove all of a store's files except its identity, the marker first."""
+    """Remove all of a store's files except its identity and formats, the marker first."""
     remove_marker(directory)
     _unlink(directory, lambda name: name.endswith(OURS) or _is_old(name))
 

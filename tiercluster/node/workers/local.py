@@ -36,6 +36,7 @@ from tiercluster.cluster.local_directory import (
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.common.clock import awake_time, monotonic
 from tiercluster.common.codec import PROTOCOL
+from tiercluster.common.formats import check_formats
 from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.errors import Unavailable
 from tiercluster.node.cold.marker import MARKER_NAME
@@ -90,8 +91,6 @@ def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> 
 def _run_with(
     settings: NodeSettings, directory: LocalDirectory, running: LockFile, start: _Start
 ) -> int:
-    for other in set(directory.path.glob("data-*")) - {settings.data}:
-        shutil.rmtree(other)  # a return to that version would find values that are out of date
     _remove_if_beyond_repair(settings.data)
     attendant = _Attendant(directory, running, _serving(settings), start)
     return run_node(settings, attendant.announce, attendant.attend)
@@ -99,6 +98,7 @@ def _run_with(
 
 def _remove_if_beyond_repair(data: Path) -> None:
     try:
+        check_formats(data)  # first: a newer format would look like damage
         if (found := examine(data)).damage and found.peers is None:
             log.warning("begins_empty", because=found.damage)  # there is no member to learn from
             shutil.rmtree(data)

@@ -23,6 +23,7 @@ from tiercluster.cluster.protocol.codec import encode_request
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Hello, Kind, Request, Welcome
 from tiercluster.common.addresses import is_loopback, split
 from tiercluster.common.clock import monotonic
+from tiercluster.common.formats import check_formats, record_formats
 from tiercluster.common.signals import accept_reloads
 from tiercluster.errors import TierclusterError
 from tiercluster.node.control.identity import DataFound, Start, plan_start
@@ -299,12 +300,15 @@ class Node:
 
 def _lock(data: Path) -> int:
     try:
-        return lock_directory(data)
+        check_formats(data)  # before the file of the lock is created
+        lock = lock_directory(data)
+        record_formats(data)
     except BlockingIOError as error:
         text = f"another node is using --data {data}: give this node a separate directory"
         raise StartError(text) from error
     except OSError as error:
         raise unusable_directory(data, error) from error
+    return lock
 
 
 def unusable_directory(data: Path, error: OSError) -> StartError:
@@ -389,6 +393,7 @@ def _check_keeps_quorum(settings: NodeSettings, keys: NodeKeys, tier_map: TierMa
 def start_errors(settings: NodeSettings) -> Iterator[tuple[str, StartError]]:
     """What the files of a node would make its start fail with, by subject. Only reads them."""
     try:
+        check_formats(settings.data)
         settings = _plan_start(settings, examine(settings.data)).settings
     except StartError as error:
         yield "data", error

@@ -66,6 +66,16 @@ def test_after_a_crash_nothing_is_trusted(store: ColdStore, tmp_path: Path) -> N
     assert not list((tmp_path / "cold").glob("*.blocks"))
 
 
+def test_a_disk_in_a_newer_format_is_not_touched(store: ColdStore, tmp_path: Path) -> None:
+    put(store, 1)
+    store.close(MARKER)
+    (tmp_path / "cold/formats").write_text('{"blocks": 99}')
+    before = {file: file.read_bytes() for file in (tmp_path / "cold").iterdir()}
+    for failure in (store.open(wipe=False), store.open(wipe=True), store.probe()):
+        assert "newer tiercluster" in str(failure)
+    assert {file: file.read_bytes() for file in (tmp_path / "cold").iterdir()} == before
+
+
 def test_wipe_empties_even_after_a_clean_close_and_removes_what_sqlite_left(
     store: ColdStore, tmp_path: Path
 ) -> None:
@@ -75,7 +85,7 @@ def test_wipe_empties_even_after_a_clean_close_and_removes_what_sqlite_left(
     store.close(MARKER)
     assert store.open(wipe=True) == Opened()
     assert get(store, 1) is None
-    assert [file.name for file in (tmp_path / "cold").iterdir()] == ["store"]
+    assert {file.name for file in (tmp_path / "cold").iterdir()} == {"formats", "store"}
 
 
 @pytest.mark.parametrize("damage", ["cut", "flip", "empty", "segment", "store", "older"])

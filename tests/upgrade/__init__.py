@@ -1,0 +1,1 @@
+"""Data directories of released versions, which every later version must open."""

@@ -1,0 +1,71 @@
+"""The versions of everything that is stored on disk, and the file that records them in a directory.
+
+A node's data directory, a cold tier's directory and a ``disk_cache`` each have a file ``formats``:
+
+    {"blocks": 1, "index": 1, ...}
+
+It is read before anything else there, so its name and syntax must never change. No format depends
+on the version of the wire protocol. Before you raise a number, read
+docs/decisions/0062-formats-on-disk.md.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+from .files import replace_file
+
+FORMATS: Final[Mapping[str, int]] = {
+    "blocks": 1,  # node/cold/log.py, node/tiers/blocks.py
+    "copies": 1,  # large/disk_cache.py
+    "index": 1,  # node/cold/directory.py, node/cold/marker.py, node/maintenance/restart.py
+    "map": 1,  # tiermap/encoding.py, node/workers/saved_map.py
+    "parts": 1,  # large/part_files.py
+    "raft": 1,  # tiermap/raft/: the journal, snapshot, vote and member files
+    "shards": 1,  # cli/run/machine.py
+    "values": 1,  # values/, large/parts.py: keys and their slots, encodings, envelopes, manifests
+}
+FORMATS_FILE: Final = "formats"
+MAX_FILE_BYTES: Final = 4096  # that are read
+
+
+class NewerFormat(OSError):
+    """A newer release has written the directory, so this one must not change anything in it."""
+
+
+def check_formats(directory: str | os.PathLike[str]) -> Mapping[str, int]:
+    """Return the recorded versions, without changing anything. NewerFormat if this release cannot
+    read one of them, another OSError if the disk fails."""
+    found = _read(os.path.join(directory, FORMATS_FILE))
+    for name, version in found.items():
+        # Files of an unknown kind cannot just be ignored. They would miss this release's writes,
+        # and the newer release would trust them when it returns.
+        if version > FORMATS.get(name, 0):
+            ours = f"reads up to {FORMATS[name]}" if name in FORMATS else "does not know it"
+            raise NewerFormat(
+                f"it was written by a newer tiercluster (format {name!r} is at version {version}, "
+                f"and this release {ours}): upgrade tiercluster, or use another directory"
+            )
+    return found
+
+
+def record_formats(directory: str | os.PathLike[str], names: Iterable[str] = FORMATS) -> None:
+    """`check_formats`, then record this release's versions durably. Call it with the directory's
+    lock, before writing anything else there."""
+    ours = {name: FORMATS[name] for name in names}
+    if check_formats(directory) != ours:
+        replace_file(os.path.join(directory, FORMATS_FILE), f"{json.dumps(ours)}\n".encode())
+
+
+def _read(path: str) -> Mapping[str, int]:
+    """A damaged file counts as missing: the others have their own magic numbers and checksums."""
+    try:
+        with open(path, "rb") as file:
+            found = json.loads(file.read(MAX_FILE_BYTES))
+    except (FileNotFoundError, NotADirectoryError, ValueError, RecursionError):
+        return {}
+    is_intact = isinstance(found, dict) and all(type(one) is int for one in found.values())
+    return found if is_intact else {}
