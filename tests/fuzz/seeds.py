@@ -32,6 +32,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     Status,
     Store,
+    Sync,
     Ttl,
 )
 from tiercluster.common import codec
@@ -116,6 +117,7 @@ def requests() -> list[list[bytes]]:
         (Kind.MOVE_PART, MovePart(_PART, 0, 3, 1, True, 2, 1.5), b"abc"),
         (Kind.MOVE_PART, MovePart(_PART, 0, 3, 0), b""),
         (Kind.FIND_PARTS, FindParts((_PART,), 2, (1,)), b""),
+        (Kind.SYNC, Sync(), b""),
     ):
         made.append(Request(kind, 1, 2, 3, client, False, fields, body))
     return [encode_request(r) for r in made] + [_store(), _replicate()]

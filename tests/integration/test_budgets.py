@@ -244,6 +244,7 @@ REQUESTS: dict[Kind, Callable[[], Forms]] = {
     Kind.SUBSCRIBE: lambda: plain(wire.Subscribe(1, True)),
     Kind.HELLO: lambda: plain(wire.Hello()),
     Kind.STATUS: lambda: plain(wire.StatusQuery()),
+    Kind.SYNC: lambda: plain(wire.Sync()),
     Kind.USAGE: lambda: plain(wire.UsageQuery(True)),
     Kind.TOP_KEYS: lambda: plain(wire.TopKeysQuery(True)),
     Kind.EVENTS: lambda: plain(wire.EventsQuery(0)),

@@ -28,6 +28,7 @@ from tiercluster.cluster.protocol.messages import (
     WatchGet,
 )
 from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.values.serialization import TO_ENCODINGS
 
 from .effects import Watching
 
@@ -277,4 +278,5 @@ def watched(fields: Result, watching: Watching) -> Result:
     if not isinstance(fields, Values):
         return fields
     subscription, seq = watching.subscription, watching.seq
-    return Watched(fields.sizes, fields.flags, fields.versions, fields.ttls, subscription, seq)
+    flags = fields.flags.translate(TO_ENCODINGS)
+    return Watched(fields.sizes, flags, fields.versions, fields.ttls, subscription, seq)

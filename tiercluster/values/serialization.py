@@ -1,5 +1,8 @@
 """Values to bytes and back; the flags byte of an entry names its encoding.
 
+The top bit of that byte is `PERSISTENT`. A writer sets it and nodes keep it, but readers of values
+never see it.
+
 Integers of up to 64 bits are stored as ASCII decimals under INT, whatever the serializer, so that
 the owner can increment them. The stored flag decides how a value is read, but the writer chooses
 that flag. So a client reads only the encodings that `_READABLE` lists for its serializer.
@@ -102,6 +105,10 @@ ENVELOPE: Final = int(Encoding.ENVELOPE)
 MANIFEST: Final = int(Encoding.MANIFEST)
 IN_SECTIONS: Final = frozenset(map(int, (Encoding.CBOR_SECTIONS, Encoding.PICKLE_SECTIONS)))
 RAW_FLAGS: Final = bytes((RAW,))  # for one value
+
+PERSISTENT: Final = 0x80  # in the flags of an entry that must survive a crash
+ENCODING: Final = 0x7F  # the other bits
+TO_ENCODINGS: Final = bytes(flags & ENCODING for flags in range(256))  # for `bytes.translate`
 
 
 # --- Serializers ----------------------------------------------------------------------------------
@@ -539,7 +546,7 @@ def with_cost(cost: float | timedelta) -> Metadata:
 
 def is_manifest(data: bytes, flags: int) -> bool:
     """Whether this entry stands for a large value."""
-    return flags == ENVELOPE and data[:1] == bytes((MANIFEST,))
+    return flags & ENCODING == ENVELOPE and data[:1] == bytes((MANIFEST,))
 
 
 def claim_placeholder(token: bytes) -> bytes:
@@ -549,7 +556,7 @@ def claim_placeholder(token: bytes) -> bytes:
 
 def is_claim(data: bytes, flags: int) -> bool:
     """Whether this entry is a `claim_placeholder`."""
-    return flags == ENVELOPE and data.startswith(_CLAIM_HEAD)
+    return flags & ENCODING == ENVELOPE and data.startswith(_CLAIM_HEAD)
 
 
 def unseal(sealed: bytes) -> Envelope:

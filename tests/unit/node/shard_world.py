@@ -81,6 +81,7 @@ KINDS = {
     "MovePart": Kind.MOVE_PART,
     "DropValues": Kind.DROP_VALUES,
     "Fault": Kind.FAULT,
+    "Sync": Kind.SYNC,
     "ReplicaGet": Kind.REPLICA_GET,
     "ReplicaKeys": Kind.REPLICA_KEYS,
     "UsageQuery": Kind.USAGE,

@@ -23,6 +23,7 @@ EVERYBODY = {
     Kind.STATUS,
     Kind.EVENTS,
     Kind.USAGE,
+    Kind.SYNC,
     Kind.NEAR_LEASE,
 }
 ADMINS = {Kind.PROPOSE, Kind.PROBE, Kind.FAULT, Kind.NODE_FAULT, Kind.TOP_KEYS}

@@ -255,7 +255,8 @@ class Result:
 class Values(Result):
     """``sizes``: of the values in the body, in the order of the keys. MISS: absent; LEFT_OUT:
     not read, for lack of room or time; ask again. The last three fields are empty unless
-    ``meta`` was requested; ttl None: never expires."""
+    ``meta`` was requested, and only then do ``flags`` include the bit PERSISTENT. ttl None: never
+    expires."""
 
     sizes: Int32s
     flags: bytes
@@ -551,13 +552,15 @@ class Delete(Fields):
 @message
 class Incr(Fields):
     """An absent counter starts at ``initial`` and lives for ``ttl``; an existing one keeps its
-    remaining time. A sum above ``most`` is not stored, and answered with version 0."""
+    remaining time. A sum above ``most`` is not stored, and answered with version 0. ``persist``
+    makes the counter persistent; one that is persistent stays so."""
 
     key: EncodedKey
     delta: int
     initial: int | None
     ttl: Ttl | None
     most: int | None = None
+    persist: bool = False
 
     @property
     def keys(self) -> tuple[bytes]:
@@ -641,6 +644,11 @@ class DropValues(Fields):
     """The sender has evicted its parts of the large values with these ids."""
 
     ids: Annotated[tuple[bytes, ...], Size(MAX_FOUND_PARTS)]
+
+
+@message
+class Sync(Fields):
+    """Answered once all that the node has accepted for its ledger is durable."""
 
 
 @message
@@ -1001,6 +1009,7 @@ class Kind(IntEnum):
     TRANSACT_READ = 12, Transact, Transacted, Role.NODE, Route.READ
     FIND_PARTS = 13, FindParts, PartStates, Role.CLIENT, Route.ENGINE
     MOVE_PART = 14, MovePart, PartMoved, Role.CLIENT, Route.ENGINE
+    SYNC = 15, Sync, Ack, Role.CLIENT, Route.ENGINE
     HELLO = 20, Hello, Welcome, Role.CLIENT, Route.REPORTS
     SUBSCRIBE = 21, Subscribe, MapUpdate, Role.CLIENT, Route.SUBSCRIBERS
     MAP_PUSH = 22, None, MapUpdate

@@ -45,7 +45,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import ProtocolError, SerializationError, TierclusterError
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.sections import Buffer
-from tiercluster.values.serialization import ValueCodec
+from tiercluster.values.serialization import ENCODING, PERSISTENT, ValueCodec
 
 T = TypeVar("T")
 Part = tuple[int, ...]  # indices of keys
@@ -145,6 +145,7 @@ class Fetched(NamedTuple):
     version: int
     ttl: float | None
     place: int
+    is_persistent: bool
     node: str  # the one that answered
 
 
@@ -158,15 +159,15 @@ class GetOp(Operation):
         self.meta = meta
         self.datas: list[bytes | None] = [None] * len(keys)
         self.flags = bytearray(len(keys))
-        self._metas: dict[int, tuple[int, float | None, int]] = {}
+        self._metas: dict[int, tuple[int, float | None, int, bool]] = {}
         self._nodes: dict[int, str] = {}
 
     def found(self, index: int) -> Fetched | None:
-        """The value of one key, or None; version, TTL, place and node only if ``meta``."""
+        """The value of one key, or None; more than data and flags only if ``meta``."""
         data = self.datas[index]
         if data is None:
             return None
-        meta, node = self._metas.get(index, (0, None, 0)), self._nodes.get(index, "")
+        meta, node = self._metas.get(index, (0, None, 0, False)), self._nodes.get(index, "")
         return Fetched(data, self.flags[index], *meta, node)
 
     def value(self, codec: ValueCodec, default: Any) -> Any:
@@ -217,7 +218,10 @@ class GetOp(Operation):
             for i, data, flag in zip(part, datas, fields.flags, strict=True):
                 self.datas[i], self.flags[i] = data, flag
         if self.meta:
-            columns = zip(fields.versions, fields.ttls, fields.places, strict=True)
+            for i in part:
+                self.flags[i] &= ENCODING
+            persistent = [bool(flags & PERSISTENT) for flags in fields.flags]
+            columns = zip(fields.versions, fields.ttls, fields.places, persistent, strict=True)
             self._metas.update(zip(part, columns, strict=True))
             self._nodes.update(dict.fromkeys(part, self.answered_by))
         if is_whole:

@@ -24,7 +24,7 @@ from tiercluster.large.parts import PREFIX as LEASES
 from tiercluster.node.tiers.entry import COLD, OVERHEAD_BYTES, REMOTE
 from tiercluster.node.tiers.eviction import FOR_VALUES, FOR_WORK, PINNED_SHARE, Ghosts
 from tiercluster.values.keys import TAGS_MARK
-from tiercluster.values.serialization import ENVELOPE, is_claim, is_manifest
+from tiercluster.values.serialization import ENCODING, ENVELOPE, is_claim, is_manifest
 
 from .store import EntryStore, Found
 
@@ -42,7 +42,7 @@ _ALL = 1 << 64
 def pinned_for(key: bytes, flags: int, value: bytes) -> int:
     """The queue in which hot pins this entry; 0 for an ordinary entry. These entries are tiny and
     seldom read, but much is lost with them. A replica can tell them as well as their owner."""
-    if flags == ENVELOPE:
+    if flags & ENCODING == ENVELOPE:
         return FOR_VALUES if is_manifest(value, flags) else FOR_WORK * is_claim(value, flags)
     return FOR_VALUES if key.startswith(TAGS_MARK, 1) else FOR_WORK * key.startswith(LEASES)
 

@@ -50,7 +50,7 @@ from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.node.usage.reads import ReadCounts
 from tiercluster.node.wall_clock import WallClock
-from tiercluster.values.serialization import is_claim
+from tiercluster.values.serialization import ENCODING, PERSISTENT, TO_ENCODINGS, is_claim
 
 from .block_reads import PORTION_BYTES
 from .clears import MAX_MARKS, Mark
@@ -172,7 +172,8 @@ class Verbs:
             if (not misses or self._store.is_all_in_hot) and sum(sizes) + misses <= MAX_READ_BYTES:
                 self.misses += misses
                 self.reads.note(args.keys, sizes)
-                return OK, Values(tuple(sizes), bytes(flags)), b"".join(values)
+                encodings = bytes(flags).translate(TO_ENCODINGS)
+                return OK, Values(tuple(sizes), encodings), b"".join(values)
             # Keys of one slot are read at one moment, so all are looked up again after a wait:
             # 1. We find {t}x = 1 in hot, and wait for the disk because of {t}y.
             # 2. A transaction sets both to 2.
@@ -234,7 +235,7 @@ class Verbs:
             ttls = tuple(seconds_left(one.expires, now) for one in found)
             if args.is_at:
                 ttls = self._wall.unix_times(ttls, now)
-            return OK, Peeked(versions, ttls, flags), b""
+            return OK, Peeked(versions, ttls, flags.translate(TO_ENCODINGS)), b""
 
         keys = list(zip(args.keys, slots, strict=True))
         return self._lookup.run(Query(keys, answer, origin, until_of(origin, now), True), now)
@@ -593,11 +594,13 @@ class Verbs:
     def _incr(
         self, args: Incr, slot: int, found: Found | None, origin: Origin, now: float
     ) -> Answer | None:
+        flags = COUNTER_FLAGS | PERSISTENT * args.persist
         if found is not None:
-            if found.flags != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
+            if found.flags & ENCODING != COUNTER_FLAGS or not _INTEGER.fullmatch(found.value):
                 return OK, Counter(True, False, 0, found.version), b""
             self._store.directory.hit(args.key, slot)
             total, expires = int(found.value) + args.delta, found.expires
+            flags |= found.flags
         elif args.initial is not None:
             total, expires = args.initial + args.delta, expires_at(args.ttl, now)
         else:
@@ -614,7 +617,7 @@ class Verbs:
             return _NO_TIER if self._store.tier_health.is_emergency else _NOT_KEPT
 
         version = self._store.directory.next_version()
-        record = Record(args.key, version, COUNTER_FLAGS, b"%d" % total)
+        record = Record(args.key, version, flags, b"%d" % total)
         return self._write(Batch.of(record, slot, expires), answer, origin, now)
 
     # --- SCAN, DELETE_PREFIX: for the slots that this node owns -----------------------------------
@@ -711,7 +714,7 @@ class Gathering:
         body = b"".join(self.values)
         sizes, flags = tuple(self.sizes), bytes(self.flags)
         if not self.meta:
-            return OK, Values(sizes, flags), body
+            return OK, Values(sizes, flags.translate(TO_ENCODINGS)), body
         found = [self.entries.get(i, _NOTHING) for i in range(len(sizes))]
         versions, places = tuple(one.version for one in found), bytes(one.place for one in found)
         ttls = tuple(seconds_left(one.expires, now) for one in found)

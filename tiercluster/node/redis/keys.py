@@ -29,7 +29,7 @@ from tiercluster.cluster.session.operations import (
 from tiercluster.errors import DeadlineExceeded, Unavailable
 from tiercluster.large.parts import read_manifest
 from tiercluster.values.keys import DATABASES
-from tiercluster.values.serialization import is_manifest, unseal
+from tiercluster.values.serialization import ENCODING, is_manifest, unseal
 
 from .arguments import MAX_PATTERN_BYTES, SYNTAX, Time, integer, matcher, prefix_of, seconds
 from .changes import at_owner, change
@@ -73,7 +73,7 @@ def rename(client: ClientState, args: list[bytes]) -> CommandSteps:
     if found is None:
         raise CommandError("ERR no such key")
     if old != new:
-        text_of(found.value, found.flags)
+        text_of(found.value, found.flags & ENCODING)
         view.copy(found, new)
         view.remove(old)
     return OK

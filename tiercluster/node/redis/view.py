@@ -25,7 +25,7 @@ from tiercluster.cluster.session.operations import (
 from tiercluster.node.entries.store import Found
 from tiercluster.node.entries.verbs import expires_at, seconds_left
 from tiercluster.node.tiers.entry import GONE, NEVER
-from tiercluster.values.serialization import RAW
+from tiercluster.values.serialization import ENCODING, PERSISTENT, RAW
 
 from .resp import Answer, CommandError
 from .values import bare_key, flags_for, text_of
@@ -128,27 +128,30 @@ class View:
         found = self.entry(key)
         self.read_keys.add(key)
         if found is not None:
-            per_us = BYTES_PER_US if found.flags <= RAW else DECODED_BYTES_PER_US
+            per_us = BYTES_PER_US if found.flags & ENCODING <= RAW else DECODED_BYTES_PER_US
             self.spend(len(found.value) // per_us)
         return found
 
     def text(self, key: bytes) -> bytes | None:
         """The value as Redis clients read it; CommandError if they cannot."""
         found = self.read(key)
-        return None if found is None else text_of(found.value, found.flags)
+        return None if found is None else text_of(found.value, found.flags & ENCODING)
 
-    def write(self, key: bytes, value: bytes, expires: float) -> None:
+    def write(self, key: bytes, value: bytes, expires: float, persist: bool = False) -> None:
         """Store a value without a look at the old one; CommandError if it is too large."""
         self.check_declared(key)
-        new = Found(_NEW, flags_for(value), expires, value, GONE)
+        new = Found(_NEW, flags_for(value) | PERSISTENT * persist, expires, value, GONE)
         self.spend(len(value) // BYTES_PER_US)
         self.changes[key] = new if expires > self._now else None
 
     def rewrite(self, key: bytes, value: bytes) -> None:
-        """`write`, but the key keeps its expiry."""
+        """`write`, but the key keeps its expiry, and stays persistent if it is."""
         found = self.entry(key)
         self.spend(len(value) // BUILT_BYTES_PER_US)
-        self.write(key, value, NEVER if found is None else found.expires)
+        if found is None:
+            self.write(key, value, NEVER)
+        else:
+            self.write(key, value, found.expires, bool(found.flags & PERSISTENT))
 
     def copy(self, found: Found, key: bytes) -> None:
         """Store an entry under another key, with its type and its expiry."""
@@ -200,7 +203,7 @@ class View:
     def _get(self, operation: GetOp) -> None:
         for at, found in enumerate(map(self.read, operation.keys)):
             if found is not None:
-                operation.put(at, found.value, found.flags)
+                operation.put(at, found.value, found.flags & ENCODING)
 
     def _store(self, operation: StoreOp) -> None:
         expires, mode = self.expiry(operation.ttl), operation.mode

@@ -30,6 +30,7 @@ from tiercluster.cluster.protocol.messages import (
     Request,
     StartBackfill,
     Status,
+    Sync,
     TopKeysQuery,
     UsageQuery,
 )
@@ -255,6 +256,8 @@ class ShardEngine:
                 return self.receiver.start_backfill(request)
             case FindParts() | MovePart() | DropValues():
                 return self.parts.handle(args, request.body, origin, now)
+            case Sync():
+                return _ACK
             case LocksQuery():
                 return Status.OK, self.locks.table.report(now, args.slot), b""
             case Locks():
