@@ -12,6 +12,7 @@ import pytest
 
 from tests.fuzz.value_classes import ByIdentity
 from tests.fuzz.value_grammar import named, stored
+from tests.harness.persistence import persistence
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import Kind
@@ -210,3 +211,9 @@ def test_ping_says_how_long_it_took(
     monkeypatch.setattr(client, "ping", lambda: 0.0005)
     assert run("ping").out == "0.50 ms\n"
     assert run("ping", "--json").json == {"seconds": 0.0005}
+
+
+def test_set_makes_a_value_persistent_on_request(run: Run, client: Client) -> None:
+    run("set", "a", "1", "--persist")
+    run("set", "b", "1")
+    assert persistence(client, "a", "b") == [True, False]

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from tests.harness.cluster import wait_until
+from tests.harness.persistence import persistence
 from tiercluster import Client
 from tiercluster.errors import SerializationError
 
@@ -209,3 +210,10 @@ def test_the_clones_of_a_pipeline_share_its_fitted_steps(nodes: str, client: Cli
     search = model_selection.GridSearchCV(steps, {"svc__C": [1, 2, 3]}, cv=2, refit=False)
     assert search.fit(*datasets.load_iris(return_X_y=True)).best_score_ > 0.9
     assert len([*client.scan(match="*/output")]) == 2, "one for each fold"
+
+
+@pytest.mark.parametrize("persist", [None, False])
+def test_results_are_persistent_unless_that_is_turned_off(nodes: str, persist: bool | None) -> None:
+    with Client(nodes, namespace=f"persist-{persist}", persist=persist, timeout=30.0) as client:
+        counted(TierclusterMemory(client, verbose=0))()
+        assert persistence(client, *client.scan()) == [persist is None] * 2

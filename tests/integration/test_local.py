@@ -24,9 +24,11 @@ from typing import Any
 import pytest
 
 import tiercluster
+from tests.harness.persistence import persistence
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
+from tiercluster.client.local import node as local_node
 from tiercluster.client.local.node import MAX_LINGER_S, MAX_STARTS, LocalNode
 from tiercluster.client.setup import connection_of
 from tiercluster.cluster import local_directory
@@ -167,12 +169,70 @@ def test_commands_reach_it_by_its_directory(
     place, cache = shared
     cache.set("command", "hello")
     assert command("get", "command", "--local", place) == (0, "hello\n")
+    assert command("set", "typed", "1", "--local", place) == (0, "")
+    assert persistence(cache, "typed") == [True]
     assert json.loads(command("status", "--json", "--local", place)[1])["cluster"] == "local"
     assert "command" in command("keys", "--hot", "--local", place)[1]
     assert json.loads(command("namespaces", "--json", "--local", place)[1])["namespaces"]
     assert command("status", "--local", place / "typo")[0] == 4
     assert command("status", "--local", place, "--cluster", "a:1")[0] == 2
     assert not (place / "typo").exists()
+
+
+def test_values_are_persistent_unless_that_is_turned_off(shared: tuple[Path, Client]) -> None:
+    place, cache = shared
+    cache.set("kept", 1)
+    cache.incr("counted", initial=0)
+    with local(place, persist=False) as other:
+        other.set("fleeting", 1)
+    assert persistence(cache, "kept", "counted", "fleeting") == [True, True, False]
+
+
+SHOW_SYNCS = """
+import gc, pickle
+from asyncio import run
+from tiercluster.cluster.session.operations import NodeOp
+NodeOp.read_reply = lambda self, part, reply: print(reply.kind.name) or ()
+c = tiercluster.local(place)
+"""
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("code", "output"),
+    [
+        ("c.set('s', 1); del c; gc.collect()", "end SYNC"),
+        ("c.set('s', 1); c.namespaced('n').close(); print('open'); c.close()", "open SYNC end"),
+        ("c.get('s'); c.close(); tiercluster.local(place).get('s')", "end"),
+        ("a = tiercluster.async_local(place); run(a.set('s', 1))", "end SYNC"),
+        (
+            "a = tiercluster.async_local(place); run(a.set('s', 1)); run(a.close())",
+            "SYNC end",
+        ),
+        ("os.fork() or os._exit(0)", "end SYNC"),
+        ("pickle.dumps(c)", "end SYNC"),
+    ],
+)
+def test_a_program_that_may_have_written_waits_for_the_disk_once(
+    shared: tuple[Path, Client], code: str, output: str
+) -> None:
+    with program(f"{SHOW_SYNCS}{code}\nprint('end')", shared[0]) as script:
+        assert script.communicate(timeout=WAIT_TIMEOUT_S)[0].split() == output.split()
+
+
+@slow
+def test_a_close_gives_up_on_a_hung_node_and_starts_no_new_one(
+    place: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(local_node, "SYNC_S", 0.2)
+    with local(place) as last, local(place) as first:
+        assert (first.set("a", 1), last.set("b", 2)) == (True, True)
+        os.kill(told(place)["pid"], signal.SIGSTOP)
+        try:
+            first.close()
+        finally:
+            end_node(place)
+    assert (caplog.text.count("may not be on disk"), starts(place)) == (1, 1)
 
 
 def test_a_node_in_use_keeps_its_sizes_and_the_caller_is_told(
@@ -345,7 +405,7 @@ def test_a_client_takes_neither_keys_nor_an_address_from_a_swapped_directory(pla
     client = tiercluster.async_local(place)
     keys = connection_of(client).keys
     assert keys is not None
-    serving = Serving("127.0.0.1:1", 1, "", PROTOCOL, "", "", {}, began_empty=False)
+    serving = Serving("127.0.0.1:1", 1, "", PROTOCOL, "", "", {})
     (swap(place) / "serving").write_text(json.dumps(asdict(serving)))
     assert renewed(keys) is keys
     assert not list(LocalNode.of(place))
@@ -567,19 +627,15 @@ def is_locked(path: Path) -> bool:
 
 
 @slow
-def test_living_clients_get_a_new_node_whatever_became_of_the_old_one(
-    place: Path, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_living_clients_get_a_new_node_whatever_became_of_the_old_one(place: Path) -> None:
     loop, other = asyncio.new_event_loop(), tiercluster.async_local(place, timeout=WAIT_TIMEOUT_S)
     with closing(loop), local(place, near_cache=10) as cache:
-        cache.set("a", 1)
+        cache.set("a", 1, persist=False)
         assert loop.run_until_complete(other.get("a")) == 1
         end_node(place, signal.SIGTERM)
         assert (loop.run_until_complete(other.get("a")), cache.get("a")) == (1, 1)
-        assert "did not stop cleanly" not in caplog.text
         end_node(place)
         assert cache.set("b", 2)
-        assert "did not stop cleanly" in caplog.text
         assert loop.run_until_complete(other.get_many("ab")) == {"b": 2}
         with LocalDirectory(place).running.open() as running:
             shutil.rmtree(LocalDirectory(place).path)

@@ -56,13 +56,16 @@ from tiercluster.values.serialization import (
     IN_SECTIONS,
     MANIFEST,
     NO_METADATA,
-    RAW_FLAGS,
+    PERSISTENT,
+    RAW,
     TOKEN_BYTES,
     TTL,
     Default,
     Envelope,
     Large,
     Metadata,
+    Tokens,
+    checked_persist,
     seal,
     seconds,
     tag_ids,
@@ -78,10 +81,12 @@ T = TypeVar("T")
 
 
 QUIET_S = 10.0  # a burst of errors ends after this long without one
+PERSIST_FROM_S = 1.0  # of computing; beside that, the fsync for a change of the value is cheap
 TAG_TRIES = 4  # to read or create an entry's tokens while others invalidate them
 ADD_TRIES = 3  # to add a key while others write and delete it
 READ_TRIES = 4  # to read a large value while others overwrite it
 NOT_CACHED = "the value was returned but not cached"
+NOT_PERSISTENT = "the value may not survive a crash"
 NO_ROOM = "no tier could store the value: they are full, failing or too small"
 OUTRUN = "the value is being overwritten faster than it can be read"
 PLACES = {
@@ -124,6 +129,7 @@ class Api:
         self.access = access or Access(options.timeout)
         self.unconfirmed = swallowed.unconfirmed
         self.tags = Tags(space, self.unconfirmed)
+        self._plain_flags = self.mark(0, NO_METADATA)  # of a small value, for the fast path
 
     @property
     def is_closed(self) -> bool:
@@ -131,6 +137,47 @@ class Api:
 
     def ttl_of(self, ttl: TTL | Default) -> float | None:
         return self.options.default_ttl if ttl is DEFAULT else seconds(ttl)
+
+    # --- persistence ----------------------------------------------------------------------------
+
+    def persists(self, persist: bool | None, cost_s: float = 0.0, is_large: bool = False) -> bool:
+        """Whether a value is to survive a crash. ``persist``: that of the call or the function."""
+        chosen = self.options.persist if persist is None else checked_persist(persist)
+        return (is_large or cost_s >= PERSIST_FROM_S) if chosen is None else chosen
+
+    def mark(self, flags: int, metadata: Metadata, is_large: bool = False) -> int:
+        """The flags of an entry, with PERSISTENT if it `persists`."""
+        return flags | PERSISTENT * self.persists(metadata.persist, metadata.cost_s, is_large)
+
+    def metadata(
+        self, tags: Iterable[Key], given: Metadata = NO_METADATA
+    ) -> Procedure[Metadata | None]:
+        """``given`` with the tokens of these tags, as in `Tags.metadata`."""
+        return self.tags.metadata(tags, given, self.persists(given.persist, given.cost_s))
+
+    def entry(
+        self, data: bytes | Large, flags: int, metadata: Metadata
+    ) -> tuple[bytes | Large, int]:
+        """The entry for an encoded value. With tags, use `prepare` instead."""
+        data, flags = seal(data, flags, metadata)
+        return data, self.mark(flags, metadata, isinstance(data, Large))
+
+    def prepare(
+        self, data: bytes | Large, flags: int, metadata: Metadata
+    ) -> Procedure[tuple[bytes | Large, int]]:
+        """`entry` and `persist_tokens`."""
+        data, flags = self.entry(data, flags, metadata)
+        yield from self.persist_tokens(flags, metadata)
+        return data, flags
+
+    def persist_tokens(self, flags: int, metadata: Metadata) -> Procedure[None]:
+        """Precedes the write of an entry: if it is persistent, its tokens must be, too. Whether it
+        is may not have been known when they were fetched."""
+        if flags & PERSISTENT and metadata.tokens and not metadata.has_persistent_tokens:
+            upgrade = with_one_timeout(self.tags.persist(metadata.tokens))
+            if metadata.is_optional:  # a costly result is better cached until a crash than never
+                upgrade = self.best_effort(upgrade, None, NOT_PERSISTENT)
+            yield from upgrade
 
     # --- reads ----------------------------------------------------------------------------------
 
@@ -343,8 +390,11 @@ class Api:
         ttl: TTL | Default,
         tags: Iterable[Key] = (),
         cost: float | timedelta | None = None,
+        persist: bool | None = None,
     ) -> Procedure[bool]:
         metadata = NO_METADATA if cost is None else with_cost(cost)
+        if persist is not None:
+            metadata = metadata._replace(persist=persist)
         if not tags:
             return self.put(key, value, ttl, metadata)
         return with_one_timeout(self._set_tagged(key, value, ttl, tags, metadata))
@@ -353,28 +403,35 @@ class Api:
         self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key], metadata: Metadata
     ) -> Procedure[bool]:
         encoded_key = self.space.encode_key(key)
-        data, flags = self.values.encode(value, encoded_key)
-        if (tagged := (yield from self._metadata_to_overwrite((key,), tags))) is None:
+        encoded = self.values.encode(value, encoded_key)
+        entries = yield from self._entries_to_overwrite((key,), (encoded,), tags, metadata)
+        if entries is None:
             return False
-        data, flags = seal(data, flags, metadata._replace(tokens=tagged.tokens))
         return (
-            yield from self._put_encoded(encoded_key, data, flags, ttl, metadata, is_fill=False)
+            yield from self._put_encoded(encoded_key, *entries[0], ttl, metadata, is_fill=False)
         )
 
-    def _metadata_to_overwrite(
-        self, keys: Sequence[Key], tags: Iterable[Key]
-    ) -> Procedure[Metadata | None]:
-        """Fetch the tokens of the tags for a write. If the tokens cannot be stored, delete the keys
-        and return None, so that no stale value survives the failed write."""
-        encoded_keys = self.space.encode_keys(keys)
+    def _entries_to_overwrite(
+        self,
+        keys: Sequence[Key],
+        values: Iterable[tuple[bytes | Large, int]],
+        tags: Iterable[Key],
+        given: Metadata,
+    ) -> Procedure[list[tuple[bytes | Large, int]] | None]:
+        """`prepare` encoded values that share their tags. If the tokens cannot be stored, delete
+        the keys and return None, so that no stale value survives the failed write."""
         try:
-            metadata = yield from self.tags.metadata(tags)
+            if (metadata := (yield from self.metadata(tags, given))) is not None:
+                entries = [self.entry(*value, metadata) for value in values]
+                yield from self.persist_tokens(
+                    max(flags & PERSISTENT for _, flags in entries), metadata
+                )
+                return entries
         except TierclusterError as error:
-            self.unconfirmed.add_pending(error, encoded_keys)
+            self.unconfirmed.add_pending(error, self.space.encode_keys(keys))
             raise
-        if metadata is None:
-            yield from self.delete_many(keys)
-        return metadata
+        yield from self.delete_many(keys)
+        return None
 
     def put(
         self, key: Key, value: Any, ttl: TTL | Default, metadata: Metadata, *, is_fill: bool = False
@@ -383,8 +440,14 @@ class Api:
         invalidate."""
         encoded_key = self.space.encode_key(key)
         data, flags = self.values.encode(value, encoded_key)
-        if metadata is not NO_METADATA:
-            data, flags = seal(data, flags, metadata)
+        if metadata is NO_METADATA and flags != ENVELOPE:
+            flags |= self._plain_flags
+        else:
+            try:
+                data, flags = yield from self.prepare(data, flags, metadata)
+            except TierclusterError as error:
+                self.unconfirmed.add_pending(error, () if is_fill else (encoded_key,))
+                raise
         return (
             yield from self._put_encoded(encoded_key, data, flags, ttl, metadata, is_fill=is_fill)
         )
@@ -400,7 +463,8 @@ class Api:
         is_fill: bool,
     ) -> Procedure[bool]:
         if isinstance(data, Large):
-            return (yield from self.put_large(encoded_key, data, self.ttl_of(ttl), is_fill=is_fill))
+            ttl_s = self.ttl_of(ttl)
+            return (yield from self.put_large(encoded_key, data, flags, ttl_s, is_fill=is_fill))
         operation = StoreOp(Mode.SET, (encoded_key,), (data,), bytes((flags,)), self.ttl_of(ttl))
         if metadata is not NO_METADATA:
             operation.is_costly = metadata.is_costly
@@ -413,9 +477,16 @@ class Api:
         return operation.versions[0] != 0
 
     def put_large(
-        self, encoded_key: bytes, value: Large, ttl_s: float | None, *, is_fill: bool = False
+        self,
+        encoded_key: bytes,
+        value: Large,
+        flags: int,
+        ttl_s: float | None,
+        *,
+        is_fill: bool = False,
     ) -> Procedure[bool]:
-        commit = functools.partial(self.put_entry, encoded_key, ttl_s, ENVELOPE)
+        """``flags``: those of its manifest, from `entry`."""
+        commit = functools.partial(self.put_entry, encoded_key, ttl_s, flags)
         try:
             try:
                 return bool((yield from upload.store(self.access, encoded_key, value, commit)))
@@ -437,27 +508,34 @@ class Api:
         return operation.versions[0]
 
     def set_many(
-        self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key] = ()
+        self,
+        items: Mapping[Any, Any],
+        ttl: TTL | Default,
+        tags: Iterable[Key] = (),
+        persist: bool | None = None,
     ) -> Procedure[list[Any]]:
+        metadata = Metadata(persist=persist)
         if not tags or not items:
-            return self._put_many(items, ttl, ())
-        return with_one_timeout(self._put_many(items, ttl, tags))
+            return self._put_many(items, ttl, (), metadata)
+        return with_one_timeout(self._put_many(items, ttl, tags, metadata))
 
     def _put_many(
-        self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key]
+        self, items: Mapping[Any, Any], ttl: TTL | Default, tags: Iterable[Key], metadata: Metadata
     ) -> Procedure[list[Any]]:
         keys = tuple(items)
         encoded_keys = self.space.encode_keys(keys)
         datas, flags = self.values.encode_many(items.values(), encoded_keys)
-        if tags:
-            if (metadata := (yield from self._metadata_to_overwrite(keys, tags))) is None:
+        if tags or ENVELOPE in flags:
+            values = zip(datas, flags, strict=True)
+            entries = yield from self._entries_to_overwrite(keys, values, tags, metadata)
+            if entries is None:
                 return list(keys)
-            sealed = [seal(data, kind, metadata) for data, kind in zip(datas, flags, strict=True)]
-            datas, flags = [data for data, _ in sealed], bytes([kind for _, kind in sealed])
-        if ENVELOPE in flags:
+            datas, flags = [data for data, _ in entries], bytes([kind for _, kind in entries])
             ttl_s = self.ttl_of(ttl)
             stored = yield from self._set_mixed(encoded_keys, datas, flags, ttl_s)
             return [key for key, one in zip(keys, stored, strict=True) if not one]
+        if self.persists(metadata.persist):
+            flags = bytes([kind | PERSISTENT for kind in flags])
         small = cast(Sequence[bytes], datas)
         operation = StoreOp(Mode.SET, encoded_keys, small, flags, self.ttl_of(ttl))
         yield from self.unconfirmed.invalidating(operation)
@@ -482,7 +560,7 @@ class Api:
             yield from self.unconfirmed.invalidating(write)
             stored.update(zip(small, map(bool, write.versions), strict=True))
             for at, value in large.items():
-                stored[at] = yield from self.put_large(encoded_keys[at], value, ttl_s)
+                stored[at] = yield from self.put_large(encoded_keys[at], value, flags[at], ttl_s)
         except TierclusterError as error:
             self.unconfirmed.add_pending(
                 error, [encoded_keys[at] for at in large if at not in stored]
@@ -502,7 +580,7 @@ class Api:
         """Add, replace or compare-and-set. Returns the version now stored, 0 if the condition did
         not hold. Unavailable if it held but the value could not be stored."""
         encoded_key = self.space.encode_key(key)
-        data, flags = seal(*self.values.encode(value, encoded_key), metadata)
+        data, flags = yield from self.prepare(*self.values.encode(value, encoded_key), metadata)
         store = self.store_encoded_once(
             mode, encoded_key, data, flags, ttl, expected, metadata.is_costly
         )
@@ -518,36 +596,43 @@ class Api:
         expected: int = 0,
         is_costly: bool = False,
     ) -> Procedure[int]:
-        """`store_once` for a value that is encoded already. An ADD ignores ``is_costly``."""
+        """`store_once` for a value that is prepared already. An ADD ignores ``is_costly``."""
         ttl_s, expected = self.ttl_of(ttl), integer("version", expected)
         if isinstance(data, Large):
-            return (yield from self.store_large_once(mode, encoded_key, data, ttl_s, expected))
+            return (
+                yield from self.store_large_once(mode, encoded_key, data, flags, ttl_s, expected)
+            )
         if mode is Mode.ADD:
             return (yield from self.add_entry(encoded_key, ttl_s, flags, data))
         return (yield from _store_if(mode, encoded_key, ttl_s, expected, flags, data, is_costly))
 
     def add(
-        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key] = ()
+        self,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default,
+        tags: Iterable[Key] = (),
+        persist: bool | None = None,
     ) -> Procedure[bool]:
         if not tags:
-            return self.stored_once(Mode.ADD, key, value, ttl)
-        return with_one_timeout(self._add_tagged(key, value, ttl, tags))
+            return self.stored_once(Mode.ADD, key, value, ttl, persist=persist)
+        return with_one_timeout(self._add_tagged(key, value, ttl, tags, persist))
 
     def _add_tagged(
-        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key]
+        self, key: Key, value: Any, ttl: TTL | Default, tags: Iterable[Key], persist: bool | None
     ) -> Procedure[bool]:
         encoded_key = self.space.encode_key(key)
-        data, flags = yield from self.encode_with_tags(encoded_key, value, tags)
+        data, flags = yield from self.encode_with_tags(encoded_key, value, tags, persist)
         return bool((yield from self.store_encoded_once(Mode.ADD, encoded_key, data, flags, ttl)))
 
     def encode_with_tags(
-        self, encoded_key: bytes, value: Any, tags: Iterable[Key]
+        self, encoded_key: bytes, value: Any, tags: Iterable[Key], persist: bool | None = None
     ) -> Procedure[tuple[bytes | Large, int]]:
         """The bytes and flags of an entry. Unavailable if the tags' tokens cannot be stored."""
         data, flags = self.values.encode(value, encoded_key)
-        if (metadata := (yield from self.tags.metadata(tags))) is None:
+        if (metadata := (yield from self.metadata(tags, Metadata(persist=persist)))) is None:
             raise Unavailable(NO_ROOM)
-        return seal(data, flags, metadata)
+        return (yield from self.prepare(data, flags, metadata))
 
     def add_entry(
         self, encoded_key: bytes, ttl_s: float | None, flags: int, data: bytes
@@ -583,7 +668,13 @@ class Api:
         return found.version if (found := read.found(0)) else 0
 
     def store_large_once(
-        self, mode: Mode, encoded_key: bytes, value: Large, ttl_s: float | None, expected: int = 0
+        self,
+        mode: Mode,
+        encoded_key: bytes,
+        value: Large,
+        flags: int,
+        ttl_s: float | None,
+        expected: int = 0,
     ) -> Procedure[int]:
         """`store_once` for a large value. Nothing is uploaded if the present entry already fails
         the condition. An ADD takes the place of an entry that reads as absent, as in
@@ -601,18 +692,25 @@ class Api:
             version = 0
             if mode is Mode.ADD and found is not None:
                 version = yield from _store_if(
-                    Mode.CAS, encoded_key, ttl_s, found.version, ENVELOPE, manifest
+                    Mode.CAS, encoded_key, ttl_s, found.version, flags, manifest
                 )
             return version or (
-                yield from _store_if(mode, encoded_key, ttl_s, expected, ENVELOPE, manifest)
+                yield from _store_if(mode, encoded_key, ttl_s, expected, flags, manifest)
             )
 
         return (yield from upload.store(self.access, encoded_key, value, commit))
 
     def stored_once(
-        self, mode: Mode, key: Key, value: Any, ttl: TTL | Default, expected: int = 0
+        self,
+        mode: Mode,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default,
+        expected: int = 0,
+        persist: bool | None = None,
     ) -> Procedure[bool]:
-        return bool((yield from self.store_once(mode, key, value, ttl, expected)))
+        metadata = Metadata(persist=persist)
+        return bool((yield from self.store_once(mode, key, value, ttl, expected, metadata)))
 
     def delete(self, key: Key, version: int | None) -> Procedure[bool]:
         operation = DeleteOp((self.space.encode_key(key),), _version(version))
@@ -629,15 +727,31 @@ class Api:
         yield from self.unconfirmed.invalidating(operation)
         return operation.found[0]
 
-    def incr(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Procedure[int]:
-        return (yield from self.send_incr(key, self.incr_fields(key, delta, initial, ttl)))
+    def incr(
+        self,
+        key: Key,
+        delta: int,
+        initial: int | None,
+        ttl: TTL | Default,
+        persist: bool | None = None,
+    ) -> Procedure[int]:
+        fields = self.incr_fields(key, delta, initial, ttl, persist)
+        return (yield from self.send_incr(key, fields))
 
-    def incr_fields(self, key: Key, delta: int, initial: int | None, ttl: TTL | Default) -> Incr:
+    def incr_fields(
+        self,
+        key: Key,
+        delta: int,
+        initial: int | None,
+        ttl: TTL | Default,
+        persist: bool | None = None,
+    ) -> Incr:
         return Incr(
             self.space.encode_key(key),
             integer("delta", delta),
             None if initial is None else integer("initial", initial),
             self.ttl_of(ttl),
+            persist=self.persists(persist),
         )
 
     def send_incr(self, key: Key, fields: Incr) -> Procedure[int]:
@@ -757,38 +871,61 @@ class Tags:
         self._unconfirmed = unconfirmed
         self._prefix = space.tags().prefix
 
-    def metadata(self, tags: Iterable[Key]) -> Procedure[Metadata | None]:
+    def metadata(
+        self, tags: Iterable[Key], given: Metadata = NO_METADATA, persist: bool = False
+    ) -> Procedure[Metadata | None]:
         """The metadata to store with an entry that has these tags; call this before computing the
-        value. None if no tier can store the tokens, or the tags keep being invalidated."""
-        return with_one_timeout(self._metadata(tags))
+        value. None if no tier can store the tokens, or the tags keep being invalidated.
+        ``persist``: the entry is sure to be persistent, so new tokens are made so."""
+        return with_one_timeout(self._metadata(tags, given, persist))
 
-    def _metadata(self, tags: Iterable[Key]) -> Procedure[Metadata | None]:
+    def _metadata(
+        self, tags: Iterable[Key], given: Metadata, persist: bool
+    ) -> Procedure[Metadata | None]:
         ids = tag_ids(tags)
-        known = yield from self._tokens(ids)
+        known = yield from self._tokens(ids, meta=persist)
         for _ in range(TAG_TRIES):
             missing = [one for one in ids if one not in known]
             if not missing:
-                return Metadata(tuple((one, known[one]) for one in ids))
-            yield from self._make(missing)
-            known.update((yield from self._tokens(missing)))
+                return given._replace(
+                    tokens=tuple((one, known[one].data) for one in ids),
+                    has_persistent_tokens=all(one.is_persistent for one in known.values()),
+                )
+            yield from self._make(missing, RAW | PERSISTENT * persist)
+            known.update((yield from self._tokens(missing, meta=persist)))
         return None
 
-    def _make(self, ids: Collection[bytes]) -> Procedure[None]:
+    def _make(self, ids: Collection[bytes], flags: int) -> Procedure[None]:
         tokens = [os.urandom(TOKEN_BYTES) for _ in ids]
-        yield OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, RAW_FLAGS * len(tokens), None)
+        yield OnceStoreOp(Mode.ADD, self.encode_keys(ids), tokens, bytes((flags,)) * len(ids), None)
+
+    def persist(self, tokens: Tokens) -> Procedure[None]:
+        """Make those of these tokens persistent that are still current."""
+        # A plain write could undo an invalidation:
+        # 1. We read the token.
+        # 2. Another client invalidates the tag, which deletes the token.
+        # 3. We store the token again, and all entries that name it are valid once more.
+        # A compare-and-set fails in step 3. It needs no second try: a token changes only by its
+        # removal, or because another writer has made it persistent.
+        ours, flags = dict(tokens), RAW | PERSISTENT
+        for tag, found in (yield from self._tokens(ours, meta=True)).items():
+            if found.data == ours[tag] and not found.is_persistent:
+                key = self._prefix + tag
+                yield from _store_if(Mode.CAS, key, found.ttl, found.version, flags, found.data)
 
     def encode_keys(self, ids: Iterable[bytes]) -> tuple[bytes, ...]:
         return tuple(self._prefix + one for one in ids)
 
-    def _tokens(self, ids: Collection[bytes], until: float = inf) -> Procedure[dict[bytes, bytes]]:
+    def _tokens(
+        self, ids: Collection[bytes], until: float = inf, *, meta: bool = False
+    ) -> Procedure[dict[bytes, Fetched]]:
         """The existing tokens, always read from their owners: a near cache may lag."""
         if not ids:
             return {}
-        get = GetOp(self.encode_keys(ids))
+        get = GetOp(self.encode_keys(ids), meta)
         get.until = until
         yield get
-        pairs = zip(ids, get.datas, strict=True)
-        return {one: token for one, token in pairs if token is not None}
+        return {one: found for at, one in enumerate(ids) if (found := get.found(at))}
 
     def invalidate(self, tag: Key) -> Procedure[int]:
         yield from self._unconfirmed.invalidating(DeleteOp(self.encode_keys(tag_ids((tag,)))))
@@ -805,7 +942,9 @@ class Tags:
         return {
             index: envelope
             for index, envelope in opened.items()
-            if all(known.get(one) == token for one, token in envelope.metadata.tokens)
+            if all(
+                one in known and known[one].data == token for one, token in envelope.metadata.tokens
+            )
         }
 
 

@@ -22,7 +22,6 @@ from tiercluster.values.numbers import integer
 from tiercluster.values.serialization import (
     ENVELOPE,
     MANIFEST,
-    NO_METADATA,
     RAW,
     TTL,
     Default,
@@ -46,7 +45,13 @@ class NotBytes(SerializationError):
 
 
 def open_file(
-    api: Api, key: Key, mode: str, ttl: TTL | Default, tags: Iterable[Key], size: int
+    api: Api,
+    key: Key,
+    mode: str,
+    ttl: TTL | Default,
+    tags: Iterable[Key],
+    size: int,
+    persist: bool | None = None,
 ) -> Procedure[Reading | Writing]:
     if mode not in ("rb", "wb"):
         raise ValueError(f"mode must be 'rb' or 'wb', not {mode!r}")
@@ -55,7 +60,7 @@ def open_file(
     if mode == "rb":
         return (yield from _open_to_read(api, key))
     encoded_key, ttl_s, size = api.space.encode_key(key), api.ttl_of(ttl), integer("size", size, 0)
-    metadata = (yield from api.tags.metadata(tags)) if tags else NO_METADATA
+    metadata = yield from api.metadata(tags or (), Metadata(persist=persist))
     if metadata is None:
         raise Unavailable(NO_ROOM)
     upload = Upload(api.access, encoded_key, metadata, MAX_PAUSE_S)
@@ -150,7 +155,7 @@ class Writing:
     def __init__(
         self, api: Api, encoded_key: bytes, ttl_s: float | None, metadata: Metadata, upload: Upload
     ) -> None:
-        self._store = partial(api.put_entry, encoded_key, ttl_s)
+        self._api, self._store = api, partial(api.put_entry, encoded_key, ttl_s)
         self._metadata = metadata
         self._upload: Upload | None = upload  # None once it has failed or ended
         self._unsent = bytearray()
@@ -171,13 +176,15 @@ class Writing:
     def commit(self) -> Procedure[None]:
         upload, unsent, self._unsent = self._take(), self._unsent, bytearray()
         is_small = self.position <= MAX_VALUE_BYTES
-        data, flags = seal(bytes(unsent), RAW, self._metadata) if is_small else (None, RAW)
+        data, flags = seal(bytes(unsent), RAW, self._metadata) if is_small else (None, ENVELOPE)
+        flags = self._api.mark(flags, self._metadata, is_large=not isinstance(data, bytes))
+        yield from self._api.persist_tokens(flags, self._metadata)
         if isinstance(data, bytes):
             version = yield from self._store(flags, data)
             yield from upload.abandon()
         else:
             yield from upload.send((unsent,))
-            version = yield from upload.finish(RAW, partial(self._store, ENVELOPE))
+            version = yield from upload.finish(RAW, partial(self._store, flags))
         if not version:
             raise Unavailable(NO_ROOM)
 

@@ -26,7 +26,14 @@ from tiercluster.cluster.session.operations import (
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.errors import SerializationError, TierclusterError, Unavailable
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default, Large
+from tiercluster.values.serialization import (
+    DEFAULT,
+    ENVELOPE,
+    PERSISTENT,
+    TTL,
+    Default,
+    Large,
+)
 
 from .api import NO_ROOM, Api
 from .public_names import shown_as
@@ -75,13 +82,17 @@ class PipelineCalls:
         """Queue a call of `Client.get`."""
         return self._add(Call(Verb.GET, self._api.space.encode_key(key), default=default))
 
-    def set(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> Self:
+    def set(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, persist: bool | None = None
+    ) -> Self:
         """Queue a call of `Client.set`."""
-        return self._store(Verb.SET, key, value, ttl)
+        return self._store(Verb.SET, key, value, ttl, persist)
 
-    def add(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> Self:
+    def add(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, persist: bool | None = None
+    ) -> Self:
         """Queue a call of `Client.add`."""
-        return self._store(Verb.ADD, key, value, ttl)
+        return self._store(Verb.ADD, key, value, ttl, persist)
 
     def touch(self, key: Key, ttl: TTL | Default = DEFAULT) -> Self:
         """Queue a call of `Client.touch`."""
@@ -92,26 +103,42 @@ class PipelineCalls:
         return self._add(Call(Verb.DELETE, self._api.space.encode_key(key)))
 
     def incr(
-        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+        self,
+        key: Key,
+        delta: int = 1,
+        *,
+        initial: int | None = None,
+        ttl: TTL | Default = DEFAULT,
+        persist: bool | None = None,
     ) -> Self:
         """Queue a call of `Client.incr`. It is sent as a separate request."""
-        fields = self._api.incr_fields(key, delta, initial, ttl)
+        fields = self._api.incr_fields(key, delta, initial, ttl, persist)
         procedure = partial(self._api.send_incr, key, fields)
         return self._add(Call(Verb.INCR, fields.key, procedure=procedure))
 
     def decr(
-        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+        self,
+        key: Key,
+        delta: int = 1,
+        *,
+        initial: int | None = None,
+        ttl: TTL | Default = DEFAULT,
+        persist: bool | None = None,
     ) -> Self:
         """Queue a call of `Client.decr`. It is sent as a separate request."""
-        return self.incr(key, -delta, initial=initial, ttl=ttl)
+        return self.incr(key, -delta, initial=initial, ttl=ttl, persist=persist)
 
-    def _store(self, verb: Verb, key: Key, value: Any, ttl: TTL | Default) -> Self:
+    def _store(
+        self, verb: Verb, key: Key, value: Any, ttl: TTL | Default, persist: bool | None
+    ) -> Self:
         encoded_key, ttl_s = self._api.space.encode_key(key), self._api.ttl_of(ttl)
         data, flags = self._api.values.encode(value, encoded_key)
+        if self._api.persists(persist, is_large=isinstance(data, Large)):
+            flags |= PERSISTENT
         if not isinstance(data, Large):
             return self._add(Call(verb, encoded_key, ttl_s, data, flags))
         copy = data._replace(buffers=tuple(map(bytes, data.buffers)))  # its arrays may change
-        procedure = partial(_store_large, self._api, verb, encoded_key, copy, ttl_s)
+        procedure = partial(_store_large, self._api, verb, encoded_key, copy, flags, ttl_s)
         return self._add(Call(verb, encoded_key, procedure=procedure))
 
     def _add(self, call: Call) -> Self:
@@ -188,11 +215,11 @@ def _alone(procedure: Procedure[Any]) -> Procedure[Any]:
 
 
 def _store_large(
-    api: Api, verb: Verb, encoded_key: bytes, value: Large, ttl_s: float | None
+    api: Api, verb: Verb, encoded_key: bytes, value: Large, flags: int, ttl_s: float | None
 ) -> Procedure[bool]:
     if verb is Verb.SET:
-        return (yield from api.or_miss(api.put_large(encoded_key, value, ttl_s), False))
-    return bool((yield from api.store_large_once(Mode.ADD, encoded_key, value, ttl_s)))
+        return (yield from api.or_miss(api.put_large(encoded_key, value, flags, ttl_s), False))
+    return bool((yield from api.store_large_once(Mode.ADD, encoded_key, value, flags, ttl_s)))
 
 
 def _read(api: Api, calls: Sequence[Call]) -> Procedure[list[Any]]:

@@ -5,10 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 
 from tiercluster import Client
 from tiercluster.client.admin import Admin
+from tiercluster.client.local.client import local
 from tiercluster.client.local.node import LocalNode, sleep
 from tiercluster.cluster.local_directory import LocalDirectory, default_parent
 from tiercluster.cluster.protocol.node_status import NodeStatus
@@ -54,13 +56,13 @@ def open_client(
 
 @contextmanager
 def _client(invocation: Invocation, namespace: str, timeout_s: float) -> Iterator[ClientLike]:
+    connect = (
+        partial(Client, invocation.addresses, credentials=invocation.credentials)
+        if invocation.local is None
+        else partial(local, invocation.local)
+    )
     try:
-        client = Client(
-            invocation.addresses,
-            namespace=namespace,
-            timeout=timeout_s,
-            credentials=invocation.credentials,
-        )
+        client = connect(namespace=namespace, timeout=timeout_s)
     except ValueError as error:  # invalid namespace or unreadable keys
         raise Stop(Code.USAGE, str(error)) from error
     try:

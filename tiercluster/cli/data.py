@@ -175,12 +175,24 @@ def _item_document(key: str, item: ItemLike) -> dict[str, Any]:
     metavar="S",
     help="Time to live: seconds, or a duration such as 10m, 2h or 7d. [default: no expiry]",
 )
+@click.option(
+    "--persist/--no-persist",
+    default=None,
+    help="Whether the value survives a crash of all its nodes. "
+    "[default: only above 8 MiB, or with --local]",
+)
 @namespace_flag
 @deadline_flag
 @reach_cluster
 @click.pass_context
 def set_(
-    ctx: click.Context, key: str, value: str, ttl: float | None, namespace: str, timeout: float
+    ctx: click.Context,
+    key: str,
+    value: str,
+    ttl: float | None,
+    persist: bool | None,
+    namespace: str,
+    timeout: float,
 ) -> None:
     """Store VALUE under KEY. Use `-` to read the value from stdin.
 
@@ -197,20 +209,22 @@ def set_(
     content = sys.stdin.buffer.read(MAX_VALUE_BYTES + 1) if value == "-" else os.fsencode(value)
     with open_client(invocation_of(ctx), namespace, timeout) as client:
         if len(content) > MAX_VALUE_BYTES:
-            _stream_in(client, key, content, ttl)
-        elif not client.set(key, _text_or_bytes(content), ttl=ttl):
+            _stream_in(client, key, content, ttl, persist)
+        elif not client.set(key, _text_or_bytes(content), ttl=ttl, persist=persist):
             raise Stop(
                 Code.FAILED, f"{key} was not stored: no tier on its owner can accept it right now"
             )
 
 
-def _stream_in(client: ClientLike, key: str, start: bytes, ttl: float | None) -> None:
+def _stream_in(
+    client: ClientLike, key: str, start: bytes, ttl: float | None, persist: bool | None
+) -> None:
     """``start`` has been read from stdin already. An endless input ends with ValueTooLarge."""
     stdin, size_bytes = sys.stdin.buffer, 0
     with suppress(OSError):
         if S_ISREG((stat := os.fstat(stdin.fileno())).st_mode):
             size_bytes = len(start) + max(stat.st_size - stdin.tell(), 0)
-    with client.open(key, "wb", ttl, size=size_bytes) as file:
+    with client.open(key, "wb", ttl, size=size_bytes, persist=persist) as file:
         pieces = chain((start,), iter(partial(stdin.read, PIECE_BYTES), b""))
         _copy(pieces, file.write, size_bytes, is_shown=True)
 

@@ -88,12 +88,20 @@ class ClientLike(Protocol):
 
     def get_many(self, keys: list[str]) -> dict[str, Any]: ...
 
-    def set(self, key: str, value: Any, ttl: float | None = None) -> bool: ...
+    def set(
+        self, key: str, value: Any, ttl: float | None = None, *, persist: bool | None = None
+    ) -> bool: ...
 
     def set_many(self, mapping: dict[str, Any], ttl: float | None = None) -> list[str]: ...
 
     def open(
-        self, key: str, mode: str = "rb", ttl: float | None = None, *, size: int = 0
+        self,
+        key: str,
+        mode: str = "rb",
+        ttl: float | None = None,
+        *,
+        size: int = 0,
+        persist: bool | None = None,
     ) -> BufferedIOBase: ...
 
     def delete(self, key: str) -> bool: ...
@@ -125,12 +133,14 @@ ClientMaker = Callable[["Invocation", str, float], AbstractContextManager[Client
 
 @dataclass(frozen=True, slots=True)
 class Invocation:
-    """``make_admin`` and ``make_client`` are None except in tests."""
+    """``make_admin`` and ``make_client`` are None except in tests. ``local``: the directory of
+    --local."""
 
     cluster: str = DEFAULT_CLUSTER
     credentials: Path | None = None
     make_admin: AdminMaker | None = None
     make_client: ClientMaker | None = None
+    local: Path | None = None
 
     @property
     def addresses(self) -> tuple[str, ...]:
@@ -155,6 +165,7 @@ def invocation_of(ctx: click.Context) -> Invocation:
         join_local = import_module("tiercluster.cli.connections").join_local  # not for --help
         joined = ctx.with_resource(join_local(directory))
         ctx.meta[CLUSTER_META], ctx.meta[CREDENTIALS_META] = joined
+        ctx.obj = invocation = replace(invocation, local=directory)
     return invocation.at(ctx.meta.get(CLUSTER_META), ctx.meta.get(CREDENTIALS_META))
 
 

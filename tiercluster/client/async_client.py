@@ -129,15 +129,23 @@ class AsyncClient(Handle[Loops]):
         *,
         tags: Iterable[Key] = (),
         cost: float | timedelta | None = None,
+        persist: bool | None = None,
     ) -> bool:
         """Store a value, replacing any previous value of the key. See `Client.set`."""
-        return await self._run_or_miss(self._api.set(key, value, ttl, tags, cost), False)
+        return await self._run_or_miss(self._api.set(key, value, ttl, tags, cost, persist), False)
 
     async def set_many(
-        self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+        self,
+        mapping: Mapping[Any, Any],
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        persist: bool | None = None,
     ) -> list[Any]:
         """Store several values. The call is not atomic. See `Client.set_many`."""
-        return await self._run_or_miss(self._api.set_many(mapping, ttl, tags), list(mapping))
+        return await self._run_or_miss(
+            self._api.set_many(mapping, ttl, tags, persist), list(mapping)
+        )
 
     async def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete a key. See `Client.delete`."""
@@ -163,44 +171,75 @@ class AsyncClient(Handle[Loops]):
         *,
         tags: Iterable[Key] = (),
         size: int = 0,
+        persist: bool | None = None,
     ) -> AsyncFile:
         """Open a ``bytes`` value as a binary file, to stream it in a bounded amount of memory.
 
         Use it as ``async with await cache.open(key) as file``. See `Client.open`."""
-        opened = await self._run(open_file(self._api, key, mode, ttl, tags, size))
+        opened = await self._run(open_file(self._api, key, mode, ttl, tags, size, persist))
         return AsyncFile(self._run, opened)
 
     # --- atomic operations: they always raise ---------------------------------------------------
 
     async def add(
-        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+        self,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        persist: bool | None = None,
     ) -> bool:
         """Atomically store a value only if the key does not exist. See `Client.add`."""
-        return await self._run(self._api.add(key, value, ttl, tags))
+        return await self._run(self._api.add(key, value, ttl, tags, persist))
 
-    async def replace(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
+    async def replace(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, persist: bool | None = None
+    ) -> bool:
         """Atomically store a value only if the key already exists. See `Client.replace`."""
-        return await self._run(self._api.stored_once(Mode.REPLACE, key, value, ttl))
+        return await self._run(
+            self._api.stored_once(Mode.REPLACE, key, value, ttl, persist=persist)
+        )
 
-    async def cas(self, key: Key, value: Any, version: int, ttl: TTL | Default = DEFAULT) -> bool:
+    async def cas(
+        self,
+        key: Key,
+        value: Any,
+        version: int,
+        ttl: TTL | Default = DEFAULT,
+        *,
+        persist: bool | None = None,
+    ) -> bool:
         """Compare and set: store a value only if the key has not changed since `gets`.
 
         See `Client.cas`."""
-        return await self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version))
+        return await self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version, persist))
 
     async def incr(
-        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+        self,
+        key: Key,
+        delta: int = 1,
+        *,
+        initial: int | None = None,
+        ttl: TTL | Default = DEFAULT,
+        persist: bool | None = None,
     ) -> int:
         """Atomically add to a 64-bit counter, and return its new value. See `Client.incr`."""
-        return await self._run(self._api.incr(key, delta, initial, ttl))
+        return await self._run(self._api.incr(key, delta, initial, ttl, persist))
 
     async def decr(
-        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+        self,
+        key: Key,
+        delta: int = 1,
+        *,
+        initial: int | None = None,
+        ttl: TTL | Default = DEFAULT,
+        persist: bool | None = None,
     ) -> int:
         """Atomically subtract from a 64-bit counter, and return its new value.
 
         See `Client.decr`."""
-        return await self._run(self._api.incr(key, -delta, initial, ttl))
+        return await self._run(self._api.incr(key, -delta, initial, ttl, persist))
 
     async def get_or_set(
         self,
@@ -210,12 +249,13 @@ class AsyncClient(Handle[Loops]):
         *,
         lock: bool | float | None = None,
         tags: Iterable[Key] = (),
+        persist: bool | None = None,
     ) -> Any:
         """Return the value of a key. On a miss, compute the value, store it and return it.
 
         ``default`` may also be a coroutine function. A background thread renews the lock, even
         while the event loop is blocked. See `Client.get_or_set`."""
-        return await self._run(get_or_set(self._api, key, default, ttl, lock, tags))
+        return await self._run(get_or_set(self._api, key, default, ttl, lock, tags, persist))
 
     # --- the whole namespace --------------------------------------------------------------------
 
@@ -265,6 +305,7 @@ class AsyncClient(Handle[Loops]):
         jitter: float = 0.0,
         stale: float = 0.0,
         early: float = 0.0,
+        persist: bool | None = None,
     ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
     def cached(
         self,
@@ -281,13 +322,14 @@ class AsyncClient(Handle[Loops]):
         jitter: float = 0.0,
         stale: float = 0.0,
         early: float = 0.0,
+        persist: bool | None = None,
     ) -> Any:
         """Return a decorator that caches a coroutine function's results in the cluster.
 
         See `Client.cached`."""
         bare, ttl = function_and_ttl(first, ttl)
         fresh = Freshness(jitter, stale, early)
-        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
+        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version, persist)
 
         def decorate(function: Callable[P, Awaitable[T]]) -> AsyncCachedFunction[P, T]:
             return AsyncCachedFunction(self, function, caching)

@@ -70,6 +70,9 @@ class Client(Handle[Pool]):
             that are read. Later reads ask the cluster only whether the copy is current, and map it.
             All processes of a user can share the directory. If it fails, reads go to the cluster.
         disk_cache_size: The most that those copies may take, in bytes or as a string.
+        persist: Whether values survive a crash of all their nodes, unless a call or a cached
+            function says otherwise. With None, large values do, and those that took a second or
+            more to compute.
         credentials: A credentials directory created by ``tiercluster keygen``.
         keys: An alias for ``credentials``.
 
@@ -189,6 +192,7 @@ class Client(Handle[Pool]):
         *,
         tags: Iterable[Key] = (),
         cost: float | timedelta | None = None,
+        persist: bool | None = None,
     ) -> bool:
         """Store a value, replacing any previous value of the key.
 
@@ -200,7 +204,9 @@ class Client(Handle[Pool]):
             tags: Up to 32 tags. `invalidate_tag` on any of them invalidates the value.
             cost: How long the value took to compute, in seconds or as a timedelta. A full disk
                 keeps the large values that save the most time per byte, and admits every small
-                value that took 0.1 s or more.
+                value that took 0.1 s or more. From 1 s on, a value is persistent by default.
+            persist: Whether the value survives a crash of all its nodes. None leaves that to the
+                client's ``persist``. Changing or deleting a persistent value waits for a disk.
 
         Returns:
             True if the value was stored. False if no tier could take it, or if the cluster failed
@@ -210,10 +216,15 @@ class Client(Handle[Pool]):
             CannotWrite: The serializer cannot store the value.
             ValueTooLarge: The value is larger than the cluster's disks can hold.
         """
-        return self._run_or_miss(self._api.set(key, value, ttl, tags, cost), False)
+        return self._run_or_miss(self._api.set(key, value, ttl, tags, cost, persist), False)
 
     def set_many(
-        self, mapping: Mapping[Any, Any], ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+        self,
+        mapping: Mapping[Any, Any],
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        persist: bool | None = None,
     ) -> list[Any]:
         """Store several values. The call is not atomic.
 
@@ -222,6 +233,7 @@ class Client(Handle[Pool]):
             ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
                 client's ``default_ttl``.
             tags: Tags for each of the values, as for `set`.
+            persist: Whether the values survive a crash, as for `set`.
 
         Returns:
             The keys that were **not** stored, so an empty list means success. If the cluster failed
@@ -231,7 +243,7 @@ class Client(Handle[Pool]):
             CannotWrite: The serializer cannot store one of the values.
             ValueTooLarge: A value is larger than the cluster's disks can hold.
         """
-        return self._run_or_miss(self._api.set_many(mapping, ttl, tags), list(mapping))
+        return self._run_or_miss(self._api.set_many(mapping, ttl, tags, persist), list(mapping))
 
     def delete(self, key: Key, *, version: int | None = None) -> bool:
         """Delete a key.
@@ -294,6 +306,7 @@ class Client(Handle[Pool]):
         *,
         tags: Iterable[Key] = (),
         size: int = 0,
+        persist: bool | None = None,
     ) -> io.BufferedIOBase:
         """Open a ``bytes`` value as a binary file, to stream it in a bounded amount of memory.
 
@@ -311,18 +324,27 @@ class Client(Handle[Pool]):
             tags: When writing, the tags, as for `set`.
             size: When writing, the expected size in bytes, if known. A value that is too large is
                 then rejected before any data is sent.
+            persist: When writing, whether the value survives a crash, as for `set`.
 
         Raises:
             KeyError: The key to read does not exist.
             SerializationError: The value to read is not ``bytes``.
             ValueTooLarge: ``size`` is more than the cluster's disks can hold.
         """
-        return as_file(self._run, self._run(open_file(self._api, key, mode, ttl, tags, size)))
+        return as_file(
+            self._run, self._run(open_file(self._api, key, mode, ttl, tags, size, persist))
+        )
 
     # --- atomic operations: they always raise ---------------------------------------------------
 
     def add(
-        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, tags: Iterable[Key] = ()
+        self,
+        key: Key,
+        value: Any,
+        ttl: TTL | Default = DEFAULT,
+        *,
+        tags: Iterable[Key] = (),
+        persist: bool | None = None,
     ) -> bool:
         """Atomically store a value only if the key does not exist.
 
@@ -334,14 +356,17 @@ class Client(Handle[Pool]):
             ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
                 client's ``default_ttl``.
             tags: Tags for the value, as for `set`.
+            persist: Whether the value survives a crash, as for `set`.
 
         Returns:
             True if the value was stored, False if the key already exists. A value whose tag was
             invalidated does not count as existing.
         """
-        return self._run(self._api.add(key, value, ttl, tags))
+        return self._run(self._api.add(key, value, ttl, tags, persist))
 
-    def replace(self, key: Key, value: Any, ttl: TTL | Default = DEFAULT) -> bool:
+    def replace(
+        self, key: Key, value: Any, ttl: TTL | Default = DEFAULT, *, persist: bool | None = None
+    ) -> bool:
         """Atomically store a value only if the key already exists.
 
         Cluster failures are raised even with ``on_error="miss"``.
@@ -351,13 +376,22 @@ class Client(Handle[Pool]):
             value: The value to store.
             ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
                 client's ``default_ttl``.
+            persist: Whether the value survives a crash, as for `set`.
 
         Returns:
             True if the value was stored, False if the key does not exist.
         """
-        return self._run(self._api.stored_once(Mode.REPLACE, key, value, ttl))
+        return self._run(self._api.stored_once(Mode.REPLACE, key, value, ttl, persist=persist))
 
-    def cas(self, key: Key, value: Any, version: int, ttl: TTL | Default = DEFAULT) -> bool:
+    def cas(
+        self,
+        key: Key,
+        value: Any,
+        version: int,
+        ttl: TTL | Default = DEFAULT,
+        *,
+        persist: bool | None = None,
+    ) -> bool:
         """Compare and set: store a value only if the key has not changed since `gets`.
 
         Cluster failures are raised even with ``on_error="miss"``.
@@ -368,14 +402,21 @@ class Client(Handle[Pool]):
             version: The version that `gets` returned.
             ttl: Time to live, in seconds or as a timedelta. None never expires; the default is the
                 client's ``default_ttl``.
+            persist: Whether the value survives a crash, as for `set`.
 
         Returns:
             True if the value was stored, False if the key has another version or does not exist.
         """
-        return self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version))
+        return self._run(self._api.stored_once(Mode.CAS, key, value, ttl, version, persist))
 
     def incr(
-        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+        self,
+        key: Key,
+        delta: int = 1,
+        *,
+        initial: int | None = None,
+        ttl: TTL | Default = DEFAULT,
+        persist: bool | None = None,
     ) -> int:
         """Atomically add to a 64-bit counter, and return its new value.
 
@@ -387,15 +428,23 @@ class Client(Handle[Pool]):
             initial: The value that a missing counter starts from, before ``delta`` is applied.
             ttl: The time to live of a new counter, as for `set`. An existing counter keeps its own;
                 use `touch` to change it.
+            persist: Whether to make the counter survive a crash, as for `set`. A counter that is
+                persistent stays so.
 
         Raises:
             KeyError: The counter does not exist and ``initial`` is None.
             SerializationError: The value is not an integer, has tags, or would overflow.
         """
-        return self._run(self._api.incr(key, delta, initial, ttl))
+        return self._run(self._api.incr(key, delta, initial, ttl, persist))
 
     def decr(
-        self, key: Key, delta: int = 1, *, initial: int | None = None, ttl: TTL | Default = DEFAULT
+        self,
+        key: Key,
+        delta: int = 1,
+        *,
+        initial: int | None = None,
+        ttl: TTL | Default = DEFAULT,
+        persist: bool | None = None,
     ) -> int:
         """Atomically subtract from a 64-bit counter, and return its new value.
 
@@ -407,12 +456,14 @@ class Client(Handle[Pool]):
             initial: The value that a missing counter starts from, before ``delta`` is applied.
             ttl: The time to live of a new counter, as for `set`. An existing counter keeps its own;
                 use `touch` to change it.
+            persist: Whether to make the counter survive a crash, as for `set`. A counter that is
+                persistent stays so.
 
         Raises:
             KeyError: The counter does not exist and ``initial`` is None.
             SerializationError: The value is not an integer, has tags, or would overflow.
         """
-        return self._run(self._api.incr(key, -delta, initial, ttl))
+        return self._run(self._api.incr(key, -delta, initial, ttl, persist))
 
     def get_or_set(
         self,
@@ -422,6 +473,7 @@ class Client(Handle[Pool]):
         *,
         lock: bool | float | None = None,
         tags: Iterable[Key] = (),
+        persist: bool | None = None,
     ) -> Any:
         """Return the value of a key. On a miss, compute the value, store it and return it.
 
@@ -437,8 +489,9 @@ class Client(Handle[Pool]):
                 and another caller takes over after that time. With a number and
                 ``on_error="miss"``, no caller waits longer than that time plus ``timeout``.
             tags: Tags for the stored value, as for `set`.
+            persist: Whether the value survives a crash, as for `set`.
         """
-        return self._run(get_or_set(self._api, key, default, ttl, lock, tags))
+        return self._run(get_or_set(self._api, key, default, ttl, lock, tags, persist))
 
     # --- the whole namespace --------------------------------------------------------------------
 
@@ -531,6 +584,7 @@ class Client(Handle[Pool]):
         jitter: float = 0.0,
         stale: float = 0.0,
         early: float = 0.0,
+        persist: bool | None = None,
     ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]: ...
     def cached(
         self,
@@ -547,6 +601,7 @@ class Client(Handle[Pool]):
         jitter: float = 0.0,
         stale: float = 0.0,
         early: float = 0.0,
+        persist: bool | None = None,
     ) -> Any:
         """Return a decorator that caches a function's results in the cluster.
 
@@ -573,6 +628,8 @@ class Client(Handle[Pool]):
             early: Recompute a result shortly before it expires, at a random time that depends on
                 how long it took to compute (XFetch). 0 turns this off, 1 is the usual value, and
                 higher values recompute earlier.
+            persist: Whether results survive a crash. None leaves that to the client's ``persist``,
+                which by default keeps large results and those that took a second or more.
 
         Raises:
             TypeError: The decorated function is a generator or a coroutine function. For coroutine
@@ -581,7 +638,7 @@ class Client(Handle[Pool]):
 
         bare, ttl = function_and_ttl(first, ttl)
         fresh = Freshness(jitter, stale, early)
-        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version)
+        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version, persist)
 
         def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
             return CachedFunction(self, function, caching)

@@ -57,13 +57,22 @@ class Handle(StandsFor, Generic[C]):
         near_cache: int = 0,
         disk_cache: str | os.PathLike[str] | None = None,
         disk_cache_size: int | str = DEFAULT_DISK_CACHE_SIZE,
+        persist: bool | None = None,
         credentials: str | os.PathLike[str] | None = None,
         keys: str | os.PathLike[str] | None = None,
     ) -> None:
         path = one_directory("credentials and keys", credentials, keys)
         on_disk = disk_cache_options(disk_cache, disk_cache_size)
         options = make_options(
-            nodes, namespace, default_ttl, serializer, timeout, on_error, near_cache, on_disk
+            nodes,
+            namespace,
+            default_ttl,
+            serializer,
+            timeout,
+            on_error,
+            near_cache,
+            on_disk,
+            persist,
         )
         curve = self._load_keys(path) if path is not None else None
         near = (
@@ -116,6 +125,7 @@ class Handle(StandsFor, Generic[C]):
             "timeout": options.timeout,
             "on_error": "miss" if options.swallows else "raise",
             "near_cache": options.near_cache,
+            "persist": options.persist,
             "credentials": keys and keys.directory,
         }
         if on_disk := options.disk_cache:
@@ -142,8 +152,8 @@ class Handle(StandsFor, Generic[C]):
         ``TIERCLUSTER_CLUSTER`` sets ``nodes``. ``TIERCLUSTER_NAMESPACE``,
         ``TIERCLUSTER_DEFAULT_TTL``, ``TIERCLUSTER_SERIALIZER``, ``TIERCLUSTER_TIMEOUT``,
         ``TIERCLUSTER_ON_ERROR``, ``TIERCLUSTER_NEAR_CACHE``, ``TIERCLUSTER_DISK_CACHE``,
-        ``TIERCLUSTER_DISK_CACHE_SIZE`` and ``TIERCLUSTER_CREDENTIALS`` set the arguments of the
-        same names. All are optional.
+        ``TIERCLUSTER_DISK_CACHE_SIZE``, ``TIERCLUSTER_PERSIST`` and ``TIERCLUSTER_CREDENTIALS`` set
+        the arguments of the same names. All are optional.
 
         Args:
             **defaults: Arguments of `Client`, for those that no variable sets.

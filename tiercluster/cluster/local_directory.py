@@ -38,6 +38,7 @@ from .net.curve_keys import CLIENT, SERVER, CurveKeys, load_client_keys, make_ke
 
 DATA, COPIES = "data", "copies"
 PARTS = f"{DATA}/cold"
+NODE_ID = "local"  # also the name of its cluster
 START_S = 120.0  # for a node to start, or to save its entries and stop
 MAX_TEXT_BYTES = 64 * 1024  # that are read of a file
 SPARE_PARENT = Path("/var/tmp")
@@ -113,8 +114,8 @@ class LockFile:
 
 @dataclass(frozen=True, slots=True)
 class Serving:
-    """What a node tells about itself. ``network``: see `this_network`; ``sizes``: bytes, by tier;
-    ``began_empty``: the node before it did not save its entries."""
+    """What a node tells about itself. ``network``: see `this_network`; ``sizes``: bytes, by
+    tier."""
 
     address: str
     pid: int
@@ -123,7 +124,6 @@ class Serving:
     host: str
     network: str
     sizes: Mapping[str, int]
-    began_empty: bool
 
     @classmethod
     def read(cls, file: LockFile) -> Serving | None:

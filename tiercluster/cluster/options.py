@@ -16,7 +16,7 @@ from tiercluster.common.credentials import directory_in
 from tiercluster.common.units import size_argument
 from tiercluster.values.keys import encode_namespace
 from tiercluster.values.numbers import integer
-from tiercluster.values.serialization import TTL, Serializer, ValueCodec, seconds
+from tiercluster.values.serialization import TTL, Serializer, ValueCodec, checked_persist, seconds
 
 DEFAULT_NODES = "127.0.0.1:7701"
 DEFAULT_PORT = 7701
@@ -34,6 +34,7 @@ _ENVIRONMENT = {
     "TIERCLUSTER_NEAR_CACHE": "near_cache",
     "TIERCLUSTER_DISK_CACHE": "disk_cache",
     "TIERCLUSTER_DISK_CACHE_SIZE": "disk_cache_size",
+    "TIERCLUSTER_PERSIST": "persist",
 }
 
 
@@ -59,6 +60,7 @@ class Options:
     near_cache: int = 0  # entries
     serializer: str | Serializer = field(default="cbor", repr=False)  # as it was given
     disk_cache: DiskCacheOptions | None = None
+    persist: bool | None = None
 
 
 def make_options(
@@ -70,6 +72,7 @@ def make_options(
     on_error: str,
     near_cache: int,
     disk_cache: DiskCacheOptions | None = None,
+    persist: bool | None = None,
 ) -> Options:
     """Check the arguments; ValueError or TypeError says which one is wrong, and why."""
     if on_error not in ("raise", "miss"):
@@ -84,6 +87,7 @@ def make_options(
         near_cache=integer("near_cache", near_cache, 0, MAX_ENTRIES),
         serializer=serializer,
         disk_cache=disk_cache,
+        persist=checked_persist(persist),
     )
 
 
@@ -126,6 +130,7 @@ def _address(text: str) -> str:
     return join(*split(text.strip(), DEFAULT_PORT))
 
 
+_PERSIST = {"true": True, "1": True, "false": False, "0": False, "none": None, "": None}
 _PARSERS: dict[str, Callable[[str], Any]] = {
     "default_ttl": lambda text: None if text.lower() in ("", "none") else float(text),
     "serializer": str,
@@ -134,6 +139,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
     "near_cache": int,
     "disk_cache": str,
     "disk_cache_size": str,
+    "persist": lambda text: _PERSIST[text.lower()],
     "credentials": str,
     "keys": str,
 }
@@ -142,7 +148,7 @@ _PARSERS: dict[str, Callable[[str], Any]] = {
 def _parsed(name: str, text: str) -> Any:
     try:
         return _PARSERS.get(name, str)(text)
-    except ValueError:
+    except (ValueError, KeyError):
         raise ValueError(f"{name} cannot be {text!r}") from None
 
 

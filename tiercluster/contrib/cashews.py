@@ -226,7 +226,7 @@ class TierclusterBackend(Backend):
     # --- locks ----------------------------------------------------------------------------------
 
     async def set_lock(self, key: str, value: str, expire: float) -> bool:
-        return await self._try(self._client.add(fit(key), [value], expire), False)
+        return await self._try(self._client.add(fit(key), [value], expire, persist=False), False)
 
     async def is_locked(self, key: str, wait: float | None = None, step: float = 0.1) -> bool:
         left = wait or 0.0

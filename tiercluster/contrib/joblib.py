@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 import io
 import json
+import math
 import warnings
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,6 +20,7 @@ from joblib import memory
 from joblib._store_backends import CacheWarning, StoreBackendBase
 
 from tiercluster import Client
+from tiercluster.client.setup import api_of
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.fingerprints import fingerprint
 from tiercluster.memoize.single_flight import single_flight_lock
@@ -42,6 +44,7 @@ class TierclusterMemory(joblib.Memory):
         compress: As for ``joblib.Memory``.
         verbose: As for ``joblib.Memory``.
         **options: Any argument of `Client`, ``url`` and ``hmac_key``. ``timeout`` defaults to 10 s.
+            All results are persistent, unless the client has ``persist=False``.
 
     Raises:
         ValueError: An argument has an invalid value.
@@ -135,12 +138,16 @@ class ResultStore:
 
     def __init__(self, client: Client, lock: bool | float | None, compress: object) -> None:
         self._client, self._lock, self._compress = client, lock, compress
+        # Users of joblib expect every result to last, so each counts as costly.
+        self._persist = api_of(client).persists(None, cost_s=math.inf)
         self.location = f"tiercluster:{client.namespace}"
 
     def once(self, call_id: CallId, load: Callable[[], object]) -> None:
         """Call ``load``, which stores a result and returns its metadata, or wait for another."""
         key = _key(call_id, METADATA)
-        self._client.get_or_set(key, lambda: json.dumps(load()).encode(), lock=self._lock)
+        self._client.get_or_set(
+            key, lambda: json.dumps(load()).encode(), lock=self._lock, persist=self._persist
+        )
 
     def find(self, call_id: CallId) -> dict[str, Any]:
         """The metadata of a result that is there, else {}. Metadata that has outlived its output is
@@ -161,7 +168,9 @@ class ResultStore:
     def dump_item(self, call_id: CallId, item: object, **_: object) -> None:
         try:
             joblib.dump(item, pickled := io.BytesIO(), compress=self._compress)
-            if not self._client.set(_key(call_id, OUTPUT), pickled.getvalue()):
+            if not self._client.set(
+                _key(call_id, OUTPUT), pickled.getvalue(), persist=self._persist
+            ):
                 warnings.warn("the cluster did not store the result", CacheWarning, stacklevel=2)
         except Exception as error:  # noqa: BLE001 - pickle raises anything; the result is returned
             with suppress(TierclusterError):  # or an older one would get the new metadata
@@ -173,7 +182,9 @@ class ResultStore:
 
     def store_metadata(self, call_id: CallId, metadata: dict[str, Any]) -> None:
         with suppress(TierclusterError):  # the caller must get its result
-            self._client.set(_key(call_id, METADATA), json.dumps(metadata).encode())
+            self._client.set(
+                _key(call_id, METADATA), json.dumps(metadata).encode(), persist=self._persist
+            )
 
     def clear_item(self, call_id: CallId) -> None:
         self._client.delete_many([_key(call_id, METADATA), _key(call_id, OUTPUT)])

@@ -153,7 +153,7 @@ def _arguments(uri: str, options: dict[str, Any]) -> dict[str, Any]:
     arguments = client_arguments(given, "limits", "cbor")
     if prefix := options.get("key_prefix"):
         arguments["namespace"] += f":{prefix}"
-    return arguments
+    return arguments | {"persist": False}  # or each hit would wait for a disk
 
 
 # --- counters -----------------------------------------------------------------------------------

@@ -15,7 +15,7 @@ from tiercluster.cluster.session.operations import GetOp
 from tiercluster.cluster.session.steps import Compute, Pause, Procedure
 from tiercluster.errors import CannotWrite, SerializationError, TierclusterError, Unavailable
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import NO_METADATA, TTL, Large, Metadata, checked_tags, seal
+from tiercluster.values.serialization import NO_METADATA, TTL, Large, Metadata, checked_tags
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -78,7 +78,7 @@ def update(api: Api, key: str, change: Callable[[Draft], T]) -> Procedure[T]:
 
 
 def move(api: Api, old: str, new: str) -> Procedure[bool]:
-    """Move a value to another key, with its TTL and its tags; False if it is absent."""
+    """Move a value to another key, with its TTL, tags and persistence; False if it is absent."""
     whole = yield from api.or_miss(_whole(api, old), None)
     if whole is None:
         return False
@@ -91,8 +91,10 @@ def move(api: Api, old: str, new: str) -> Procedure[bool]:
 def _whole(api: Api, key: str) -> Procedure[tuple[Any, TTL, Metadata] | None]:
     read = GetOp((api.space.encode_key(key),), meta=True)
     metadata = yield from api.fetch(read)
-    found = read.found(0)
-    return found and (read.value(api.values, None), found.ttl, metadata.get(0, NO_METADATA))
+    if (found := read.found(0)) is None:
+        return None
+    kept = metadata.get(0, NO_METADATA)._replace(persist=found.is_persistent)
+    return read.value(api.values, None), found.ttl, kept
 
 
 # --- storing without overwriting ------------------------------------------------------------------
@@ -135,15 +137,13 @@ def get_or_add(api: Api, key: str, compute: Any, ttl: TTL, tags: Iterable[Key]) 
     if (found := (yield from api.cached(encoded_key))) is not None:
         return found.value
     # Read the tags first, so that an invalidation during the computation affects the value.
-    metadata = yield from api.best_effort(api.tags.metadata(tags), None)
+    metadata = yield from api.best_effort(api.metadata(tags), None)
     value = (yield Compute(compute)) if callable(compute) else compute
     try:
-        if metadata is not None and not (
-            yield from _add(
-                api, encoded_key, *seal(*api.values.encode(value, encoded_key), metadata), ttl
-            )
-        ):
-            found = yield from api.cached(encoded_key)
+        if metadata is not None:
+            entry = yield from api.prepare(*api.values.encode(value, encoded_key), metadata)
+            if not (yield from _add(api, encoded_key, *entry, ttl)):
+                found = yield from api.cached(encoded_key)
     except CannotWrite:
         raise
     except TierclusterError as error:

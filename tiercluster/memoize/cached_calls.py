@@ -37,6 +37,7 @@ from tiercluster.values.serialization import (
     TTL,
     Default,
     Metadata,
+    checked_persist,
     claim_placeholder,
     is_claim,
 )
@@ -83,6 +84,7 @@ class Caching:
     tags: Sequence[str]
     lock: bool | float | None
     version: Version = None
+    persist: bool | None = None
 
     def allows(self, value: Any) -> bool:
         """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""
@@ -157,6 +159,7 @@ class CachedCalls:
         self._api, self._function, self._caching = api, function, caching
         self._ttl_s = api.ttl_of(caching.ttl)
         self._lock = single_flight_lock(caching.lock)
+        checked_persist(caching.persist)
         self._keys = FunctionKeys(function, caching.key, caching.tags, caching.version)
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
@@ -244,6 +247,7 @@ class CachedCalls:
             self._keys.tags(args, kwargs),
             lambda value: self._may_store(key, value, is_key_unchanged=is_key_unchanged),
             caching.fresh.early > 0,
+            caching.persist,
         )
 
     def _may_store(self, key: Key, value: Any, *, is_key_unchanged: bool) -> bool:

@@ -38,11 +38,11 @@ from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, LockLost, NoQuorum, TierclusterError, Unavailable
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import (
-    NO_METADATA,
     RAW_FLAGS,
     TTL,
     Default,
     Metadata,
+    checked_persist,
     checked_tags,
 )
 
@@ -102,16 +102,19 @@ def get_or_set(
     ttl: TTL | Default,
     lock: bool | float | None,
     tags: Iterable[Key] = (),
+    persist: bool | None = None,
 ) -> Procedure[Any]:
     """Return the value of a key; on a miss, compute and store it. This implements
     `Client.get_or_set`. ValueError for an invalid ``lock``."""
     encoded_key, flight_lock = api.space.encode_key(key), single_flight_lock(lock)
     api.ttl_of(ttl)  # raises for an invalid TTL before the value is computed
+    checked_persist(persist)
     tags, deadline = checked_tags(tags), first_read_deadline(api)
     found = yield from api.cached(encoded_key)
     if found is not None:
         return found.value
-    return (yield from load_missing(Loader(api, key, compute, ttl, tags), flight_lock, deadline))
+    loader = Loader(api, key, compute, ttl, tags, persist=persist)
+    return (yield from load_missing(loader, flight_lock, deadline))
 
 
 def first_read_deadline(api: Api) -> float:
@@ -150,13 +153,15 @@ class Loader:
         tags: Sequence[Key] = (),
         allows: Callable[[Any], bool] = lambda _: True,
         records_cost: bool = False,
+        persist: bool | None = None,
     ) -> None:
         """``compute``: a function without arguments, or the value itself. ``allows``: decides
         whether a value is cached. ``records_cost``: store the duration of the computation with the
         value, for early renewal."""
         self.api, self.encoded_key, self.is_stored = api, api.space.encode_key(key), False
         self._key, self._compute, self._ttl, self._tags = key, compute, ttl, tags
-        self._allows, self._records_cost = allows, records_cost
+        self._allows = allows
+        self._given = Metadata(keeps_cost=records_cost, is_optional=True, persist=persist)
         self.relies_on: list[bytes] = []
 
     def value(self) -> Procedure[Any]:
@@ -165,7 +170,7 @@ class Loader:
         # 1. We read the old price from the database.
         # 2. Another client changes the price, and invalidates its tag.
         # 3. We read the tag's new token, and store the old price with it, as valid.
-        metadata = (yield from self._metadata()) if self._tags else NO_METADATA
+        metadata = (yield from self._metadata()) if self._tags else self._given
         self.is_unprepared = metadata is None
         if metadata is not None:
             self.relies_on += self.api.tags.encode_keys(tag for tag, _ in metadata.tokens)
@@ -177,7 +182,7 @@ class Loader:
         )
         cost_s = monotonic() - began
         if metadata is not None and self._allows(value):
-            metadata = Metadata(metadata.tokens, cost_s, self._records_cost, is_optional=True)
+            metadata = metadata._replace(cost_s=cost_s)
             self.is_stored = yield from self.api.best_effort(
                 self._store_with_retries(value, metadata, cost_s), False
             )
@@ -227,7 +232,7 @@ class Loader:
 
     def _metadata(self) -> Procedure[Metadata | None]:
         """Fetch the current tokens of the tags. None if that fails: the value cannot be cached."""
-        metadata = self.api.tags.metadata(self._tags)
+        metadata = self.api.metadata(self._tags, self._given)
         return (yield from self.api.best_effort(metadata, None))
 
 

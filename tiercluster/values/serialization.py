@@ -448,18 +448,22 @@ Tokens = tuple[tuple[bytes, bytes], ...]  # the id of each tag, and the token it
 
 
 class Metadata(NamedTuple):
-    """What goes with a value. The last two fields guide its write, and are not stored.
+    """What goes with a value. Only the first two fields are stored; the others guide its write.
 
     Attributes:
         cost_s: How long it took to make the value, 0 if unknown.
         keeps_cost: Readers need ``cost_s``, so it is worth an envelope. Else it guides eviction.
         is_optional: The writer can do without caching the value, so a full disk may refuse it.
+        persist: That argument of the call or the cached function.
+        has_persistent_tokens: All of ``tokens`` are known to be persistent.
     """
 
     tokens: Tokens = ()
     cost_s: float = 0.0
     keeps_cost: bool = True
     is_optional: bool = False
+    persist: bool | None = None
+    has_persistent_tokens: bool = False
 
     @property
     def is_costly(self) -> bool:
@@ -542,6 +546,13 @@ def with_cost(cost: float | timedelta) -> Metadata:
     if not cost_s >= 0:
         raise ValueError(f"cost must be 0 or more seconds, not {cost!r}")
     return Metadata(cost_s=float(min(cost_s, MAX_COST_S)), keeps_cost=False)
+
+
+def checked_persist(persist: object) -> bool | None:
+    """TypeError unless this is a valid ``persist`` argument."""
+    if persist is None or isinstance(persist, bool):
+        return persist
+    raise TypeError(f"persist must be True, False or None, not {persist!r}")
 
 
 def is_manifest(data: bytes, flags: int) -> bool:

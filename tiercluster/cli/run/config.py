@@ -49,6 +49,7 @@ OTHER_ENV = frozenset(
         "NEAR_CACHE",
         "DISK_CACHE",
         "DISK_CACHE_SIZE",
+        "PERSIST",
         "ON_ERROR",
         "SERIALIZER",
         "TIMEOUT",

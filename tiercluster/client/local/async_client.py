@@ -38,6 +38,9 @@ class AsyncLocalClient(LocalHandle, AsyncClient):
         return self
 
     async def _carry_out(self, step: Step) -> Any:
-        if isinstance(step, Operation) and not self._node.is_joined:
-            await self._run(self._join_for(step))
+        if isinstance(step, Operation):
+            if not (node := self._node).is_joined:
+                await self._run(self._join_for(step))
+            if step.is_write:
+                node.note_write()
         return await super()._carry_out(step)

@@ -13,7 +13,7 @@ from tiercluster.cluster.local_directory import LocalDirectory
 from tiercluster.cluster.net.curve_keys import CurveKeys
 from tiercluster.cluster.options import Options
 from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Procedure, Step, run
+from tiercluster.cluster.session.steps import FileWork, Procedure, Step, run
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import Unavailable
 from tiercluster.large.transfer import Access
@@ -34,6 +34,7 @@ class ClientOptions(TypedDict, total=False):
     timeout: float
     on_error: str
     near_cache: int
+    persist: bool | None
 
 
 def local(
@@ -49,7 +50,9 @@ def local(
 
     All of the current user's processes that name the same directory share one node; other users
     cannot access it. The node stops after its last client has gone, and the cache is kept for the
-    next start unless the node was killed. If the node dies, the next call starts a new one.
+    next start. If the node dies, the next call starts a new one, which has the persistent values
+    that were stored more than 2 s before. `Client.close` and the program's exit wait up to 10 s
+    until the newer ones are on disk, too.
 
     Tier sizes are given in bytes, or as a string such as ``"20GiB"``. None keeps the size from the
     last run. If the node already has other clients, it keeps its sizes and a warning is logged.
@@ -62,9 +65,10 @@ def local(
         cold: The size of the disk tier; initially a quarter of the free space, at most 16 GiB.
         linger: Seconds that the node waits for a new client before it stops. With 0, the last
             client blocks in `Client.close`, or at exit, until the node has saved the cache and
-            stopped. Use 0 in containers, CI and batch jobs.
-        **options: ``namespace``, ``default_ttl``, ``serializer``, ``timeout``, ``on_error`` and
-            ``near_cache``, as for `Client`. ``timeout`` defaults to 10 s.
+            stopped. Use 0 before you copy or move the directory.
+        **options: ``namespace``, ``default_ttl``, ``serializer``, ``timeout``, ``on_error``,
+            ``near_cache`` and ``persist``, as for `Client`. ``timeout`` defaults to 10 s, and
+            ``persist`` to True.
 
     Raises:
         ValueError: An argument has an invalid value.
@@ -102,6 +106,7 @@ class LocalHandle(Handle[Any]):
         node = copy(nodes)  # a copied client is closed by itself
         node.prepare()
         options["credentials"] = node.directory.keys
+        options.setdefault("persist", True)
         super().__init__(node, **options)
         self._options.values.max_entry_bytes = MAX_ENTRY_BYTES
 
@@ -122,6 +127,10 @@ class LocalHandle(Handle[Any]):
         assert isinstance(node, LocalNode)
         return node
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        self._node.note_worker()
+        return super().__reduce__()
+
     def __repr__(self) -> str:
         parent = str(self._node.directory.parent)
         return f"{type(self).__name__}({parent!r}, namespace={self.namespace!r})"
@@ -140,7 +149,11 @@ class LocalHandle(Handle[Any]):
 
     def _close(self) -> Procedure[None]:
         try:
-            yield from super()._close()
+            try:
+                if self._owns_connection and self._node.needs_sync:
+                    yield FileWork(self._node.sync)
+            finally:
+                yield from super()._close()
         except BaseException:
             self._node.leave()
             raise
@@ -152,6 +165,9 @@ class LocalClient(LocalHandle, Client):
     """A `Client` that `local` has made."""
 
     def _carry_out(self, step: Step) -> Any:
-        if isinstance(step, Operation) and not self._node.is_joined:
-            run(self._join_for(step), sleep)
+        if isinstance(step, Operation):
+            if not (node := self._node).is_joined:
+                run(self._join_for(step), sleep)
+            if step.is_write:
+                node.note_write()
         return super()._carry_out(step)

@@ -15,12 +15,15 @@ import subprocess
 import time
 import weakref
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any, Self
 
+import zmq
+
 from tiercluster.cluster.local_directory import (
+    NODE_ID,
     START_S,
     LocalDirectory,
     LockFile,
@@ -28,7 +31,10 @@ from tiercluster.cluster.local_directory import (
     default_parent,
     this_network,
 )
+from tiercluster.cluster.protocol.messages import Kind, Sync
 from tiercluster.cluster.session.members import ChangingSeeds
+from tiercluster.cluster.session.operations import NodeOp
+from tiercluster.cluster.session.session import Pool
 from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.common.clock import awake_time
 from tiercluster.common.codec import PROTOCOL
@@ -40,6 +46,7 @@ Size = int | str | None
 
 LINGER_S = 10.0
 MAX_LINGER_S = 86_400.0
+SYNC_S = 10.0  # the longest wait for the node's disk, at a close and at exit
 POLL_S = 0.02
 FAILED_S = 2.0  # after a start has failed, callers get its error instead of another start
 MAX_STARTS = 3  # in one call, of nodes that end without a word
@@ -56,6 +63,7 @@ sys.exit(main(*sys.argv[1:]))
 _log = logging.getLogger("tiercluster")
 _joined: weakref.WeakSet[LocalNode] = weakref.WeakSet()
 _without_linger: set[Path] = set()
+_unsynced: set[Path] = set()  # outlasts the clients, which may be collected without a close
 
 
 class LocalNode(ChangingSeeds):
@@ -67,7 +75,7 @@ class LocalNode(ChangingSeeds):
         self._sizes, self._linger_s = sizes, linger_s
         self._users: LockFile | None = None
         self._serving: LockFile | None = None
-        self._is_closed = False
+        self._is_closed = self.needs_sync = False
 
     @classmethod
     def of(
@@ -145,13 +153,6 @@ class LocalNode(ChangingSeeds):
         while (found := _find_serving(directory)) is None:
             starts += self._start(directory, starts)
             yield from self._pause(until)
-        if starts and found[1].began_empty:
-            _log.warning(
-                "the local node of %s did not stop cleanly, so its cache is empty (see %s); if "
-                "all processes exit with the program, as in a container, use linger=0",
-                self.directory.parent,
-                self.directory.log,
-            )
         return found
 
     def _enter(self, directory: LocalDirectory) -> bool:
@@ -235,6 +236,37 @@ class LocalNode(ChangingSeeds):
 
     # --- leaving --------------------------------------------------------------------------------
 
+    def note_write(self) -> None:
+        """The node writes new keys behind, and a container kills it when the program ends. So
+        `sync` is due at the client's close, or else at exit."""
+        self.needs_sync = True
+        _unsynced.add(self.directory.parent)
+
+    def note_worker(self) -> None:
+        """Another process gets this client. It may write, and end without its exit handlers, as the
+        workers of ``multiprocessing`` do."""
+        if self._serving is not None:
+            self.note_write()
+
+    def sync(self) -> None:
+        """Wait until what the node has accepted is durable, if one serves. A failure is logged.
+
+        It has a connection of its own: at exit, the client or its event loop may be gone."""
+        self.needs_sync = False
+        _unsynced.discard(self.directory.parent)
+        serving = None
+        with suppress(OSError, Unavailable), self.directory.opened() as directory:
+            serving = _find_serving(directory)
+        if serving is None:
+            return
+        try:
+            with closing(Pool(self, self.directory.client_keys())) as pool:
+                pool.call(NodeOp(Kind.SYNC, NODE_ID, Sync()), SYNC_S)
+        except (TierclusterError, OSError, ValueError, zmq.ZMQError) as error:
+            _log.warning(
+                "the newest values in %s may not be on disk yet: %s", self.directory.parent, error
+            )
+
     def leave(self) -> None:
         """Stop being a client, until the next `join`. The children of forks remain clients."""
         users, self._users, self._serving = self._users, None, None
@@ -304,6 +336,20 @@ def sleep(step: Step) -> None:
     """Carry out a step of this module's procedures, which only ever pause."""
     assert isinstance(step, Pause)
     time.sleep(step.seconds)
+
+
+def _note_fork() -> None:
+    for node in list(_joined):
+        node.note_worker()
+
+
+os.register_at_fork(after_in_parent=_note_fork)
+
+
+@atexit.register
+def _sync_all() -> None:
+    for parent in _unsynced | {node.directory.parent for node in list(_joined) if node.needs_sync}:
+        LocalNode(parent, {}, LINGER_S).sync()
 
 
 @atexit.register

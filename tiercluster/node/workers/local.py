@@ -27,6 +27,7 @@ import structlog
 
 from tiercluster import __version__
 from tiercluster.cluster.local_directory import (
+    NODE_ID,
     START_S,
     LocalDirectory,
     LockFile,
@@ -39,14 +40,12 @@ from tiercluster.common.codec import PROTOCOL
 from tiercluster.common.formats import check_formats
 from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.errors import Unavailable
-from tiercluster.node.cold.marker import MARKER_NAME
 from tiercluster.node.security import NODES
 from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings
 
 from .process import Node, StartError, run_node, unusable_directory
 from .saved_map import examine
 
-ID = "local"
 MEMORY_BYTES = 128 * MiB  # of hot, and of warm; the page cache holds more, and gives it back
 MIN_DISK_BYTES, MAX_DISK_BYTES, DISK_SHARE = 256 * MiB, 16 * 1024 * MiB, 4
 # There is no other node to fail over to, so a disk that a laptop keeps busy is better waited for.
@@ -81,7 +80,7 @@ def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> 
     with directory.log.open("ab") as file:
         os.dup2(file.fileno(), 2)
     with suppress(FileExistsError):
-        make_keys(directory.keys / NODES, ID)
+        make_keys(directory.keys / NODES, NODE_ID)
     # Not ports that the kernel chooses. Any connection could get the Raft port before the node
     # listens there, and the node would wait for that port instead of becoming ready.
     with reserved_ports((0, 1)) as port:
@@ -115,8 +114,8 @@ def _settings(directory: LocalDirectory, given: Mapping[str, int], port: int) ->
     sizes = {**first, **(last[1].sizes if last else {}), **given}
     usual = NodeSettings()
     return NodeSettings(
-        id=ID,
-        cluster=ID,
+        id=NODE_ID,
+        cluster=NODE_ID,
         listen=f"{HOST}:{port}",
         raft=f"{HOST}:{port + 1}",
         data=directory.data,
@@ -133,7 +132,6 @@ def _settings(directory: LocalDirectory, given: Mapping[str, int], port: int) ->
 
 def _serving(settings: NodeSettings) -> Serving:
     tiers = {"hot": settings.hot, "warm": settings.warm, "cold": settings.cold}
-    is_saved = (settings.data / "cold" / MARKER_NAME).exists()
     return Serving(
         address=settings.listen,
         pid=os.getpid(),
@@ -142,7 +140,6 @@ def _serving(settings: NodeSettings) -> Serving:
         host=socket.gethostname(),
         network=this_network(),
         sizes={name: tier.capacity_bytes for name, tier in tiers.items()},
-        began_empty=settings.data.exists() and not is_saved,
     )
 
 

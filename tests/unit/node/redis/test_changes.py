@@ -21,7 +21,7 @@ from tiercluster.node.entries import verbs, watches
 from tiercluster.node.redis import batches, changes
 from tiercluster.node.redis.changes import pack_words
 from tiercluster.node.redis.strings import MAX_REREADS
-from tiercluster.values.serialization import ValueCodec
+from tiercluster.values.serialization import PERSISTENT, ValueCodec
 
 KEY = b"\0k"
 
@@ -343,3 +343,19 @@ def test_a_watch_that_cannot_be_honoured_gets_an_error(world: RedisWorld) -> Non
         assert "hash tag" in str(world.play("WATCH b"))
         assert "WATCH guards only" in str(world.batch(*commands))
     assert world.play("DBSIZE") == 0
+
+
+def test_a_persistent_value_stays_so_until_it_is_replaced(world: RedisWorld) -> None:
+    world.core.ask(99, Store(Mode.SET, (KEY,), (1,), bytes((PERSISTENT,)), (None,)), b"1")
+    commands = (
+        "APPEND k 2",
+        "INCR k",
+        "RENAME k {k}2",
+        "RENAME {k}2 k",
+        "GETEX k EX 9",
+        "GETSET k 1",
+    )
+    for rid, command in enumerate(commands, 100):
+        assert not isinstance(world.play(command), Exception)
+        reply = world.core.ask(rid, Get((KEY, b"\0{k}2"), meta=True))
+        assert (PERSISTENT in reply.fields.flags) is (command != commands[-1])

@@ -1,0 +1,16 @@
+"""Which entries their owners hold as persistent."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tiercluster import Client
+from tiercluster.client.setup import api_of, connection_of
+from tiercluster.cluster.session.operations import GetOp
+
+
+def persistence(client: Client, *keys: Any) -> list[bool | None]:
+    """For each key, whether it is persistent; None if it is absent."""
+    read = GetOp(api_of(client).space.encode_keys(keys), meta=True)
+    connection_of(client).call(read, 30.0)
+    return [found and found.is_persistent for found in map(read.found, range(len(keys)))]

@@ -1,0 +1,133 @@
+"""``persist`` reaches the owner from every call of both clients, and no reader notices it."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+
+from tests.harness.cluster import wait_until
+from tests.harness.persistence import persistence
+from tests.harness.served_cluster import ServedCluster
+from tests.harness.small_parts import small_parts
+from tests.integration.both_clients import Make
+from tiercluster import Client
+from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.values.keys import Space
+from tiercluster.values.serialization import PERSISTENT, is_claim
+
+LARGE = bytes(90_000)
+
+
+@pytest.fixture(autouse=True)
+def _small() -> Iterator[None]:
+    with small_parts(10_000):
+        yield
+
+
+def store_in_every_way(client: Any, value: Any, **how: Any) -> str:
+    client.clear()
+    client.set_many({"c": 0, "d": 0})
+    client.set("a", value, **how)
+    client.add("b", value, **how)
+    client.replace("c", value, **how)
+    client.cas("d", value, client.gets("d").version, **how)
+    client.set_many({"e": value}, **how)
+    client.get_or_set("f", value, **how)
+    client.pipeline().set("g", value, **how).add("h", value, **how).execute()
+    client.set("i", value, tags=["t"], **how)
+    client.add("j", value, tags=["t"], **how)
+    client.set_many({"k": value}, tags=["t"], **how)
+    client.get_or_set("l", value, tags=["t"], **how)
+    keys = "abcdefghijkl"
+    assert client.get_many(keys) == dict.fromkeys(keys, value)
+    return keys
+
+
+@pytest.mark.parametrize("default", [None, True])
+def test_each_call_follows_its_argument_or_else_its_client(
+    make: Make, cluster_address: str, default: bool | None
+) -> None:
+    client = make(persist=default)
+    for persist in (None, not default):
+        keys = store_in_every_way(client, "v", persist=persist)
+        how = {"initial": 0, "persist": persist}
+        client.incr("1", **how)
+        client.decr("2", **how)
+        client.pipeline().decr("3", **how).execute()
+        wanted = bool(default) if persist is None else persist
+        with Client(cluster_address, namespace=client.namespace) as observer:
+            assert set(persistence(observer, *keys, *"123")) == {wanted}
+        assert client.get("a") == client.gets("a").value == "v"
+
+
+@pytest.mark.parametrize("persist", [None, False])
+def test_large_values_are_persistent_unless_that_is_turned_off(
+    caller: Client, persist: bool | None
+) -> None:
+    keys = store_in_every_way(caller, LARGE, persist=persist)
+    caller.set_many({"large": LARGE, "small": 1}, persist=persist)
+    assert set(persistence(caller, *keys, "large")) == {persist is None}
+    assert persistence(caller, "small") == [False]
+
+
+def test_a_file_and_its_token_follow_the_same_rule(triple: ServedCluster, caller: Client) -> None:
+    cases = (b"v", None), (b"v", True), (LARGE, None), (LARGE, False)
+    for key, (value, persist) in zip("abcd", cases, strict=True):
+        with caller.open(key, "wb", tags=[key], persist=persist) as file:
+            file.write(value)
+    assert persistence(caller, *"abcd") == [False, True, True, False]
+    assert sum(key.startswith(Space(b"").tags().prefix) for key, _ in written(triple)) == 2
+
+
+def written(cluster: ServedCluster) -> set[tuple[bytes, bool]]:
+    """The key of each persistent write, and whether that was a claim."""
+    return {
+        (one.fields.keys[0], is_claim(one.body, one.fields.flags[0]))
+        for node in cluster.nodes.values()
+        for one in node.asked(Kind.STORE)
+        if one.fields.flags[0] & PERSISTENT
+    }
+
+
+def test_a_result_is_persistent_but_not_its_claim_lock_or_lease(
+    triple: ServedCluster, caller: Client
+) -> None:
+    with Client(triple.address, persist=True, timeout=10) as client:
+        client.cached(key="a", lock=True)(lambda: LARGE)()
+        client.cached(key="b", persist=False)(lambda: LARGE)()
+    caller.cached(key="c", persist=True)(lambda: 1)()
+    assert written(triple) == {(b"\0a", False), (b"\0c", False)}
+
+
+def test_a_near_cache_keeps_persistent_values(triple: ServedCluster) -> None:
+    with Client(triple.address, persist=True, near_cache=10, timeout=10) as client:
+        client.set("k", "v")
+        wait_until(lambda: client.get("k") == "v" and client.stats().near_hits, "a near hit")
+
+
+def test_the_option_comes_from_text_and_goes_with_copies(
+    triple: ServedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("TIERCLUSTER_PERSIST", "1")
+    url = f"tier://{triple.address}?timeout=10&persist=True"
+    for client in (Client.from_url(url), Client.from_env(nodes=triple.address, timeout=10)):
+        with client, pickle.loads(pickle.dumps(client)) as copy:
+            (other := copy.namespaced("other")).mapping()["k"] = 1
+            assert persistence(other, "k") == [True]
+
+
+def test_a_wrong_option_is_refused_before_any_work(caller: Client) -> None:
+    for call in (
+        lambda: Client(persist="no"),
+        lambda: caller.set("k", 1, persist="no"),
+        lambda: caller.open("k", "wb", persist="no"),
+        lambda: caller.get_or_set("k", pytest.fail, persist="no"),
+        lambda: caller.cached(persist="no")(lambda: 1),
+    ):
+        with pytest.raises(TypeError, match="persist must be"):
+            call()
+    with pytest.raises(ValueError, match="persist cannot be"):
+        Client.from_url("tier://h:1?persist=maybe")
