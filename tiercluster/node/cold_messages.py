@@ -2,7 +2,8 @@
 
 The cold process stores *blocks* under numbers assigned by the node, and unpacks requested entries.
 Only the node knows which entries are still valid. The *parts* of large values are files beside the
-blocks. Commands about them are answered in any order; all others in the order in which they came.
+blocks, and so is the *ledger* of persistent entries. Commands about those two are answered in any
+order; all others in the order in which they came.
 """
 
 from __future__ import annotations
@@ -47,7 +48,7 @@ class ColdTrim:
 class ColdRead:
     """Read blocks or, with ``ordinals``, one entry from each (`Packer.cut`); answered by
     ColdBlocks. ``heads``: without their values. Without numbers it only tests that the disk can be
-    read."""
+    read. A negative number is minus the id of a row of the ledger."""
 
     token: int
     numbers: tuple[int, ...]
@@ -60,18 +61,22 @@ class ColdProbe:
     """Write, read back, verify and delete a probe block through the real path; answered by ColdDone
     with the time for writing and reading alone, or a failure. Opens a store that is closed.
     ``is_routine``: for a store in use. It opens nothing and waits for no sync, as that would hold
-    up the commands behind it."""
+    up the commands behind it. ``commits``: a store that is opened keeps its ledger and its parts if
+    the ledger's last commit is in this range."""
 
     token: int
     is_routine: bool = False
+    commits: tuple[int, int] = (0, 0)
 
 
 @dataclass(frozen=True, slots=True)
 class ColdOpen:
-    """Open the store, and empty it if ``wipe``; answered by ColdOpened."""
+    """Open the store, and empty it if ``wipe``; answered by ColdOpened. ``process``: the token of
+    the node's process, which the ledger records."""
 
     token: int
     wipe: bool
+    process: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +161,32 @@ class ColdListParts:
     token: int
 
 
-ColdPartCommand = ColdCreatePart | ColdMovePart | ColdRemoveParts | ColdListParts
+@dataclass(frozen=True, slots=True)
+class ColdSyncParts:
+    """Make these files and their names durable; spaces separate the names."""
+
+    token: int
+    names: str
+
+
+@dataclass(frozen=True, slots=True)
+class ColdCommit:
+    """Apply a `Commit` to the ledger, durably; the answer has a `Committed`."""
+
+    token: int
+    data: _Copied = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
+class ColdLoad:
+    """Read the ledger's index of the first of these slots; the answer has their `SlotRows`."""
+
+    token: int
+    slots: _Copied = field(repr=False)
+
+
+ColdPartCommand = ColdCreatePart | ColdMovePart | ColdRemoveParts | ColdListParts | ColdSyncParts
+ColdLedgerCommand = ColdCommit | ColdLoad
 ColdCommand = (
     ColdWrite
     | ColdTrim
@@ -168,6 +198,7 @@ ColdCommand = (
     | ColdStop
     | ColdKill
     | ColdPartCommand
+    | ColdLedgerCommand
 )
 
 # --- cold -> shard ------------------------------------------------------------------------------
@@ -177,12 +208,13 @@ ColdCommand = (
 class ColdDone:
     """A command has succeeded.
 
-    ``is_empty``: a probe found no block in the store.
+    ``is_empty``: a probe found no block in the store. ``has_ledger``: it found a ledger.
     """
 
     token: int
     took_s: float
     is_empty: bool = False
+    has_ledger: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -212,7 +244,7 @@ class ColdOpened:
     """The store is open.
 
     ``marker`` and ``index`` come from the last clean close; opening removes them. Without a marker
-    the store is empty.
+    the store has no blocks. ``ledger``: a `FoundLedger`, if there is one.
     """
 
     token: int
@@ -220,11 +252,12 @@ class ColdOpened:
     index: _Copied
     oldest: int
     size_bytes: int
+    ledger: _Copied = field(default=b"", repr=False)
 
 
 @dataclass(frozen=True, slots=True)
 class ColdOpening:
-    """Comes before the answer to a ColdOpen that has a marker of this size to read."""
+    """Comes before the answer to a ColdOpen that has a ledger, or a marker of this size."""
 
     size_bytes: int
 
@@ -238,6 +271,14 @@ class ColdPartDone:
     data: _Copied = field(default=b"", repr=False)
     is_complete: bool = True
     was_opened: bool = True
+
+
+@dataclass(frozen=True, slots=True)
+class ColdLedgerDone:
+    """The answer to a `ColdLedgerCommand` that has succeeded."""
+
+    token: int
+    data: _Copied = field(repr=False)
 
 
 UNASKED = -1
@@ -270,6 +311,7 @@ ColdAnswer = (
     | ColdFailed
     | ColdDied
     | ColdPartDone
+    | ColdLedgerDone
 )
 
 

@@ -58,6 +58,7 @@ class Origin:
     prior: int = 0
     done: Sequence[int] = ()
     is_in_doubt: bool = False  # an earlier owner may have applied it, and twice would do harm
+    has_awaited_ledger: bool = False  # so later changes of its keys do not hold it up again
 
 
 @dataclass(slots=True)

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 
 from tiercluster.cluster.protocol.messages import ClusterInfo, Request, Result, Status
 from tiercluster.cluster.protocol.usage import NodeUsage
+from tiercluster.tiermap import TierMap
 from tiercluster.tiermap.types import TIERS, Evidence, MapState, Tier
 
 from .failures import Failure, FailureKind
@@ -125,6 +126,8 @@ class ShardTurn:
     ``is_full``: the node is not fully synced, but has all entries that it has room for.
     ``timeout_multiplier``: the shard's; a node that is no grantor takes it from the grantors.
     ``sole_parts``: the parts of large values here that may be on no member that stays.
+    ``has_ledger``: this node keeps persistent entries.
+    ``ledger_to_void``: the version for a `VoidLedger` that the shard waits for; 0 for none.
     """
 
     at: float
@@ -136,6 +139,8 @@ class ShardTurn:
     is_full: bool = False
     timeout_multiplier: float = 1.0
     sole_parts: int = 0
+    has_ledger: bool = False
+    ledger_to_void: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,12 +170,15 @@ class ColdAwaited:
 @dataclass(frozen=True, slots=True)
 class ColdReady:
     """The cold store was opened at start. ``keepable``: it holds the data of a clean stop, of
-    ``generation`` and written by ``incarnation``."""
+    ``generation`` and written by ``incarnation``. Otherwise it may hold a ledger that was complete
+    under ``ledger_map``, and has been in the hands of ``processes`` since."""
 
     keepable: bool
     incarnation: str
     generation: int
     failure: Failure | None
+    ledger_map: TierMap | None = None
+    processes: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,6 +32,8 @@ from .commands import (
     TierFailed,
     TierRecovered,
     TierRecovering,
+    UseLedgers,
+    VoidLedger,
     VoterReady,
 )
 from .delta import MapDelta, diff, patch
@@ -165,6 +167,8 @@ __all__ = [
     "TierRecovering",
     "TierRef",
     "TierState",
+    "UseLedgers",
+    "VoidLedger",
     "VoterChange",
     "VoterReady",
     "Voters",

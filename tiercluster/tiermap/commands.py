@@ -64,7 +64,8 @@ class NodeJoined(CommandHeader):
 
     Attributes:
         expected: The node's incarnation in the map, or "" for none. The command is stale otherwise.
-        disk_of: The incarnation that closed the node's disk cleanly.
+        disk_of: The incarnation that closed the node's disk cleanly, or whose ledger it has.
+        has_crashed: The latter: the disk has only the persistent entries.
         voters: The configured voters, if this node is one. The map adopts the first such list. From
             then on the map decides who votes, and ``raft`` only gives a voter's address.
     """
@@ -83,6 +84,7 @@ class NodeJoined(CommandHeader):
     host: DomainName = ""
     zone: DomainName = ""
     redis_port: Port = 0
+    has_crashed: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -366,6 +368,21 @@ class ReplicaInSync(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class UseLedgers(CommandHeader):
+    """A member has a persistent entry. From now on every member keeps a ledger, and a crash of all
+    counts as a cluster stop."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class VoidLedger(CommandHeader):
+    """The node is about to answer changes that its ledger lacks. No header that names version
+    ``known`` of the map, or an earlier one, may be trusted any more."""
+
+    node: NodeId
+    known: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Barrier(CommandHeader):
     """Changes nothing. A proposer that has applied its barrier has applied all earlier commits."""
 
@@ -396,5 +413,7 @@ Command = (
     | HandedOver
     | ReplicaOutOfSync
     | ReplicaInSync
+    | UseLedgers
+    | VoidLedger
     | Barrier
 )

@@ -49,6 +49,9 @@ class MapDelta:
     recovery: Name = ""
     stop: ClusterStop = NO_STOP
     displaced_in: Count = 0
+    has_ledgers: bool = False
+    taken_in: Count = 0
+    returned_after: Count = 0
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:

@@ -55,6 +55,8 @@ from .commands import (
     TierFailed,
     TierRecovered,
     TierRecovering,
+    UseLedgers,
+    VoidLedger,
     VoterReady,
 )
 from .types import (
@@ -188,6 +190,10 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return replica_out_of_sync(tier_map, command)
         case ReplicaInSync():
             return replica_in_sync(tier_map, command)
+        case UseLedgers():
+            return use_ledgers(tier_map)
+        case VoidLedger():
+            return void_ledger(tier_map, command)
         case Barrier():
             return Verdict(OutcomeCode.DONE, "applied")
         case _:
@@ -206,6 +212,7 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in normalized.members)
     is_new_ring = (before.ring, _serving(before.members)) != (normalized.ring, _serving(members))
     is_new_ring |= before.is_stopped != normalized.is_stopped
+    may_take, may_return = _moves_of_slots(before, normalized)
     return replace(
         normalized,
         version=version,
@@ -213,7 +220,21 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
         members=members,
         digest=_digest(before.digest, command, version),
         displaced_in=version if _may_displace(before, normalized) else before.displaced_in,
+        taken_in=version if may_take else before.taken_in,
+        returned_after=before.taken_in if may_return else before.returned_after,
     )
+
+
+def _moves_of_slots(before: TierMap, after: TierMap) -> tuple[bool, bool]:
+    """Whether this step may take a slot from an owner that keeps serving, and whether it may give
+    one to such a member. A stopped cluster changes owners only where a disk is missing."""
+    if before.is_stopped:
+        had, have = ({m.id for m in one.members if m.disk_of} for one in (before, after))
+        return False, bool(had - have)
+    were, are = ({m.id for m in one.serving} for one in (before, after))
+    stay = {m.id for m in after.serving if m.disk_of} if after.is_stopped else are
+    is_new_ring = before.ring != after.ring
+    return is_new_ring or bool(are - were), is_new_ring or bool(were - stay)
 
 
 def _may_displace(before: TierMap, after: TierMap) -> bool:
@@ -582,6 +603,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
     """The record of a known member's new incarnation. Each tier whose contents can no longer be
     trusted gets a new generation."""
     keeps_cold = command.disk_of == _valid_disk(tier_map, member) != ""
+    keeps_cold &= tier_map.is_stopped or not command.has_crashed
     keeps_all = keeps_cold and process_of(command.disk_of) == process_of(command.incarnation)
     return replace(
         member,
@@ -598,6 +620,7 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
         out_of_sync_version=0,
         stopping=False,
         disk_of=command.disk_of if keeps_cold else "",
+        has_crashed=keeps_cold and command.has_crashed,
         reason="restarted" if member.state is NodeState.UP else f"came back after {member.state}",
         tiers=tuple(r if keeps_all else _after_restart(r, keeps_cold) for r in member.tiers),
     )
@@ -1404,7 +1427,7 @@ def resume_cluster(tier_map: TierMap, command: ResumeCluster) -> Verdict:
     missing = {m.id for m in tier_map.up if not tier_map.is_back(m)}
     if missing := missing | set(tier_map.awaited).difference(command.late):
         return stale(f"{min(missing)} is not back")
-    members = tuple(map(_at_resumption, tier_map.members))
+    members = _without_needless_ledgers(tier_map, tuple(map(_at_resumption, tier_map.members)))
     # Make `normalize_replicas` treat exactly the members without valid disks as newly joined.
     earlier = (
         m if m.disk_of or m.state is not NodeState.UP else _without_incarnation(m) for m in members
@@ -1420,6 +1443,16 @@ def _at_resumption(member: Member) -> Member:
         return member
     reason = "not back in time when the cluster started" if member.disk_of else member.reason
     return _taken_out(replace(member, disk_of=""), member.state, reason)
+
+
+def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
+    """If only one host or zone has crashed, the others have saved copies of all its entries, not
+    only of the persistent ones. Its members then backfill, like any that crash alone."""
+    present = (m for m in members if m.state is not NodeState.LEFT)
+    lacking = [m for m in present if m.has_crashed or m.backfilling or not m.disk_of]
+    if tier_map.copies == 1 or not is_one_fault(tier_map, lacking):
+        return members
+    return tuple(replace(m, disk_of="") if m.has_crashed else m for m in members)
 
 
 def _without_incarnation(member: Member) -> Member:
@@ -1444,22 +1477,49 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
         _taken_out(m, NodeState.DOWN, STOPPED) if m.stopping and are_done else m
         for m in after.members
     )
-    return replace(after, members=tuple(_while_stopped(earlier.get(m.id), m) for m in members))
+    return replace(
+        after,
+        members=tuple(_while_stopped(earlier.get(m.id), m, after.has_ledgers) for m in members),
+    )
 
 
-def _while_stopped(was: Member | None, member: Member) -> Member:
+def _while_stopped(was: Member | None, member: Member, has_ledgers: bool) -> Member:
     """Adjust a member's change during a cluster stop. Going DOWN with a valid disk does not
     complete a drain, which continues after the resumption. A disk stops being valid when the cold
-    tier becomes unreadable or changes its generation, or the member is removed."""
+    tier becomes unreadable or changes its generation, or the member is removed. A failed disk may
+    still have a valid ledger."""
     if was is None:
         return member
     if (was.state, member.state) == (NodeState.UP, NodeState.DOWN) and member.disk_of:
         member = replace(member, tiers=was.tiers)
     cold = member.tier(Tier.COLD)
     is_same = cold.generation == was.tier(Tier.COLD).generation
-    if is_same and cold.is_readable and member.state is not NodeState.LEFT:
+    is_of_use = cold.is_readable or (has_ledgers and cold.admin is AdminState.IN)
+    if is_same and is_of_use and member.state is not NodeState.LEFT:
         return member
     return replace(member, disk_of="")
+
+
+# --- Ledgers (decision 0061) ----------------------------------------------------------------------
+
+
+def use_ledgers(tier_map: TierMap) -> Verdict:
+    if tier_map.has_ledgers:
+        return noop("the members keep ledgers already")
+    return done(replace(tier_map, has_ledgers=True), "the members keep ledgers")
+
+
+def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
+    """Void the headers up to a version. A late duplicate does no harm to a newer header."""
+    member = tier_map.member(command.node)
+    if member is None:
+        return unknown(command.node)
+    if command.known > tier_map.version:
+        return stale(f"the map has version {tier_map.version}, not {command.known}")
+    if command.known <= member.ledger_void_until:
+        return noop(f"the ledger of {member.id} is void already")
+    after = with_member(tier_map, replace(member, ledger_void_until=command.known))
+    return done(after, f"{member.id} goes on without its ledger")
 
 
 # --- Voters ---------------------------------------------------------------------------------------

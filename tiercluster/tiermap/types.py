@@ -332,6 +332,8 @@ class Member:
     disk_of: Name = ""  # the incarnation whose closed disk is still valid (`ClusterStop`)
     grants_leases: bool = False  # on etcd: it is one of `TierMap.grantors`
     emptied_in: Count = 0  # the last version in which its earlier entries became invalid
+    has_crashed: bool = False  # the disk of ``disk_of`` has only its ledger
+    ledger_void_until: Count = 0  # the last version under which its ledger may have missed changes
 
     def tier(self, tier: Tier) -> TierRecord:
         return self.tiers[TIERS.index(tier)]
@@ -588,6 +590,9 @@ class TierMap:
             FORCED_RECONFIGURATION_GAP above its predecessor.
         recovery: The id of the command that made that reconfiguration.
         displaced_in: The last version that may have taken a slot from a member that kept serving.
+        has_ledgers: Whether any member has had a persistent entry.
+        taken_in: The last version that may have given a serving owner's slot to another member.
+        returned_after: The last such version after which a slot may have come back to that owner.
     """
 
     cluster: Name = ""
@@ -606,6 +611,9 @@ class TierMap:
     recovery: Name = ""
     stop: ClusterStop = NO_STOP
     displaced_in: Count = 0
+    has_ledgers: bool = False
+    taken_in: Count = 0
+    returned_after: Count = 0
 
     @property
     def is_stopped(self) -> bool:
@@ -744,6 +752,20 @@ class TierMap:
         no acknowledged write. The caller must also check `Member.emptied_in`."""
         was = earlier.member(node)
         return was is not None and was.serves and 0 < self.displaced_in <= earlier.version
+
+    def voids_ledger(self, node: str, earlier: TierMap) -> bool:
+        """Whether a ledger of ``node`` that was last written under the ``earlier`` map may lack an
+        acknowledged change, in a slot that the node owns in both maps."""
+        was, me = earlier.member(node), self.member(node)
+        is_same_history = (earlier.founded, earlier.recovery) == (self.founded, self.recovery)
+        if was is None or me is None or not is_same_history:
+            return True
+        # It is not enough to own a slot then and now:
+        # 1. A's disk hangs. B joins, takes the slot of x, and acknowledges a delete of x.
+        # 2. B dies, so the slot is A's again. Then the power fails, and A's ledger still has x.
+        oldest = max(me.emptied_in, me.ledger_void_until + 1, self.returned_after)
+        is_same_disk = was.tier(Tier.COLD).generation == me.tier(Tier.COLD).generation
+        return not (is_same_disk and oldest <= earlier.version <= self.version)
 
     def member(self, node: str) -> Member | None:
         return self._by_id.get(node)

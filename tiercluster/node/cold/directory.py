@@ -27,7 +27,8 @@ NAME = "store"
 MAGIC = 0x31_45_52_4F_54_53  # "STORE1"
 IDENTITY = struct.Struct("=QQQ")  # magic, store, session
 LOCK_TIMEOUT_S = 2.0  # for a killed node's cold process to exit
-OURS = (".blocks", ".new", ".probe", SUFFIX)
+OF_LOG = (".blocks", ".new", ".probe")
+LEDGER = "ledger.db"  # the names of its other files begin like this
 OLD_STORE = "cold.db"  # the SQLite file of the previous store format
 ASIDE = ".corrupt-"
 MOUNTED = "cold.mounted"
@@ -138,8 +139,22 @@ def remove_marker(directory: str) -> None:
 
 def remove_files(directory: str) -> None:
     """Remove all of a store's files except its identity and formats, the marker first."""
+    remove_log(directory)
+    remove_ledger(directory)
+    _unlink(directory, lambda name: name.endswith(SUFFIX))
+
+
+def remove_log(directory: str) -> None:
     remove_marker(directory)
-    _unlink(directory, lambda name: name.endswith(OURS) or _is_old(name))
+    _unlink(directory, lambda name: name.endswith(OF_LOG) or _is_old(name))
+
+
+def remove_ledger(directory: str) -> None:
+    """The database goes first, and durably: without its other files it would be an older one."""
+    if os.path.exists(path := os.path.join(directory, LEDGER)):
+        os.unlink(path)
+        sync_directory(directory)
+    _unlink(directory, lambda name: name.startswith(LEDGER))
 
 
 def _is_old(name: str) -> bool:

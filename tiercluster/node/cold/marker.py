@@ -19,7 +19,7 @@ from .log import Segment
 
 MARKER_NAME = "clean"
 # The number is also that of the index's format (`maintenance/restart.py`).
-MARKER_MAGIC = 0x36_4E_41_45_4C_43  # "CLEAN6"; does not match with a different byte order
+MARKER_MAGIC = 0x37_4E_41_45_4C_43  # "CLEAN7"; does not match with a different byte order
 HEAD = struct.Struct("=QQQQ")  # magic, checksum of the rest, table size, index size
 FACTS = struct.Struct("=QQQHI")  # store, session, generation, bytes of incarnation, segments
 SEGMENT = struct.Struct("=QQQI")  # serial, first number, end, blocks

@@ -1,6 +1,7 @@
 """The cold process's work on the files of parts. It runs in threads, so blocks never wait for it.
 
     one thread           creates, unlinks and lists files, in the order of the commands
+    one                  syncs the files that the ledger is to record as durable
     one for a transfer   moves pieces between a file and a channel, with a buffer of one piece
     the watchdog         fails a transfer whose read, write or flush does not return
 
@@ -21,6 +22,7 @@ from functools import lru_cache
 from socket import socket
 from typing import TYPE_CHECKING
 
+from tiercluster.common.files import sync_directory
 from tiercluster.errors import ProtocolError
 from tiercluster.large.channels import Channel, NotOpened, connect
 from tiercluster.large.part_files import DamagedFile, PartFile
@@ -36,6 +38,7 @@ from tiercluster.node.cold_messages import (
     ColdPartCommand,
     ColdPartDone,
     ColdRemoveParts,
+    ColdSyncParts,
 )
 from tiercluster.node.failures import Failure, FailureKind, from_oserror
 from tiercluster.node.tiers.injected_faults import Faults
@@ -65,13 +68,15 @@ class PartWorkers:
         self.directory, self.send = directory, send
         self.faults, self.flusher = Faults(self._delay), Flusher()
         self._in_order = ThreadPoolExecutor(1, "parts")
+        self._syncing = ThreadPoolExecutor(1, "syncs")
         self._transfers: list[_Transfer] = []  # replaced, never changed: the watchdog reads it
         self._has_begun = threading.Event()
         threading.Thread(target=self._watch, name="watchdog", daemon=True).start()
 
     def carry_out(self, command: ColdPartCommand, connection: socket | None) -> None:
         if not isinstance(command, ColdMovePart):
-            self._in_order.submit(self._change_directory, command)
+            thread = self._syncing if isinstance(command, ColdSyncParts) else self._in_order
+            thread.submit(self._change_directory, command)
             return
         transfer = _Transfer(self, command, connection)
         running = [one for one in self._transfers if one.thread.is_alive()]
@@ -89,11 +94,12 @@ class PartWorkers:
             transfer.interrupt()
         for transfer in self._transfers:
             transfer.thread.join()
-        self._in_order.submit(self.flusher.wait).result()
+        for thread in self._in_order, self._syncing:
+            thread.submit(self.flusher.wait).result()
         with suppress(OSError):  # a part that was not written fails its checksums
             self.flusher.check()
 
-    def _change_directory(self, command: ColdCreatePart | ColdRemoveParts | ColdListParts) -> None:
+    def _change_directory(self, command: ColdPartCommand) -> None:
         names = ""
         try:
             self.faults.before_io(writes=isinstance(command, ColdCreatePart))
@@ -103,6 +109,8 @@ class PartWorkers:
                 case ColdRemoveParts():
                     for name in command.names.split():
                         self._unlink(name)
+                case ColdSyncParts():
+                    self._sync(command.names.split())
                 case ColdListParts():
                     names = " ".join(filter(_FILE_NAME.fullmatch, os.listdir(self.directory)))
         except OSError as error:
@@ -122,6 +130,13 @@ class PartWorkers:
             raise
         finally:
             os.close(descriptor)
+
+    def _sync(self, names: list[str]) -> None:
+        for name in names:
+            path = os.path.join(self.directory, name)
+            with suppress(FileNotFoundError), open(path, "rb", 0) as file:
+                os.fsync(file.fileno())
+        sync_directory(self.directory)
 
     def _unlink(self, name: str) -> None:
         with suppress(FileNotFoundError):

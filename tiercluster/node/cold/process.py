@@ -3,7 +3,7 @@
 Commands run one at a time, in order. An I/O error becomes an answer and never ends the process.
 Faults arrive on their own socket, so that injecting or clearing one takes effect at once, ahead of
 the queued commands. Commands about parts are passed on to threads (`parts.py`); the connections for
-their transfers arrive on a third socket.
+their transfers arrive on a third socket. The ledger has a thread too, so no read waits for a sync.
 """
 
 from __future__ import annotations
@@ -11,9 +11,14 @@ from __future__ import annotations
 import select
 import threading
 from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
 from contextlib import suppress
+from functools import partial
 from socket import recv_fds, socket
 from typing import assert_never
+
+import cbor2
 
 from tiercluster.common.clock import monotonic
 from tiercluster.node.cold_messages import (
@@ -22,11 +27,14 @@ from tiercluster.node.cold_messages import (
     ColdBlocks,
     ColdClose,
     ColdCommand,
+    ColdCommit,
     ColdDied,
     ColdDone,
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdLedgerCommand,
+    ColdLedgerDone,
     ColdMovePart,
     ColdNote,
     ColdOpen,
@@ -41,6 +49,7 @@ from tiercluster.node.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.ledger.batches import Commit
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan, Faults
 
@@ -50,6 +59,8 @@ from .store import ColdStore
 
 CHECK_S = 0.5  # between two checks of the directory
 NAP_S = 0.05  # how often an injected delay checks whether its fault has ended
+
+_LEDGER_HANGS = Failure(FailureKind.TIMEOUT, "the ledger's last commit has not ended")
 
 
 class ColdWorker:
@@ -65,6 +76,8 @@ class ColdWorker:
     ) -> None:
         self._directory, self._connections = directory, connections
         self._parts: PartWorkers | None = None  # from the first command about a part on
+        self._ledger_thread = ThreadPoolExecutor(1, "ledger")
+        self._ledger_work: Future[ColdAnswer] | None = None
         self._sending = threading.Lock()
         self._socket = commands
         self._commands = ColdFrameReader(commands)
@@ -91,6 +104,8 @@ class ColdWorker:
     def _turn(self) -> bool:
         has_command = self._wait(self._socket, CHECK_S)
         self._check_directory()
+        if self._ledger_work and self._ledger_work.done():
+            self._ledger_work.result()  # raises what has gone wrong in that thread
         frame = self._commands.next() if has_command else None
         # The two sockets have no order between them, and we have waited only for commands:
         # 1. The node sends a fault, and tells the operator that it is in force.
@@ -151,6 +166,9 @@ class ColdWorker:
         if isinstance(command, ColdPartCommand):
             self._pass_on(command, started)
             return
+        if isinstance(command, ColdLedgerCommand):
+            self._pass_to_ledger(command, started)
+            return
         if self._parts is not None and isinstance(command, ColdOpen | ColdClose):
             self._parts.finish()
         match command:
@@ -162,8 +180,8 @@ class ColdWorker:
                 self._read(command, started)
             case ColdProbe(token, is_routine=True):
                 self._finish(token, self._gone or self._store.probe_in_use(), started)
-            case ColdProbe(token):
-                self._probe(token, started)
+            case ColdProbe(token, _, commits):
+                self._probe(token, range(*commits), started)
             case ColdOpen():
                 self._open(command, started)
             case ColdClose():
@@ -188,13 +206,39 @@ class ColdWorker:
         if connection is not None:
             connection.close()
 
-    def _part_workers(self) -> PartWorkers:
-        def send_unless_gone(answer: ColdAnswer) -> None:
-            with suppress(EOFError):  # the main thread notices it, too
-                self._send(answer)
+    def _pass_to_ledger(self, command: ColdLedgerCommand, started: float) -> None:
+        """The shard sends the next command only after an answer, or when it has given one up."""
+        failure = self._gone or self._store.check_open()
+        if failure or (self._ledger_work and not self._ledger_work.done()):
+            self._finish(command.token, failure or _LEDGER_HANGS, started)
+            return
+        work: Callable[[Faults], object]
+        if isinstance(command, ColdCommit):
+            work = partial(self._store.commit, commit := Commit(*cbor2.loads(command.data)))
+            if commit.is_new:
+                self._store.close_ledger()
+        else:
+            work = partial(self._store.load, cbor2.loads(command.slots))
 
+        def answer(faults: Faults) -> ColdAnswer:
+            if isinstance(result := work(faults), Failure):
+                return ColdFailed(command.token, result, monotonic() - started)
+            return ColdLedgerDone(command.token, cbor2.dumps(result))
+
+        self._ledger_work = self._ledger_thread.submit(answer, self._part_workers().faults)
+        self._ledger_work.add_done_callback(lambda done: self._send_unless_gone(done.result()))
+
+    def _await_ledger(self) -> None:
+        while self._ledger_work and not wait([self._ledger_work], NAP_S).done:
+            self._receive_faults()
+
+    def _send_unless_gone(self, answer: ColdAnswer) -> None:
+        with suppress(EOFError):  # the main thread notices it, too
+            self._send(answer)
+
+    def _part_workers(self) -> PartWorkers:
         if self._parts is None:
-            self._parts = PartWorkers(self._directory, send_unless_gone)
+            self._parts = PartWorkers(self._directory, self._send_unless_gone)
             self._parts.faults.follow(self._faults)
         return self._parts
 
@@ -220,27 +264,32 @@ class ColdWorker:
         parts = self._packer.cut(wanted, command.ordinals, command.heads)
         self._send(ColdBlocks(command.token, parts, took_s, damaged))
 
-    def _probe(self, token: int, started: float) -> None:
-        failure, self._next_check = self._store.probe(), 0.0
+    def _probe(self, token: int, commits: range, started: float) -> None:
+        self._await_ledger()
+        store = self._store
+        failure, self._next_check = store.probe(commits), 0.0
         if failure is not None:
             self._finish(token, failure, started)
         else:
-            self._send(ColdDone(token, self._store.probed_s, not self._store.size_bytes))
+            self._send(ColdDone(token, store.probed_s, not store.size_bytes, store.has_ledger))
 
     def _open(self, command: ColdOpen, started: float) -> None:
-        if not command.wipe and (marker_bytes := self._store.marker_bytes):
-            self._send(ColdOpening(marker_bytes))
-        opened = self._store.open(wipe=command.wipe)
+        self._await_ledger()
+        if not command.wipe and (self._store.marker_bytes or self._store.has_ledger):
+            self._send(ColdOpening(self._store.marker_bytes))
+        opened = self._store.open(wipe=command.wipe, process=command.process)
         self._gone = None
         if isinstance(opened, Failure):
             self._finish(command.token, opened, started)
             return
         if opened.note:
             self._send(ColdNote("error", "cold_store_damaged", (("note", opened.note),)))
-        oldest, size_bytes = self._store.oldest, self._store.size_bytes
-        self._send(ColdOpened(command.token, opened.marker, opened.index, oldest, size_bytes))
+        log = self._store.oldest, self._store.size_bytes
+        ledger = cbor2.dumps(opened.ledger) if opened.ledger else b""
+        self._send(ColdOpened(command.token, opened.marker, opened.index, *log, ledger))
 
     def _close(self, command: ColdClose, started: float) -> None:
+        self._await_ledger()
         store, had_bytes = self._store, self._store.size_bytes
         failure = store.close(command.marker, command.index)
         if failure is not None or store.size_bytes == had_bytes:

@@ -1,7 +1,8 @@
 """The cold store: a log of blocks in a directory, with every disk error returned as a Failure.
 
-A clean close leaves a marker, and the next open restores everything. Without one the store starts
-empty: data left by a crash is never trusted. A damaged marker is set aside as ``clean.corrupt-N``.
+A clean close leaves a marker, and the next open restores everything. Without one the log starts
+empty, and only a ledger is kept, with the parts. A damaged marker is set aside as
+``clean.corrupt-N``; a damaged ledger is removed.
 """
 
 from __future__ import annotations
@@ -16,11 +17,22 @@ from typing import TypeVar
 from tiercluster.common.clock import monotonic
 from tiercluster.common.files import write_all
 from tiercluster.node.failures import Failure, FailureKind, from_oserror
-from tiercluster.node.tiers.blocks import Buffer
+from tiercluster.node.ledger.batches import Commit, Committed, FoundLedger, SlotRows
+from tiercluster.node.tiers.blocks import Buffer, is_intact
 from tiercluster.node.tiers.injected_faults import Faults
 
-from .directory import ColdDirectory, gone, remove_files, remove_marker, set_aside
+from .directory import (
+    LEDGER,
+    ColdDirectory,
+    gone,
+    remove_files,
+    remove_ledger,
+    remove_log,
+    remove_marker,
+    set_aside,
+)
 from .disk import Damaged, Flusher, drop_cached
+from .ledger import LedgerFile
 from .log import Block, BlockLog, Segment, check_files, stored_bytes
 from .marker import MARKER_NAME, CleanClose, read_marker, write_marker
 
@@ -38,11 +50,14 @@ class Opened:
     marker: tuple[str, int] | None = None
     index: bytes = b""
     note: str = ""
+    ledger: FoundLedger | None = None
 
 
 class ColdStore:
     """One store below ``directory``, used by one thread. Disk errors are returned, never raised.
-    ``data``: the node's data directory, if that is not the parent."""
+    ``data``: the node's data directory, if that is not the parent.
+
+    A second thread may call `commit` and `load`, but not during `open`, `close` or `probe`."""
 
     def __init__(self, directory: str, faults: Faults, data: str = "") -> None:
         self._path, self._data = directory, data
@@ -50,6 +65,7 @@ class ColdStore:
         self._directory: ColdDirectory | None = None
         self._identity = (0, 0)
         self._log: BlockLog | None = None  # kept after a close, for reopening
+        self._ledger: LedgerFile | None = None
         self.flusher = Flusher()
         self.probed_s = 0.0  # how long the last probe took to write and to read
 
@@ -67,23 +83,35 @@ class ColdStore:
         """The size of what the last clean close has left; 0 if there is nothing."""
         return _size_of(os.path.join(self._path, MARKER_NAME))
 
+    @property
+    def has_ledger(self) -> bool:
+        return _size_of(os.path.join(self._path, LEDGER)) > 0
+
     # --- open and close -------------------------------------------------------------------------
 
-    def open(self, *, wipe: bool) -> Opened | Failure:
-        """Open the store and remove its marker. Without a marker, or with ``wipe``, it is empty."""
+    def open(self, *, wipe: bool, process: str = "") -> Opened | Failure:
+        """Open the store for the node's process, and remove its marker. ``wipe`` empties it."""
         self.release()
         self._log = None
-        result = self._io(lambda: self._open(wipe), writes=True)
+        result = self._io(lambda: self._open(wipe, process), writes=True)
         if isinstance(result, Failure):
             self.release()
         return result
 
-    def _open(self, wipe: bool) -> Opened:
+    def _open(self, wipe: bool, process: str) -> Opened:
         self._directory = directory = ColdDirectory(self._path, self._data)
         last, note = (None, "") if wipe else self._last_close(directory)
+        ledger = None
+        try:
+            if not wipe and self.has_ledger:
+                self._ledger = LedgerFile(self._path)
+                ledger = self._ledger.open(process)
+        except Damaged as damage:
+            self._remove_ledger()
+            note = f"{note}; {damage}".removeprefix("; ")
         if last is None:
             self._start_empty(directory)
-            return Opened(note=note)
+            return Opened(note=note, ledger=ledger)
         # A marker is good for one start. The disk is never told of a write or a delete; only the
         # node's index knows which entries are still valid. If the marker stayed good:
         # 1. A node stops cleanly. Its index, in the marker, says that key k is in block 7.
@@ -94,7 +122,7 @@ class ColdStore:
         # session, which that marker would not match.
         remove_marker(self._path)
         self._start(directory, last.store, last.segments)
-        return Opened(last.marker, last.index)
+        return Opened(last.marker, last.index, note, ledger)
 
     def _last_close(self, directory: ColdDirectory) -> tuple[CleanClose | None, str]:
         """The state saved by the last clean close if it is intact, and a note on any damage."""
@@ -111,7 +139,7 @@ class ColdStore:
 
     def _start_empty(self, directory: ColdDirectory) -> None:
         self._log = None
-        remove_files(self._path)
+        (remove_log if self._ledger else remove_files)(self._path)
         self._start(directory, _random(), ())
 
     def _start(self, directory: ColdDirectory, store: int, segments: Sequence[Segment]) -> None:
@@ -147,7 +175,8 @@ class ColdStore:
                 raise OSError(errno.ENOSPC, "no room for the marker beside any block")
 
     def release(self) -> None:
-        """Close all files, without waiting for the disk."""
+        """Close all files. Only the ledger waits for the disk."""
+        self.close_ledger()
         if self._log is not None:
             self._log.close()
         if self._directory is not None:
@@ -174,7 +203,17 @@ class ColdStore:
             if not numbers:
                 self._check_identity()
             # A bad sector loses only its block; an unreadable disk fails the command.
-            return self._opened()[1].read(numbers, self._check_identity)
+            in_log = [number for number in numbers if number >= 0]
+            blocks, damage = self._opened()[1].read(in_log, self._check_identity)
+            if len(in_log) == len(numbers):
+                return blocks, damage
+            found = dict(zip(in_log, blocks, strict=True))
+            for number in set(numbers).difference(in_log):
+                try:
+                    found[number] = self._read_row(-number)
+                except Damaged as error:
+                    damage = damage or str(error)
+            return [*map(found.get, numbers)], damage
 
         found = self._io(read, writes=False)
         if isinstance(found, Failure):
@@ -187,6 +226,54 @@ class ColdStore:
         if directory.read_identity() != self._identity:
             raise Damaged("the store was replaced")
 
+    # --- the ledger -----------------------------------------------------------------------------
+
+    def commit(self, commit: Commit, faults: Faults) -> Committed | Failure:
+        """``faults``: those of the calling thread."""
+
+        def write() -> Committed:
+            faults.before_io(writes=True)
+            if commit.is_new and self._ledger is None:
+                self._ledger = LedgerFile(self._path, is_new=True)
+            return self._opened_ledger().commit(commit)
+
+        return self._caught(write)
+
+    def load(self, slots: Sequence[int], faults: Faults) -> list[SlotRows] | Failure:
+        def read() -> list[SlotRows]:
+            faults.before_io(writes=False)
+            return self._opened_ledger().load(slots)
+
+        return self._caught(read)
+
+    def _read_row(self, id: int) -> Buffer | None:
+        block = self._ledger.block(id) if self._ledger else None
+        if block is not None and not is_intact(self._faults.after_read(block)):
+            raise Damaged("an entry of the ledger is corrupt")
+        return block
+
+    def _opened_ledger(self) -> LedgerFile:
+        if self._ledger is None:
+            raise Damaged("the ledger is missing")
+        return self._ledger
+
+    def close_ledger(self) -> None:
+        """Call this on the thread that reads, before a commit that replaces the ledger."""
+        ledger, self._ledger = self._ledger, None
+        if ledger is not None:
+            ledger.close()
+
+    def _remove_ledger(self) -> None:
+        self.close_ledger()
+        remove_ledger(self._path)
+
+    def _reopen_ledger(self, commits: range) -> None:
+        """Keep only the ledger that the shard has an index of."""
+        with suppress(Damaged):
+            self._ledger = LedgerFile(self._path) if commits and self.has_ledger else None
+        if self._ledger is None or self._ledger.last_commit not in commits:
+            self._remove_ledger()
+
     # --- health ---------------------------------------------------------------------------------
 
     def check(self) -> Failure | None:
@@ -197,18 +284,19 @@ class ColdStore:
         """Like `check`, but a closed store is GONE, too."""
         return self._caught(lambda: self._opened()[0].check())
 
-    def probe(self) -> Failure | None:
+    def probe(self, commits: range = range(0)) -> Failure | None:
         """Write, sync, read back, verify and delete a block. A store that is closed, or whose
-        directory was replaced, is reopened first, but never on an empty mount point.
+        directory was replaced, is reopened first, but never on an empty mount point. ``commits``:
+        see `ColdProbe`.
 
         `probed_s` leaves out the opening and the sync, which no read or write waits for: the figure
         is compared with theirs, and with their deadline."""
         self.probed_s = 0.0
-        return self._caught(self._probe)
+        return self._caught(lambda: self._probe(commits))
 
-    def _probe(self) -> None:
+    def _probe(self, commits: range) -> None:
         self._timed(lambda: self._faults.before_io(writes=True))
-        self._ensure_open()
+        self._ensure_open(commits)
         self._write_and_read(_sync_now)
 
     def probe_in_use(self) -> Failure | None:
@@ -246,7 +334,7 @@ class ColdStore:
         self.probed_s += monotonic() - started
         return result
 
-    def _ensure_open(self) -> None:
+    def _ensure_open(self, commits: range) -> None:
         if self._directory is not None and self.check() is None:
             return
         # On a disk of --cold-dir the store has a directory of its own, which a new disk lacks.
@@ -254,13 +342,14 @@ class ColdStore:
         disk = self._path if self._data in ("", parent) else parent
         if not os.path.isdir(disk):
             raise gone(f"{disk} is missing")
-        self._reopen()
+        self._reopen(commits)
 
-    def _reopen(self) -> None:
+    def _reopen(self, commits: range) -> None:
         """Reopen, keeping the blocks only if it is the same store (remounted)."""
         self.release()
         self._directory = directory = ColdDirectory(self._path, self._data)
         try:
+            self._reopen_ledger(commits)
             if self._log is not None and self._is_same(directory):
                 remove_marker(self._path)
             else:

@@ -118,6 +118,7 @@ class Coordinator:
         self._lifecycle = Lifecycle(settings, token, self.counters, now)
         self._identity = Identity(settings, token, saved.map, now)
         self._resumption = Resumption(settings)
+        self._turn = ShardTurn(now, frozenset())  # the last one
         self._tiers = TierFailover(settings.id, settings.recovery)
         self._slow = SlowTiers(settings)
         self._detector = FailureDetector(settings.detector, settings.id)
@@ -189,6 +190,7 @@ class Coordinator:
             self._rests_until = 0.0
         if isinstance(event, ShardTurn):
             self._stalled(self._detector.shard_turned(event), "shard")
+            self._turn = event
             self._replicas.shard_turned(event)
             self._lifecycle.shard_turned(now)
             mine = self._lifecycle.incarnation
@@ -406,6 +408,7 @@ class Coordinator:
         self._tiers.use_member(me, now, jitter)
         probes, proposals = self._tiers.tick(now, jitter)
         if takes_part:
+            proposals += self._tiers.ledger_proposals(self._turn, map_)
             proposals += [
                 d for d in self._slow.proposals(map_) if not self._tiers.is_avoided(d.subject)
             ]

@@ -310,7 +310,7 @@ class Lifecycle:
         cannot displace a later one."""
         me, settings = tier_map.member(self._settings.id), self._settings
         expected = me.incarnation if me is not None else ""
-        self._is_joining = bool(self.disk_of)
+        self._is_joining = bool(self.disk_of or self._ledger_of)
         command = NodeJoined(
             id="",
             by=settings.id,
@@ -323,7 +323,8 @@ class Lifecycle:
             weight=settings.weight,
             expected=expected,
             incarnation=self.incarnation,
-            disk_of=self.disk_of,
+            disk_of=self.disk_of or self._ledger_of,
+            has_crashed=not self.disk_of and bool(self._ledger_of),
             max_unavailable=settings.max_unavailable,
             replicas=settings.replicas,
             voters=() if tier_map.raft_voters else settings.voters,
@@ -347,6 +348,15 @@ class Lifecycle:
         if me is None or cold is None or not cold.keepable:
             return ""
         return cold.incarnation if cold.generation == me.tier(Tier.COLD).generation else ""
+
+    @property
+    def _ledger_of(self) -> str:
+        """The incarnation that a stopped cluster awaits, if this node has its ledger."""
+        cold, me = self.cold, self._map.member(self._settings.id)
+        if me is None or cold is None or cold.ledger_map is None or not self._map.is_stopped:
+            return ""
+        is_void = self._map.voids_ledger(me.id, cold.ledger_map)
+        return me.disk_of if process_of(me.disk_of) in cold.processes and not is_void else ""
 
     def _removed(self, tier_map: TierMap, now: float) -> list[Action]:
         """Log that an operator has removed this node, and stop it unless the cluster needs it.

@@ -10,6 +10,9 @@ have found such a map first listens for pings, before it reports any member or r
     in doubt --a serving member pings--> the cluster is running
              --none does--> AwaitDisks --> stopped
 
+A crash of all leaves such a map, too. So once the members keep ledgers, a grantor that has crashed
+listens in the same way. Other members get no pings, and wait until the grantors have decided.
+
 A minority of the members may have kept running, and must not go on without the saved disks either.
 In that case any node that knows that a serving member has closed its disk proposes `AwaitDisks` at
 once: the member's next process, or a node that got the member's last ping without a quorum.
@@ -50,7 +53,7 @@ class Resumption:
         self._closed: dict[str, str] = {}  # incarnations that announced their exit without a quorum
         self._knows_of_disks = False
         self._doubts_since: float | None = None
-        self._is_sure = self.holds_join = self._follows_stop = False
+        self._is_sure = self.holds_join = self._follows_stop = self._suspects_stop = False
         self._waits_since: float | None = None
         self._log_at = 0.0
 
@@ -102,7 +105,12 @@ class Resumption:
         has_disk = me is not None and me.serves and me.incarnation == disk_of
         self._follows_stop |= node in tier_map.grantors and any(map(_has_stopped, tier_map.voters))
         lacked_quorum = self._follows_stop and bool(others) and _lack_quorum(others, tier_map)
-        if self._doubts_since is None and (has_disk or lacked_quorum):
+        is_listed = me is not None and me.serves and not has_joined
+        may_have_ledger = tier_map.has_ledgers and is_listed and not tier_map.is_stopped
+        self._suspects_stop |= has_disk or lacked_quorum
+        if not (self._suspects_stop or (may_have_ledger and node in tier_map.grantors)):
+            self._doubts_since = None
+        elif self._doubts_since is None:
             self._doubts_since = now
         is_running = any(self._heard.get(m.id) == m.incarnation for m in others)
         # A voter that has crashed still serves in the map, until its next process has joined.
@@ -111,10 +119,12 @@ class Resumption:
         # 1. It has the map first. Nobody else serves, so there seems to be nothing to wait for.
         # 2. Its disk opens, and it joins a running cluster, with no member left to backfill from.
         # 3. Those that are back serve at once, without the entries that are on that disk.
-        may_have_disk = disk_of is None and me is not None and me.serves and not has_joined
+        may_have_disk = (disk_of is None and is_listed) or may_have_ledger
         is_moot = not (others or has_disk or may_have_disk) if may_doubt else has_joined
         self._is_sure |= tier_map.is_stopped or is_running or is_moot
-        self.holds_join = self.is_in_doubt and me is not None and me.serves and not has_joined
+        self.holds_join = is_listed and (
+            self.is_in_doubt or (may_have_ledger and not self._is_sure)
+        )
         silence_s = (
             LOST * self._settings.detector.down_after_s * timeout_multiplier if others else 0.0
         )

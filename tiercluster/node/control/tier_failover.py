@@ -14,7 +14,14 @@ from tiercluster.node.failover.recovery_table import (
 )
 from tiercluster.node.failover.tier_health import is_trip_over
 from tiercluster.node.failures import FailureKind
-from tiercluster.node.messages import DrainDone, Probed, ProbeDenied, ShardStats, TierTripped
+from tiercluster.node.messages import (
+    DrainDone,
+    Probed,
+    ProbeDenied,
+    ShardStats,
+    ShardTurn,
+    TierTripped,
+)
 from tiercluster.node.settings import RecoverySettings
 from tiercluster.tiermap import (
     TIERS,
@@ -33,6 +40,8 @@ from tiercluster.tiermap import (
     TierRecovered,
     TierRecovering,
     TierRef,
+    UseLedgers,
+    VoidLedger,
     brief,
     evidence,
 )
@@ -255,9 +264,19 @@ class TierFailover:
         """Whether a recovered tier may keep its entries. They must be intact, and the outage must
         have begun in this incarnation, which then knows every change to their keys since."""
         trip, member = self._trips.get(tier), self._member
-        if trip is None or member is None:
+        if member is None:
             return False
+        if trip is None:  # the shard knows every change since it adopted the disk, too
+            return tier is Tier.COLD and member.has_crashed and bool(member.disk_of)
         return trip.report.keeps_data and trip.incarnation == member.incarnation
+
+    def ledger_proposals(self, turn: ShardTurn, tier_map: TierMap) -> list[Proposal]:
+        """What the shard's ledger needs from the map (`ledger/writer.py`)."""
+        node, known = self._node, turn.ledger_to_void
+        if known:
+            return [Proposal("ledger", known, VoidLedger(id="", by=node, node=node, known=known))]
+        is_first = turn.has_ledger and not tier_map.has_ledgers
+        return [Proposal("ledger", 0, UseLedgers(id="", by=node))] * is_first
 
     def _drain_proposals(self, member: Member) -> list[Proposal]:
         """Propose `Drained` for each tier that is closed, but still DRAINING in the map."""

@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 
+from tiercluster.node.ledger.table import Cut
+
 from .packed_index import Part
 
 MAX_MARKS = 1024  # further prefix deletes wait until some have gone
@@ -16,13 +18,15 @@ MAX_MARKS = 1024  # further prefix deletes wait until some have gone
 
 @dataclass(slots=True, eq=False)
 class Mark:
-    """``cut``: the rows of a whole namespace, which left the index at once. ``count``: the removed
-    entries that no caller knows of yet. ``due``: when the next walk for it may begin."""
+    """``cut``, ``ledger_cut``: the rows of a whole namespace, which left the indexes at once.
+    ``count``: the removed entries that no caller knows of yet.
+    ``due``: when the next walk for it may begin."""
 
     prefix: bytes
     slots: bytearray  # 1 for each that it covers
     version: int
     cut: list[Part] = field(default_factory=list)
+    ledger_cut: list[Cut] = field(default_factory=list)
     count: int = 0
     due: float = 0.0
     is_counted: bool = False

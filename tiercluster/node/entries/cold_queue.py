@@ -42,6 +42,7 @@ SLOWEST_BYTES_PER_S = 16 * 2**20  # a deadline grows by this for more than BATCH
 MAX_WAITING = 2**17  # blocks or entries that wait to be read
 TIMEOUT_S = 2.0  # how long a reader without a deadline waits for room in the window
 SHED_EACH_S = 0.05  # between checks for overdue reads
+SYNC_S = 2.0  # for a command that waits for a sync, on top of the deadline of an operation
 SERVICE_DEADLINE_S = 5.0  # opening, wiping, closing
 
 SHED = Failure(FailureKind.SHED, "too much cold work is waiting")

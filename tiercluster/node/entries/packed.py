@@ -5,7 +5,7 @@
 
 Writing or deleting a key removes its row, so an older value can never be found again, even though
 a block still holds it. Each block knows which of its entries are alive. An entry keeps its address
-when its block moves to disk.
+when its block moves to disk. Persistent entries are in the ledger instead, at negative addresses.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from collections import deque
 from collections.abc import Iterable
 
 from tiercluster.node.failures import Failure
+from tiercluster.node.ledger.table import LedgerTable, address_of
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, Record
 from tiercluster.node.tiers.cold import ColdTier
@@ -39,6 +40,7 @@ class PackedEntries:
         block_bytes = min(BLOCK_BYTES, settings.cold.capacity_bytes // 32)
         self.leaving = Blocks(self.packer, self.numbers, block_bytes)
         self.disk = ColdTier(settings.cold.capacity_bytes)
+        self.ledger = LedgerTable(self.disk)
         self.index = PackedIndex(self.numbers)
         self.unreleased: deque[Part] = deque()
         self.dropped_from = NO_BLOCK
@@ -47,6 +49,8 @@ class PackedEntries:
     def locate(self, address: int) -> tuple[int, int, int]:
         """The entry's place (WARM, COLD or GONE), its block's serial (0: it is in memory), and the
         block's unpacked size."""
+        if address < 0:
+            return self.ledger.locate(address)
         number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number):
             return WARM if block.live & bit else GONE, 0, block.raw_bytes
@@ -57,6 +61,12 @@ class PackedEntries:
         if row < 0 or not disk.live[row] & bit:
             return GONE, 0, 0
         return COLD, disk.first + row, disk.raw_kib[row] * 1024
+
+    def is_at(self, key: bytes, slot: int, address: int) -> bool:
+        """Whether that is still the address of the key's entry."""
+        if address < 0:
+            return address_of((self.ledger.find(key, slot) or (0,))[0]) == address
+        return (self.index.find(key, slot) or (0,))[0] == address
 
     def is_dead(self, address: int) -> bool:
         return self.locate(address)[0] == GONE
@@ -95,7 +105,10 @@ class PackedEntries:
         return row >= 0 and self.disk.release(row, 1 << address % MAX_ENTRIES) > 0
 
     def mark(self, address: int) -> bool:
-        """Note a read of the entry; True if it was read before."""
+        """Note a read of the entry; True if it was read before, or may have been."""
+        if address < 0:
+            self.ledger.note_read(address)
+            return True
         number, bit = address // MAX_ENTRIES, 1 << address % MAX_ENTRIES
         if block := self.warm.blocks.by_number.get(number) or self.leaving.by_number.get(number):
             before, block.read = block.read, block.read | bit
@@ -114,4 +127,6 @@ class PackedEntries:
 
     def count(self, place: int) -> int:
         """How many entries warm or cold has."""
-        return self.warm.blocks.live if place == WARM else self.leaving.live + self.disk.count
+        if place == WARM:
+            return self.warm.blocks.live
+        return self.leaving.live + self.disk.count + self.ledger.count

@@ -15,9 +15,10 @@ from __future__ import annotations
 import math
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, fields
 from operator import attrgetter
+from typing import Any
 
 from xxhash import xxh3_64_intdigest
 
@@ -42,6 +43,16 @@ def word_of(key: bytes) -> int:
     return namespace << TAG_BITS | xxh3_64_intdigest(key) >> ADDRESS_BITS
 
 
+def hashes_of(key: bytes) -> tuple[int, int]:
+    """The key's word, and the bits of its hash that are in its location."""
+    return word_of(key), xxh3_64_intdigest(key) & _TAG_MASK
+
+
+def size_of(size_bytes: int) -> int:
+    """The nearest position in SIZES."""
+    return round(SIZES_AN_OCTAVE * math.log2(size_bytes))
+
+
 def words_of(prefix: bytes) -> range:
     """The words that keys with this prefix can have. It is empty, or begins with a namespace."""
     if not prefix:
@@ -60,6 +71,10 @@ class Part:
     locations: array[int] = field(default_factory=lambda: array("Q"))
     expiries: array[float] = field(default_factory=lambda: array("d"))
     sizes: array[int] = field(default_factory=lambda: array("B"))
+
+    @property
+    def columns(self) -> tuple[array[Any], ...]:
+        return self.words, self.locations, self.expiries, self.sizes
 
     def cut(self, start: int, stop: int) -> Part:
         """Remove these rows, and return them."""
@@ -96,7 +111,7 @@ class PackedIndex:
 
     def _search(self, parts: list[Part], key: bytes) -> tuple[Part, int, int, int, bool]:
         """Where the key's row is or belongs, its word and check, and whether it is there."""
-        word, check = word_of(key), xxh3_64_intdigest(key) & _TAG_MASK
+        word, check = hashes_of(key)
         part = parts[bisect_right(parts, word, key=_first) - 1] if len(parts) > 1 else parts[0]
         words = part.words
         at = bisect_left(words, word)
@@ -126,7 +141,7 @@ class PackedIndex:
         part.words.insert(at, word)
         part.locations.insert(at, location)
         part.expiries.insert(at, expires)
-        part.sizes.insert(at, round(SIZES_AN_OCTAVE * math.log2(size_bytes)))
+        part.sizes.insert(at, size_of(size_bytes))
         self.count += 1
         size = len(part.words)
         if size > MAX_ROWS and (middle := bisect_left(part.words, part.words[size // 2])):
@@ -141,6 +156,37 @@ class PackedIndex:
                 self.count -= 1
                 return self.address(part.locations.pop(at))
         return 0
+
+    def pop(self, slot: int, word: int, address: int) -> float:
+        """Remove the row with this address and return its expiry; UNCHECKED if there is none."""
+        for part, start, stop in self._spans(slot, range(word, word + 1)):
+            for at in range(start, stop):
+                if self.address(part.locations[at]) == address:
+                    self.count -= 1
+                    return part.cut(at, at + 1).expiries[0] + self.shift_s
+        return UNCHECKED
+
+    def hide(self, slot: int, address: int) -> bool:
+        """Make the row with this address unchecked; False if it was, or there is none."""
+        for part in self.parts.get(slot, ()):
+            for at, location in enumerate(part.locations):
+                if not (location - address) & _ADDRESS_MASK and part.expiries[at] != UNCHECKED:
+                    part.earliest = part.expiries[at] = UNCHECKED
+                    return True
+        return False
+
+    def load(self, slot: int, columns: Sequence[bytes]) -> None:
+        """Add a slot that has no rows yet, from the bytes of its sorted columns, if any."""
+        if not columns:
+            return
+        first, later = Part(earliest=UNCHECKED), list[Part]()
+        for column, data in zip(first.columns, columns, strict=True):
+            column.frombytes(data)
+        words = first.words
+        self.count += len(words)
+        while len(words) > MAX_ROWS and (start := bisect_left(words, words[-MAX_ROWS // 2])):
+            later.append(first.cut(start, len(words)))
+        self.parts[slot] = [first, *reversed(later)]
 
     def _spans(self, slot: int, words: range) -> Iterator[tuple[Part, int, int]]:
         parts = self.parts.get(slot, [])

@@ -1,8 +1,9 @@
 """Everything this node holds, and what a lookup of a key can find there.
 
 A key is in hot (`Directory`), or packed into a block (`packed`), or in neither, and a lookup finds
-its newest value or none. Whatever leaves while it is alive makes its slot incomplete
-(`Completeness`): then a miss proves nothing, and the replicas are asked.
+its newest value or none. A persistent entry is also in the ledger, where a lookup ends.
+Whatever leaves while it is alive makes its slot incomplete (`Completeness`):
+then a miss proves nothing, and the replicas are asked.
 """
 
 from __future__ import annotations
@@ -17,12 +18,14 @@ from tiercluster.cluster.protocol.routing import SLOTS
 from tiercluster.node.changes import Batch, Invalidation
 from tiercluster.node.failover.tier_health import NOT_LIVE, TierHealth
 from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.ledger.table import LedgerTable, address_of
 from tiercluster.node.parts.table import PartTable
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM, Entry
 from tiercluster.node.tiers.eviction import MAX_FREQ
 from tiercluster.node.tiers.hot import HotTier
+from tiercluster.values.serialization import PERSISTENT
 
 from .clears import Clears
 from .packed import PackedEntries
@@ -102,8 +105,9 @@ class EntryStore:
         self._hot_breaker = tier_health.tiers[HOT].breaker
         self.invalidation = invalidation  # notified of every write before its value can be read
         self.hot = HotTier(settings.hot)
-        self.directory = Directory(self.hot)
         self.packed = PackedEntries(settings)
+        self.ledger = self.packed.ledger
+        self.directory = Directory(self.hot, self.ledger)
         self.parts = PartTable(self.packed.disk)
         self.clears = Clears()
         self.completeness = Completeness()
@@ -188,7 +192,13 @@ class EntryStore:
         """Whether a key that `read_hot` misses is absent."""
         is_hot_well = self.tier_health.live[HOT] != NOT_LIVE and not self.hot.faults.is_on
         may_lack = self.completeness.incomplete or self.completeness.oversized
-        return is_hot_well and not (self.packed.index.count or may_lack)
+        in_ledger = self.ledger.is_used and (self.ledger.unloaded or self.ledger.count)
+        return is_hot_well and not (self.packed.index.count or may_lack or in_ledger)
+
+    @property
+    def is_loading(self) -> bool:
+        """Whether the ledger's index is being read back, and will soon be complete."""
+        return bool(self.ledger.unloaded) and self.tier_health.live[COLD] != NOT_LIVE
 
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
         """The key's entry, if `read_hot` would find it. This does not count as a read."""
@@ -201,6 +211,20 @@ class EntryStore:
         """The key's entry in any tier, if it may be read. A NeedsFetch must be read first
         (`block_reads`), and the result added to ``fetched``. With ``may_unpack``, that is only so
         for entries on disk."""
+        found = self._find_in_tiers(key, slot, now, fetched, may_unpack)
+        if not self.ledger.is_used or isinstance(found, tuple):
+            return found
+        if slot in self.ledger.unloaded:
+            self.ledger.wanted.add(slot)
+            return OUT if self.tier_health.live[COLD] == NOT_LIVE else LATER
+        id, expires = self.ledger.find(key, slot) or (0, now)
+        if expires <= now:
+            return found
+        return self._find_packed(key, slot, address_of(id), expires, now, fetched, may_unpack)
+
+    def _find_in_tiers(
+        self, key: bytes, slot: int, now: float, fetched: Fetched, may_unpack: bool
+    ) -> LookupResult:
         row = self.directory.rows[slot].get(key)
         if row is None:
             packed = self.packed.index.find(key, slot)
@@ -256,6 +280,8 @@ class EntryStore:
 
     def unpack(self, slot: int, address: int, place: int, now: float) -> Record | Unknown | None:
         """Read a live entry from its block in memory."""
+        if address < 0:
+            return self.ledger.pending_record(address)
         record = (self.packed.warm if place == WARM else self.packed.leaving).read(address)
         if not isinstance(record, Failure):
             if place == WARM:
@@ -270,9 +296,16 @@ class EntryStore:
     def place_of(self, key: bytes, slot: int, now: float) -> int:
         """The tier that has an entry of the key, in service or not; GONE if none. Reads nothing."""
         if key in self.directory.rows[slot]:
-            return GONE if self.is_garbage(key, slot, now) else HOT
-        row = self.packed.index.find(key, slot)
-        return self.packed.locate(row[0])[0] if row and row[1] > now else GONE
+            place = GONE if self.is_garbage(key, slot, now) else HOT
+        else:
+            row = self.packed.index.find(key, slot)
+            place = self.packed.locate(row[0])[0] if row and row[1] > now else GONE
+        if place != GONE or not self.ledger.is_used:
+            return place
+        if slot in self.ledger.unloaded:  # if the disk works, a lookup says to ask again
+            return COLD if self.tier_health.live[COLD] == NOT_LIVE else GONE
+        id, expires = self.ledger.find(key, slot) or (0, now)
+        return COLD if expires > now and not self.ledger.is_copied(id) else GONE
 
     def count(self, place: int) -> int:
         """How many entries a tier has."""
@@ -314,6 +347,7 @@ class EntryStore:
         for slot in self.packed.index.parts.keys() & slots:
             self.packed.index.doubt(slot)
             self.packed.unchecked.add(slot)
+        self.packed.unchecked |= self.ledger.doubt(slots)
         self.clears.forget_slots(slots)
 
     def seal(self) -> None:
@@ -324,7 +358,7 @@ class EntryStore:
     def put_hot(self, batch: Batch, is_promotion: bool = False) -> Failure | None:
         """Store all of these entries in hot, or none. Each replaces its key's entry in any tier;
         one in hot keeps its rank. A promotion changes no value, so near caches keep theirs."""
-        hot, packed, directory = self.hot, self.packed, self.directory
+        hot, packed, directory, ledger = self.hot, self.packed, self.directory, self.ledger
         slots, keys, versions, flags, expiries, values = batch
         if failure := hot.check_write(values):
             return failure
@@ -345,11 +379,17 @@ class EntryStore:
                     packed.forget(key, slot)
             elif old in hot.policy.pinned:
                 hot.policy.unpin(old)
+            if ledger.is_used and not is_promotion:
+                ledger.forget(key, slot)
+            if flags[at] >= PERSISTENT:
+                record = Record(key, versions[at], flags[at], values[at])
+                ledger.keep(record, slot, expiries[at], is_in_hot=True)
         return None
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""
         self.retimed += 1
+        self.ledger.retime(key, slot, expires)
         if row := self.directory.rows[slot].get(key):
             self.hot.expires[row] = expires
         # 1. We have x = 1 from before a gap, in which x = 2 was written.
@@ -361,6 +401,7 @@ class EntryStore:
         """Remove the key from all tiers, in service or not."""
         self.directory.remove(key, slot)
         self.packed.forget(key, slot)
+        self.ledger.forget(key, slot)
         self.parts.note_deleted(key)
 
     def clean(self, key: bytes, slot: int, now: float) -> bool:
@@ -370,6 +411,7 @@ class EntryStore:
         (row,) = self.current_rows((key,), (slot,), now, self.tier_health.live[HOT])
         if row and (mark := self.clears.hiding(key, slot, self.hot.versions[row])):
             mark.count += 1  # only the prefix delete has ended it
+            self.ledger.forget(key, slot)
         self.directory.remove(key, slot)
         return True
 
@@ -393,7 +435,17 @@ class EntryStore:
 
     def discard(self, slot: int, address: int) -> None:
         """Give up a packed entry that cannot be read."""
-        self.lose((slot,), "unreadable", self.packed.release(address))
+        if address > 0:
+            self.lose((slot,), "unreadable", self.packed.release(address))
+        elif self.ledger.is_evicting and self.tier_health.live[COLD] != NOT_LIVE:
+            self.left["evicted"] += self.ledger.discard(slot, address)
+        else:
+            self.lose((slot,), "unreadable", self.ledger.discard(slot, address))
+
+    def give_up_unloaded(self, slots: Sequence[int]) -> None:
+        """Give up what the ledger has in slots whose index cannot be read back."""
+        self.ledger.doubt(slots)
+        self.lose(set(slots).intersection(self.directory.kept), "unreadable", len(slots))
 
     def watch_tiers(self) -> None:
         """Take note of the tiers that went out, came back, or began a new generation."""
@@ -407,6 +459,11 @@ class EntryStore:
             elif was != NOT_LIVE and live == NOT_LIVE and self.count(place):
                 self.completeness.lose(self.directory.kept, place)
 
+    def abandon_log(self) -> None:
+        """Give up the blocks on the disk, because the cold process that knew them has died."""
+        self.lose(None, "tier_lost", self.packed.disk.count)
+        self.packed.disk.clear()
+
     def abandon(self, place: int) -> None:
         """Give up a tier's entries for good, because the tier has begun a new generation. Entries
         in hot are invisible from now on, and the sweep removes them."""
@@ -416,12 +473,15 @@ class EntryStore:
         if has_parts or (count and self._live[place] != NOT_LIVE):
             self.completeness.lose(self.directory.kept)
         self.completeness.end_outage(place, is_kept=False)
-        if place != HOT:
+        if place == HOT:
+            self.ledger.forget_copies(range(SLOTS))
+        else:
             blocks = self.packed.warm.blocks if place == WARM else self.packed.leaving
             self.packed.drop(blocks, blocks.by_number)
         if place == COLD:
             self.packed.disk.clear()
             self.parts.clear()
+            self.ledger.abandon()
 
 
 class Directory:
@@ -431,10 +491,10 @@ class Directory:
     entries carry. ``min_epochs``: per slot, the epoch below which its entries are invisible
     (`replica_state`). ``owned``: 1 for each slot that this node owns, otherwise 0."""
 
-    __slots__ = ("_hot", "epoch", "min_epochs", "kept", "owned", "rows", "version")
+    __slots__ = ("_hot", "_ledger", "epoch", "min_epochs", "kept", "owned", "rows", "version")
 
-    def __init__(self, hot: HotTier) -> None:
-        self._hot = hot
+    def __init__(self, hot: HotTier, ledger: LedgerTable) -> None:
+        self._hot, self._ledger = hot, ledger
         self.rows: list[dict[bytes, int]] = [{} for _ in range(SLOTS)]
         self.min_epochs: list[int] = [0] * SLOTS
         self.kept: list[int] = []
@@ -469,6 +529,8 @@ class Directory:
 
     def remove(self, key: bytes, slot: int) -> None:
         if row := self.rows[slot].pop(key, 0):
+            if self._hot.flags[row] >= PERSISTENT:
+                self._ledger.copy_left(key, slot)
             self._hot.drop(row)
 
 

@@ -16,7 +16,7 @@ from tiercluster.node.tiers.hot import tidy_crowded
 
 from .clears import MAX_MARKS, Mark
 from .packed import NO_BLOCK
-from .packed_index import Part, word_of, words_of
+from .packed_index import word_of, words_of
 from .store import OUT, EntryStore
 from .walk import END, Listing, Walk
 
@@ -130,7 +130,7 @@ class Purge:
 
     @property
     def is_ready(self) -> bool:
-        return bool(self._jobs) and not self._is_reading
+        return bool(self._jobs) and not (self._is_reading or self._store.is_loading)
 
     def clear(self, prefix: bytes, slots: Sequence[int], version: int, now: float) -> Mark:
         """Delete the entries with this prefix in these slots, up to this version, at once."""
@@ -141,6 +141,8 @@ class Purge:
             mark.slots[slot] = 1
             if is_whole and slot in index.parts:
                 mark.cut += index.cut(slot, words)
+        if self._store.ledger.is_used:
+            mark.ledger_cut = self._store.ledger.clear(prefix, slots, is_whole)
         self._store.clears.add(mark)
         self._begin(now)
         return mark
@@ -162,25 +164,31 @@ class Purge:
         """Go through one page."""
         if not self._jobs:
             self._begin(now)
+        if self._store.is_loading:
+            self._notify(now)
         if not self.is_ready:
             return
         namespace = next(iter(self._jobs))
         job = self._jobs[namespace] = self._jobs.pop(namespace)
-        if mark := next((mark for mark in job.marks if mark.cut), None):
-            mark.count += self._release(mark.cut, now)
+        if mark := next((mark for mark in job.marks if mark.cut or mark.ledger_cut), None):
+            mark.count += self._release(mark, now)
             self._notify(now)
             return
         self._is_reading = True
         prefix = job.marks[0].prefix if len(job.marks) == 1 else namespace
         listing = Listing(prefix, job.slots, job.position, enough=PURGED_KEYS, most=PURGED_KEYS)
+        listing.with_copied = True  # a copy may leave hot while the page is read
         self._walk.read(listing, partial(self._remove, namespace, listing), now)
 
-    def _release(self, parts: list[Part], now: float) -> int:
+    def _release(self, mark: Mark, now: float) -> int:
         """Release some rows that were cut from the index; return how many were alive."""
         packed, index = self._store.packed, self._store.packed.index
         count = rows = 0
-        while parts and rows < STEP_ROWS:
-            part = parts.pop()
+        while mark.ledger_cut and rows < STEP_ROWS:
+            rows += len(mark.ledger_cut[-1].part.words)
+            count += packed.ledger.release(mark.ledger_cut.pop(), now)
+        while mark.cut and rows < STEP_ROWS:
+            part = mark.cut.pop()
             rows += len(part.words)
             for location, expires in zip(part.locations, part.expiries, strict=True):
                 count += packed.release(index.address(location)) and expires + index.shift_s > now
@@ -195,13 +203,18 @@ class Purge:
             record = listing.fetched[address]
             if isinstance(record, Record):
                 mark = store.clears.hiding(record.key, slot, record.version)
-                if mark and (store.packed.index.find(record.key, slot) or (0,))[0] == address:
+                if mark and store.packed.is_at(record.key, slot, address):
                     mark.count += 1
                     store.packed.forget(record.key, slot)
+                    store.ledger.forget(record.key, slot)
             elif record is OUT and self._is_scarce:  # a dead disk must not stop prefix deletes
                 store.discard(slot, address)
             else:
                 job.has_read_all = False
+        if listing.unloaded and self._is_scarce:
+            store.give_up_unloaded(listing.unloaded)
+        elif listing.unloaded:
+            job.has_read_all = False
         job.position, self._is_reading = listing.end, False
         if listing.end == END:
             del self._jobs[namespace]

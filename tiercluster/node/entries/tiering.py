@@ -3,6 +3,7 @@
     new --> hot --packed--> warm --whole blocks--> cold --the oldest blocks--> evicted
              ^---------- read again and again -------'
 
+A persistent entry skips warm and the log, as long as the ledger takes it.
 If no lower tier takes an entry, it is dropped, and its slot is incomplete.
 A client's write must be within the `largest` of some tier. An entry that the cluster has already
 accepted may exceed that of the disk, if the disk has room for it.
@@ -27,9 +28,11 @@ from tiercluster.node.failover.recovery import MEMORY_WRITE, Recovery
 from tiercluster.node.failover.recovery_table import Strategy
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
+from tiercluster.node.ledger.table import MAX_LAG_BYTES
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record, record_of
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, REMOTE, WARM, Entry
 from tiercluster.node.tiers.eviction import FOR_WORK, PINNED_SHARE
+from tiercluster.values.serialization import PERSISTENT
 
 from .block_writer import BlockWriter
 from .clears import MAX_MARKS
@@ -97,7 +100,7 @@ class Tiering:
     @property
     def _index_bytes(self) -> int:
         packed, others = self._packed, self.retention.size_bytes + self._store.parts.size_bytes
-        return packed.index.size_bytes + packed.disk.table_bytes + others
+        return packed.index.size_bytes + packed.disk.table_bytes + packed.ledger.size_bytes + others
 
     @property
     def room_bytes(self) -> tuple[int, int]:
@@ -257,9 +260,8 @@ class Tiering:
 
     def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
         """Evict an entry that was not admitted. Only the owner sees reads, so only it decides."""
-        if not self._store.directory.owned[slot] or not self._store.is_visible(
-            entry.key, slot, now
-        ):
+        may_leave = self._store.directory.owned[slot] and not entry.flags & PERSISTENT
+        if not may_leave or not self._store.is_visible(entry.key, slot, now):
             self.demote(entry, slot, now)
             return
         self._store.directory.remove(entry.key, slot)
@@ -281,7 +283,12 @@ class Tiering:
     ) -> int:
         """Store an entry for an absent key in the first of these places that takes it, and return
         that place, or GONE."""
+        is_for_ledger = record.flags & PERSISTENT
         for place in to:
+            if is_for_ledger and place != HOT:
+                if self._store.ledger.keep(record, slot, expires, is_in_hot=False):
+                    return COLD
+                is_for_ledger = False
             if place in self._tier_health.writable and self._put(place, record, slot, expires, now):
                 return place
         return GONE
@@ -333,7 +340,9 @@ class Tiering:
         writable, leaving = self._tier_health.writable, self._packed.leaving.size_bytes
         flags = Pressure.MARKS * (self._store.clears.count >= 2 * MAX_MARKS)
         waiting = self._store.hot.size_bytes - self.room_bytes[HOT] if self.is_overfull else 0
-        flags |= Pressure.BUSY * (waiting > 0)
+        ledger = self._store.ledger
+        is_lagging = ledger.pending_bytes > MAX_LAG_BYTES and ledger.is_open
+        flags |= Pressure.BUSY * (waiting > 0 or is_lagging)
         if COLD not in writable:
             flags |= Pressure.NO_ROOM * (not self._has_room())
         elif (excess := self._above(LEAVING_SHARE)) > 0 or leaving:
@@ -414,7 +423,7 @@ class SecondChance:
         disk = self._disk
         is_calm = self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased)
         disk.fit(is_calm)
-        if is_calm and (disk.file_bytes or disk.wanted_bytes):
+        if is_calm and disk.is_shared:
             self._writer.make_way_for_files(now)
         if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
             return

@@ -369,6 +369,7 @@ class Verbs:
             if is_costly:
                 for key, slot in zip(part.keys, part.slots, strict=True):
                     self._store.directory.hit(key, slot)
+                    self._store.ledger.note_costly(key, slot)
             is_full = self._tiering.make_room(now)
         if is_full or replication.is_pressed or GONE in places or COLD in places:
             return self._answer_after_disks(batch, places, answer, origin, now)

@@ -2,7 +2,7 @@
 
 The index has no versions. That of a large value is in the table of the disk. A block of several
 entries is read once, when a page first needs it, and all its versions are remembered until no
-page has been asked for in a while.
+page has been asked for in a while. Of the ledger's rows, only the large ones have known versions.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from itertools import islice
 
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
+from tiercluster.node.ledger.table import id_at
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, record_of
 from tiercluster.node.tiers.entry import COLD
 
@@ -72,6 +73,8 @@ class Versions:
         packed, disk, counts = self._packed, self._packed.disk, dict[int, int]()
         rows = heads = size_bytes = 0
         for slot, words in spans(slots if self._is_readable else (), first, until):
+            if rows >= PAGE:
+                return slot << WORD_BITS, counts, size_bytes
             last = -1
             for word, address, _ in packed.index.rows(slot, words):
                 if word != last and (max(rows, heads) >= PAGE or size_bytes >= BATCH_BYTES):
@@ -81,6 +84,8 @@ class Versions:
                 if serial and serial not in counts and not disk.knows_versions(serial):
                     counts[serial] = disk.counts[serial - disk.first]
                     heads, size_bytes = heads + counts[serial], size_bytes + block_bytes
+            if packed.ledger.versions:
+                rows += sum([len(part.words) for part in packed.ledger.index.parts.get(slot, ())])
         return until, counts, size_bytes
 
     def _arrived(
@@ -112,10 +117,16 @@ class Versions:
         for row in self._packed.index.rows(slot, words) if self._is_readable else ():
             if version := self._at(row[1]):
                 yield *row, version
+        ledger = self._packed.ledger
+        for row in ledger.rows(slot, words, True) if self._is_readable and ledger.versions else ():
+            if version := ledger.versions.get(id_at(row[1]), 0):
+                yield *row, version
 
     def confirm(self, slot: int, words: range, expiries: Mapping[int, float]) -> int:
         """The entries of these versions are current, and expire then. Returns how many are here."""
         rows = self.rows(slot, words)
         found = {address: expiries[one] for _, address, _, one in rows if one in expiries}
         self._packed.index.confirm(slot, words, found)
+        if in_ledger := {address: one for address, one in found.items() if address < 0}:
+            self._packed.ledger.confirm(slot, words, in_ledger)
         return len(found)

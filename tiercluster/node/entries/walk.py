@@ -15,7 +15,7 @@ from operator import itemgetter
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.tiers.blocks import Record
-from tiercluster.node.tiers.entry import GONE, HOT, Entry
+from tiercluster.node.tiers.entry import COLD, GONE, HOT, Entry
 from tiercluster.node.tiers.hot import part_of
 
 from .block_reads import PORTION_BYTES, BlockReads, Reading
@@ -50,11 +50,13 @@ class Listing:
     gives_up: bool = True  # entries in a tier that is out; else the page is not known
     until: int = END  # the latest end
     skips: Container[object] = ()  # addresses
+    with_copied: bool = False  # also the ledger's rows of the entries in hot
     end: int = END
     rounds: int = MAX_ROUNDS
     hot: list[tuple[int, Entry]] = field(default_factory=list)  # with their slots
     below: list[NeedsFetch] = field(default_factory=list)
     fetched: Fetched = field(default_factory=dict)
+    unloaded: list[int] = field(default_factory=list)  # slots whose rows in the ledger are unknown
 
 
 class Walk:
@@ -88,22 +90,29 @@ class Walk:
 
     def _choose(self, listing: Listing, now: float) -> None:
         store, words, prefix = self._store, words_of(listing.prefix), listing.prefix
-        listing.hot, listing.below, listing.end = [], [], END
+        listing.hot, listing.below, listing.unloaded, listing.end = [], [], [], END
+        ledger = store.ledger
+        with_copied = listing.with_copied or store.tier_health.live[HOT] == NOT_LIVE
         count = size_bytes = checked = 0
         for slot in listing.slots:
             base, rows = slot << WORD_BITS, store.directory.rows[slot]
-            if listing.first >= base + words.stop or not (rows or slot in store.packed.index.parts):
+            is_unloaded = slot in ledger.unloaded
+            is_below = slot in store.packed.index.parts or slot in ledger.index.parts or is_unloaded
+            if listing.first >= base + words.stop or not (rows or is_below):
                 continue
-            if count >= listing.enough or checked >= PAGE_CHECKS:
+            is_enough = count >= listing.enough or checked >= PAGE_CHECKS
+            if is_enough or (is_unloaded and store.is_loading and base > listing.first):
                 listing.end = base
                 return
+            listing.unloaded += [slot] * is_unloaded
             start, last = max(words.start, listing.first - base), -1
             keys, span = part_of(store.directory.rows, slot, range(start, words.stop), word_of)
             checked += len(keys)
             hot: list[_Row] = [(word_of(key), key, 0.0) for key in keys if key.startswith(prefix)]
             hot = nsmallest(2 * listing.most, [one for one in hot if one[0] >= start])
             packed: Iterable[_Row] = store.packed.index.rows(slot, span)
-            for word, which, expires in merge(hot, packed, key=itemgetter(0)):
+            persistent: Iterable[_Row] = ledger.rows(slot, span, with_copied)
+            for word, which, expires in merge(hot, packed, persistent, key=itemgetter(0)):
                 is_full = word != last and (count >= listing.most or size_bytes >= PORTION_BYTES)
                 if is_full or base + word >= listing.until:
                     listing.end = base + word
@@ -127,7 +136,7 @@ class Walk:
         add their keys in incomplete slots, or with ``everywhere`` in all."""
 
         def arrived(now: float) -> None:
-            mine = self._own_keys(listing, now)
+            mine = self._own_keys(listing, everywhere or not listing.prefix, now)
             incomplete.update(completeness.lost_since(ticket))
             lacking = incomplete | completeness.oversized.keys()
             doubtful = [
@@ -167,13 +176,19 @@ class Walk:
         incomplete, ticket = set(completeness.incomplete), completeness.ticket
         self.read(listing, arrived, now)
 
-    def _own_keys(self, listing: Listing, now: float) -> list[bytes] | None:
+    def _own_keys(self, listing: Listing, is_final: bool, now: float) -> list[bytes] | None:
         """Entries in a tier that is out are given up. Else they could return with it, after a scan
-        and a delete of all that it found, or beside a replica that was backfilled without them."""
+        and a delete of all that it found, or beside a replica that was backfilled without them.
+        Persistent ones go only for those two purposes (``is_final``), not for any scan."""
         store, keys = self._store, []
         is_hot_out = listing.hot and store.tier_health.live[HOT] == NOT_LIVE
         if not listing.gives_up and (is_hot_out or OUT in listing.fetched.values()):
             return None
+        if listing.unloaded and (store.tier_health.live[COLD] != NOT_LIVE or not listing.gives_up):
+            store.ledger.wanted |= store.ledger.unloaded.intersection(listing.unloaded)
+            return None
+        if listing.unloaded and is_final:
+            store.give_up_unloaded(listing.unloaded)
         slots, hot_keys = [slot for slot, _ in listing.hot], [one.key for _, one in listing.hot]
         rows = store.visible_rows(hot_keys, slots, now)
         for (slot, entry), row in zip(listing.hot, rows, strict=True):
@@ -188,12 +203,13 @@ class Walk:
         for slot, address in listing.below:
             record = listing.fetched[address]
             if record is OUT:
-                store.discard(slot, address)
+                if is_final or address > 0:
+                    store.discard(slot, address)
             elif record is None or isinstance(record, Unknown):
                 return None
             elif record.key.startswith(listing.prefix) and self._exists(record, slot, now):
                 keys.append(record.key)
-        return keys
+        return [*dict.fromkeys(keys)]  # a persistent entry may be in two places
 
     def _exists(self, record: Record, slot: int, now: float) -> bool:
         is_cleared = self._store.is_cleared(record.key, slot, record.version)

@@ -19,9 +19,10 @@ from tiercluster.node.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.effects import Outbox
-from tiercluster.node.entries.cold_queue import ColdQueue, ColdResult, Finish
+from tiercluster.node.entries.cold_queue import SYNC_S, ColdQueue, ColdResult, Finish
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.ledger.writer import LedgerWriter
 from tiercluster.node.messages import Probed, ProbeDenied
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.tiers.blocks import Packer, Record, record_at
@@ -31,13 +32,11 @@ from tiercluster.node.tiers.warm import WarmTier
 from tiercluster.tiermap import TIERS, Tier
 
 from .recovery import FailedOperation, Recovery
-from .recovery_table import TRIPS_AT_ONCE, Strategy, shrunk_capacity
+from .recovery_table import TRIM_AFTER_S, TRIPS_AT_ONCE, Strategy, shrunk_capacity
 
 PROBE_KEY = b"\xfeprobe"  # no wire key begins like this
 PROBE_VALUE = bytes(range(256)) * 4
-SYNC_S = 2.0  # for a probe to open the store and to sync, on top of the deadline of an operation
 CLOSING_S = 1.0  # until a probe is tried again, of a tier that a drain is closing
-TRIM_AFTER_S = 30.0  # as long as a backfill waits for a tier that is out
 
 _LATE = Failure(FailureKind.TIMEOUT, "the probe missed the deadline of an operation")
 _BUSY = Failure(FailureKind.SHED, "the cold worker's inbox was full")
@@ -71,8 +70,9 @@ class Probes:
         outbox: Outbox,
         found_empty: Callable[[], bool],
         shrink_files: Callable[[int, float], None],
+        ledger: LedgerWriter,
     ) -> None:
-        self._queue = queue
+        self._queue, self._ledger = queue, ledger
         self._found_empty = found_empty
         self._shrink_files = shrink_files
         self._full_since: float | None = None  # of the probes in a row that found no space
@@ -100,7 +100,7 @@ class Probes:
         """``token`` is that of the breaker, None if it is closed."""
         if place == COLD:
             self._queue.submit(
-                ColdProbe,
+                partial(ColdProbe, commits=self._ledger.commits_on_disk),
                 lambda outcome, at: self._cold_probed(token, outcome, at),
                 now,
                 self._deadline_s + SYNC_S,
@@ -113,11 +113,8 @@ class Probes:
             isinstance(outcome, Failure) and outcome.kind is FailureKind.NO_SPACE, now
         )
         match outcome:
-            case ColdDone(_, took_s, is_empty):
-                had_blocks = self._store.packed.disk.size_bytes > 0
-                is_emptied = is_empty and (self._found_empty() or had_blocks)
-                if is_emptied:  # another disk, or another process: the slots need a backfill
-                    self._store.abandon(COLD)
+            case ColdDone(_, took_s, is_empty, has_ledger):
+                is_emptied = self._note_losses(is_empty, has_ledger)
                 failure = _LATE if took_s > self._deadline_s else None
                 if failure is None:
                     self._recovery.write_succeeded(COLD)
@@ -126,6 +123,18 @@ class Probes:
                 self._end(COLD, token, outcome, self._deadline_s, now)
             case _:
                 self._end(COLD, token, _BUSY, 0.0, now)
+
+    def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
+        """Give up what another disk, or another cold process, lacks; True if that is everything."""
+        has_lost_log = is_empty and self._store.packed.disk.size_bytes > 0
+        if has_ledger:
+            if has_lost_log:
+                self._store.abandon_log()
+            return False
+        had_ledger = any(self._ledger.commits_on_disk)
+        if is_emptied := (is_empty and self._found_empty()) or has_lost_log or had_ledger:
+            self._store.abandon(COLD)
+        return is_emptied
 
     def _trim_if_full(self, is_full: bool, now: float) -> None:
         size_bytes = self._store.packed.disk.size_bytes
@@ -137,6 +146,7 @@ class Probes:
             # Also at a size of 0: blocks that were given up stay on disk until the next write.
             trim(self._store, self._queue, shrunk_capacity(size_bytes), now)
             self._shrink_files(shrunk_capacity(self._store.packed.disk.file_bytes), now)
+            self._ledger.shrink(now)
 
     def _end(
         self,

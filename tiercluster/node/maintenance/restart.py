@@ -1,4 +1,4 @@
-"""A clean restart: one process saves its entries and locks on disk, and the next one adopts them.
+"""A restart: one process saves its entries and locks on disk, and the next one adopts them.
 
     Shutdown: sweeping --> moving --all moved, or the grace is over--> flushing --> closing --> over
     Startup:  opening --> waiting to be in a running map --it names our disk--> adopted
@@ -14,6 +14,10 @@ The map says whether a disk is still valid (`Member.disk_of`). If no map between
 cluster stop took slots from the node, the disk is valid for all its slots, and replication
 continues where it ended. Otherwise the disk is valid only for the slots that the node owned.
 
+After a crash there is no marker, but there may be a ledger. Its *header* is an index without any
+blocks, and is adopted in the same way. It is valid only for the slots that the node owned, because
+only an owner waits for its ledger.
+
 A running process that was declared stopped (`AwaitDisks`) also seals its store, and later resumes
 in the same way, from memory.
 """
@@ -25,6 +29,8 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from io import BytesIO
+from itertools import compress
+from math import inf
 from typing import Any
 
 import cbor2
@@ -46,11 +52,14 @@ from tiercluster.node.entries.cold_queue import (
     ColdQueue,
     ColdResult,
 )
+from tiercluster.node.entries.packed import PackedEntries
 from tiercluster.node.entries.packed_index import Part
 from tiercluster.node.entries.store import NOBODYS, EntryStore
 from tiercluster.node.entries.sweep import ExpirySweep
 from tiercluster.node.entries.tiering import Tiering
-from tiercluster.node.failures import Failure
+from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.ledger.batches import FoundLedger
+from tiercluster.node.ledger.writer import LedgerWriter
 from tiercluster.node.locks import LockRequests
 from tiercluster.node.map_view import MapView
 from tiercluster.node.membership.slots import SlotOwnership
@@ -64,13 +73,14 @@ from tiercluster.node.replication.uncommitted_suffix import Change
 from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import COLD, HOT
 from tiercluster.node.wall_clock import Stamp, WallClock
-from tiercluster.tiermap import Tier, TierMap, decode_map, encode_map
+from tiercluster.tiermap import Member, Tier, TierMap, decode_map, encode_map, process_of
 
 from .drain import Evacuation, HotEvacuation, WarmEvacuation
 
 SWEEP_A_TICK = 128  # slots swept for expired entries per tick
 STOP_STEP_BYTES = 4 * 2**20  # per tick
 OPEN_S = 60.0  # time for a store with a marker to check its files, on top of reading the marker
+REOPEN_S = 0.5  # between two attempts to open a store on a full file system
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 
 Unreplicated = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unreplicated`
@@ -130,6 +140,7 @@ class Shutdown:
         locks: LockRequests,
         wall: WallClock,
         startup: Startup,
+        ledger: LedgerWriter,
         outbox: Outbox,
     ) -> None:
         self._store = store
@@ -140,7 +151,7 @@ class Shutdown:
         self._token = token
         self._locks = locks
         self._wall = wall
-        self._startup = startup
+        self._startup, self._ledger = startup, ledger
         self._outbox = outbox
         self._phase = _Phase.SERVING
         self._deadline = self._grace_s = 0.0
@@ -195,7 +206,7 @@ class Shutdown:
 
     def _is_late(self, now: float) -> bool:
         """Whether saving has made no progress for the grace period. Progress restarts it."""
-        moved = sum(work.moved for work in self._work), self._writer.written
+        moved = sum(work.moved for work in self._work), self._writer.written + self._ledger.commits
         if moved != (self._moved, self._written):
             (self._moved, self._written), self._deadline = moved, now + self._grace_s
         return now >= self._deadline
@@ -251,16 +262,16 @@ class Shutdown:
             self._close(now)
         elif store.count(HOT) or store.packed.warm.blocks.size_bytes:  # a late read promoted one
             self._begin_to_move()
-        elif self._writer.is_idle and self._queue.is_idle:
+        elif self._writer.is_idle and self._queue.is_idle and self._ledger.is_flushed:
             self._close(now)
 
     def _close(self, now: float) -> None:
         """Close the cold store with its marker and index, and report what was saved and lost."""
-        self._phase = _Phase.CLOSING
+        self._phase, self._ledger.is_stopped = _Phase.CLOSING, True
         store = self._store
         marker, index = self._to_save(now)
-        on_disk = self._startup.entries or store.packed.disk.count
-        entries = on_disk if marker else 0
+        on_disk = self._startup.entries or store.packed.disk.count + self._in_ledger
+        entries = on_disk if marker or self._startup.has_crashed else 0
         held = store.held + store.left.total() - self._left_before + self._startup.entries
 
         def closed(outcome: ColdResult, now: float) -> None:
@@ -273,8 +284,13 @@ class Shutdown:
         deadline_s = SERVICE_DEADLINE_S + len(index) / SLOWEST_BYTES_PER_S
         self._queue.submit(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
 
+    @property
+    def _in_ledger(self) -> int:
+        return max(0, self._store.ledger.row_count - len(self._store.ledger.pending))
+
     def _to_save(self, now: float) -> tuple[tuple[str, int] | None, bytes]:
-        """Return the marker and the index to close the store with; neither if cold is unreadable.
+        """Return the marker and the index to close the store with; neither if cold is unreadable,
+        or if the ledger is not up to date. The next process then starts as after a crash.
 
         The index leaves out blocks that are still being written. If any entry has not reached the
         disk, all slots are saved as incomplete.
@@ -282,12 +298,14 @@ class Shutdown:
         store, holding = self._store, self._holding
         cold, locks = store.tier_health.tiers[COLD], self._locks.saved(now, self._wall)
         found = self._startup.undecided
+        if self._startup.has_crashed or self._ledger.has_stale_rows:
+            return None, b""
         if found is not None and found.marker is not None and not cold.is_barred:
             # Stopped before the disk was adopted, so keep the previous process's index.
             return found.marker, _with_locks(found.index, locks)
         if not cold.is_readable:
             return None, b""
-        on_disk = store.packed.disk.count
+        on_disk = store.packed.disk.count + self._in_ledger
         lacking = (
             holding.slots
             if store.held > on_disk
@@ -295,7 +313,33 @@ class Shutdown:
         )
         holding = replace(holding, incomplete=holding.incomplete.union(lacking), entries=on_disk)
         marker = holding.incarnation or self._token, store.tier_health.generation(COLD)
-        return marker, saved(store, holding, self._unreplicated, self._wall.stamp(now), locks)
+        stamp, commits = self._wall.stamp(now), self._ledger.commits_on_disk
+        return marker, saved(store, holding, self._unreplicated, stamp, locks, commits)
+
+
+class LedgerHeaders:
+    """Makes the header for each commit of the ledger."""
+
+    def __init__(self, store: EntryStore, wall: WallClock) -> None:
+        self._store, self._wall = store, wall
+        self._last: tuple[TierMap, str, bytes] | None = None
+        self._holding: tuple[object, ...] = ()
+
+    def use_map(self, tier_map: TierMap, incarnation: str) -> None:
+        """Headers name the last map under which this node held slots, as ``incarnation``."""
+        if incarnation:
+            self._last, self._holding = (tier_map, incarnation, self._store.directory.owned), ()
+
+    def make(self, now: float) -> tuple[TierMap, bytes] | None:
+        """All slots count as incomplete, because a crash takes the other entries."""
+        if self._last is None:
+            return None
+        tier_map, incarnation, is_owned = self._last
+        if not self._holding:
+            owned = frozenset(compress(range(SLOTS), is_owned))
+            self._holding = _plain_holding(Holding(tier_map, incarnation, owned, owned, owned))
+        head = _head(self._store, self._holding, ([], frozenset()), self._wall.stamp(now), b"")
+        return tier_map, cbor2.dumps(head)
 
 
 class Startup:
@@ -304,6 +348,7 @@ class Startup:
     Attributes:
         undecided: What the store found on disk, until `adopt_or_wipe` has decided.
         entries: The number of entries in ``undecided``.
+        has_crashed: Whether ``undecided`` has the ledger's header in place of an index.
         in_memory: What an earlier incarnation of this process has kept through a cluster stop.
     """
 
@@ -316,7 +361,10 @@ class Startup:
         wall: WallClock,
         outbox: Outbox,
         replication: tuple[ReplicaState, ReplicationSender, ReplicationReceiver],
+        ledger: LedgerWriter,
+        token: str,
     ) -> None:
+        self._ledger, self._token = ledger, token
         self._view = view
         self._store = store
         self._queue = queue
@@ -324,8 +372,9 @@ class Startup:
         self._wall = wall
         self._outbox = outbox
         self._replica_state, self._sender, self._receiver = replication
-        self.is_opening = False
-        self._reads_until = 0.0
+        self.is_opening = self.has_crashed = False
+        self._reads_until, self._reopen_at = 0.0, inf
+        self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
         self.entries = 0
         self._unpacked: Unpacked | None = None
@@ -338,12 +387,18 @@ class Startup:
 
     def begin(self) -> None:
         """Ask the cold process to open the store, keeping its contents."""
-        self.is_opening = True
-        self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False))
+        self.is_opening, self._reopen_at = True, inf
+        self._outbox.cold(ColdOpen(OPEN_TOKEN, wipe=False, process=self._token))
+
+    def tick(self, now: float) -> None:
+        if now >= self._reopen_at:
+            self.begin()
 
     def marker_found(self, size_bytes: int, now: float) -> None:
         """Make the join wait while the store reads its saved index. The disk evidently works, and
         joining without it would lose its entries."""
+        if self.is_reading(now):  # a further attempt
+            return
         self._reads_until = now + OPEN_S + size_bytes / SLOWEST_BYTES_PER_S
         self._outbox.control(ColdAwaited(self._reads_until))
 
@@ -362,11 +417,21 @@ class Startup:
 
         Saved locks are restored at once, even if the entries are discarded later.
         """
+        is_full = isinstance(answer, ColdFailed) and answer.failure.kind is FailureKind.NO_SPACE
+        if is_full and self.is_reading(now + 2 * REOPEN_S):  # the space may come back
+            self._reopen_at = now + REOPEN_S
+            return
         self.is_opening = False
         if isinstance(answer, ColdFailed):
             self._outbox.control(ColdReady(False, "", 0, answer.failure))
             self._store.tier_health.trip(COLD, answer.failure, now)
             return
+        self._found = ledger = FoundLedger(*cbor2.loads(answer.ledger)) if answer.ledger else None
+        ready = ColdReady(answer.marker is not None, *answer.marker or ("", 0), None)
+        if answer.marker is None and ledger and ledger.header:
+            answer, self.has_crashed = replace(answer, index=ledger.header), True
+            self.entries, then = _leading_item(ledger.header, "rows"), holding_in(ledger.header).map
+            ready = replace(ready, ledger_map=then, processes=tuple(ledger.processes))
         self.undecided = answer
         if locks := locks_in(answer.index):
             self._locks.restore(locks, now, self._wall)
@@ -375,9 +440,8 @@ class Startup:
         # 1. The node joins, and its shard unpacks the index. It pings nobody meanwhile.
         # 2. It is voted out, and joins again without its entries.
         if answer.index and not self._replica_state.incarnation:
-            self._unpacked = unpacked(self._store, answer.index)
-        incarnation, generation = answer.marker or ("", 0)
-        self._outbox.control(ColdReady(answer.marker is not None, incarnation, generation, None))
+            self._unpacked = unpacked(self._store, answer.index, ledger)
+        self._outbox.control(ready)
 
     def found_empty(self) -> bool:
         """Discard the undecided index, because a probe has found the disk empty. Return whether the
@@ -386,10 +450,11 @@ class Startup:
         # 1. The cluster is stopped. A drain empties our disk, and an operator restores it.
         # 2. It resumes. We offer the versions in the index, so the owners do not send them.
         # 3. The backfill ends, and we own keys whose values are nowhere.
-        if not self.entries:
+        if not (self.entries or self._found):
             return False
         self.undecided = ColdOpened(OPEN_TOKEN, None, b"", 0, 0)
-        self._unpacked, self.entries = None, 0
+        self._unpacked, self.entries, self.has_crashed = None, 0, False
+        self._reject_ledger()
         return True
 
     def adopt_or_wipe(self, ownership: SlotOwnership, now: float) -> None:
@@ -409,10 +474,18 @@ class Startup:
         if self._view.map.is_stopped or self._store.is_sealed:
             return
         self.undecided, self.entries = None, 0
-        if me.disk_of and opened.marker == (me.disk_of, me.tier(Tier.COLD).generation):
+        if me.disk_of and self._is_disk_of(me, opened):
             self._resume(opened, now)
         else:
             self._check_or_wipe(opened, now)
+        self.has_crashed = False
+
+    def _is_disk_of(self, me: Member, opened: ColdOpened) -> bool:
+        """Whether this is the disk that the map names as valid."""
+        if not (self.has_crashed and self._found):
+            return opened.marker == (me.disk_of, me.tier(Tier.COLD).generation)
+        is_void = self._view.map.voids_ledger(me.id, holding_in(opened.index).map)
+        return me.has_crashed and process_of(me.disk_of) in self._found.processes and not is_void
 
     def _check_or_wipe(self, opened: ColdOpened, now: float) -> None:
         """Handle a disk whose entries may be outdated. If the owners can check them, keep them as
@@ -432,7 +505,7 @@ class Startup:
         The disk must be from an earlier map of the same history. A cluster that was founded anew,
         reconfigured by force or restored from a backup may reuse a version for another value.
         """
-        if opened.marker is None or self._view.me is None or not self._view.me.is_backfilling:
+        if not opened.index or self._view.me is None or not self._view.me.is_backfilling:
             return False
         then, now = holding_in(opened.index).map, self._view.map
         is_same_history = (then.founded, then.recovery) == (now.founded, now.recovery)
@@ -446,10 +519,13 @@ class Startup:
         if not slots or not self._is_seal_valid(holding):
             self._check_or_wipe(opened, now)
             return
+        if _commits_in(opened.index) and not self._is_ledger_current(opened):
+            holding = replace(holding, incomplete=holding.slots)
         self.adopt(opened, range(SLOTS), now)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
         # Incomplete slots may have had unchecked entries at the seal.
-        store.packed.unchecked |= holding.incomplete & store.packed.index.parts.keys()
+        below = store.packed.index.parts.keys() | store.ledger.unloaded
+        store.packed.unchecked |= holding.incomplete & below
         self._resume_replication(
             holding, _unreplicated_in(opened.index, self._wall, now), [0] * SLOTS
         )
@@ -463,6 +539,9 @@ class Startup:
         """Whether this node held the sealed slots up to the cluster stop that has just ended. If
         so, it has missed no acknowledged write to them."""
         stopped, then = self._view.previous, holding.map
+        # An owner that has crashed does not know which of its writes its replicas lack.
+        if any(member.disk_of and member.has_crashed for member in self._view.map.members):
+            return False
         is_last = stopped.stop.since == then.version + 1
         has_held = is_last or stopped.leaves_slots_with(self._view.node, then)
         return has_held and stopped.is_stopped and self._view.map.follows(stopped)
@@ -486,6 +565,7 @@ class Startup:
         """
         store, state, new = self._store, self._replica_state, self._view.map
         names = {m.disk_of: m.incarnation for m in new.members if m.disk_of}
+        names[holding.incarnation] = self._view.incarnation  # starts in between may have crashed
         members = tuple(
             replace(m, incarnation=names.get(m.incarnation, m.incarnation))
             for m in holding.map.members
@@ -520,20 +600,44 @@ class Startup:
 
     def _restore(self, opened: ColdOpened, slots: Container[int], now: float) -> bool:
         """Load the saved index for these slots into the store; False if nothing was restored."""
-        found, self._unpacked = self._unpacked or unpacked(self._store, opened.index), None
-        if not restore(self._store, found, slots, self._wall.shift_s(Stamp(*found["stamp"]), now)):
+        found = self._unpacked or unpacked(self._store, opened.index, self._found)
+        self._unpacked, shift_s = None, self._wall.shift_s(Stamp(*found["stamp"]), now)
+        has_ledger = self._is_ledger_current(opened)
+        if not restore(self._store, found, slots, shift_s, has_ledger):
             return False
+        if has_ledger:
+            self._take_ledger(found["rows"], found["ledger_shift"] + shift_s)
+        self._reject_ledger()
         disk = self._store.packed.disk
         if disk.oldest < opened.oldest <= disk.end:  # blocks evicted to make room for the marker
             disk.evict(opened.oldest)
             disk.size_bytes = opened.size_bytes
         return True
 
+    def _is_ledger_current(self, opened: ColdOpened) -> bool:
+        """Whether the disk has the ledger that belongs to this index."""
+        found = self._found
+        return found is not None and (self.has_crashed or found.commit in _commits_in(opened.index))
+
+    def _take_ledger(self, count: int, shift_s: float) -> None:
+        found, self._found = self._found, None
+        assert found is not None
+        claim = holding_in(found.header).map if found.header else None
+        self._ledger.adopt(found, claim, count, shift_s)
+
+    def _reject_ledger(self) -> None:
+        """Give up a ledger that was not adopted. It must be void before any key changes, in case
+        that it outlasts the attempt to remove it."""
+        if self._found is not None:
+            self._take_ledger(0, 0.0)
+            self._store.ledger.abandon()
+
     def wipe(self, now: float) -> None:
         """Discard everything on the disk, and reopen the cold store empty."""
         self._unpacked = None
         if self._store.count(COLD) or self._store.parts:
             self._store.abandon(COLD)
+        self._reject_ledger()
         self._queue.submit(lambda token: ColdOpen(token, wipe=True), self._wiped, now)
 
     def _wiped(self, outcome: ColdResult, now: float) -> None:
@@ -559,7 +663,12 @@ _FIGURES = *_SIZES, "count", "first", "oldest", "hand"
 
 
 def saved(
-    store: EntryStore, holding: Holding, unreplicated: Unreplicated, stamp: Stamp, locks: bytes
+    store: EntryStore,
+    holding: Holding,
+    unreplicated: Unreplicated,
+    stamp: Stamp,
+    locks: bytes,
+    commits: tuple[int, int] = (0, 0),
 ) -> bytes:
     """Serialize the index, with everything that the next process needs to use the disk.
 
@@ -569,25 +678,22 @@ def saved(
     Args:
         stamp: The present time, by which the next process translates expiry times.
         locks: The serialized locks, which `locks_in` reads back.
+        commits: The range in which the ledger's last commit lies.
     """
     packed, disk, index = store.packed, store.packed.disk, store.packed.index
     dead = [*packed.unreleased, *(part for mark in store.clears for part in mark.cut)]
     table = [getattr(disk, name) for name in _COLUMNS]
     columns = table + [
-        column for its in (*index.parts.values(), dead) for p in its for column in _columns_of(p)
+        column for its in (*index.parts.values(), dead) for p in its for column in p.columns
     ]
     head = cbor2.dumps(
         {
-            "locks": locks,
-            "stamp": stamp,
-            "holding": _plain_holding(holding),
-            "unsettled": _plain_unreplicated(unreplicated),
-            "version": store.directory.version,
+            **_head(store, _plain_holding(holding), unreplicated, stamp, locks),
+            "commits": commits,
             "shift": index.shift_s,
             "last": packed.numbers.last,
             "figures": [getattr(disk, name) for name in _FIGURES],
             "columns": list(map(len, table)),
-            "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
             "parts": {slot: list(map(_part_header, parts)) for slot, parts in index.parts.items()},
             "files": store.parts.saved(),
             "dead": list(map(_part_header, dead)),
@@ -595,6 +701,27 @@ def saved(
         }
     )
     return b"".join([head, *columns])
+
+
+def _head(
+    store: EntryStore, holding: object, unreplicated: Unreplicated, stamp: Stamp, locks: bytes
+) -> dict[str, object]:
+    """The first items of an index, which are also the header of a ledger."""
+    return {
+        "locks": locks,
+        "stamp": stamp,
+        "holding": holding,
+        "commits": (0, 0),
+        "rows": store.ledger.row_count,
+        "unsettled": _plain_unreplicated(unreplicated),
+        "version": store.directory.version,
+        "ledger_shift": store.ledger.index.shift_s,
+        "marks": [(mark.prefix, bytes(mark.slots), mark.version) for mark in store.clears],
+    }
+
+
+def _commits_in(data: bytes) -> range:
+    return range(*_leading_item(data, "commits"))
 
 
 def locks_in(data: bytes) -> bytes:
@@ -605,7 +732,7 @@ def locks_in(data: bytes) -> bytes:
 def holding_in(data: bytes) -> Holding:
     """The slots of a saved index, and the map under which they were held."""
     encoded, incarnation, slots, entries = _leading_item(data, "holding")
-    held, owned, incomplete = map(frozenset, slots)
+    held, owned, incomplete = (frozenset(compress(range(SLOTS), marks)) for marks in slots)
     return Holding(decode_map(encoded), incarnation, held, owned, incomplete, entries)
 
 
@@ -643,11 +770,15 @@ def _leading_item(data: bytes, name: str) -> Any:
     return decoder.decode()
 
 
-def unpacked(store: EntryStore, data: bytes) -> Unpacked:
+def unpacked(store: EntryStore, data: bytes, ledger: FoundLedger | None = None) -> Unpacked:
     """Decode a saved index for `restore`, without changing the store. This is the part whose time
     grows with the number of entries, so that it can be done before the node joins."""
     stream = BytesIO(data)
     found: Unpacked = cbor2.CBORDecoder(stream).decode()
+    rows, found["files"] = found.get("files", ledger and ledger.parts), PartTable(ColdTier(0))
+    found["files"].restore(rows)
+    if "columns" not in found:  # the header of the ledger
+        return found
     stream.seek(len(data) - found["column_bytes"])
 
     def fill(column: array[Any], rows: int) -> None:
@@ -659,45 +790,55 @@ def unpacked(store: EntryStore, data: bytes) -> Unpacked:
     found["columns"] = table
     found["parts"] = {slot: [_part(p, fill) for p in its] for slot, its in found["parts"].items()}
     found["dead"] = [_part(plain, fill) for plain in found["dead"]]
-    rows, found["files"] = found.get("files"), PartTable(ColdTier(0))
-    found["files"].restore(rows)
     return found
 
 
-def restore(store: EntryStore, found: Unpacked, slots: Container[int], shift_s: float) -> bool:
+def restore(
+    store: EntryStore,
+    found: Unpacked,
+    slots: Container[int],
+    shift_s: float,
+    has_ledger: bool = False,
+) -> bool:
     """Install a decoded index in the store, keeping only the entries of these slots.
 
     Return False, with no entry restored, if there are neither entries of those slots nor parts of
-    large values, or the store has already made blocks of its own. ``shift_s`` translates expiry
-    times (`WallClock.shift_s`).
+    large values nor a ledger, or the store has already made blocks of its own. ``shift_s``
+    translates expiry times (`WallClock.shift_s`).
     """
-    packed, disk, index = store.packed, store.packed.disk, store.packed.index
     store.directory.version = max(store.directory.version, found["version"])
-    others = [slot for slot in found["parts"] if slot not in slots]
-    if (len(others) == len(found["parts"]) and not found["files"]) or packed.numbers.last:
+    has_entries = has_ledger or any(slot in slots for slot in found.get("parts", ()))
+    if not (has_entries or found["files"]) or store.packed.numbers.last:
         return False
+    if "columns" in found:
+        _restore_log(store.packed, found, shift_s)
+    store.parts.take_over(found["files"])
+    store.packed.disk.restored()
+    for prefix, covered, version in found["marks"]:
+        store.clears.add(Mark(prefix, bytearray(covered), version))
+    others = [slot for slot in range(SLOTS) if slot not in slots]
+    store.packed.forget_slots(others)
+    store.clears.forget_slots(others)
+    return True
+
+
+def _restore_log(packed: PackedEntries, found: Unpacked, shift_s: float) -> None:
+    disk, index = packed.disk, packed.index
     packed.numbers.last, packed.dropped_from = found["last"], 1  # some blocks were left in memory
     for name, figure in zip(_FIGURES, found["figures"], strict=True):
         setattr(disk, name, figure)
     for name, column in zip(_COLUMNS, found["columns"], strict=True):
         setattr(disk, name, column)
-    store.parts.take_over(found["files"])
-    disk.restored()
-    for prefix, covered, version in found["marks"]:
-        store.clears.add(Mark(prefix, bytearray(covered), version))
     index.shift_s = found["shift"] + shift_s
     index.parts = found["parts"]
     index.count = sum(len(part.words) for parts in index.parts.values() for part in parts)
     packed.unreleased += found["dead"]
-    packed.forget_slots(others)
-    store.clears.forget_slots(slot for slot in range(SLOTS) if slot not in slots)
-    return True
 
 
 def _plain_holding(holding: Holding) -> tuple[object, ...]:
     """Convert a `Holding` for CBOR; `holding_in` is the inverse."""
     slots = holding.slots, holding.owned, holding.incomplete
-    plain = list(map(sorted, slots))
+    plain = [bytes([slot in some for slot in range(SLOTS)]) for some in slots]
     return encode_map(holding.map), holding.incarnation, plain, holding.entries
 
 
@@ -718,15 +859,10 @@ def _part_header(part: Part) -> tuple[object, ...]:
     return part.first, part.earliest, len(part.words)
 
 
-def _columns_of(part: Part) -> tuple[array[Any], ...]:
-    """A part's arrays, in the order in which they are saved and read."""
-    return part.words, part.locations, part.expiries, part.sizes
-
-
 def _part(plain: list[Any], fill: Callable[[array[Any], int], None]) -> Part:
     """Rebuild a part of the packed index from its header. ``fill`` reads each of its columns."""
     first, earliest, rows = plain
     part = Part(first, earliest)
-    for column in _columns_of(part):
+    for column in part.columns:
         fill(column, rows)
     return part

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from itertools import islice
+from math import inf
 
 from tiercluster.cluster.protocol.messages import PartState
 from tiercluster.large.parts import Part
@@ -18,6 +20,7 @@ from tiercluster.node.cold_messages import (
     ColdMovePart,
     ColdPartDone,
     ColdRemoveParts,
+    ColdSyncParts,
 )
 from tiercluster.node.entries.cold_queue import ColdQueue, ColdResult
 from tiercluster.node.entries.store import EntryStore
@@ -33,6 +36,8 @@ from .tasks import Done
 # only for a process that has stopped answering.
 DIRECTORY_S, TRANSFER_S = 30.0, 3600.0
 LISTING_AGAIN_S = 5.0
+SYNCED_PARTS = 16  # by one command
+SYNC_LAG_S = 0.7  # a local client begins no file while one has been unsynced for longer
 ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
 
 
@@ -53,7 +58,7 @@ class PartFiles:
         self._table, self._tier = store.parts, store.tier_health.tiers[COLD]
         self.is_starting, self._are_shared = is_starting, are_shared
         self._placement: Placement | None = None
-        self._list_at = 0.0
+        self._list_at, self._is_syncing = 0.0, False
         self.moving = 0
 
     # --- what this node can do now ----------------------------------------------------------------
@@ -163,6 +168,7 @@ class PartFiles:
         for held in [one for one in table.arriving if not one.is_active(now, ABANDONED_S)]:
             table.remove(held)
         self.unlink(now)
+        self.sync(now)
         if not self.is_readable:  # anything may happen to the files meanwhile
             table.needs_listing = True
         elif table.needs_listing and now >= self._list_at and not self.is_starting():
@@ -180,6 +186,31 @@ class PartFiles:
         if names := " ".join(table.unlinked):
             table.unlinked = []
             self._queue.submit(lambda token: ColdRemoveParts(token, names), finish, now, TRANSFER_S)
+
+    def is_behind(self, now: float) -> bool:
+        """Whether clients write their files so much faster than the disk that a power cut would
+        take values from before the last two seconds. The cold process paces its own writes."""
+        return self._are_shared and -inf < self._table.synced_until < now - SYNC_LAG_S
+
+    def sync(self, now: float) -> None:
+        """Make the next files durable. One whose sync has failed is left to its checksums."""
+        table = self._table
+        if self._is_syncing or not table.unsynced or not self.is_readable:
+            return
+        some, self._is_syncing = [*islice(table.unsynced, SYNCED_PARTS)], True
+        operation = FailedOperation(True, self._tier.breaker.epoch, self._recovery.begun(COLD))
+
+        def finish(outcome: ColdResult, now: float) -> None:
+            self._is_syncing = False
+            if isinstance(outcome, Failure):
+                self._recovery.failed(COLD, outcome, now, operation)
+                return
+            for held in some:
+                table.note_synced(held)
+            self.sync(now)
+
+        names = " ".join([held.part.name for held in some])
+        self._queue.submit(lambda token: ColdSyncParts(token, names), finish, now, TRANSFER_S)
 
     def _list(self, now: float) -> None:
         """Remove the files that the table lacks, and the parts whose files are missing."""

@@ -79,7 +79,7 @@ class Room:
             disk.want(0, 0)
         if disk.used_bytes <= disk.capacity:
             return
-        max_bytes = disk.capacity - min(disk.size_bytes, disk.log_share())
+        max_bytes = disk.capacity - min(disk.size_bytes + disk.ledger_bytes, disk.log_share())
         is_urgent = disk.capacity < self._full_bytes or self._store.is_sealed
         if self._remove_ended(max_bytes) or is_urgent or self._has_waited(None, now):
             self._waiting.pop(None, None)

@@ -218,6 +218,8 @@ class PartService:
     ) -> Answer | None:
         if args.via == Via.FILE and args.end:  # they were written to a file that is gone
             return _moved(PartState.ABSENT)
+        if self._files.is_behind(now):
+            return _moved(PartState.BUSY)
         value = self._table.value_for(part, args.cost)
         if (state := self._room.make(value, part, args.evicts, now)) is not PartState.READY:
             return _moved(state)
@@ -251,6 +253,7 @@ class PartService:
             return answer()
         if args.via == Via.FILE:
             self._table.note_written(held, args.end)
+            self._files.sync(now)
             return answer()
         order = ColdMovePart(0, args.part, args.start, args.end, args.is_write, body)
         if args.via == Via.CHANNEL:

@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import heapq
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 from math import inf
 from typing import Any
@@ -26,6 +26,7 @@ from xxhash import xxh32_intdigest
 
 from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import Part, bytes_of, read_part
+from tiercluster.node.ledger.batches import PartRow
 from tiercluster.node.tiers.cold import ColdTier
 
 ROW_BYTES = 1200  # of memory for a part and its value
@@ -101,6 +102,9 @@ class PartTable:
         unfinished: The values whose writers may still be at work.
         ended: The values that stay only for their last readers, or until their room is needed.
         unlinked: The names of the files that the cold process has yet to be told to remove.
+        unrecorded: The parts that have changed since the ledger recorded them, each with the number
+            of the commit that is to tell it, or 0. Empty if there is no ledger.
+        unsynced: The stored parts that a power cut may tear, the oldest first; likewise.
         needs_listing: The disk may have other files than the table, or lack some.
         changes: Counts the parts that have come or gone; 0 if this disk has never had one.
     """
@@ -124,6 +128,9 @@ class PartTable:
         self.unfinished: dict[LargeValue, None] = {}
         self.ended: dict[LargeValue, None] = {}
         self.unlinked: list[str] = []
+        self.unrecorded: dict[Part, int] = {}
+        self.unsynced: dict[HeldPart, None] = {}
+        self._is_recorded = False
         self.needs_listing = self.changes > 0
         self._newest: dict[bytes, bytes] = {}  # the id of the last value that came, by key
         self._heap: list[tuple[float, bytes]] = []  # priorities, perhaps outdated, and ids
@@ -171,6 +178,8 @@ class PartTable:
         if held.is_stored and held in self.arriving:
             del self.arriving[held]
             self.unverified[held] = None
+            if self._is_recorded:
+                self.unrecorded[held.part], self.unsynced[held] = 0, None
 
     def note_finished(self, value: LargeValue) -> None:
         value.is_finished = True
@@ -206,6 +215,9 @@ class PartTable:
         del self.held[part], value.parts[part.number]
         self.arriving.pop(held, None)
         self.unverified.pop(held, None)
+        self.unsynced.pop(held, None)
+        if self._is_recorded and held.is_stored:
+            self.unrecorded[part] = 0
         self.on_removal(held)
         self.unlinked.append(part.name)
         self._account(value, -room_for(part))
@@ -278,12 +290,48 @@ class PartTable:
                 popped[id] = value
                 yield value
 
-    # --- a clean restart --------------------------------------------------------------------------
+    # --- the ledger's record of the parts ---------------------------------------------------------
+
+    def begin_records(self, recorded: Iterable[PartRow]) -> None:
+        """Keep a ledger informed that has these parts."""
+        stored = {held.part.pack(): held for held in self.held.values() if held.is_stored}
+        gone = [read_part(row[0]) for row in recorded if stored.pop(row[0], None) is None]
+        self._is_recorded, self.unsynced = True, dict.fromkeys(stored.values())
+        self.unrecorded = dict.fromkeys([*gone, *(held.part for held in self.unsynced)], 0)
+
+    def records(self, commit: int) -> dict[str, tuple[PartRow, bool] | None]:
+        """The changes for this commit; see `Commit.parts`."""
+        self.unrecorded = dict.fromkeys(self.unrecorded, commit)
+        records = dict.fromkeys([part.name for part in self.unrecorded])
+        for held in map(self.held.get, self.unrecorded):
+            if held and held.is_stored:
+                records[held.part.name] = self.row_of(held), held not in self.unsynced
+        return records
+
+    def recorded(self, commit: int) -> None:
+        self.unrecorded = {part: due for part, due in self.unrecorded.items() if due != commit}
+
+    def note_synced(self, held: HeldPart) -> None:
+        if held in self.unsynced:
+            del self.unsynced[held]
+            self.unrecorded[held.part] = 0
+
+    @property
+    def synced_until(self) -> float:
+        """All parts that were stored before this time are durable."""
+        return next((held.written_at for held in self.unsynced), inf)
+
+    def row_of(self, held: HeldPart) -> PartRow:
+        """What the next process needs to know of a part: `Part.pack`, cost, hits and worth."""
+        value = self.values[held.part.id]
+        return held.part.pack(), value.cost, value.hits, self.worth(value)
+
+    # --- a restart --------------------------------------------------------------------------------
 
     def saved(self) -> list[Any] | None:
         """Plain values for `restore`; None if the disk has never had a part."""
         rows = [
-            (held.part.pack(), value.cost, value.hits, self.worth(value))
+            self.row_of(held)
             for value in self.values.values()
             for held in value.parts.values()
             if held.is_stored and value not in self.ended

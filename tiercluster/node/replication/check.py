@@ -161,7 +161,7 @@ class Checks:
         asked = request.fields
         assert isinstance(asked, ReplicaVersions)
         slots = sorted({slot for slot in asked.slots if 0 <= slot < SLOTS})
-        if not may_answer(slots, request.map_version):
+        if not may_answer(slots, request.map_version) or self._store.is_loading:
             return NOT_NOW
         # Offer nothing in slots with divergent writes. Only a put clears that mark, so an entry
         # that was merely kept would be removed at the end of the backfill.

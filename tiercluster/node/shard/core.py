@@ -234,6 +234,8 @@ class ShardCore:
         if self._heartbeats.has_news:
             self._heartbeats.send_news(now, self._is_fully_synced(now))
         self._sender.flush(now)
+        if self.engine.store.ledger.is_used:
+            self.engine.ledger.tick(now)
 
     def _check_replication(self, now: float) -> None:
         """Resume replication when the lease is back. In a minority that is set to serve, suspend it
@@ -540,9 +542,11 @@ class ShardCore:
         )
         is_full = self.engine.receiver.waits_for_room
         self._heartbeats.sole_parts = sole_parts = self.engine.parts.sole_parts
-        gist = facts, is_full, sole_parts > 0
+        ledger = self.engine.store.ledger.is_used, self.engine.ledger.version_to_void
+        gist = facts, is_full, sole_parts > 0, ledger
         is_news, self._reported_turn = gist != self._reported_turn, gist
-        turn = ShardTurn(now, *facts, is_news, is_full, self._lease.timeout_multiplier, sole_parts)
+        multiplier = self._lease.timeout_multiplier
+        turn = ShardTurn(now, *facts, is_news, is_full, multiplier, sole_parts, *ledger)
         self._outbox.append(ToControl(turn))
 
 

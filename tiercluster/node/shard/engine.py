@@ -4,6 +4,7 @@
       |         '--> replica reads --> peer requests --> other members
       |--> tiering --> store: hot, warm, and the index of cold
       '--> sender --> the receiver of each replica
+    the ledger's writer --> cold queue
     parts of large values --> cold queue, peer requests
 
 `ShardCore` and `Requests` use the public parts directly. The methods here are what concerns several
@@ -51,9 +52,10 @@ from tiercluster.node.failover.probes import Probes, ReadOnlyProber, RoutineProb
 from tiercluster.node.failover.recovery import Recovery, Sized
 from tiercluster.node.failover.tier_health import TierHealth
 from tiercluster.node.latency import IDLE
+from tiercluster.node.ledger.writer import LedgerWriter
 from tiercluster.node.locks import LockRequests
 from tiercluster.node.maintenance.drain import Drains
-from tiercluster.node.maintenance.restart import Shutdown, Startup
+from tiercluster.node.maintenance.restart import LedgerHeaders, Shutdown, Startup
 from tiercluster.node.map_view import MapView
 from tiercluster.node.messages import ShardStats, TierStats
 from tiercluster.node.near_cache import InvalidationTable, first_subscription
@@ -143,7 +145,23 @@ class ShardEngine:
         self.locks = LockRequests(settings.id, view, store.directory, peers)
         self._census = Census(store, self._reads, self.locks.table)
         replication = self.replica_state, sender, self.receiver
-        self.startup = Startup(view, store, queue, self.locks, self.wall, outbox, replication)
+        self._headers = LedgerHeaders(store, self.wall)
+        self.ledger = LedgerWriter(
+            view,
+            store,
+            queue,
+            recovery,
+            lookup,
+            self.wall,
+            outbox,
+            token,
+            cold_s,
+            self._headers.make,
+            lambda: self.startup.is_undecided,
+        )
+        self.startup: Startup = Startup(
+            view, store, queue, self.locks, self.wall, outbox, replication, self.ledger, token
+        )
         self.parts = parts = PartService(
             settings,
             view,
@@ -162,7 +180,14 @@ class ShardEngine:
             lambda now: self.receiver.temporary_replicas.expected(view.map, now),
         )
         self.probes = Probes(
-            store, queue, recovery, settings, outbox, self.startup.found_empty, parts.shrink
+            store,
+            queue,
+            recovery,
+            settings,
+            outbox,
+            self.startup.found_empty,
+            parts.shrink,
+            self.ledger,
         )
         self._routine = RoutineProbes(store, queue, recovery, settings)
         self._readonly = ReadOnlyProber(store, queue, recovery, settings)
@@ -178,6 +203,7 @@ class ShardEngine:
             self.locks,
             self.wall,
             self.startup,
+            self.ledger,
             outbox,
         )
 
@@ -217,6 +243,8 @@ class ShardEngine:
         if is_new_table:
             self._backfill.stop()
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
+        self._headers.use_map(tier_map, replica_state.incarnation)
+        self.ledger.tick(now)
 
     def held_up(self, seconds: float) -> None:
         """Extend the timeouts after which entries are given up, because the shard was paused."""
@@ -257,7 +285,7 @@ class ShardEngine:
             case FindParts() | MovePart() | DropValues():
                 return self.parts.handle(args, request.body, origin, now)
             case Sync():
-                return _ACK
+                return self.ledger.sync(origin, now)
             case LocksQuery():
                 return Status.OK, self.locks.table.report(now, args.slot), b""
             case Locks():
@@ -319,6 +347,7 @@ class ShardEngine:
             )
             and (self._backfill.is_idle and not self.receiver.is_asking)
             and (self._drains.is_idle and self._routine.is_idle and self.parts.is_idle)
+            and (not self.store.ledger.is_used or self.ledger.is_idle)
         )
         return not is_idle or self.shutdown.is_begun or self._census.is_hurried
 
@@ -337,6 +366,8 @@ class ShardEngine:
         if not (self.shutdown.is_begun or self.startup.is_reading(now)):  # a probe would time out
             self._routine.tick(now)
         self.store.watch_tiers()
+        self.startup.tick(now)
+        self.ledger.tick(now)
         self._reads.tick(now)
         self._purge.tick(now)
         self.peers.tick(now)
@@ -407,6 +438,7 @@ class ShardEngine:
             self._checks,
             self.auditor,
             self.parts,
+            self.ledger,
             self._recovery,
         )
         return (

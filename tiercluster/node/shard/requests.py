@@ -6,6 +6,7 @@
                    |                                                                     |
                    v                                                                     |
                 answered <---------------------------------------------------------------'
+                   |--the ledger lacks a change of its keys--> held (`ledger/writer.py`) --> again
                    |--a replica lacks a change of its keys--> held (`sender`) --> Release
                    v                                                                 |
                 the answer is saved for a retry, and sent <--------------------------'
@@ -90,6 +91,7 @@ class Requests:
         self._engine = engine
         self._verbs = engine.verbs
         self._sender = engine.sender
+        self._ledger = engine.store.ledger
         self._gate = gate
         self._lease = lease
         self._invalidations = engine.invalidations
@@ -262,7 +264,10 @@ class Requests:
         return True
 
     def _answer(self, origin: Origin, answer: Answer, now: float) -> None:
-        """Answer once the replicas have the data, so that the answer holds if this node dies."""
+        """Answer once the replicas have the data, so that the answer holds if this node dies, and
+        once the ledger has it, so that it holds if all nodes do."""
+        if self._ledger.is_used and self._engine.ledger.holds(origin, answer, now):
+            return
         status, fields, body = answer
         if origin.done:
             fields = answer_for_all(fields, origin.done)
@@ -308,7 +313,7 @@ class Requests:
                 # 2. The slot moves, before the next owner has confirmed the write. The stream
                 #    forgets the change, so nothing would hold the answer back.
                 # 3. The client would hear that its write is done, and read the older value there.
-                if origin.kind is Kind.MOVE_PART:  # it concerns no key
+                if origin.kind in (Kind.MOVE_PART, Kind.SYNC):  # it concerns no key
                     self._replies.send(origin, status, fields, body, now)
                 elif status is Status.OK and self._has_moved(origin):
                     self._refuse_moved(origin, answer_for_all(fields, origin.done), now)

@@ -64,11 +64,10 @@ class Packer:
 
     def unpack(self, block: _Data) -> _Data | bytes | Failure:
         """The entries of a block, for `record_at`."""
-        head, rest = bytes(block[: _CHECK_BYTES + 1]), block[_CHECK_BYTES + 1 :]
-        method = head[_CHECK_BYTES:]
-        if xxh3_64_digest(rest, method == _PACKED) != head[:_CHECK_BYTES]:
+        if not is_intact(block):
             return Failure(FailureKind.CORRUPT, "a block does not match its checksum")
-        if method == _STORED:
+        rest = block[_CHECK_BYTES + 1 :]
+        if block[_CHECK_BYTES : _CHECK_BYTES + 1] == _STORED:
             return rest
         try:
             if zstandard.frame_content_size(rest) > _MAX_UNPACKED_BYTES:
@@ -98,6 +97,12 @@ class Packer:
                 entry[: _HEAD_BYTES + _HEAD.unpack_from(entry)[2]] if heads and entry else entry
             )
         return tuple(parts)
+
+
+def is_intact(block: Buffer) -> bool:
+    """Whether the block matches its checksum."""
+    head, rest = bytes(block[: _CHECK_BYTES + 1]), memoryview(block)[_CHECK_BYTES + 1 :]
+    return xxh3_64_digest(rest, head[_CHECK_BYTES:] == _PACKED) == head[:_CHECK_BYTES]
 
 
 def _joined(records: Sequence[Record]) -> bytes:

@@ -43,7 +43,7 @@ class ColdTier:
         self._lent = self._max_lent = self._fitted = 0
         self.largest = capacity_bytes // LARGEST_SHARE
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
-        self.next_bytes = 0
+        self.next_bytes = self.ledger_bytes = 0
         self.file_bytes = self.largest_value_bytes = self.wanted_bytes = self._wanting_bytes = 0
         self.first = self.oldest = self.hand = 1
         self.segments: list[tuple[int, int]] = []
@@ -218,34 +218,55 @@ class ColdTier:
             self.capacity = max(self._own, min(self.capacity, self.used_bytes))
         self._fitted = min(self.capacity, self._lent)
 
-    # --- sharing the tier with files --------------------------------------------------------------
+    # --- sharing the tier with files and the ledger ----------------------------------------------
 
     @property
     def used_bytes(self) -> int:
-        return self.size_bytes + self.file_bytes
+        return self.size_bytes + self.file_bytes + self.ledger_bytes
+
+    @property
+    def is_shared(self) -> bool:
+        """Whether the log has less than the whole tier."""
+        return bool(self.file_bytes or self.wanted_bytes or self.ledger_bytes)
 
     def want(self, size_bytes: int, value_bytes: int) -> None:
         """A part of this size waits for the log to shrink; with it, its value has that size."""
         self.wanted_bytes, self._wanting_bytes = size_bytes, value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
-        """The room that files must leave to the log: what its live entries need, up to half of the
-        tier. Only a single value that is larger than the other half gets more."""
-        needed = LOG_FACTOR * (self.live_bytes + self.next_bytes) + 3 * self.longest
+        """The room that files must leave to the log and the ledger: what their live entries need."""
+        return min(self._log_needs + self.ledger_bytes, self._half(self.capacity, value_bytes))
+
+    def _half(self, capacity: int, value_bytes: int = 0) -> int:
+        """What entries may claim against files: half of the tier, unless a single large value needs
+        more than the other half."""
         largest = max(value_bytes, self.largest_value_bytes, self._wanting_bytes)
-        most = max(min(self.capacity // 2, self.capacity - largest), self.capacity // 8)
+        return max(min(capacity // 2, capacity - largest), capacity // 8)
+
+    @property
+    def _log_needs(self) -> int:
+        needed = LOG_FACTOR * (self.live_bytes + self.next_bytes) + 3 * self.longest
         # The hand keeps two segments ahead. With less room it would move the entries for ever.
-        return min(int(needed) + self._old_segment_bytes + self.capacity // DUE_SHARE // 2, most)
+        return int(needed) + self._old_segment_bytes + self.capacity // DUE_SHARE // 2
+
+    @property
+    def max_ledger_bytes(self) -> int:
+        """The ledger and the log may each claim half of the room for entries. A file system that is
+        full for a moment lowers ``capacity``, but not this."""
+        capacity = max(self.capacity, self._own)
+        room = max(capacity - self.file_bytes - self.wanted_bytes, self._half(capacity))
+        return room - min(self._log_needs, room // 2)
 
     @property
     def target_bytes(self) -> int:
         """The size to which the log may grow, or has to shrink."""
-        return max(self.capacity - self.file_bytes - self.wanted_bytes, self.log_share())
+        room = max(self.capacity - self.file_bytes - self.wanted_bytes, self.log_share())
+        return max(room - self.ledger_bytes, min(self._log_needs, room // 2))
 
     @property
     def room(self) -> int:
         """The log's limit now. It sinks to its target only as the log shrinks, as in `fit`."""
-        if not (self.file_bytes or self.wanted_bytes):
+        if not self.is_shared:
             return self.capacity
         return max(self.target_bytes, min(self.size_bytes, self.capacity))
 

@@ -28,9 +28,11 @@ from tiercluster.large.parts import PREFIX
 from tiercluster.large.placement import slot_of_part
 from tiercluster.node.entries.block_reads import BlockReads, Reading
 from tiercluster.node.entries.cold_queue import TIMEOUT_S
-from tiercluster.node.entries.packed_index import SIZES, TAG_BITS, Part, word_of
+from tiercluster.node.entries.packed_index import SIZES, TAG_BITS, PackedIndex, Part, word_of
 from tiercluster.node.entries.store import EntryStore, Fetched, NeedsFetch
 from tiercluster.node.failover.tier_health import NOT_LIVE
+from tiercluster.node.ledger.batches import ROW_BITS
+from tiercluster.node.ledger.table import address_of
 from tiercluster.node.locks import LockTable
 from tiercluster.node.parts.table import LargeValue
 from tiercluster.node.tiers.blocks import Record
@@ -95,7 +97,13 @@ class Census:
         """Changes whenever a count would, if a little later for what expires."""
         store = self._store
         changes = store.directory.version, store.held, store.clears.count, self._locks.count
-        return changes, store.retimed, len(store.completeness.incomplete), *store.tier_health.live
+        return (
+            changes,
+            store.is_loading,
+            store.retimed,
+            len(store.completeness.incomplete),
+            *store.tier_health.live,
+        )
 
     def recount(self, wish: Wish) -> None:
         """Start a new count now. A count in progress may have missed the caller's latest writes, so
@@ -210,8 +218,8 @@ class _Count:
         self._slots = list(compress(range(SLOTS), store.directory.owned))
         out = [place for place, live in enumerate(store.tier_health.live) if live == NOT_LIVE]
         is_complete = not any(map(store.completeness.may_lack, self._slots))
-        self._is_lacking = not is_complete or any(map(store.count, out))
-        self._stride = ceil(store.packed.index.count / SAMPLE_ROWS) or 1
+        self._is_lacking = not is_complete or store.is_loading or any(map(store.count, out))
+        self._stride = ceil((store.packed.index.count + store.ledger.count) / SAMPLE_ROWS) or 1
         self._is_sampled = self._stride > 1
         self._sums: dict[int, _Sum] = {}  # by the hash of the namespace
         self._other = _Sum()
@@ -231,7 +239,9 @@ class _Count:
     def _all_steps(self) -> Steps:
         for slot in self._slots:
             yield from self._count_hot(slot)
-            yield from self._count_packed(slot)
+            yield from self._count_packed(slot, self._packed.index)
+            if self._store.ledger.count:
+                yield from self._count_packed(slot, self._store.ledger.index)
             yield from self._count_locks(slot)
         # Not the OrderedDict's own view, which takes ten times as long.
         for value in list(dict.values(self._store.parts.values)):
@@ -316,13 +326,13 @@ class _Count:
 
     # --- packed entries ---------------------------------------------------------------------------
 
-    def _count_packed(self, slot: int) -> Steps:
+    def _count_packed(self, slot: int, index: PackedIndex) -> Steps:
         cuts = SAMPLE_ROWS // len(self._slots)
-        for part in self._packed.index.parts.get(slot, [])[:]:
+        for part in index.parts.get(slot, [])[:]:
             stretches, cuts = self._stretches(part, cuts)
             for start, end in stretches:
-                self._count_stretch(slot, part, start, end)
-            larger = self._find_candidates(slot, part) if self.wish is Wish.KEYS else 0
+                self._count_stretch(index, slot, part, start, end)
+            larger = self._find_candidates(index, slot, part) if self.wish is Wish.KEYS else 0
             yield ROW_US * (1 + len(stretches)) + KEY_US * larger + SUMMED_US * len(part.words)
 
     def _stretches(self, part: Part, cuts: int) -> tuple[list[tuple[int, int]], int]:
@@ -337,13 +347,15 @@ class _Count:
             start = end
         return stretches, cuts
 
-    def _count_stretch(self, slot: int, part: Part, start: int, end: int) -> None:
+    def _count_stretch(
+        self, index: PackedIndex, slot: int, part: Part, start: int, end: int
+    ) -> None:
         """Count a run of index rows from one sampled row, which decides whether they are alive and,
         if namespaces are mixed, which one they belong to. Sizes are summed where possible: a sample
         would miss the few entries that may take most of the room."""
         words, rows = part.words, end - start
         at = start + words[start] % rows  # a word ends in a hash
-        if not (address := self._address_of(part, at)):
+        if not (address := self._address_of(index, slot, part, at)):
             return
         is_mixed = words[start] >> TAG_BITS != words[end - 1] >> TAG_BITS
         sizes = part.sizes[at : at + 1] if is_mixed else part.sizes[start:end]
@@ -353,7 +365,7 @@ class _Count:
         if found.name is None and (found.example is None or part.sizes[at] < found.example[0]):
             found.example = part.sizes[at], NeedsFetch(slot, address)
 
-    def _find_candidates(self, slot: int, part: Part) -> int:
+    def _find_candidates(self, index: PackedIndex, slot: int, part: Part) -> int:
         """Note the part's large values; return how many rows that took."""
         least = bisect_right(SIZES, self._big_bytes)
         if max(part.sizes, default=0) < least:
@@ -361,16 +373,21 @@ class _Count:
         larger = list(compress(count(), map(least.__le__, part.sizes)))
         for at in larger:
             size_bytes = SIZES[part.sizes[at]]
-            if size_bytes > self._big_bytes and (address := self._address_of(part, at)):
+            if size_bytes > self._big_bytes and (
+                address := self._address_of(index, slot, part, at)
+            ):
                 self._note_big(_Candidate(size_bytes, packed=NeedsFetch(slot, address)))
         return len(larger)
 
-    def _address_of(self, part: Part, at: int) -> int:
-        """0 unless the row's entry can be read; also for a writer's lease."""
-        index = self._packed.index
+    def _address_of(self, index: PackedIndex, slot: int, part: Part, at: int) -> int:
+        """0 unless the row's entry can be read; also for a writer's lease, or an entry in hot."""
         if part.expiries[at] + index.shift_s <= self._now or part.words[at] >> TAG_BITS == _LEASES:
             return 0
         address = index.address(part.locations[at])
+        if index is not self._packed.index:
+            if self._store.ledger.is_copied(id := slot << ROW_BITS | address):
+                return 0
+            address = address_of(id)
         place = self._packed.locate(address)[0]
         return 0 if place == GONE or self._store.tier_health.live[place] == NOT_LIVE else address
 

@@ -30,6 +30,7 @@ from tiercluster.node.cold_messages import (
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdLedgerCommand,
     ColdMovePart,
     ColdNote,
     ColdOpen,
@@ -219,7 +220,7 @@ class _Child:
             self.cause_of_death = "it did not close its store in time"
             self.process.kill()
             return True
-        if isinstance(command, ColdPartCommand):
+        if isinstance(command, ColdPartCommand | ColdLedgerCommand):
             return self._tell_about_part(command)
         if self._is_full() and not isinstance(command, ColdStop):
             return False
@@ -230,9 +231,9 @@ class _Child:
         self.send()
         return True
 
-    def _tell_about_part(self, command: ColdPartCommand) -> bool:
+    def _tell_about_part(self, command: ColdPartCommand | ColdLedgerCommand) -> bool:
         """These have a limit of their own, so that blocks are never refused because of them."""
-        if len(self._about_parts) >= PART_COMMANDS_LIMIT:
+        if len(self._about_parts) >= PART_COMMANDS_LIMIT + isinstance(command, ColdLedgerCommand):
             return False
         if isinstance(command, ColdMovePart) and command.descriptor >= 0:
             try:

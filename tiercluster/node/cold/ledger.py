@@ -1,0 +1,367 @@
+"""The ledger on disk: an SQLite database of the persistent entries, and of the stored parts.
+
+An entry has a narrow row, from which the next process builds its index, and a block with its key
+and value (`tiers/blocks.py`), which has a checksum. Each commit is synced before it is answered.
+The write-ahead log lets one thread read blocks while another waits for that.
+
+A full ledger evicts by GreedyDual (N. Young, 1994), on a clock that counts turnovers of its
+contents: a row's priority is the time of its last use, plus its ``lives``.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import sqlite3
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
+from math import inf
+from struct import Struct
+
+from tiercluster.common.files import sync_directory, write_all
+from tiercluster.errors import SerializationError
+from tiercluster.large.part_files import DamagedFile, PartFile
+from tiercluster.large.parts import bytes_of, pieces, read_part
+from tiercluster.node.ledger.batches import (
+    CHECKED_BYTES,
+    ROW_BITS,
+    ROW_MASK,
+    Commit,
+    Committed,
+    FoundLedger,
+    Put,
+    Removed,
+    SlotRows,
+)
+from tiercluster.node.tiers.blocks import Packer, Record
+
+from .directory import LEDGER, NAME, remove_ledger
+from .disk import Damaged, drop_cached
+
+MAX_PROCESSES = 64  # remembered: so many starts in a row may crash before they write a header
+LOADED_ROWS = 4096  # a load ends after the slot that reaches so many
+REMOVED_ROWS, REMOVED_BYTES = 4096, 32 * 2**20  # by one commit, beyond as many as it adds
+ROW_BYTES = 80  # of the file for an entry, beside its block
+LOG_BYTES, LOG_SHARE = 4 * 2**20, 16  # the write-ahead log is reused from the lesser size on
+
+_COUNTER = Struct("<Q")
+_SCHEMA = """
+BEGIN;
+CREATE TABLE state (last_commit, last_row, clock, header, processes);
+INSERT INTO state VALUES (0, 0, 0.0, x'', '');
+CREATE TABLE entries (
+    id INTEGER PRIMARY KEY, word, hash, size, expires, version, checked_in, lives, priority, bytes
+);
+CREATE INDEX by_priority ON entries (priority);
+CREATE INDEX by_expiry ON entries (expires) WHERE expires < 9e999;
+CREATE TABLE blocks (number INTEGER PRIMARY KEY, block);
+CREATE TABLE gaps (slot INTEGER PRIMARY KEY, began_in);
+CREATE TABLE parts (name PRIMARY KEY, part, cost, hits, worth, is_synced) WITHOUT ROWID;
+COMMIT;
+"""
+_EMPTY_PAGES = 9  # the roots of those tables and indexes, the schema, and a pointer map
+_IN_SLOT = f"id BETWEEN :slot << {ROW_BITS} AND (:slot << {ROW_BITS}) + {ROW_MASK}"
+_IS_UNCHECKED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
+
+
+class LedgerTables:
+    """The ledger's operations on one connection in autocommit mode. They raise `sqlite3.Error`."""
+
+    def __init__(self, connection: sqlite3.Connection) -> None:
+        self._connection, self._run = connection, connection.execute
+        self._packer = Packer()
+        self._rows_left = self._bytes_left = 0  # that the current commit may still remove
+
+    def create(self) -> None:
+        self._connection.executescript(_SCHEMA)
+
+    @property
+    def last_commit(self) -> int:
+        return self._number("SELECT max(last_commit) FROM state")
+
+    @property
+    def page_bytes(self) -> int:
+        return self._number("PRAGMA page_size")
+
+    @property
+    def size_bytes(self) -> int:
+        """Beyond that of an empty ledger."""
+        pages = self._number("PRAGMA page_count") - self._number("PRAGMA freelist_count")
+        return max(0, pages - _EMPTY_PAGES) * self.page_bytes
+
+    def _number(self, query: str) -> int:
+        return int(self._run(query).fetchall()[0][0] or 0)
+
+    def open(self, process: str, is_complete: Callable[[bytes], bool]) -> FoundLedger:
+        """Record that this process has the ledger, and forget the parts that a crash has torn.
+        ``is_complete`` is asked about each part whose file had not been synced."""
+        with self._connection:
+            self._run("BEGIN")
+            ((commit, last_row, _, header, earlier),) = self._run("SELECT * FROM state")
+            processes = [*earlier.split(), process][-MAX_PROCESSES:]
+            self._run("UPDATE state SET processes = ?", (" ".join(processes),))
+            unsynced = self._run("SELECT name, part FROM parts WHERE NOT is_synced").fetchall()
+            torn = [(name,) for name, part in unsynced if not is_complete(part)]
+            self._connection.executemany("DELETE FROM parts WHERE name = ?", torn)
+            self._run("UPDATE parts SET is_synced = 1 WHERE NOT is_synced")
+        parts = self._run("SELECT part, cost, hits, worth FROM parts").fetchall()
+        return FoundLedger(commit, last_row, self.size_bytes, header, processes, parts)
+
+    # --- reading ----------------------------------------------------------------------------------
+
+    def block(self, id: int) -> bytes | None:
+        rows = self._run("SELECT block FROM blocks WHERE number = ?", (id & ROW_MASK,)).fetchall()
+        return rows[0][0] if rows and isinstance(rows[0][0], bytes) else None
+
+    def load(self, slots: Iterable[int]) -> list[SlotRows]:
+        """The index of the first of these slots, and of as many more as make a small message."""
+        query = f"""
+            SELECT word, (hash << {ROW_BITS}) | (id & {ROW_MASK}),
+                CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
+            FROM entries WHERE {_IN_SLOT} ORDER BY word"""
+        large = f"SELECT id, version FROM entries WHERE {_IN_SLOT} AND version"
+        loaded, count = [], 0
+        for slot in slots:
+            rows = self._run(query, {"slot": slot}).fetchall()
+            columns = [array(*one).tobytes() for one in zip("qqdB", zip(*rows))]  # noqa: B905
+            versions = dict(self._run(large, {"slot": slot})) if rows else {}
+            loaded.append(SlotRows(slot, columns, versions))
+            if (count := count + len(rows)) >= LOADED_ROWS:
+                break
+        return loaded
+
+    # --- writing ----------------------------------------------------------------------------------
+
+    def commit(self, commit: Commit) -> Committed:
+        """Apply all of it, or nothing. Rows leave before new ones come, so that a ledger on a full
+        file system can reuse their pages."""
+        puts = [*map(Put._make, commit.puts)]
+        blocks = [self._packer.pack([Record(*put[-4:])]) for put in puts]
+        new_bytes = sum(map(len, blocks)) + ROW_BYTES * len(blocks)
+        self._rows_left, self._bytes_left = REMOVED_ROWS + len(puts), REMOVED_BYTES + new_bytes
+        with self._connection:
+            self._run("BEGIN")
+            self._change(commit)
+            swept = self._sweep(commit)
+            evicted = self._evict(commit.max_bytes - new_bytes)
+            self._add(puts, blocks, commit)
+            self._record_parts(commit)
+            self._advance(commit, puts)
+        gaps = [slot for (slot,) in self._run("SELECT slot FROM gaps")]
+        ((first,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
+        return Committed(evicted, swept, gaps, inf if first is None else first, self.size_bytes)
+
+    def _change(self, commit: Commit) -> None:
+        many, number, expiries = self._connection.executemany, commit.number, commit.expiries
+        many("INSERT OR REPLACE INTO gaps VALUES (?, ?)", [(slot, number) for slot in commit.gaps])
+        self._delete([id for id, expires in expiries.items() if expires is None])
+        many(
+            "UPDATE entries SET expires = ?, checked_in = ? WHERE id = ?",
+            [(expires, number, id) for id, expires in expiries.items() if expires is not None],
+        )
+        renewal = "UPDATE entries SET priority = lives + (SELECT clock FROM state) WHERE id = ?"
+        many(renewal, [(id,) for id in commit.read])
+
+    def _add(self, puts: list[Put], blocks: list[bytes], commit: Commit) -> None:
+        ((clock,),) = self._run("SELECT clock FROM state")
+        rows = []
+        for put, block in zip(puts, blocks, strict=True):
+            size_bytes = len(block) + ROW_BYTES
+            clock += size_bytes / max(commit.max_bytes, size_bytes)
+            version = put.version * (len(put.value) >= CHECKED_BYTES)
+            rank = put.lives, clock + put.lives
+            rows.append((*put[:5], version, commit.number, *rank, size_bytes))
+        many, numbers = self._connection.executemany, [put.id & ROW_MASK for put in puts]
+        many("INSERT OR REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
+        many("INSERT OR REPLACE INTO blocks VALUES (?, ?)", zip(numbers, blocks, strict=True))
+        self._run("UPDATE state SET clock = ?", (clock,))
+
+    def _record_parts(self, commit: Commit) -> None:
+        for name, part in commit.parts.items():
+            if part is None:
+                self._run("DELETE FROM parts WHERE name = ?", (name,))
+            else:
+                row = name, *part[0], part[1]
+                self._run("INSERT OR REPLACE INTO parts VALUES (?, ?, ?, ?, ?, ?)", row)
+
+    def _advance(self, commit: Commit, puts: list[Put]) -> None:
+        numbers = commit.number, max([put.id & ROW_MASK for put in puts], default=0)
+        self._run("UPDATE state SET last_commit = ?, last_row = max(last_row, ?)", numbers)
+        if commit.header:
+            self._run("UPDATE state SET header = ?, processes = ?", (commit.header, commit.process))
+
+    def _sweep(self, commit: Commit) -> Removed:
+        """Remove rows that can never be read again."""
+        expired = "WHERE expires < 9e999 AND expires <= :before"
+        swept, spared = self._remove(expired, before=commit.expired_before), set(commit.spared)
+        for (slot,) in self._run("SELECT slot FROM gaps").fetchall():
+            if slot not in spared and self._may_remove:
+                swept += self._remove(f"WHERE {_IN_SLOT} AND {_IS_UNCHECKED}", slot=slot)
+                if self._may_remove:
+                    self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
+        return swept
+
+    def _evict(self, max_bytes: int) -> Removed:
+        evicted = []
+        while (excess := self.size_bytes - max(0, max_bytes)) > 0:
+            if not (rows := self._remove("ORDER BY priority", excess)):
+                break
+            evicted += rows
+        return evicted
+
+    @property
+    def _may_remove(self) -> bool:
+        return min(self._rows_left, self._bytes_left) > 0
+
+    def _remove(self, which: str, most: float = inf, **values: float) -> list[tuple[int, int]]:
+        """Remove the first of these rows, until they have ``most`` bytes or the commit is long."""
+        removed = []
+        with closing(self._run(f"SELECT id, word, bytes FROM entries {which}", values)) as rows:
+            while most > 0 and self._may_remove and (row := rows.fetchone()):
+                removed.append(row[:2])
+                most, self._bytes_left = most - row[2], self._bytes_left - row[2]
+                self._rows_left -= 1
+        self._delete([id for id, _ in removed])
+        return removed
+
+    def _delete(self, ids: Sequence[int]) -> None:
+        many = self._connection.executemany
+        many("DELETE FROM entries WHERE id = ?", [(id,) for id in ids])
+        many("DELETE FROM blocks WHERE number = ?", [(id & ROW_MASK,) for id in ids])
+
+
+class LedgerFile:
+    """The ledger in a store's directory. One thread may call `block` while another calls the rest.
+
+    A file beside the database has the number of the last commit. It is written after the commit,
+    so it can be behind but never ahead. SQLite takes a damaged or missing write-ahead log for a
+    short one, and would silently undo acknowledged deletes.
+
+    All methods raise OSError, or `Damaged`.
+    """
+
+    def __init__(self, directory: str, *, is_new: bool = False) -> None:
+        self._directory, self._path = directory, os.path.join(directory, LEDGER)
+        if is_new:
+            remove_ledger(directory)
+            os.close(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600))
+        with ExitStack() as stack:
+            self._counter = os.open(f"{self._path}-commit", os.O_RDWR | os.O_CREAT, 0o600)
+            stack.callback(os.close, self._counter)
+            with self._translated():
+                self._connect(stack, is_new)
+            self.close = stack.pop_all().close
+
+    def _connect(self, stack: ExitStack, is_new: bool) -> None:
+        self._writing = stack.enter_context(closing(self._connection()))
+        self._tables = LedgerTables(self._writing)
+        if is_new:
+            self._writing.executescript("PRAGMA auto_vacuum = FULL; PRAGMA journal_mode = WAL")
+            self._tables.create()
+            sync_directory(self._directory)
+        self._reading = LedgerTables(stack.enter_context(closing(self._connection())))
+        self.last_commit = self._reading.last_commit
+        if self.last_commit < int.from_bytes(os.pread(self._counter, _COUNTER.size, 0), "little"):
+            raise Damaged("the ledger lacks its last commits")
+        # After a failed sync, the page cache may show commits that the disk lacks.
+        self._writing.execute("PRAGMA wal_checkpoint(RESTART)").fetchall()
+        self._inodes = self._inodes_now()
+        self._check_descriptors()
+
+    def _connection(self) -> sqlite3.Connection:
+        connection = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
+        try:
+            connection.executescript(
+                "PRAGMA synchronous = FULL; PRAGMA fullfsync = ON; PRAGMA secure_delete = OFF;"
+                "PRAGMA temp_store = MEMORY; PRAGMA cell_size_check = ON"
+            )
+        except sqlite3.Error:
+            connection.close()
+            raise
+        return connection
+
+    def _inodes_now(self) -> set[tuple[int, int]]:
+        paths = [self._path + suffix for suffix in ("", "-wal", "-shm", "-commit")]
+        return {_inode(path) for path in paths if os.path.exists(path)}
+
+    def _check_descriptors(self) -> None:
+        """A local node reaches its directory through /proc, as another user may replace one of its
+        parents (decision 0039). SQLite resolves that link, so it may have opened other files."""
+        for name in os.listdir("/proc/self/fd") if self._path.startswith("/proc/") else ():
+            with suppress(FileNotFoundError):
+                target = os.path.basename(os.readlink(link := f"/proc/self/fd/{name}"))
+                if target.startswith(LEDGER) and _inode(link) not in self._inodes:
+                    raise PermissionError(errno.EACCES, "the cache's directory was replaced")
+
+    def open(self, process: str) -> FoundLedger:
+        with self._translated():
+            found = self._tables.open(process, self._is_complete)
+        sync_directory(self._directory)
+        return found
+
+    def _is_complete(self, packed: bytes) -> bool:
+        """Verify a part's file, and sync it."""
+        part, buffer = read_part(packed), memoryview(bytearray(bytes_of(1)))
+        try:
+            with open(os.path.join(self._directory, part.name), "rb", 0) as file:
+                for start in pieces(0, part.size_bytes):
+                    PartFile(part, file.fileno()).read(start, buffer[: part.size_bytes - start])
+                os.fsync(file.fileno())
+        except (DamagedFile, FileNotFoundError):
+            return False
+        return True
+
+    def block(self, id: int) -> bytes | None:
+        with self._translated():
+            return self._reading.block(id)
+
+    def load(self, slots: Iterable[int]) -> list[SlotRows]:
+        with self._translated():
+            return self._tables.load(slots)
+
+    def commit(self, commit: Commit) -> Committed:
+        with self._translated():
+            log_bytes = min(LOG_BYTES, commit.max_bytes // LOG_SHARE)
+            self._writing.executescript(
+                f"PRAGMA wal_autocheckpoint = {log_bytes // self._tables.page_bytes + 1};"
+                f"PRAGMA journal_size_limit = {2 * log_bytes}"
+            )
+            committed = self._tables.commit(commit)
+        self.last_commit = commit.number
+        if self._inodes_now() != self._inodes:
+            os.stat(os.path.join(self._directory, NAME))  # else the whole disk is away
+            raise Damaged("a file of the ledger was removed or replaced")
+        write_all(self._counter, _COUNTER.pack(commit.number), 0)
+        return committed
+
+    @contextmanager
+    def _translated(self) -> Iterator[None]:
+        """SQLite has no checksums, so damage may also show as a value of the wrong type."""
+        try:
+            yield
+        except (sqlite3.Error, TypeError, ValueError, OverflowError, SerializationError) as error:
+            code = getattr(error, "sqlite_errorcode", 0)
+            if number := _ERRNOS.get(code) or _ERRNOS.get(code & 0xFF):
+                raise OSError(number, f"{LEDGER}: {error}") from error
+            # SQLite also reports EIO as corruption. If no file can be read, this raises that.
+            drop_cached(self._counter)
+            os.pread(self._counter, _COUNTER.size, 0)
+            raise Damaged(f"{LEDGER}: {error}") from error
+
+
+_ERRNOS = {
+    sqlite3.SQLITE_FULL: errno.ENOSPC,
+    sqlite3.SQLITE_IOERR_SHMSIZE: errno.ENOSPC,
+    sqlite3.SQLITE_READONLY: errno.EROFS,
+    sqlite3.SQLITE_PERM: errno.EACCES,
+    sqlite3.SQLITE_IOERR: errno.EIO,
+    sqlite3.SQLITE_CANTOPEN: errno.EIO,
+    sqlite3.SQLITE_BUSY: errno.EBUSY,
+    sqlite3.SQLITE_PROTOCOL: errno.EBUSY,
+}
+
+
+def _inode(path: str) -> tuple[int, int]:
+    found = os.stat(path)
+    return found.st_dev, found.st_ino

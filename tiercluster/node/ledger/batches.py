@@ -1,0 +1,108 @@
+"""What the shard and the cold process tell each other about the ledger.
+
+A batch may have thousands of rows, so it is one string of CBOR inside its message. A row's *id* is
+``slot << ROW_BITS | number``, and no number is used twice. Times are on the ledger's own clock,
+which the header relates to the wall clock.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+ROW_BITS = 40
+ROW_MASK = (1 << ROW_BITS) - 1
+CHECKED_BYTES = 8192  # the version of a value this large is in memory, for `replication/check.py`
+
+Removed = Sequence[tuple[int, int]]  # the id and the word of each row
+PartRow = tuple[bytes, float, int, float]  # see `PartTable.row_of`
+
+
+class Put(NamedTuple):
+    """A new row. ``word``, ``check`` and ``size`` are as in `packed_index`. ``lives``: for how many
+    turnovers of a full ledger the row stays without being read."""
+
+    id: int
+    word: int
+    check: int
+    size: int
+    expires: float
+    lives: int
+    key: bytes
+    version: int
+    flags: int
+    value: bytes
+
+
+class Commit(NamedTuple):
+    """One transaction. It may repeat the changes of an earlier one whose outcome is unknown.
+
+    Attributes:
+        number: Higher than that of any earlier commit.
+        is_new: Replace whatever ledger the disk has.
+        header: What the next process needs to adopt the rows; empty to keep the last header.
+        process: The token of the node's process.
+        gaps: Slots whose rows from earlier commits become unchecked.
+        expiries: By id, a new expiry, which also ends the unchecked state; None deletes the row.
+        parts: By file name, the part and whether its file is synced; None if it has gone.
+        read: The ids of the rows that were read since the last commit.
+        spared: Slots whose unchecked rows must stay.
+        expired_before: Rows that expired by then may be removed.
+        max_bytes: Rows are evicted to stay within this size.
+    """
+
+    number: int
+    is_new: bool
+    header: bytes
+    process: str
+    gaps: Sequence[int]
+    puts: Sequence[Put]
+    expiries: Mapping[int, float | None]
+    parts: Mapping[str, tuple[PartRow, bool] | None]
+    read: Sequence[int]
+    spared: Sequence[int]
+    expired_before: float
+    max_bytes: int
+
+
+class Committed(NamedTuple):
+    """The result of a `Commit`. Each removes only a limited number of rows by itself.
+
+    Attributes:
+        swept: The expired and unchecked rows that were removed.
+        gaps: The slots that may still have unchecked rows.
+        earliest: The first expiry of any row.
+    """
+
+    evicted: Removed
+    swept: Removed
+    gaps: Sequence[int]
+    earliest: float
+    size_bytes: int
+
+
+class SlotRows(NamedTuple):
+    """The index of one slot. ``columns``: the bytes of the arrays of a `packed_index.Part`.
+    ``versions``: of the large rows, by id."""
+
+    slot: int
+    columns: Sequence[bytes]
+    versions: Mapping[int, int]
+
+
+class FoundLedger(NamedTuple):
+    """What a store finds when it opens.
+
+    Attributes:
+        commit: The number of the last commit.
+        last_row: The highest number that a row has had.
+        processes: The one that wrote the header, and those that have opened the ledger since.
+        parts: The recorded parts whose files are complete.
+    """
+
+    commit: int
+    last_row: int
+    size_bytes: int
+    header: bytes
+    processes: Sequence[str]
+    parts: Sequence[PartRow]
