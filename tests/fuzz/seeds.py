@@ -70,6 +70,8 @@ from tiercluster.tiermap import (
     TierRecovered,
     TierRecovering,
     TierRef,
+    UseLedgers,
+    VoidLedger,
     VoterReady,
     apply,
     diff,
@@ -212,6 +214,8 @@ def _commands() -> tuple[Command, ...]:
         AwaitDisks(id="s3", known=4, **who),
         NodeSaved(id="s4", node="n3", incarnation="n3#1", entries=7, lost=1, **who),
         ResumeCluster(id="s5", since=4, late=("n3",), **who),
+        UseLedgers(id="l1", **who),
+        VoidLedger(id="l2", node="n1", known=4, **who),
         Barrier(id="b", **who),
     )
 

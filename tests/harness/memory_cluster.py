@@ -43,6 +43,7 @@ from tiercluster.node.messages import (
     Probed,
     RunProbe,
     ShardReport,
+    ShardTurn,
     UseMap,
     Withhold,
 )
@@ -62,6 +63,7 @@ from tiercluster.tiermap import (
     TierFailed,
     TierMap,
     TierRef,
+    VoidLedger,
     apply,
     decode_command,
 )
@@ -370,7 +372,11 @@ class MemoryNode:
         return True
 
     def tell_control(self, report: ShardReport) -> None:
-        """Only operators' requests are attended to."""
+        """Only operators' requests are attended to, and a ledger that must become void."""
+        if isinstance(report, ShardTurn) and (known := report.ledger_to_void):
+            self._cluster.commit(
+                VoidLedger(id=f"{self.id}@{known}", by=self.id, node=self.id, known=known)
+            )
         if isinstance(report, DrainDone) and report not in self.drained:
             self.drained.append(report)
         if isinstance(report, AdminRequested):

@@ -38,6 +38,8 @@ from tiercluster.tiermap import (
     TierRecovered,
     TierRecovering,
     TierRef,
+    UseLedgers,
+    VoidLedger,
     VoterReady,
     apply,
 )
@@ -139,6 +141,8 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
     ),
     st.builds(NodeStopping, **envelope, node=nodes, incarnation=incarnations.filter(bool)),
     st.builds(StopCluster, **envelope),
+    st.builds(UseLedgers, **envelope),
+    st.builds(VoidLedger, **envelope, node=nodes, known=st.integers(0, 20)),
     st.builds(
         NodeSaved,
         **envelope,

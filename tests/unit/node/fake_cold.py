@@ -3,22 +3,30 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
+import sqlite3
+import weakref
+from dataclasses import dataclass, field, replace
+
+import cbor2
 
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.large.parts import read_part
+from tiercluster.node.cold.ledger import LedgerTables
 from tiercluster.node.cold_messages import (
     ColdAnswer,
     ColdBlocks,
     ColdClose,
     ColdCommand,
+    ColdCommit,
     ColdCreatePart,
     ColdDied,
     ColdDone,
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdLedgerDone,
     ColdListParts,
+    ColdLoad,
     ColdMovePart,
     ColdOpen,
     ColdOpened,
@@ -34,6 +42,7 @@ from tiercluster.node.cold_messages import (
 )
 from tiercluster.node.entries.store import Found, NeedsFetch
 from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.ledger.batches import Commit
 from tiercluster.node.shard.engine import ShardEngine
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, record_at
 
@@ -43,7 +52,7 @@ class FakeCold:
     """The cold process's contract on a dict. ``failing`` makes each operation fail; a full or
     read-only disk can still be read unless ``unreadable``, and damage shows on reading. ``silent``
     carries operations out but does not answer, which is the worst case. ``files``: the bytes of
-    each part, by its name. No channel can be opened."""
+    each part, by its name. No channel can be opened. The ledger is the real one, in memory."""
 
     blocks: dict[int, bytes] = field(default_factory=dict)
     files: dict[str, bytearray] = field(default_factory=dict)
@@ -55,6 +64,8 @@ class FakeCold:
     marker: tuple[str, int] | None = None
     index: bytes = b""
     log: list[ColdCommand] = field(default_factory=list)
+    database: sqlite3.Connection | None = None
+    ledger: LedgerTables | None = None
 
     def do(self, command: ColdCommand) -> ColdAnswer | None:
         self.log.append(command)
@@ -65,7 +76,7 @@ class FakeCold:
         return None if self.silent else answer
 
     def _failure(self, command: ColdCommand) -> Failure | None:
-        is_read = isinstance(command, ColdRead | ColdListParts) or (
+        is_read = isinstance(command, ColdRead | ColdListParts | ColdLoad) or (
             isinstance(command, ColdMovePart) and not command.is_write
         )
         opens = isinstance(command, ColdOpen | ColdProbe) and not is_routine(command)
@@ -102,15 +113,22 @@ class FakeCold:
                 if self.failing is FailureKind.CORRUPT and numbers:
                     damaged = Failure(FailureKind.CORRUPT)
                     return ColdBlocks(token, (None,) * len(numbers), 0.001, damaged)
-                parts = Packer().cut(map(self.blocks.get, numbers), ordinals, heads)
+                parts = Packer().cut(map(self.block, numbers), ordinals, heads)
                 return ColdBlocks(token, parts, 0.001)
             case ColdProbe(token):
                 self.closed = False
-                return ColdDone(token, 0.001, not self.blocks)
+                return ColdDone(token, 0.001, not self.blocks, self.ledger is not None)
+            case ColdCommit(token, data):
+                if (commit := Commit(*cbor2.loads(data))).is_new:
+                    self._create_ledger()
+                return ColdLedgerDone(token, cbor2.dumps(self.ledger.commit(commit)))
+            case ColdLoad(token, slots):
+                return ColdLedgerDone(token, cbor2.dumps(self.ledger.load(cbor2.loads(slots))))
             case ColdOpen(token, wipe):
                 if wipe:
                     self.blocks.clear()
                     self.files.clear()
+                    self.ledger = None
                 self.closed = False
                 return ColdOpened(token, None, b"", self.oldest, self.size_bytes)
             case ColdClose(token, marker, index):
@@ -119,6 +137,16 @@ class FakeCold:
                     return self._do_trim(token, self.room_bytes - len(index))
                 return ColdDone(token, 0.001)
         return None
+
+    def _create_ledger(self) -> None:
+        self.database = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+        weakref.finalize(self, self.database.close)
+        self.database.execute("PRAGMA page_size = 512")
+        self.ledger = LedgerTables(self.database)
+        self.ledger.create()
+
+    def block(self, number: int) -> bytes | None:
+        return self.ledger.block(-number) if self.ledger and number < 0 else self.blocks.get(number)
 
     def _do_part(self, command: ColdPartCommand) -> ColdPartDone | FailureKind:
         match command:
@@ -171,6 +199,14 @@ class FakeCold:
         self.closed = False
         return ColdOpened(0, self.marker, self.index, self.oldest, self.size_bytes)
 
+    def restart(self, process: str) -> ColdOpened:
+        """`opened` with the ledger. A marker is good for one start, and blocks need one."""
+        if self.marker is None:
+            self.blocks.clear()
+        opened, self.marker, self.index = self.opened(), None, b""
+        found = self.ledger and self.ledger.open(process, lambda part: True)
+        return replace(opened, ledger=cbor2.dumps(found)) if found else opened
+
 
 def is_routine(command: ColdCommand) -> bool:
     return isinstance(command, ColdProbe) and command.is_routine
@@ -182,7 +218,7 @@ def value_in(shard: ShardEngine, cold: FakeCold, name: bytes, now: float) -> byt
     sight = store.find(name, slot, now, {})
     if isinstance(sight, NeedsFetch):
         serial, ordinal = store.packed.locate(sight.address)[1], sight.address % MAX_ENTRIES
-        plain = store.packed.packer.unpack(cold.blocks.get(serial, b""))
+        plain = store.packed.packer.unpack(cold.block(serial) or b"")
         record = record_at(plain, ordinal) if isinstance(plain, bytes) else None
         sight = store.find(name, slot, now, {sight.address: record})
     return sight.value if isinstance(sight, Found) else None

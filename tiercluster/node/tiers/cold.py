@@ -234,7 +234,7 @@ class ColdTier:
         self.wanted_bytes, self._wanting_bytes = size_bytes, value_bytes
 
     def log_share(self, value_bytes: int = 0) -> int:
-        """The room that files must leave to the log and the ledger: what their live entries need."""
+        """The room that files must leave to the log and the ledger, for their live entries."""
         return min(self._log_needs + self.ledger_bytes, self._half(self.capacity, value_bytes))
 
     def _half(self, capacity: int, value_bytes: int = 0) -> int:

@@ -1,0 +1,117 @@
+"""The ledger's files: what a store finds after a crash, and after damage."""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterator
+from math import inf
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tiercluster.large.part_files import PartFile
+from tiercluster.large.parts import Part
+from tiercluster.node.cold import ledger
+from tiercluster.node.cold.directory import LEDGER
+from tiercluster.node.cold.store import ColdStore, Opened
+from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.ledger.batches import Commit, Committed, Put
+from tiercluster.node.tiers.injected_faults import Faults
+
+FAULTS = Faults(lambda seconds: None)
+VALUE = b"an incompressible value"
+PART = Part(bytes(16), 0, 0, 100, b"\0k")
+
+
+def commit(store: ColdStore, number: int, **changes: Any) -> Committed | Failure:
+    empty = Commit(number, number == 1, b"header", "p1", (), (), {}, {}, (), (), 0.0, 2**30)
+    return store.commit(empty._replace(**changes), FAULTS)
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[ColdStore]:
+    store = ColdStore(str(tmp_path / "cold"), FAULTS)
+    store.open(wipe=False)
+    assert isinstance(
+        commit(store, 1, puts=[Put(8, 1, 1, 1, inf, 1, b"\0k", 1, 0, VALUE)]), Committed
+    )
+    yield store
+    store.release()
+
+
+def crashed(tmp_path: Path) -> Path:
+    """The directory as a killed process leaves it."""
+    return shutil.copytree(tmp_path / "cold", tmp_path / "crashed")
+
+
+def opened(directory: Path, process: str = "p2") -> Opened:
+    store = ColdStore(str(directory), FAULTS)
+    found = store.open(wipe=False, process=process)
+    store.release()
+    assert isinstance(found, Opened)
+    return found
+
+
+def test_a_ledger_remembers_the_last_processes_that_opened_it(
+    store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ledger, "MAX_PROCESSES", 2)
+    found = opened(directory := crashed(tmp_path)).ledger
+    assert (found.commit, found.last_row, found.processes) == (1, 8, ["p1", "p2"])
+    assert opened(directory, "p3").ledger.processes == ["p2", "p3"]
+
+
+@pytest.mark.parametrize("damage", ["short log", "no log", "garbage"])
+def test_a_ledger_that_has_lost_a_commit_is_removed(
+    store: ColdStore, tmp_path: Path, damage: str
+) -> None:
+    log = tmp_path / "cold" / f"{LEDGER}-wal"
+    before = log.read_bytes()
+    commit(store, 2, expiries={8: None})
+    directory = crashed(tmp_path)
+    (directory / log.name).write_bytes(before if damage == "short log" else b"")
+    if damage == "garbage":
+        (directory / LEDGER).write_bytes(b"garbage" * 1000)
+    found = opened(directory)
+    assert (found.ledger, [*directory.glob("ledger*")]) == (None, [])
+    assert "ledger" in found.note
+
+
+def test_a_damaged_value_is_never_read(store: ColdStore, tmp_path: Path) -> None:
+    assert VALUE in store.read([-8])[0][0]
+    store.close()
+    file = tmp_path / "cold" / LEDGER
+    file.write_bytes(file.read_bytes().replace(VALUE, VALUE.upper()))
+    store.open(wipe=False, process="p2")
+    blocks, failure = store.read([-8])
+    assert (blocks, failure.kind) == ((None,), FailureKind.CORRUPT)
+
+
+def test_a_commit_to_a_removed_file_fails(store: ColdStore, tmp_path: Path) -> None:
+    (tmp_path / "cold" / f"{LEDGER}-wal").unlink()
+    assert commit(store, 2).kind is FailureKind.CORRUPT
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+def test_an_unsynced_part_counts_only_if_it_is_complete(
+    store: ColdStore, tmp_path: Path, is_torn: bool
+) -> None:
+    with (tmp_path / "cold" / PART.name).open("wb") as file:
+        PartFile(PART, file.fileno()).allocate()
+        PartFile(PART, file.fileno()).write(0, [b"x" * 100])
+        os.pwrite(file.fileno(), bytes(10 * is_torn), 0)
+    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0), False)})
+    assert opened(crashed(tmp_path)).ledger.parts == ([] if is_torn else [row])
+
+
+@pytest.mark.parametrize(("commits", "is_kept"), [(range(1, 2), True), (range(2, 9), False)])
+def test_a_new_cold_process_keeps_only_the_ledger_that_its_shard_knows(
+    store: ColdStore, tmp_path: Path, commits: range, is_kept: bool
+) -> None:
+    (part := crashed(tmp_path) / PART.name).touch()
+    other = ColdStore(str(part.parent), FAULTS)
+    assert other.probe(commits) is None
+    assert other.has_ledger == part.exists() == bool(other.read([-8])[0][0]) == is_kept
+    other.release()

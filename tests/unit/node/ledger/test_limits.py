@@ -1,0 +1,167 @@
+"""A full ledger, and each limit of what waits for it."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.shard_world import key, noise
+from tiercluster.cluster.protocol.messages import Delete, Get, Status, Sync
+from tiercluster.node.cold import ledger
+from tiercluster.node.cold_messages import ColdCommit, ColdLoad
+from tiercluster.node.failures import FailureKind
+from tiercluster.node.ledger import table, writer
+from tiercluster.node.messages import TierTripped
+from tiercluster.node.settings import MiB
+from tiercluster.tiermap import Tier
+
+from .world import Node, store
+
+
+def filled(count: int, **sizes: int) -> Node:
+    node = Node(**sizes)
+    for number in range(count):
+        node.set(number, noise(number))
+    node.wait(0.5)
+    return node
+
+
+def test_a_full_ledger_keeps_what_is_read_and_what_was_costly() -> None:
+    node = Node(cold=2 * MiB)
+    node.set("read", b"1")
+    node.set("costly", b"2", is_costly=True)
+    for number in range(200):
+        node.set(number, noise(number))
+        assert node.get("read") == b"1"
+        node.wait(0.1 * (number % 2))
+        assert node.core.engine.store.packed.disk.used_bytes <= 2 * MiB
+    node.wait(0.5)
+    assert (node.count("entries") + node.count("evicted"), node.disk.size_bytes) == (202, 0)
+    node.start()
+    assert [*map(node.get, ("read", "costly", 0, 145))] == [b"1", b"2", None, noise(145)]
+
+
+def test_the_ledger_and_the_log_share_the_disk() -> None:
+    node = filled(70, cold=2 * MiB)
+    for number in range(70, 250):
+        node.set(number, noise(number), flags=0)
+        node.wait(0.1 * (number % 2))
+    assert 0.8 * MiB < node.count("ledger_bytes") <= MiB
+    assert 0.8 * MiB < node.disk.size_bytes <= 2 * MiB - node.count("ledger_bytes")
+
+
+@pytest.mark.parametrize(("full_s", "is_whole"), [(3, True), (31, False)])
+def test_only_a_file_system_that_stays_full_costs_entries(full_s: int, is_whole: bool) -> None:
+    node = filled(30)
+    node.disk.failing = FailureKind.NO_SPACE
+    node.set("new", b"1")
+    for pause_s in (full_s, 0):
+        node.wait(0.5)
+        node.fail(Tier.COLD)
+        node.now, node.disk.failing = node.now + pause_s, node.disk.failing if pause_s else None
+        node.recover(Tier.COLD)
+    node.wait(0.5)
+    assert node.count("entries") == 31 if is_whole else 24 < node.count("entries") < 30
+
+
+def test_writers_of_new_keys_wait_for_a_ledger_that_is_behind() -> None:
+    node = filled(1)
+    node.hangs = (ColdCommit,)
+    node.set("first", b"1")
+    node.wait(1.0)
+    assert node.status(rid := node.send(*store("second", b"1"))) is None
+    assert node.status(node.send(*store("volatile", b"1", flags=0))) is Status.OK
+    node.resume()
+    assert node.status(rid) is Status.OK
+
+
+def test_a_disk_on_which_only_syncs_hang_is_taken_out() -> None:
+    node = filled(1)
+    node.hangs = (ColdCommit,)
+    node.set("new", b"1")
+    node.wait(9.0)
+    assert [one.tier for one in node.reports if isinstance(one, TierTripped)] == [Tier.COLD]
+
+
+def test_entries_beyond_the_pending_ones_follow_later_or_are_counted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(table, "MAX_PENDING_BYTES", 1)
+    monkeypatch.setattr(table, "MAX_DISPLACED", 2)
+    node = filled(1)
+    node.hangs = (ColdCommit,)
+    for name in "abcd":
+        node.set(name, b"1")
+    node.resume()
+    node.wait(1.5)
+    assert (node.count("not_persisted"), node.get("d")) == (1, b"1")
+    node.start()
+    assert [*map(node.get, "abcd")] == [b"1", b"1", b"1", None]
+
+
+@pytest.mark.parametrize("limit", ["MAX_HELD", "MAX_HELD_BYTES", "deadline"])
+def test_an_answer_that_cannot_wait_is_never_a_success(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = filled(1)
+    node.hangs, node.has_quorum = (ColdCommit,), False
+    if limit != "deadline":
+        monkeypatch.setattr(writer, limit, 0)
+    sent = [*map(node.send, (Delete((key(0),)), Get((key(0),), False), Sync()))]
+    node.wait(5.2)
+    of_sync = Status.SHED if limit == "MAX_HELD" else Status.REFUSED
+    assert [*map(node.status, sent)] == [Status.UNKNOWN_OUTCOME, Status.RETRY, of_sync]
+
+
+def test_too_many_deferred_changes_cost_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "MAX_DEFERRED", 1)
+    node = filled(3)
+    node.start(hangs=(ColdLoad,))
+    for number in range(2):
+        node.send(*store(number, b"new", flags=0))
+    assert node.count("unreadable") == 2
+    node.resume()
+    node.start()
+    assert [*map(node.get, range(3))] == [None, None, noise(2)]
+
+
+def test_the_slot_of_a_request_is_read_back_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(ledger, "LOADED_ROWS", 1)
+    node = filled(20)
+    node.start(hangs=(ColdLoad,))
+    assert node.status(node.send(Get((key(7),), False))) is Status.RETRY
+    for _ in range(2):
+        node.step(node.disk.do(node.hanging.pop()))
+    assert (node.get(7), node.core.engine.store.is_loading) == (noise(7), True)
+
+
+@pytest.mark.parametrize("limit", ["REMOVED_ROWS", "REMOVED_BYTES"])
+def test_many_expired_rows_leave_in_several_commits(
+    limit: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(ledger, limit, 1)
+    node = Node()
+    for name in "abc":
+        node.set(name, b"1", ttl=5.0)
+    node.wait(0.5)
+    before, node.now = node.count("ledger_commits"), node.now + 60
+    node.wait(1.5)
+    assert (node.count("persistent_entries"), node.count("ledger_commits")) == (0, before + 3)
+
+
+def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(table, "MAX_READ", 2)
+    node = filled(4)
+    node.start()
+    assert all(map(node.get, range(4)))
+    assert len(node.core.engine.store.ledger.read) == 2
+
+
+def test_a_ledger_that_has_used_all_numbers_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(writer, "LAST_ROW", 36)
+    node = filled(4)
+    node.start()
+    node.set("last", b"1")
+    node.wait(1.0)
+    assert node.count("tier_lost") == 4
+    node.start()
+    assert (node.get(0), node.get("last")) == (None, b"1")

@@ -1,0 +1,53 @@
+"""Which changes of the map void a ledger, and when a cluster resumes from ledgers."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.unit.node.maintenance.test_shutdown_replicas import INCARNATIONS, Committed
+from tiercluster.tiermap import AwaitDisks, NodeBackfilled, NodeJoined, ResumeCluster, VoidLedger
+
+
+def restart(log: Committed, node: str, has_crashed: bool) -> None:
+    last = log.map.member(node).incarnation
+    fields = {"cluster": "c", "address": "a:1", "incarnation": f"next-{last}", "expected": last}
+    log.commit(NodeJoined, node, node=node, disk_of=last, has_crashed=has_crashed, **fields)
+
+
+def test_voiding_spares_later_headers_and_other_members() -> None:
+    log = Committed()
+    before = log.map
+    after = log.commit(VoidLedger, node="n1", known=before.version)
+    assert after.voids_ledger("n1", before)
+    assert not after.voids_ledger("n1", after)
+    assert not after.voids_ledger("n2", before)
+
+
+def test_a_ledger_is_void_once_a_slot_may_have_left_and_returned() -> None:
+    log = Committed()
+    log.stop("n2")
+    before = log.join("n2", "again", "i2")
+    taken = log.commit(NodeBackfilled, node="n2", incarnation="again", known=log.map.version)
+    assert not taken.voids_ledger("n1", before)
+    returned = log.join("n2", "once-more", "again")
+    assert returned.voids_ledger("n1", before)
+    assert not returned.voids_ledger("n1", taken)
+
+
+def test_the_ledger_of_a_member_that_crashed_alone_is_void() -> None:
+    log = Committed()
+    before = log.map
+    restart(log, "n1", has_crashed=True)
+    assert [log.map.voids_ledger(node, before) for node in INCARNATIONS] == [True, False, False]
+
+
+@pytest.mark.parametrize(("crashed", "backfills"), [(1, ["n1"]), (2, []), (3, [])])
+def test_ledgers_count_unless_clean_disks_have_all(crashed: int, backfills: list[str]) -> None:
+    log = Committed()
+    before = log.map
+    log.commit(AwaitDisks, known=before.version)
+    for number, node in enumerate(INCARNATIONS):
+        restart(log, node, has_crashed=number < crashed)
+    after = log.commit(ResumeCluster, since=log.map.stop.since)
+    assert [member.id for member in after.members if member.backfilling] == backfills
+    assert [node for node in INCARNATIONS if after.voids_ledger(node, before)] == backfills
