@@ -2,7 +2,7 @@
 
 Behaves as `node/cold/process.py`: commands one after the other, a marker only after a clean close,
 the oldest blocks go when there is no more room. The blocks outlive the process, and so do the
-files of parts (`parts_model`).
+files of parts (`parts_model`) and the ledger (`ledger_model`), which has a thread of its own.
 """
 
 from __future__ import annotations
@@ -12,19 +12,26 @@ from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+import cbor2
+
 from tiercluster.large.part_files import file_bytes
+from tiercluster.large.parts import read_part
 from tiercluster.node.cold_messages import (
     ColdAnswer,
     ColdBlocks,
     ColdClose,
     ColdCommand,
+    ColdCommit,
     ColdDied,
     ColdDone,
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdLedgerCommand,
+    ColdLedgerDone,
     ColdOpen,
     ColdOpened,
+    ColdOpening,
     ColdPartCommand,
     ColdProbe,
     ColdRead,
@@ -33,17 +40,24 @@ from tiercluster.node.cold_messages import (
     ColdWritten,
 )
 from tiercluster.node.failures import Failure, FailureKind
+from tiercluster.node.ledger.batches import Commit, Committed
 from tiercluster.node.tiers.blocks import Packer
 from tiercluster.node.tiers.injected_faults import FaultPlan
 
+from .channel_model import Thread, run_thread
+from .internals import keys_in
+from .ledger_model import Ledger
 from .network import Host, Network
 from .parts_model import File, PartsModel
 
 INBOX_LIMIT = 2048
 SERVICE_S = (0.00005, 0.0008)  # of one operation on a disk that is well
+SYNC_S = (0.001, 0.001, 0.01, 0.04)  # the most that the ledger takes before and after a commit
 READS_FASTER = 8  # than writes, on a slow disk
+APPLIED_ANYWAY = 0.2  # of the commits that fail
 
 _PACKER = Packer()
+_MISSING = Failure(FailureKind.CORRUPT, "the ledger is missing")
 _KINDS = {"eio": FailureKind.IO_ERROR, "enospc": FailureKind.NO_SPACE}
 
 
@@ -53,6 +67,7 @@ class Disk:
 
     blocks: dict[int, bytes] = field(default_factory=dict)
     files: dict[str, File] = field(default_factory=dict)
+    ledger: Ledger | None = None
     marker: tuple[str, int] | None = None
     index: bytes = b""
     plan: FaultPlan | None = None
@@ -61,7 +76,7 @@ class Disk:
     sync_s: float = 0.0  # only the probe of a tier that is out waits for that
     room_bytes: float = math.inf  # that other programs leave
     is_mounted: bool = True
-    evicted: Callable[[bytes], None] = lambda block: None
+    evicted: Callable[[list[bytes]], None] = lambda keys: None
     moves_piece: Callable[[], None] = lambda: None
 
     @property
@@ -75,11 +90,28 @@ class Disk:
 
     @property
     def used_bytes(self) -> int:
-        return self.size_bytes + self.file_bytes
+        return self.size_bytes + self.file_bytes + (self.ledger.used_bytes if self.ledger else 0)
+
+    def block(self, number: int) -> bytes | None:
+        """Of the log, or with a negative number of the ledger."""
+        return self.ledger.block(-number) if number < 0 and self.ledger else self.blocks.get(number)
 
     def wipe(self) -> None:
+        self.ledger = self.marker = None
+        self.empty_log()
+
+    def empty_log(self) -> None:
+        """Only a ledger keeps the parts."""
         self.blocks.clear()
-        self.files.clear()
+        if self.ledger is None:
+            self.files.clear()
+
+    def verify(self, packed_part: bytes) -> bool:
+        """Whether the part's file is complete; it is synced then."""
+        file = self.files.get(read_part(packed_part).name)
+        if file is not None:
+            file.is_synced = file.is_whole
+        return file is not None and file.is_whole
 
     @property
     def is_sick(self) -> bool:
@@ -104,6 +136,7 @@ class ColdModel:
         self._host = host
         self.parts = PartsModel(self, network, host, tell)
         self.waiting: deque[ColdCommand] = deque()
+        self._ledger_work: Thread[None] | None = None
         self._is_busy = False
         self._is_open = False
         self._is_known = False  # its contents belong to this process
@@ -129,8 +162,7 @@ class ColdModel:
 
     def _kill(self) -> None:
         """The next command starts another process."""
-        self.waiting.clear()
-        self.parts.die()
+        self._end_threads()
         self._is_busy = self._is_open = self._is_known = False
         self._kills += 1
         self._loop.after(0.0, self._tell, ColdDied("killed"))
@@ -141,8 +173,14 @@ class ColdModel:
 
     def die(self) -> None:
         self._is_dead = True
+        self._end_threads()
+
+    def _end_threads(self) -> None:
         self.waiting.clear()
         self.parts.die()
+        if self._ledger_work is not None:
+            self._ledger_work.close()
+        self._ledger_work = None
 
     def resume(self) -> None:
         """Start the next waiting command, if none is in progress."""
@@ -153,16 +191,26 @@ class ColdModel:
             self.parts.carry_out(first, self._closed())
             self.resume()
             return
+        if isinstance(first, ColdLedgerCommand):
+            self.waiting.popleft()
+            self._pass_to_ledger(first)
+            self.resume()
+            return
         if isinstance(first, ColdOpen | ColdClose) and not self.parts.is_idle:
             self.parts.interrupt()
             return
+        may_reopen = isinstance(first, ColdProbe) and not first.is_routine
+        if self._ledger_work and (may_reopen or isinstance(first, ColdOpen | ColdClose)):
+            return
+        if isinstance(first, ColdOpen) and not first.wipe and self.disk.ledger:
+            self._tell(ColdOpening(len(self.disk.index) if self.disk.marker else 0))
         self._is_busy = True
         began = self._loop.now
         command = self.waiting.popleft()
         took_s = self.service_s() + self._moved_bytes(command) / self.disk.bytes_per_s
         if self._slow_close_s and isinstance(command, ColdClose):
             took_s += self._loop.uniform(0.0, self._slow_close_s)
-        if isinstance(command, ColdProbe) and not command.is_routine:
+        if may_reopen:
             took_s, began = took_s + self.disk.sync_s, began + self.disk.sync_s
         self._loop.after(took_s, self._finish, command, began, self._kills)
 
@@ -178,8 +226,8 @@ class ColdModel:
             case ColdWrite():
                 return sum(len(block) for _, block in command.blocks)
             case ColdRead():
-                blocks = self.disk.blocks
-                return sum(len(blocks.get(n, b"")) for n in set(command.numbers)) / READS_FASTER
+                blocks = map(self.disk.block, set(command.numbers))
+                return sum(map(len, filter(None, blocks))) / READS_FASTER
             case _:
                 return 0
 
@@ -208,10 +256,10 @@ class ColdModel:
                 return self._read(command, took_s)
             case ColdProbe(token, is_routine=True):
                 return self._done(token, self._failure_of_probe(), took_s)
-            case ColdProbe(token):
-                return self._probe(token, took_s)
-            case ColdOpen(token, wipe):
-                return self._open(token, wipe, took_s)
+            case ColdProbe(token, _, commits):
+                return self._probe(token, range(*commits), took_s)
+            case ColdOpen():
+                return self._open(command, took_s)
             case ColdClose():
                 return self._close(command, took_s)
             case _:
@@ -234,8 +282,9 @@ class ColdModel:
         return Failure(kind, "injected") if kind and (writes or plan.kind == "eio") else None
 
     def _failure_of_probe(self) -> Failure | None:
-        """One that opens the store of an earlier process empties it first."""
-        size_bytes = self.disk.used_bytes if self._is_known else 0
+        """One that opens the store of an earlier process empties its log first."""
+        kept_bytes = self.disk.used_bytes - self.disk.size_bytes if self.disk.ledger else 0
+        size_bytes = self.disk.used_bytes if self._is_known else kept_bytes
         return self.failure(writes=True, reads=True) or self.no_room(size_bytes + 1)
 
     def no_room(self, size_bytes: int) -> Failure | None:
@@ -248,15 +297,17 @@ class ColdModel:
         failure = failure or self._closed()
         return ColdFailed(token, failure, took_s) if failure else ColdDone(token, took_s)
 
-    def _probe(self, token: int, took_s: float) -> ColdAnswer:
-        """Open a closed store, discarding any earlier process's data."""
+    def _probe(self, token: int, commits: range, took_s: float) -> ColdAnswer:
+        """Open a closed store, discarding any earlier process's log, and any other ledger."""
         failure = self._failure_of_probe()
         if failure is None and not self._is_open:
+            if self.disk.ledger and self.disk.ledger.last_commit not in commits:
+                self.disk.ledger = None
             if not self._is_known:
-                self.disk.wipe()
+                self.disk.empty_log()
             self._is_open, self._is_known, self.disk.marker = True, True, None
         if failure is None:
-            return ColdDone(token, took_s, not self.disk.blocks)
+            return ColdDone(token, took_s, not self.disk.blocks, self.disk.ledger is not None)
         return self._done(token, failure, took_s)
 
     def _write(self, write: ColdWrite, took_s: float) -> ColdAnswer:
@@ -266,7 +317,9 @@ class ColdModel:
             failure = Failure(FailureKind.TOO_LARGE, "more at once than the store may hold")
         if write.blocks and self.disk.room_bytes < math.inf:
             size_bytes = min(self.disk.size_bytes + more_bytes, write.capacity_bytes)
-            failure = failure or self.no_room(size_bytes + self.disk.file_bytes)
+            failure = failure or self.no_room(
+                size_bytes + self.disk.used_bytes - self.disk.size_bytes
+            )
         if failure is not None:
             return ColdFailed(write.token, failure, took_s)
         blocks = self.disk.blocks
@@ -274,11 +327,11 @@ class ColdModel:
             blocks.setdefault(number, block)
         self.disk.capacity_bytes = write.capacity_bytes
         while self.disk.size_bytes > write.capacity_bytes:
-            self.disk.evicted(blocks.pop(min(blocks)))
+            self.disk.evicted(keys_in(blocks.pop(min(blocks))))
         return ColdWritten(write.token, min(blocks, default=0), self.disk.size_bytes, took_s)
 
     def _read(self, read: ColdRead, took_s: float) -> ColdAnswer:
-        blocks = tuple(map(self.disk.blocks.get, read.numbers))
+        blocks = tuple(map(self.disk.block, read.numbers))
         failure = self._closed() or self.failure(writes=False, reads=any(blocks))
         if failure is None:
             return ColdBlocks(read.token, _PACKER.cut(blocks, read.ordinals, read.heads), took_s)
@@ -286,24 +339,75 @@ class ColdModel:
             return ColdBlocks(read.token, (None,) * len(blocks), took_s, failure)
         return ColdFailed(read.token, failure, took_s)
 
-    def _open(self, token: int, wipe: bool, took_s: float) -> ColdAnswer:
-        failure = self.failure(writes=True)
+    def _open(self, command: ColdOpen, took_s: float) -> ColdAnswer:
+        token, failure = command.token, self.failure(writes=True)
         self._is_open = self._is_known = failure is None
         if failure is not None:
             return ColdFailed(token, failure, took_s)
         disk = self.disk
-        marker, disk.marker = disk.marker, None
-        if wipe or marker is None:
-            marker = None
+        if command.wipe:
             disk.wipe()
+        marker, disk.marker = disk.marker, None
+        if marker is None:
+            disk.empty_log()
+        found = cbor2.dumps(disk.ledger.open(command.process, disk.verify)) if disk.ledger else b""
         index = disk.index if marker else b""
-        return ColdOpened(token, marker, index, min(disk.blocks, default=0), self.disk.size_bytes)
+        return ColdOpened(token, marker, index, min(disk.blocks, default=0), disk.size_bytes, found)
 
     def _close(self, close: ColdClose, took_s: float) -> ColdAnswer:
         failure = self.failure(writes=True) if self._is_open else None
         if self._is_open and failure is None:
             self.disk.marker, self.disk.index = close.marker, close.index
+            for file in self.disk.files.values():
+                file.is_synced = True
         self._is_open = False
         if failure is not None:
             return ColdFailed(close.token, failure, took_s)
         return ColdDone(close.token, took_s)
+
+    # --- the ledger's thread --------------------------------------------------------------------
+
+    def _pass_to_ledger(self, command: ColdLedgerCommand) -> None:
+        hangs = Failure(FailureKind.TIMEOUT, "the ledger's last commit has not ended")
+        if failure := self._closed() or (hangs if self._ledger_work else None):
+            self._tell(ColdFailed(command.token, failure, 0.0))
+            return
+        self._ledger_work = work = self._at_ledger(command)
+        run_thread(self._loop, work, lambda: self._host.is_running)
+
+    def _at_ledger(self, command: ColdLedgerCommand) -> Thread[None]:
+        """A crash may come before the commit is durable, or between that and its answer."""
+        loop, disk, is_commit = self._loop, self.disk, isinstance(command, ColdCommit)
+        began, sync_s = loop.now, loop.random.choice(SYNC_S)
+        yield self.service_s() + loop.uniform(0.0, sync_s)
+        result: object = self.failure(writes=is_commit)
+        if not isinstance(command, ColdCommit):
+            slots = cbor2.loads(command.slots)
+            result = result or (disk.ledger.load(slots) if disk.ledger else _MISSING)
+        elif result is None or (disk.is_mounted and loop.chance(APPLIED_ANYWAY)):
+            yield len(command.data) / disk.bytes_per_s
+            committed = self._commit(Commit(*cbor2.loads(command.data)))
+            result = result or committed
+            yield loop.uniform(0.0, sync_s)
+        self._ledger_work = None
+        if isinstance(result, Failure):
+            loop.note(self._host.name, f"fails a {type(command).__name__}: {result.kind}")
+            self._tell(ColdFailed(command.token, result, loop.now - began))
+        else:
+            self._tell(ColdLedgerDone(command.token, cbor2.dumps(result)))
+        self.resume()
+
+    def _commit(self, commit: Commit) -> Committed | Failure:
+        disk = self.disk
+        if commit.is_new:
+            disk.ledger = Ledger()
+        if (ledger := disk.ledger) is None:
+            return _MISSING
+        before = Ledger(ledger) if disk.room_bytes < math.inf else ledger
+        committed = ledger.commit(commit)
+        if ledger.used_bytes > before.used_bytes and (full := self.no_room(disk.used_bytes)):
+            disk.ledger = before
+            return full
+        disk.evicted([ledger.keys[id] for id, _ in committed.evicted])
+        self._loop.note(self._host.name, ledger.describe(commit, committed))
+        return committed

@@ -22,6 +22,7 @@ from tiercluster.tiermap import NO_STATE, MapState
 
 from .cold_model import Disk
 from .consensus_model import Consensus
+from .ledger_model import Ledger
 from .node_model import SimNode
 from .promises import Violation
 from .voters_model import ConsensusOfGroups, RaftFiles
@@ -62,7 +63,7 @@ class Stray(SimNode):
         checkers: Any = _Unchecked(world)
         super().__init__(world.loop, world.network, consensus, checkers, start.settings, False)
         self.disk, self.boot, self._start = _copied(member.disk), member.boot, start
-        self.disk.evicted = lambda block: None
+        self.disk.evicted = lambda keys: None
         consensus.seat(self)
         consensus.seats[self.name].applied = len(log) - 1
         consensus.leader, consensus.term = self.name, 1
@@ -217,8 +218,7 @@ class Directories:
             node.saved = NO_STATE
         node.damage = "a file is damaged" if damage.endswith("damaged") else ""
         if damage == "emptied":
-            node.disk.blocks, node.disk.marker, node.disk.index = {}, None, b""
-            node.disk.files = {}
+            node.disk.wipe()
         if damage == "older_copy":
             old = self._copies[node.name]
             node.disk, node.saved = _copied(old.disk), old.saved
@@ -291,5 +291,6 @@ class Directories:
 
 def _copied(disk: Disk) -> Disk:
     other = copy(disk)
-    other.blocks = dict(disk.blocks)
+    other.blocks, other.files = dict(disk.blocks), dict(disk.files)
+    other.ledger = disk.ledger and Ledger(disk.ledger)
     return other

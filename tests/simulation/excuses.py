@@ -6,7 +6,7 @@ holders have been out since all of them last said that they are complete.
 
 | what happened | excuses |
 | --- | --- |
-| a full disk evicted the key's block | any miss of that key |
+| a full disk evicted the key's block or row | any miss of that key |
 | memory let entries go, above a disk that is full, sick or out | any miss in that node's slots |
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
 | the holders of all its copies were out, at least one through a fault | any miss in the slot |
@@ -220,10 +220,10 @@ class Excuses:
         (sick.add if fault.kind else sick.discard)(fault.tier)
         self.look(clears=False)
 
-    def evicted(self, block: bytes) -> None:
-        """A disk had no room for this block any more."""
+    def evicted(self, keys: list[bytes]) -> None:
+        """A disk had no room for these entries any more."""
         if not self._plan.is_spacious:
-            self._evicted_at.update(dict.fromkeys(internals.keys_in(block), self._loop.now))
+            self._evicted_at.update(dict.fromkeys(keys, self._loop.now))
 
     # --- looking --------------------------------------------------------------------------------
 

@@ -14,6 +14,7 @@ from tiercluster.node.effects import Origin
 from tiercluster.node.entries.store import EntryStore, Found
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
+from tiercluster.node.ledger.table import address_of
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, Record, record_at
 from tiercluster.node.tiers.entry import GONE, HOT, UNCHECKED, WARM
 from tiercluster.tiermap import TIERS
@@ -76,9 +77,10 @@ def owned_count(node: SimNode) -> int:
 
 
 def unchecked(node: SimNode) -> int:
-    """How many unchecked entries take room in its index."""
-    index = _engine(node).store.packed.index
-    return sum(part.expiries.count(UNCHECKED) for parts in index.parts.values() for part in parts)
+    """How many unchecked entries take room in its indexes."""
+    store = _engine(node).store
+    slots = *store.packed.index.parts.values(), *store.ledger.index.parts.values()
+    return sum(part.expiries.count(UNCHECKED) for parts in slots for part in parts)
 
 
 def last_version(node: SimNode) -> int:
@@ -93,13 +95,23 @@ def visible(node: SimNode, key: bytes) -> Found | None:
     if store.is_sealed:  # this process will never own it
         return None
     entry = store.directory.get(key, slot)
-    if entry is not None:
-        if not store.is_visible(entry.key, slot, now):
-            return None
+    if entry is not None and store.is_visible(entry.key, slot, now):
         return Found(entry.version, entry.flags, entry.expires, entry.value, HOT)
-    if (row := store.packed.index.find(key, slot)) is None:
-        return None
-    address, expires = row
+    row = store.packed.index.find(key, slot) if entry is None else None
+    if row and (found := _visible_at(node, key, *row)):
+        return found
+    row = store.ledger.find(key, slot) if store.ledger.is_used else None
+    return _visible_at(node, key, address_of(row[0]), row[1]) if row else None
+
+
+def is_loading(node: SimNode) -> bool:
+    """Whether some of its ledger's index has yet to be read back."""
+    return node.core is not None and bool(_engine(node).store.ledger.unloaded)
+
+
+def _visible_at(node: SimNode, key: bytes, address: int, expires: float) -> Found | None:
+    store: EntryStore = _engine(node).store
+    slot, now = slot_of(key), node.clock()
     place, serial, _ = store.packed.locate(address)
     if expires <= now or place == GONE or store.tier_health.live[place] == NOT_LIVE:
         return None
@@ -133,10 +145,12 @@ def keys_in(block: bytes) -> list[bytes]:
 def _record(
     node: SimNode, store: EntryStore, address: int, place: int, serial: int
 ) -> Record | None:
+    if address < 0 and not serial:
+        return store.ledger.pending_record(address)
     if not serial:
         found = (store.packed.warm.blocks if place == WARM else store.packed.leaving).read(address)
         return None if isinstance(found, Failure) else found
-    block = node.disk.blocks.get(serial)
+    block = node.disk.block(serial)
     return _record_in(block, address % MAX_ENTRIES) if block else None
 
 

@@ -166,6 +166,8 @@ class Misses:
         nodes = {node.name: node for node in excuses.nodes if node.core is not None}
         if not self._waits and any(map(internals.is_sending, nodes.values())):
             return
+        if any(map(internals.is_loading, nodes.values())):
+            return
         for key in self._changes:
             write = self._newest_write(key, now)
             if write is None or excuses.may_be_lost(key, write.began):

@@ -1,7 +1,8 @@
 """The cold process's work on the files of parts, as in `node/cold/parts.py`.
 
-One thread creates, unlinks and lists, in order. Each transfer has its own, and moves one piece at a
-time, so any fault can come between two pieces. A file that is unlinked stays usable while open.
+One thread creates, unlinks and lists, in order. Each sync has its own, and so has each transfer,
+which moves one piece at a time: any fault can come between two pieces. A file that is unlinked
+stays usable while open.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from tiercluster.node.cold_messages import (
     ColdPartCommand,
     ColdPartDone,
     ColdRemoveParts,
+    ColdSyncParts,
 )
 from tiercluster.node.failures import Failure, FailureKind
 
@@ -34,19 +36,22 @@ if TYPE_CHECKING:
     from .cold_model import ColdModel
 
 DISK_S, IDLE_S = 1.0, 2.0  # a fifth of the product's
+SYNC_S = 0.2  # the most that a sync takes
 PIECE_S = 0.004  # the most that a piece takes longer than a block
 
 
 @dataclass(slots=True)
 class File:
-    """``pieces``: those that were written, by their position."""
+    """``pieces``: those that were written, by their position. ``is_torn``: by a power cut."""
 
     part: Part
     pieces: dict[int, bytes] = field(default_factory=dict)
+    is_synced: bool = False
+    is_torn: bool = False
 
     @property
     def is_whole(self) -> bool:
-        return sum(map(len, self.pieces.values())) == self.part.size_bytes
+        return sum(map(len, self.pieces.values())) == self.part.size_bytes and not self.is_torn
 
 
 class _DiskError(Exception):
@@ -75,6 +80,8 @@ class PartsModel:
             self._hang_up(command.token)
         elif isinstance(command, ColdMovePart):
             self._start(command.token, self._transfer(command))
+        elif isinstance(command, ColdSyncParts):
+            self._start(command.token, self._sync(command))
         else:
             self._in_order.append(command)
             if len(self._in_order) == 1:
@@ -142,6 +149,14 @@ class PartsModel:
                 return " ".join(files).encode()
         return b""
 
+    def _sync(self, command: ColdSyncParts) -> Thread[None]:
+        files = [*filter(None, map(self._disk.files.get, command.names.split()))]
+        yield self._cold.service_s() + self._loop.uniform(0.0, SYNC_S)
+        failure = self._cold.failure(writes=False)
+        for file in files:
+            file.is_synced |= file.is_whole and not failure
+        self._answer(command, failure or b"")
+
     # --- transfers ------------------------------------------------------------------------------
 
     def _transfer(self, order: ColdMovePart) -> Thread[None]:
@@ -183,6 +198,8 @@ class PartsModel:
             if order.is_write:
                 file.pieces[start], data = data[:size_bytes], data[size_bytes:]
                 continue
+            if file.is_torn:
+                raise _DiskError(Failure(FailureKind.CORRUPT, f"{name} is torn"))
             assert start in file.pieces, f"{name} is read at {start}, where nobody has written"
             data = file.pieces[start]
             if end:
