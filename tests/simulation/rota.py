@@ -86,7 +86,11 @@ class Rota:
         return self._drain(node, tuple(TIERS))
 
     def _drain_tier(self, node: SimNode) -> Work:
-        return self._drain(node, (self._random.choice((*TIERS, Tier.COLD)),))
+        """Not a disk with the only copies of its entries, where nothing may be lost: its drain
+        leaves them behind, and says so. By the book, the whole node is drained then."""
+        tier = self._random.choice((*TIERS, Tier.COLD))
+        would_lose = tier is Tier.COLD and self._plan.replicas == 1 and self._plan.is_roomy
+        return self._drain_node(node) if would_lose else self._drain(node, (tier,))
 
     def _drain(self, node: SimNode, tiers: tuple[Tier, ...]) -> Work:
         def is_drained() -> bool:

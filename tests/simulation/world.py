@@ -19,6 +19,7 @@ from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import GetOp, StoreOp
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.entries import store
+from tiercluster.node.failover import recovery
 from tiercluster.tiermap import NodeState, TierState
 
 from .busy_host import HELD_UP_S
@@ -223,6 +224,7 @@ class World:
                 stack.enter_context(short_leases(self.loop))
             if self.plan.has_large_values:
                 stack.enter_context(scaled_down(self.loop))
+                stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
                 stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
             if self.plan.has_surges and not self.plan.is_spacious:
                 stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))

@@ -15,7 +15,7 @@ from tiercluster.node.tiers.cold import DUE_SHARE, HEADER_BYTES
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.node.tiers.warm import Blocks
 
-from .cold_queue import ColdQueue, ColdResult
+from .cold_queue import ColdQueue, ColdResult, Finish
 from .store import EntryStore
 
 MESSAGE_BYTES = 2**20  # one block may be larger
@@ -76,17 +76,14 @@ class BlockWriter:
             return
         if COLD not in store.tier_health.writable or now < self._pause_until or store.is_sealed:
             return
-        size_bytes, end, self._is_trimming = disk.size_bytes - 1, disk.end, True
+        self._is_trimming = True
 
         def finish(answer: ColdResult, now: float) -> None:
             self._is_trimming = False
             if not isinstance(answer, ColdWritten):
                 self._pause_until = now + PAUSE_S
-            elif disk.size_bytes:  # else the store has been emptied since
-                store.left["evicted"] += disk.evict(answer.oldest or end)
-                disk.size_bytes = answer.size_bytes
 
-        self._queue.submit(lambda token: ColdTrim(token, size_bytes), finish, now)
+        trim(store, self._queue, disk.size_bytes - 1, now, finish)
 
     def _leaving(self) -> Iterator[tuple[int, bytes, Blocks]]:
         leaving = self._packed.leaving
@@ -133,4 +130,20 @@ class BlockWriter:
         if answer.size_bytes < min(capacity, disk.room) // 2:  # there was room: another disk
             store.lose(None, "tier_lost", gone)
         else:
-            store.left["evicted"] += gone
+            store.note_evicted(gone, now)
+
+
+def trim(
+    store: EntryStore, queue: ColdQueue, max_bytes: int, now: float, then: Finish | None = None
+) -> None:
+    """Have the cold store evict down to this size without a write, in service or not."""
+    disk, end = store.packed.disk, store.packed.disk.end
+
+    def finish(answer: ColdResult, now: float) -> None:
+        if isinstance(answer, ColdWritten) and disk.size_bytes:  # else it was emptied since
+            gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
+            store.note_evicted(gone, now)
+        if then is not None:
+            then(answer, now)
+
+    queue.submit(lambda token: ColdTrim(token, max_bytes), finish, now)

@@ -381,10 +381,19 @@ class EntryStore:
             self.left[reason] += count
             self.completeness.lose(self.directory.kept if slots is None else slots)
 
+    def note_evicted(self, count: int, now: float) -> None:
+        """The disk has evicted live entries. If it has shrunk or is out, that is a loss: the other
+        holders still have them, so a miss must ask those. A backfill now would only evict more."""
+        if self.tier_health.tiers[COLD].is_readable and not self.packed.disk.is_shrunk:
+            self.left["evicted"] += count
+        elif count:
+            self.left["tier_lost"] += count
+            self.completeness.postpone(self.directory.kept, now + NO_ROOM_S)
+
     def drop(self, slot: int, now: float) -> None:
         """No tier took an entry of this slot. A backfill would only bring it here to be dropped."""
         self.left["dropped"] += 1
-        self.completeness.postpone(slot, now + NO_ROOM_S)
+        self.completeness.postpone((slot,), now + NO_ROOM_S)
 
     def drop_oversized(self, slot: int) -> None:
         """An entry of this slot is too large for this node, so waiting for it would never end."""
@@ -505,10 +514,9 @@ class Completeness:
         they lack none, but need a backfill to lose those that their owner never saw."""
         self.backfillable.update(self._note(slots, place))
 
-    def postpone(self, slot: int, until: float) -> None:
-        """The slot lacks an entry that no tier takes."""
-        self._note((slot,), GONE)
-        self.postponed[slot] = until
+    def postpone(self, slots: Iterable[int], until: float) -> None:
+        """These slots lack entries for which no tier has room."""
+        self.postponed |= dict.fromkeys(self._note(slots, GONE), until)
 
     def note_oversized(self, slot: int) -> None:
         self.ticket += 1

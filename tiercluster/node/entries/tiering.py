@@ -256,10 +256,10 @@ class Tiering:
         return is_moved
 
     def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
-        """Evict an entry that was not admitted. Only the owner sees reads, so only it decides."""
-        if not self._store.directory.owned[slot] or not self._store.is_visible(
-            entry.key, slot, now
-        ):
+        """Evict an entry that was not admitted. Only the owner sees reads, so only it decides,
+        unless its disk has shrunk: that is no reason to take the entry from healthy replicas."""
+        store, is_sick = self._store, self._replicas.is_on and self._packed.disk.is_shrunk
+        if is_sick or not (store.directory.owned[slot] and store.is_visible(entry.key, slot, now)):
             self.demote(entry, slot, now)
             return
         self._store.directory.remove(entry.key, slot)

@@ -15,10 +15,9 @@ from tiercluster.node.cold_messages import (
     ColdDone,
     ColdProbe,
     ColdRead,
-    ColdTrim,
-    ColdWritten,
 )
 from tiercluster.node.effects import Outbox
+from tiercluster.node.entries.block_writer import trim
 from tiercluster.node.entries.cold_queue import ColdQueue, ColdResult, Finish
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.failures import Failure, FailureKind
@@ -303,20 +302,6 @@ class ReadOnlyProber:
         self._is_waiting = False
         if isinstance(outcome, ColdDone) and self._probe_at is not None:
             self._recovery.write_succeeded(COLD)
-
-
-def trim(store: EntryStore, queue: ColdQueue, capacity_bytes: int, now: float) -> None:
-    """Have the cold store evict down to this size, in service or not. No write has asked for the
-    room, and it may take far more than a write would, so what goes is lost and backfilled."""
-    disk, end = store.packed.disk, store.packed.disk.end
-
-    def trimmed(answer: ColdResult, now: float) -> None:
-        if not isinstance(answer, ColdWritten) or end <= disk.oldest:
-            return
-        gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
-        store.lose(None, "tier_lost", gone)
-
-    queue.submit(lambda token: ColdTrim(token, capacity_bytes), trimmed, now)
 
 
 def probe_memory(store: EntryStore, place: int) -> Failure | None:

@@ -80,7 +80,7 @@ class Room:
         if disk.used_bytes <= disk.capacity:
             return
         max_bytes = disk.capacity - min(disk.size_bytes, disk.log_share())
-        is_urgent = disk.capacity < self._full_bytes or self._store.is_sealed
+        is_urgent = disk.is_shrunk or self._store.is_sealed
         if self._remove_ended(max_bytes) or is_urgent or self._has_waited(None, now):
             self._waiting.pop(None, None)
             self.shrink(max_bytes, now)
@@ -139,7 +139,7 @@ class Room:
             table.counts["large_values_not_admitted"] += 1
             return PartState.NOT_WORTH_IT
         self._evict(victims)
-        if self._disk.capacity >= self._full_bytes:  # a sick disk must not empty the healthy ones
+        if not self._disk.is_shrunk:  # a sick disk must not empty the healthy ones
             self._drop_everywhere([victim.id for victim in victims])
         return None
 

@@ -70,6 +70,11 @@ class ColdTier:
         return self.first + len(self.live)
 
     @property
+    def is_shrunk(self) -> bool:
+        """Whether the limit was lowered because the file system had no space."""
+        return self.capacity < self._own
+
+    @property
     def table_bytes(self) -> int:
         columns = self._rows + self._runs
         return sum([len(column) * column.itemsize for column in columns]) + self._learnt_bytes

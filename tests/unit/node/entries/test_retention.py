@@ -12,6 +12,8 @@ from tests.unit.node.shard_world import World, counter, fill, key, noise, only, 
 from tiercluster.cluster.protocol.messages import DeletePrefix, Mode, Store
 from tiercluster.cluster.protocol.routing import SLOTS, slot_of
 from tiercluster.node.cold_messages import ColdRead
+from tiercluster.node.entries.store import NO_ROOM_S
+from tiercluster.node.failures import FailureKind
 from tiercluster.node.settings import MiB
 from tiercluster.tiermap import Tier
 from tiercluster.values.serialization import ENVELOPE
@@ -68,6 +70,33 @@ def test_only_an_owner_refuses_admission() -> None:
     world.shard.store.set_slots(2, [1] * SLOTS, 1, bytes(SLOTS))
     read_through(world, range(5000, 5100))
     assert counter(world, "not_admitted") == before > 0
+
+
+def shrink(world: World) -> None:
+    world.cold.failing = FailureKind.NO_SPACE
+    while not counter(world, "reallocations"):
+        world.tick(0.1)
+    world.cold.failing = None
+    world.tick(0.1, 20)
+
+
+@pytest.mark.slow
+def test_an_owner_whose_disk_has_shrunk_takes_nothing_from_its_replicas() -> None:
+    shrink(world := selective(World()))
+    read_through(world, range(5000, 5100))
+    assert world.peer.rows.keys() >= set(map(key, range(5000, 5100)))
+
+
+def test_what_a_shrunk_disk_evicts_is_read_from_a_replica_and_later_copied_back() -> None:
+    write(world := World(), range(100))
+    shrink(world)
+    write(world, range(100, 130))
+    assert counter(world, "tier_lost") > counter(world, "evicted") == 0
+    assert world.get(0) == noise(0)
+    assert counter(world, "slots_to_backfill") > 0
+    world.tick(0.5, int(2 * NO_ROOM_S) + 20)
+    assert counter(world, "slots_to_backfill") == 0
+    assert read_through(world, range(130)) == 130
 
 
 def test_a_bulk_load_is_admitted() -> None:
