@@ -72,7 +72,8 @@ class BlockWriter:
         """Shrink a log that has room which files need. No write may come to do it. As with a write,
         only the oldest segment goes, and only once its live entries have been moved."""
         store, disk = self._store, self._packed.disk
-        if disk.size_bytes <= disk.target_bytes or disk.waits_for_hand or self._is_trimming:
+        is_due = disk.size_bytes > disk.target_bytes if disk.size_bytes else disk.has_leftovers
+        if not is_due or disk.waits_for_hand or self._is_trimming:
             return
         if COLD not in store.tier_health.writable or now < self._pause_until or store.is_sealed:
             return
@@ -83,7 +84,7 @@ class BlockWriter:
             if not isinstance(answer, ColdWritten):
                 self._pause_until = now + PAUSE_S
 
-        trim(store, self._queue, disk.size_bytes - 1, now, finish)
+        trim(store, self._queue, max(disk.size_bytes - 1, 0), now, finish)
 
     def _leaving(self) -> Iterator[tuple[int, bytes, Blocks]]:
         leaving = self._packed.leaving
@@ -143,6 +144,8 @@ def trim(
         if isinstance(answer, ColdWritten) and disk.size_bytes:  # else it was emptied since
             gone, disk.size_bytes = disk.evict(answer.oldest or end), answer.size_bytes
             store.note_evicted(gone, now)
+        elif isinstance(answer, ColdWritten):
+            disk.has_leftovers = bool(answer.oldest)
         if then is not None:
             then(answer, now)
 

@@ -52,6 +52,11 @@ class Room:
         self._wanted_until = 0.0
         self._is_loan_ending = False
 
+    @property
+    def is_idle(self) -> bool:
+        """False while a part waits for the log to shrink, or the log for parts to go."""
+        return not self._disk.wanted_bytes and None not in self._waiting
+
     def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
         """READY if the part fits now; otherwise why not."""
         disk, needed = self._disk, room_for(part)
@@ -78,6 +83,7 @@ class Room:
         if now >= self._wanted_until:
             disk.want(0, 0)
         if disk.used_bytes <= disk.capacity:
+            self._waiting.pop(None, None)
             return
         max_bytes = disk.capacity - min(disk.size_bytes, disk.log_share())
         is_urgent = disk.is_shrunk or self._store.is_sealed

@@ -114,9 +114,7 @@ class PartService:
 
     @property
     def is_idle(self) -> bool:
-        return not self._store.packed.disk.wanted_bytes and (
-            not self._table.held or self.replicator.is_idle
-        )
+        return self._room.is_idle and (not self._table.held or self.replicator.is_idle)
 
     def tick(self, now: float) -> None:
         if self._table.changes or self._store.packed.disk.wanted_bytes:

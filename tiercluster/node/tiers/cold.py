@@ -44,6 +44,7 @@ class ColdTier:
         self.largest = capacity_bytes // LARGEST_SHARE
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = self.longest = 0
         self.next_bytes = 0
+        self.has_leftovers = False  # the store may still have blocks from before `clear`
         self.file_bytes = self.largest_value_bytes = self.wanted_bytes = self._wanting_bytes = 0
         self.first = self.oldest = self.hand = 1
         self.segments: list[tuple[int, int]] = []
@@ -196,6 +197,7 @@ class ColdTier:
 
     def clear(self) -> None:
         """The store has been emptied, or is no longer trusted."""
+        self.has_leftovers |= self.oldest < self.end
         self.oldest = self.hand = self.end
         self._trim(with_rows=True)
         self.size_bytes = self.live_bytes = self.ahead_bytes = self.count = 0

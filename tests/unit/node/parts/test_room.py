@@ -208,6 +208,17 @@ def test_a_huge_cheap_result_does_not_empty_a_disk_of_costly_ones(make: Make) ->
     assert kept(one, costly) >= 9
 
 
+def test_blocks_that_were_given_up_leave_the_disk_even_if_only_files_follow(make: Make) -> None:
+    one = alone(make)
+    node = one.cluster["n1"]
+    while node.cold.size_bytes < SIZE:
+        fill(one, f"small{one.now}", 10, PIECE)
+    node.core.engine.store.abandon(COLD)
+    fill(one, "large", 1)
+    one.wait(0.5)
+    assert node.cold.size_bytes == 0
+
+
 # --- a file system that is full -------------------------------------------------------------------
 
 
