@@ -27,7 +27,7 @@ import tiercluster
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
-from tiercluster.client.local.node import MAX_LINGER_S, MAX_STARTS, LocalNode
+from tiercluster.client.local.node import BOOT, MAX_LINGER_S, MAX_STARTS, LocalNode
 from tiercluster.client.setup import connection_of
 from tiercluster.cluster import local_directory
 from tiercluster.cluster.local_directory import TAGS, LocalDirectory, Serving
@@ -264,7 +264,8 @@ def test_the_log_is_bounded(shared: tuple[Path, Client]) -> None:
 
 
 def test_the_clients_are_light() -> None:
-    heavy = "{'asyncio', 'click', 'pysyncobj', 'rich', 'structlog', 'tiercluster.node'}"
+    heavy = {"asyncio", "click", "pysyncobj", "rich", "structlog"}
+    heavy |= {"tiercluster.node", "tiercluster.tiermap.commands"}
     script = f"""
 import sys, tiercluster
 tiercluster.Client
@@ -273,6 +274,12 @@ tiercluster.local
 print({heavy} & set(sys.modules))
 """
     assert python_output("-c", script).split() == ["[]", "set()"]
+
+
+def test_the_node_loads_no_web_server_and_no_terminal_library() -> None:
+    heavy = {"click", "http.server", "prometheus_client", "rich.console", "tiercluster.calls"}
+    imports = BOOT.partition("sys.exit")[0]
+    assert python_output("-c", f"{imports}print({heavy} & set(sys.modules))") == "set()\n"
 
 
 # --- what is refused ------------------------------------------------------------------------------

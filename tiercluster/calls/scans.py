@@ -9,7 +9,7 @@ from copy import copy
 from itertools import filterfalse
 
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
-from tiercluster.cluster.protocol.routing import SLOTS, Router, slot_of
+from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router, slot_of
 from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, NodeOp, ScanOp
 from tiercluster.cluster.session.steps import Procedure, with_deadline
 from tiercluster.common.clock import monotonic
@@ -22,7 +22,6 @@ from .cluster import fetch_map
 from .unconfirmed import Sweep
 
 _NOBODY = "no member is serving in the latest map"
-POSITION_BITS = 24  # a scan's cursor is a slot, then a position in it, the same on every node
 _END = SLOTS << POSITION_BITS
 _TOKEN = re.compile(
     r"(?P<star>\*+)|(?P<one>\?)|\[(?P<not>\^?)(?P<set>(?:\\.|[^\]\\])+)\]|\\(?P<plain>.)|(?P<char>.)",

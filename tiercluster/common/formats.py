@@ -22,7 +22,7 @@ FORMATS: Final[Mapping[str, int]] = {
     "blocks": 1,  # node/cold/log.py, node/tiers/blocks.py
     "copies": 1,  # large/disk_cache.py
     "index": 1,  # node/cold/directory.py, node/cold/marker.py, node/maintenance/restart.py
-    "map": 1,  # tiermap/encoding.py, node/workers/saved_map.py
+    "map": 1,  # tiermap/*encoding.py, node/workers/saved_map.py
     "parts": 1,  # large/part_files.py
     "raft": 1,  # tiermap/raft/: the journal, snapshot, vote and member files
     "shards": 1,  # cli/run/machine.py

@@ -1,56 +1,25 @@
 """The state that the cluster agrees on: the tier map, its commands, and the consensus behind it.
 
 This package is cheap to import: it loads neither the consensus (`tiermap.raft`) nor pysyncobj.
+Commands are loaded on first use, because a client of the cache only reads maps.
 """
 
-from .commands import (
-    SLOW,
-    AwaitDisks,
-    Barrier,
-    ChangeVoters,
-    Command,
-    CommandHeader,
-    Drain,
-    Drained,
-    HandedOver,
-    NodeBackfilled,
-    NodeJoined,
-    NodeSaved,
-    NodeStopped,
-    NodeStopping,
-    Rebalanced,
-    RecoverVoters,
-    RemoveNode,
-    ReplicaInSync,
-    ReplicaOutOfSync,
-    ReportReachable,
-    ReportUnreachable,
-    ResolveSplitBrain,
-    Restore,
-    ResumeCluster,
-    StopCluster,
-    TierFailed,
-    TierRecovered,
-    TierRecovering,
-    VoterReady,
-)
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from .delta import MapDelta, diff, patch
 from .encoding import (
-    MAX_COMMAND_BYTES,
     MAX_STATE_BYTES,
-    decode_command,
     decode_delta,
     decode_event,
     decode_map,
     decode_state,
-    encode_command,
     encode_delta,
     encode_event,
     encode_map,
     encode_state,
     event_to_json,
 )
-from .machine import Guard, apply, outcome_of, refusal_of_slow
 from .types import (
     DEFAULT_MAX_UNAVAILABLE,
     DEFAULT_REPLICAS,
@@ -97,6 +66,49 @@ from .types import (
     listed,
     process_of,
 )
+
+if TYPE_CHECKING:
+    from .command_encoding import MAX_COMMAND_BYTES, decode_command, encode_command
+    from .commands import (
+        SLOW,
+        AwaitDisks,
+        Barrier,
+        ChangeVoters,
+        Command,
+        CommandHeader,
+        Drain,
+        Drained,
+        HandedOver,
+        NodeBackfilled,
+        NodeJoined,
+        NodeSaved,
+        NodeStopped,
+        NodeStopping,
+        Rebalanced,
+        RecoverVoters,
+        RemoveNode,
+        ReplicaInSync,
+        ReplicaOutOfSync,
+        ReportReachable,
+        ReportUnreachable,
+        ResolveSplitBrain,
+        Restore,
+        ResumeCluster,
+        StopCluster,
+        TierFailed,
+        TierRecovered,
+        TierRecovering,
+        VoterReady,
+    )
+    from .machine import Guard, apply, outcome_of, refusal_of_slow
+else:
+
+    def __getattr__(name: str) -> object:
+        for home in (".commands", ".command_encoding", ".machine") if name in __all__ else ():
+            if hasattr(module := import_module(home, __name__), name):
+                return getattr(module, name)
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
 
 __all__ = [
     "DEFAULT_MAX_UNAVAILABLE",

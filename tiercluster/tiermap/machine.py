@@ -26,7 +26,7 @@ from dataclasses import dataclass, replace
 from operator import attrgetter
 from typing import TypeVar, assert_never
 
-from tiercluster.tiermap.encoding import encode_command
+from tiercluster.tiermap.command_encoding import encode_command
 
 from .commands import (
     AwaitDisks,

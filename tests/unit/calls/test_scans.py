@@ -7,11 +7,11 @@ from dataclasses import replace
 import pytest
 
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.calls.scans import POSITION_BITS, KeyScan, delete_pattern, delete_prefix
+from tiercluster.calls.scans import KeyScan, delete_pattern, delete_prefix
 from tiercluster.calls.unconfirmed import Unconfirmed
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import Count, DeletePrefix, Page, Scan
-from tiercluster.cluster.protocol.routing import Router, slot_of
+from tiercluster.cluster.protocol.routing import POSITION_BITS, Router, slot_of
 from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, MapOp, ScanOp
 from tiercluster.cluster.session.steps import Procedure, run
 from tiercluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable

@@ -33,7 +33,7 @@ from tiercluster.common.signals import accept_reloads, blocked
 from tiercluster.errors import TierclusterError
 from tiercluster.node.control.actions import Log
 from tiercluster.node.inbox import Inbox
-from tiercluster.node.page.monitoring import Life
+from tiercluster.node.page.life import Life
 from tiercluster.node.resources import raise_limit
 from tiercluster.node.security import load_node_keys
 from tiercluster.node.settings import NodeSettings

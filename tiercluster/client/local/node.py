@@ -46,9 +46,13 @@ MAX_STARTS = 3  # in one call, of nodes that end without a word
 SILENT = "it exited without an error message; check for a full disk or low memory"
 
 # It forks, so that the node is no child of the program: nothing waits for it or kills it as such.
+# Most of a start is imports. They leave no garbage to collect, and structlog would load rich, which
+# it uses only for terminals.
 BOOT = """\
-import os, sys
+import gc, os, sys
 if os.fork(): os._exit(0)
+gc.disable()
+sys.modules["rich"] = None
 from tiercluster.node.workers.local import main
 sys.exit(main(*sys.argv[1:]))
 """

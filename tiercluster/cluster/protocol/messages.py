@@ -702,7 +702,7 @@ class Subscribe(Fields):
 
 @message
 class Propose(Fields):
-    """A tier-map command (tiermap.encoding); answered once it is applied here."""
+    """A tier-map command (tiermap.command_encoding); answered once it is applied here."""
 
     command: bytes
 

@@ -43,6 +43,7 @@ from tiercluster.values.keys import DATABASE_MARK, DATABASES
 from .domains import EXTRA_HOLDERS, SPREAD, Domains
 
 SLOTS = 1024
+POSITION_BITS = 24  # a scan's cursor is a slot, then a position in it, the same on every node
 SLOT_MASK = SLOTS - 1
 NEIGHBOURS = 4  # bits: 16 neighbours of Redis Cluster's 16,384 hash slots form one slot here
 LEVELLED = 3  # choices per slot with bounded loads: the maximum number of copies of a key

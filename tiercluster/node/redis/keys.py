@@ -14,9 +14,8 @@ from functools import partial
 from itertools import dropwhile, islice, product, zip_longest
 from math import inf
 
-from tiercluster.calls.scans import POSITION_BITS
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
-from tiercluster.cluster.protocol.routing import SLOTS, Router
+from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router
 from tiercluster.cluster.session.operations import (
     DeleteOp,
     DeletePrefixOp,

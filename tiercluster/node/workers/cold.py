@@ -52,8 +52,8 @@ log = structlog.get_logger("tiercluster.cold")
 
 
 class ColdProcess:
-    """The cold process for ``directory``; the first ColdOpen starts it. ``data``: the node's data
-    directory, if that is not the parent.
+    """The cold process for ``directory``; `launch` or the first ColdOpen starts it. ``data``: the
+    node's data directory, if that is not the parent.
 
     It keeps its registration with ``poller`` current. When ``descriptor`` is ready, call `drain`.
     That changes with each process, and is -1 while none is running.
@@ -79,11 +79,16 @@ class ColdProcess:
         """The id of the running process, if any."""
         return self._child.process.pid if self._child else None
 
+    def launch(self) -> None:
+        """Start the process, unless it runs. It touches no disk before its first command."""
+        if self._child is None:
+            self._child = self._start()
+
     def tell(self, command: ColdCommand) -> bool:
         """Send a command. False if the process is dead or overloaded. ColdOpen and ColdProbe
         restart a dead process."""
-        if self._child is None and isinstance(command, ColdOpen | ColdProbe):
-            self._child = self._start()
+        if isinstance(command, ColdOpen | ColdProbe):
+            self.launch()
         if self._child is None:
             return False
         is_taken = self._child.tell(command)

@@ -25,7 +25,7 @@ from tiercluster.node.control.map_source import Consensus
 from tiercluster.node.control.node_view import NodeView
 from tiercluster.node.inbox import Inbox
 from tiercluster.node.messages import CutOff, ShardOrder, ShardReport, may_wait
-from tiercluster.node.page.monitoring import Life
+from tiercluster.node.page.life import Life
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import NO_STATE, MapState
 from tiercluster.tiermap.raft import ConsensusEvent

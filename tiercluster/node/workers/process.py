@@ -46,7 +46,6 @@ from tiercluster.tiermap.raft import ConsensusEvent, lock_directory
 
 from .control import ControlWorker
 from .etcd_gateway import EtcdPlace, Gateway, load_secrets
-from .http import HttpServer
 from .logs import log_to_stderr
 from .map_on_etcd import MapOnEtcd
 from .map_subscriber import MapSubscriberWorker
@@ -108,6 +107,7 @@ def run_node(
     log_to_stderr(settings.id if settings.shard_of else "")
     node = Node(settings, lambda: ready())
     gc.freeze()  # with the node's tables, which may be long by the first young collections
+    gc.enable()  # a local node loads without it
     supervisor = Supervisor(os.environ, node.control.life)
 
     def ready() -> None:
@@ -204,8 +204,10 @@ class Node:
         self._shard = ShardWorker(settings, token, self.control.report, keys)
         self._redis_stamp: Stamp = ()
         self.renew_redis_secrets(is_first=True)
-        self._http: HttpServer | None = None
+        self._http = None
         if settings.http:
+            from .http import HttpServer  # noqa: PLC0415 - slow to import, and a local node has none
+
             control = self.control
             self._http = HttpServer(settings.http, control.view, keys, control.is_alive)
 

@@ -83,6 +83,7 @@ class ShardWorker:
         poller.register(self.orders)
         self._ready: dict[Any, int] = {}  # in this turn
         self._cold = ColdProcess(settings.cold_directory, poller, settings.data)
+        self._cold.launch()  # the join waits for it, so let it load while the rest is set up
         self.tell_cold = self._cold.tell
         self._core = core = ShardCore(settings, token, monotonic())
         counters, step = core.reports.counters, partial(drive, core, self)

@@ -11,7 +11,8 @@ from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.page.monitored import Monitored
 from tiercluster.node.latency import IDLE, Pace
 from tiercluster.node.messages import PingReceived, ShardStats, TierStats
-from tiercluster.node.page.monitoring import HUNG_S, Life, readiness
+from tiercluster.node.page.life import HUNG_S, Life
+from tiercluster.node.page.monitoring import readiness
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap.raft import RaftCounters
 

@@ -1,0 +1,37 @@
+"""Commands as frames of the tier map (`encoding.py`). A client of the cache needs none."""
+
+from __future__ import annotations
+
+import re
+from typing import Final, get_args
+
+from tiercluster.common.codec import from_plain
+
+from .commands import Command, NodeBackfilled, ReplicaInSync, ReplicaOutOfSync, ResolveSplitBrain
+from .encoding import build_frame, parse_frame
+
+MAX_COMMAND_BYTES: Final = 64 * 1024
+
+# A command's kind is the name of its class: NodeJoined is "node_joined". Logs on disk hold it.
+_KIND_OF = {cls: re.sub(r"\B([A-Z])", r"_\1", cls.__name__).lower() for cls in get_args(Command)}
+# These classes were renamed after logs had been written with their kinds.
+_KIND_OF |= {
+    NodeBackfilled: "node_filled",
+    ReplicaOutOfSync: "copies_apart",
+    ReplicaInSync: "copies_together",
+    ResolveSplitBrain: "overrule",
+}
+_COMMANDS: dict[str, type[Command]] = {kind: cls for cls, kind in _KIND_OF.items()}
+
+
+def encode_command(command: Command) -> bytes:
+    """Encode a command for the log; ValueError if a field is outside its limits."""
+    return build_frame(_KIND_OF[type(command)], command, MAX_COMMAND_BYTES)
+
+
+def decode_command(frame: bytes) -> Command:
+    """Decode a command of any kind; ValueError for an unknown kind or an invalid field."""
+    kind, fields = parse_frame(frame, MAX_COMMAND_BYTES)
+    if kind not in _COMMANDS:
+        raise ValueError(f"unknown command {kind[:40]!r}")
+    return from_plain(_COMMANDS[kind], fields)
