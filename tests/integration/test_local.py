@@ -36,7 +36,7 @@ from tiercluster.common import ports
 from tiercluster.common.addresses import split
 from tiercluster.common.codec import PROTOCOL
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
-from tiercluster.node.workers.local import MAX_LOG_BYTES
+from tiercluster.node.workers.local import COMPACT_ENTRIES, MAX_LOG_BYTES
 
 from .test_docs import BLOCK, asserting
 
@@ -651,6 +651,14 @@ def test_new_sizes_replace_a_node_that_only_lingers_and_keep_its_values(place: P
     with local(place, cold="32MiB", hot="4MiB") as cache:
         assert cache.get("a") == 1
         assert [t.capacity_bytes for t in cache.tiers() if t.tier == "cold"] == [32 * 2**20]
+
+
+@slow
+def test_the_raft_log_that_each_start_replays_stays_short(place: Path) -> None:
+    for run in range(1, COMPACT_ENTRIES // 4):
+        with local(place) as cache:
+            assert cache.incr("runs", initial=0) == run
+    assert (LocalDirectory(place).data / "raft/snapshot").exists()
 
 
 @slow

@@ -18,9 +18,8 @@ from .contents import store
 
 # The node takes a Raft snapshot early, and seems to run in another boot than any reader.
 PRELUDE = """\
-import functools
-from tiercluster.node.workers import raft_groups, shard
-raft_groups.RaftSettings = functools.partial(raft_groups.RaftSettings, compact_entries=4)
+from tiercluster.node.workers import local, shard
+local.COMPACT_ENTRIES = 4
 assert shard.boot_id
 shard.boot_id = lambda: "another boot"
 """

@@ -133,6 +133,8 @@ class NodeSettings:
     allow_faults: bool = False
     # Clients write the files of parts themselves; only for the node of `tiercluster.local`.
     shares_files: bool = field(default=False, metadata=NOT_CONFIGURABLE)
+    # Entries in the Raft log above which a snapshot replaces them; None: as in `RaftSettings`.
+    compact_entries: int | None = field(default=None, metadata=NOT_CONFIGURABLE)
     scripts: bool = True  # run the Lua scripts of Redis clients
     insecure: bool = False  # allow non-loopback addresses without keys
     credentials: Path | None = None  # directory created by `tiercluster keygen`

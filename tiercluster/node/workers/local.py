@@ -53,6 +53,7 @@ MIN_DISK_BYTES, MAX_DISK_BYTES, DISK_SHARE = 256 * MiB, 16 * 1024 * MiB, 4
 DISK_DEADLINE_S, STOP_GRACE_S = 5.0, 30.0
 MAX_LOG_BYTES = MiB  # of the log, and of the one before it
 POLL_S = 0.2
+COMPACT_ENTRIES = 32  # each start replays the Raft log, and each run adds about six entries
 
 log = structlog.get_logger("tiercluster.local")
 
@@ -121,6 +122,7 @@ def _settings(directory: LocalDirectory, given: Mapping[str, int], port: int) ->
         raft=f"{HOST}:{port + 1}",
         data=directory.data,
         shares_files=True,
+        compact_entries=COMPACT_ENTRIES,
         credentials=directory.keys,
         stop_grace_s=STOP_GRACE_S,
         discovery_wait_s=0.0,  # no other member has its address

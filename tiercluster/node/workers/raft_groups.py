@@ -32,6 +32,7 @@ from tiercluster.tiermap.raft import (
     RaftSettings,
     groups,
 )
+from tiercluster.tiermap.raft.settings import COMPACT_ENTRIES
 
 from .raft_learner import Learner
 from .raft_worker import RaftWorker
@@ -233,6 +234,7 @@ class RaftWorkers:
             cluster=settings.cluster,
             group=self._part.group,
             keys=raft_keys_of(self.keys, self._part.peers),
+            compact_entries=settings.compact_entries or COMPACT_ENTRIES,
         )
 
     def use_keys(self, keys: NodeKeys) -> None:

@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 MAX_FRAME_BYTES = 256 * 1024  # one proposed command
+COMPACT_ENTRIES = 20_000  # in the log; a snapshot then replaces them
 MAX_SNAPSHOT_BYTES = 64 * 2**20
 SNAPSHOT_CHUNK_BYTES = 512 * 1024
 MAX_MESSAGE_BYTES = 4 * 2**20  # a batch of entries, or one chunk of a snapshot, with room to spare
@@ -58,7 +59,7 @@ class RaftSettings:
     heal_max_s: float = 5.0
     bootstrap_timeout_s: float = 3.0
     inbox_limit: int = 1000
-    compact_entries: int = 20_000
+    compact_entries: int = COMPACT_ENTRIES
     batch_bytes: int = 2**20
 
     def __post_init__(self) -> None:
