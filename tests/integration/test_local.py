@@ -24,6 +24,7 @@ from typing import Any
 import pytest
 
 import tiercluster
+from tests.harness.mounts import Ext4Disk
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
@@ -42,7 +43,9 @@ from .test_docs import BLOCK, asserting
 
 NOBODY = 65534
 slow = pytest.mark.slow
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be a second user")
+needs_root = pytest.mark.skipif(
+    os.geteuid() != 0, reason="needs root, to be a second user or to mount"
+)
 
 
 def local(place: Path, **options: Any) -> Client:
@@ -659,6 +662,33 @@ def test_the_raft_log_that_each_start_replays_stays_short(place: Path) -> None:
         with local(place) as cache:
             assert cache.incr("runs", initial=0) == run
     assert (LocalDirectory(place).data / "raft/snapshot").exists()
+
+
+@slow
+def test_a_first_start_that_dies_while_it_makes_its_key_does_not_spoil_the_next(
+    place: Path,
+) -> None:
+    LocalDirectory(place).prepare()
+    dying = "import os, zmq.auth; zmq.auth.create_certificates = lambda *_: os._exit(1)\n"
+    python_output("-c", dying + BOOT, place, "{}")
+    with local(place) as cache:
+        assert cache.get("a") is None
+
+
+@pytest.mark.root
+@needs_root
+def test_the_sizes_survive_a_power_cut(place: Path, tmp_path: Path) -> None:
+    disk = Ext4Disk(tmp_path / "disk.img", place)
+    try:
+        with local(place, cold="64MiB"):
+            end_node(place)
+            disk.cut_power()
+        wait_until(lambda: not disk.is_in_use)
+        disk.unplug()
+        disk.plug_in()
+        assert told(place)["sizes"]["cold"] == 64 * 2**20
+    finally:
+        disk.unplug()
 
 
 @slow

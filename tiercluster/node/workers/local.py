@@ -36,6 +36,7 @@ from tiercluster.cluster.local_directory import (
 from tiercluster.cluster.net.curve_keys import make_keys
 from tiercluster.common.clock import awake_time, monotonic
 from tiercluster.common.codec import PROTOCOL
+from tiercluster.common.files import sync_directory
 from tiercluster.common.formats import check_formats
 from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.errors import Unavailable
@@ -81,12 +82,21 @@ def _run(directory: LocalDirectory, sizes: Mapping[str, int], start: _Start) -> 
     fcntl.flock(running.descriptor, fcntl.LOCK_EX)
     with directory.log.open("ab") as file:
         os.dup2(file.fileno(), 2)
-    with suppress(FileExistsError):
-        make_keys(directory.keys / NODES, ID)
+    if not (directory.keys / NODES).exists():
+        _make_own_key(directory)
     # Not ports that the kernel chooses. Any connection could get the Raft port before the node
     # listens there, and the node would wait for that port instead of becoming ready.
     with reserved_ports((0, 1)) as port:
         return _run_with(_settings(directory, sizes, port), directory, running, start)
+
+
+def _make_own_key(directory: LocalDirectory) -> None:
+    """Fully or not at all: no later node could start with half a key."""
+    scratch = directory.path / f"{NODES}.new"
+    shutil.rmtree(scratch, ignore_errors=True)
+    make_keys(scratch, ID)
+    sync_directory(scratch)
+    scratch.rename(directory.keys / NODES)
 
 
 def _run_with(
@@ -221,7 +231,9 @@ class _Attendant:
         try:
             fcntl.flock(serving.descriptor, fcntl.LOCK_EX)
             serving.write(json.dumps(asdict(self._serving)))
+            os.fsync(serving.descriptor)  # the next node takes its sizes from it
             serving.path = serving.path.replace(path)
+            sync_directory(self._directory.path)
             self._start.end()
             while not self._signal and serving.is_in_place and not self._retire_if_unused(serving):
                 time.sleep(POLL_S)
