@@ -24,12 +24,13 @@ from typing import Any
 import pytest
 
 import tiercluster
+from tests.harness.mounts import Ext4Disk
 from tests.harness.persistence import persistence
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
 from tiercluster.client.local import node as local_node
-from tiercluster.client.local.node import MAX_LINGER_S, MAX_STARTS, LocalNode
+from tiercluster.client.local.node import BOOT, MAX_LINGER_S, MAX_STARTS, LocalNode
 from tiercluster.client.setup import connection_of
 from tiercluster.cluster import local_directory
 from tiercluster.cluster.local_directory import TAGS, LocalDirectory, Serving
@@ -38,13 +39,15 @@ from tiercluster.common import ports
 from tiercluster.common.addresses import split
 from tiercluster.common.codec import PROTOCOL
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
-from tiercluster.node.workers.local import MAX_LOG_BYTES
+from tiercluster.node.workers.local import COMPACT_ENTRIES, MAX_LOG_BYTES
 
 from .test_docs import BLOCK, asserting
 
 NOBODY = 65534
 slow = pytest.mark.slow
-needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="needs root, to be a second user")
+needs_root = pytest.mark.skipif(
+    os.geteuid() != 0, reason="needs root, to be a second user or to mount"
+)
 
 
 def local(place: Path, **options: Any) -> Client:
@@ -324,7 +327,8 @@ def test_the_log_is_bounded(shared: tuple[Path, Client]) -> None:
 
 
 def test_the_clients_are_light() -> None:
-    heavy = "{'asyncio', 'click', 'pysyncobj', 'rich', 'structlog', 'tiercluster.node'}"
+    heavy = {"asyncio", "click", "pysyncobj", "rich", "structlog"}
+    heavy |= {"tiercluster.node", "tiercluster.tiermap.commands"}
     script = f"""
 import sys, tiercluster
 tiercluster.Client
@@ -333,6 +337,12 @@ tiercluster.local
 print({heavy} & set(sys.modules))
 """
     assert python_output("-c", script).split() == ["[]", "set()"]
+
+
+def test_the_node_loads_no_web_server_and_no_terminal_library() -> None:
+    heavy = {"click", "http.server", "prometheus_client", "rich.console", "tiercluster.calls"}
+    imports = BOOT.partition("sys.exit")[0]
+    assert python_output("-c", f"{imports}print({heavy} & set(sys.modules))") == "set()\n"
 
 
 # --- what is refused ------------------------------------------------------------------------------
@@ -700,6 +710,41 @@ def test_new_sizes_replace_a_node_that_only_lingers_and_keep_its_values(place: P
     with local(place, cold="32MiB", hot="4MiB") as cache:
         assert cache.get("a") == 1
         assert [t.capacity_bytes for t in cache.tiers() if t.tier == "cold"] == [32 * 2**20]
+
+
+@slow
+def test_the_raft_log_that_each_start_replays_stays_short(place: Path) -> None:
+    for run in range(1, COMPACT_ENTRIES // 4):
+        with local(place) as cache:
+            assert cache.incr("runs", initial=0) == run
+    assert (LocalDirectory(place).data / "raft/snapshot").exists()
+
+
+@slow
+def test_a_first_start_that_dies_while_it_makes_its_key_does_not_spoil_the_next(
+    place: Path,
+) -> None:
+    LocalDirectory(place).prepare()
+    dying = "import os, zmq.auth; zmq.auth.create_certificates = lambda *_: os._exit(1)\n"
+    python_output("-c", dying + BOOT, place, "{}")
+    with local(place) as cache:
+        assert cache.get("a") is None
+
+
+@pytest.mark.root
+@needs_root
+def test_the_sizes_survive_a_power_cut(place: Path, tmp_path: Path) -> None:
+    disk = Ext4Disk(tmp_path / "disk.img", place)
+    try:
+        with local(place, cold="64MiB"):
+            end_node(place)
+            disk.cut_power()
+        wait_until(lambda: not disk.is_in_use)
+        disk.unplug()
+        disk.plug_in()
+        assert told(place)["sizes"]["cold"] == 64 * 2**20
+    finally:
+        disk.unplug()
 
 
 @slow

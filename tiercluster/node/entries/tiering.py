@@ -259,9 +259,11 @@ class Tiering:
         return is_moved
 
     def _leave_out(self, entry: Entry, slot: int, now: float) -> None:
-        """Evict an entry that was not admitted. Only the owner sees reads, so only it decides."""
-        may_leave = self._store.directory.owned[slot] and not entry.flags & PERSISTENT
-        if not may_leave or not self._store.is_visible(entry.key, slot, now):
+        """Evict an entry that was not admitted. Only the owner sees reads, so only it decides,
+        unless its disk has shrunk: that is no reason to take the entry from healthy replicas."""
+        store, is_sick = self._store, self._replicas.is_on and self._packed.disk.is_shrunk
+        may_leave = store.directory.owned[slot] and not (is_sick or entry.flags & PERSISTENT)
+        if not (may_leave and store.is_visible(entry.key, slot, now)):
             self.demote(entry, slot, now)
             return
         self._store.directory.remove(entry.key, slot)

@@ -52,6 +52,11 @@ class Room:
         self._wanted_until = 0.0
         self._is_loan_ending = False
 
+    @property
+    def is_idle(self) -> bool:
+        """False while a part waits for the log to shrink, or the log for parts to go."""
+        return not self._disk.wanted_bytes and None not in self._waiting
+
     def make(self, value: LargeValue, part: Part, evicts: int, now: float) -> PartState:
         """READY if the part fits now; otherwise why not."""
         disk, needed = self._disk, room_for(part)
@@ -78,9 +83,10 @@ class Room:
         if now >= self._wanted_until:
             disk.want(0, 0)
         if disk.used_bytes <= disk.capacity:
+            self._waiting.pop(None, None)
             return
         max_bytes = disk.capacity - min(disk.size_bytes + disk.ledger_bytes, disk.log_share())
-        is_urgent = disk.capacity < self._full_bytes or self._store.is_sealed
+        is_urgent = disk.is_shrunk or self._store.is_sealed
         if self._remove_ended(max_bytes) or is_urgent or self._has_waited(None, now):
             self._waiting.pop(None, None)
             self.shrink(max_bytes, now)
@@ -139,7 +145,7 @@ class Room:
             table.counts["large_values_not_admitted"] += 1
             return PartState.NOT_WORTH_IT
         self._evict(victims)
-        if self._disk.capacity >= self._full_bytes:  # a sick disk must not empty the healthy ones
+        if not self._disk.is_shrunk:  # a sick disk must not empty the healthy ones
             self._drop_everywhere([victim.id for victim in victims])
         return None
 
