@@ -202,12 +202,16 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
 
 
 # Among a shard's counters, but they fall as well as rise.
-_PART_LEVELS = {
+_DISK_LEVELS = {
     "parts_held": "Parts of large values stored on this node",
     "parts_to_copy": "Parts whose other copies this node has yet to find or make",
     "parts_without_room": "Parts that lack a copy because its node is full",
+    "persistent_entries": "Entries in this node's ledger",
+    "persistent_entries_waiting": "Persistent entries that have not reached the ledger yet",
+    "ledger_bytes": "Size of the ledger",
+    "ledger_void": "1 while a crash of all nodes would lose the persistent entries of this one",
 }
-_LEVELS = {"slots_to_backfill", "prefix_marks", *_PART_LEVELS}
+_LEVELS = {"slots_to_backfill", "prefix_marks", *_DISK_LEVELS}
 _LEVELS |= {"old_credentials", "credentials_not_reloaded"}  # shown as findings
 _LEVELS |= {f"backfill_waits_for_{reason}" for reason in WAITS}
 
@@ -225,7 +229,7 @@ def _levels(counters: dict[str, int]) -> Iterator[Metric]:
     yield waits
     marks = counters.get("prefix_marks", 0)
     yield _gauge("prefix_marks", "Deleted prefixes whose entries are not yet removed", marks)
-    for name, text in _PART_LEVELS.items():
+    for name, text in _DISK_LEVELS.items():
         yield _gauge(name, text, counters.get(name, 0))
 
 
