@@ -433,7 +433,12 @@ class LedgerWriter:
         """The disk knows nothing of reads in hot, so an entry that had any gets a new row."""
         store, policy = self._store, self._store.hot.policy
         row = store.directory.rows[slot].get(copied, 0)
-        if row and policy.freq[row]:
+        is_shrunk = now < self._shrunk_until  # a sick disk takes nothing from hot, or from replicas
+        if is_shrunk and row:
+            self._table.counts["not_persisted"] += 1
+        elif is_shrunk and expires > now:
+            store.drop(slot, now)
+        elif row and policy.freq[row]:
             policy.freq[row] = 0
             self._table.displace(copied)
         else:

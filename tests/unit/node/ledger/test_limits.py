@@ -52,6 +52,9 @@ def test_the_ledger_and_the_log_share_the_disk() -> None:
 @pytest.mark.parametrize(("full_s", "is_whole"), [(3, True), (31, False)])
 def test_only_a_file_system_that_stays_full_costs_entries(full_s: int, is_whole: bool) -> None:
     node = filled(30)
+    node.start()
+    assert node.get(0)
+    node.core.engine.store.ledger.read.clear()  # so it is in hot, but the first to be evicted
     node.disk.failing = FailureKind.NO_SPACE
     node.set("new", b"1")
     for pause_s in (full_s, 0):
@@ -61,6 +64,7 @@ def test_only_a_file_system_that_stays_full_costs_entries(full_s: int, is_whole:
         node.recover(Tier.COLD)
     node.wait(0.5)
     assert node.count("entries") == 31 if is_whole else 24 < node.count("entries") < 30
+    assert (node.get(0), node.count("entries") + node.count("dropped")) == (noise(0), 31)
 
 
 def test_writers_of_new_keys_wait_for_a_ledger_that_is_behind() -> None:
