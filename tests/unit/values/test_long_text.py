@@ -7,6 +7,7 @@ from array import array
 import pyarrow
 import pytest
 
+from tiercluster.values.arrays import ipc, of_pyarrow
 from tiercluster.values.arrays.of_pyarrow import LONG_ROWS, read_stream
 
 ASCII, ALL_VALID = b"ab" * LONG_ROWS, b"\xff" * LONG_ROWS
@@ -25,7 +26,11 @@ def stream_of(kind: str, data: bytes = ASCII, offset: int = 2, nulls: int = 0) -
 
 
 @pytest.mark.parametrize("kind", ["string", "large_string"])
-def test_a_long_column_of_text_is_read_only_if_it_is_valid(kind: str) -> None:
+@pytest.mark.parametrize("numpy", [of_pyarrow.numpy, None], ids=["numpy", "no numpy"])
+def test_a_long_column_of_text_is_read_only_if_it_is_valid(
+    kind: str, numpy: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(of_pyarrow, "numpy", numpy)
     accents = "é".encode() * LONG_ROWS
     assert read_stream(stream_of(kind))[0][-1].as_py() == "ab"
     assert read_stream(stream_of(kind, accents))[0][-1].as_py() == "é"
@@ -34,7 +39,18 @@ def test_a_long_column_of_text_is_read_only_if_it_is_valid(kind: str) -> None:
         stream_of(kind, accents, offset=1),  # within a character
         stream_of(kind, offset=2**30),
         stream_of(kind, offset=-1),
+        stream_of(kind, offset=5),  # beyond the next one
         stream_of(kind, nulls=5),
     ):
         with pytest.raises(pyarrow.ArrowInvalid):
             read_stream(flawed)
+
+
+def test_only_so_many_short_headers_are_remembered() -> None:
+    def remembered_after(name: str) -> int:
+        of_pyarrow.Stream(pyarrow.table({name: [1]})).buffers()
+        return memory.cache_info().currsize
+
+    (memory := ipc._remembered).cache_clear()  # noqa: SLF001 - it shows only in the memory used
+    assert remembered_after("a") == remembered_after("a" * ipc.MAX_REMEMBERED_BYTES) == 2
+    assert max(remembered_after(str(n)) for n in range(ipc.MAX_REMEMBERED)) == ipc.MAX_REMEMBERED

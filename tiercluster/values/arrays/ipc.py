@@ -12,13 +12,17 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator
-from typing import Final
+from functools import lru_cache
+from typing import Final, NamedTuple
 
 from tiercluster.values.sections import Buffer
 
 MAX_CELLS_PER_BYTE: Final = 16  # a column of nulls has any length in no bytes
 MAX_DICTIONARY_READS: Final = 256  # times the stream's size; each batch checks its dictionaries
 MAX_TYPE_DEPTH: Final = 32
+MAX_REMEMBERED: Final = 256  # headers, by their bytes: each column of text repeats a schema
+MAX_REMEMBERED_BYTES: Final = 4096  # of each
+_UNEXPECTED = "an Arrow stream has an unexpected message"
 _V5 = 4
 _SCHEMA, _DICTIONARY, _BATCH = 1, 2, 3
 _TIMESTAMP, _BINARY_VIEW, _STRING_VIEW = 10, 23, 24
@@ -35,36 +39,58 @@ def padding_needed(stream: Iterable[Buffer]) -> int:
     source = _Source(stream)
     cells = reads = 0
     dictionaries: dict[int, int] = {}
-    for number, (kind, header, body_bytes) in enumerate(_messages(source)):
-        if kind == _SCHEMA and not number:
-            _check_schema(header)
-        elif kind == _DICTIONARY and not header.number(2, "B"):  # no delta, which is copied
-            cells += _cells(header.table(1), body_bytes)
-            dictionaries[header.number(0, "q")] = body_bytes
-        elif kind == _BATCH:
-            cells += _cells(header, body_bytes)
+    for number, message in enumerate(_messages(source)):
+        cells += message.cells
+        if message.kind == _DICTIONARY:
+            dictionaries[message.dictionary] = message.body_bytes
+        elif message.kind == _BATCH:
             reads += sum(dictionaries.values())
-        else:
-            raise ValueError("an Arrow stream has an unexpected message")
+        elif number:  # a second schema
+            raise ValueError(_UNEXPECTED)
     if reads > MAX_DICTIONARY_READS * source.size_bytes:
         raise ValueError("too many chunks share a large dictionary; call combine_chunks() first")
     return max(0, cells // MAX_CELLS_PER_BYTE - source.size_bytes)
 
 
-def _messages(source: _Source) -> Iterator[tuple[int, _Table, int]]:
-    """The kind of each message, its header, and the size of its body."""
+class _Message(NamedTuple):
+    """What a valid header says. ``dictionary``: the id of the one that it brings."""
+
+    kind: int
+    body_bytes: int
+    cells: int = 0
+    dictionary: int = 0
+
+
+def _messages(source: _Source) -> Iterator[_Message]:
     while True:
         mark, size = _PREFIX.unpack(b"".join(source.take(_PREFIX.size)))
         if mark != _CONTINUATION or size % 8:
             raise ValueError("a table is not an Arrow stream")
         if not size:
             return
-        message = _Header(b"".join(source.take(size))).table_at(0)
-        if message.number(0, "h") != _V5 or message.has(4):  # metadata once named a compression
-            raise ValueError("an Arrow message has another version, or metadata")
-        body_bytes = message.number(3, "Q")
-        source.take(body_bytes)
-        yield message.number(1, "B"), message.table(2), body_bytes
+        header = b"".join(source.take(size))
+        message = (_remembered if size <= MAX_REMEMBERED_BYTES else _checked_message)(header)
+        source.take(message.body_bytes)
+        yield message
+
+
+def _checked_message(data: bytes) -> _Message:
+    message = _Header(data).table_at(0)
+    if message.number(0, "h") != _V5 or message.has(4):  # metadata once named a compression
+        raise ValueError("an Arrow message has another version, or metadata")
+    kind, header, body_bytes = message.number(1, "B"), message.table(2), message.number(3, "Q")
+    if kind == _SCHEMA:
+        _check_schema(header)
+        return _Message(kind, body_bytes)
+    if kind == _DICTIONARY and not header.number(2, "B"):  # no delta, which is copied
+        cells = _cells(header.table(1), body_bytes)
+        return _Message(kind, body_bytes, cells, header.number(0, "q"))
+    if kind == _BATCH:
+        return _Message(kind, body_bytes, _cells(header, body_bytes))
+    raise ValueError(_UNEXPECTED)
+
+
+_remembered = lru_cache(MAX_REMEMBERED)(_checked_message)
 
 
 def _cells(batch: _Table, body_bytes: int) -> int:

@@ -6,12 +6,13 @@ back follows instructions in the table's metadata. See docs/decisions/0037-array
 
 from __future__ import annotations
 
+import math
 import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import timedelta, timezone, tzinfo
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
-from itertools import groupby
+from itertools import accumulate, groupby
 from typing import Any, Final
 
 import numpy
@@ -32,12 +33,16 @@ from tiercluster.values.shapes import Shape
 
 from .of_numpy import elements, header, read_npy
 
+try:
+    from pandas.api.internals import create_dataframe_from_blocks as _from_blocks
+except ImportError:  # pandas 2
+    _from_blocks = None
+
 MAX_LEVELS: Final = 64  # of a MultiIndex, whose lookup table grows with their square
 MAX_FREQ_CHARS: Final = 100  # pandas takes seconds to parse a long one
 MAX_PERIOD_DTYPES: Final = 1024  # that are left in pandas's cache, which has no limit of its own
 SHORT_ROWS: Final = 1024  # shorter columns are cheaper to copy than to take one by one
 MAX_BLOCKS: Final = 100  # pandas warns that a frame with more is fragmented
-_CONCAT_COPIES = pandas.__version__.startswith("2.")
 _PLAIN = "biufcmM"  # kinds of dtypes
 _PYTZ = ("pytz.tzinfo:BaseTzInfo", "pytz:_FixedOffset")
 _OWN_ATTRIBUTES = frozenset((*vars(pandas.Series()), *pandas.DataFrame._internal_names_set))
@@ -93,31 +98,49 @@ def _is_plain(dtype: Any) -> bool:
 
 
 def _of_frame(kind: Any, notes: Any, rows: Any, labels: Any, *runs: Any) -> Any:
-    index, columns, pieces = _axis(rows), _axis(labels), [*map(_piece, runs)]
-    width = sum(piece.shape[1] for piece in pieces)
-    if width != len(columns) or any(len(piece) != len(index) for piece in pieces):
+    index, columns, blocks = _axis(rows), _axis(labels), [*map(_block, runs)]
+    starts = [*accumulate([math.prod(block.shape[1:]) for block in blocks], initial=0)]
+    if starts[-1] != len(columns) or any(len(block) != len(index) for block in blocks):
         raise ValueError("the columns of a frame do not fit its labels")
-    frame = _joined(pieces, width) if pieces else kind(index=index)
-    frame.index, frame.columns = index, columns
+    if _from_blocks is None:
+        frame = _joined([*map(_as_frame, blocks)], len(columns)) if blocks else kind(index=index)
+        frame.index, frame.columns = index, columns
+    else:
+        places = map(numpy.arange, starts, starts[1:])
+        frame = _from_blocks([*zip(map(_by_column, blocks), places, strict=True)], index, columns)
     return _with_notes(frame, *exactly(tuple, notes))
 
 
-def _joined(pieces: list[Any], width: int) -> Any:
-    if len(pieces) == 1:
-        return pieces[0]
-    if _CONCAT_COPIES and len(pieces[0]) >= SHORT_ROWS and width < MAX_BLOCKS:
-        columns = (column for piece in pieces for _, column in piece.items())
-        return pandas.DataFrame(dict(enumerate(columns)), copy=False)
-    return pandas.concat(pieces, axis=1, ignore_index=True)
-
-
-def _piece(run: Any) -> Any:
+def _block(run: Any) -> Any:
+    """One column, or several as an array of rows."""
     if type(run) is not memoryview:
-        return pandas.Series(_column(run), dtype=run.dtype, copy=False).to_frame()
+        return _column(run)
     block = read_npy(run)
     if block.ndim != 2 or not block.size or not _is_plain(block.dtype):
         raise ValueError("these are not columns of a frame")
-    return pandas.DataFrame(block, copy=False)
+    return block
+
+
+def _by_column(block: Any) -> Any:
+    if type(block) is not numpy.ndarray:
+        return block
+    return block.T if block.ndim == 2 else block[None]
+
+
+def _as_frame(block: Any) -> Any:
+    if block.ndim == 2:
+        return pandas.DataFrame(block, copy=False)
+    return pandas.Series(block, dtype=block.dtype, copy=False).to_frame()
+
+
+def _joined(pieces: list[Any], width: int) -> Any:
+    """For pandas 2, whose `concat` copies."""
+    if len(pieces) == 1:
+        return pieces[0]
+    if len(pieces[0]) >= SHORT_ROWS and width < MAX_BLOCKS:
+        columns = (column for piece in pieces for _, column in piece.items())
+        return pandas.DataFrame(dict(enumerate(columns)), copy=False)
+    return pandas.concat(pieces, axis=1, ignore_index=True)
 
 
 def _series_parts(series: Any) -> list[Any]:
@@ -464,8 +487,9 @@ def _masked_parts(array: Any) -> list[Any]:
     return [array.to_numpy(dtype, na_value=dtype.type(0)), array.isna()]
 
 
-def _text_dtype(storage: str, has_na: Any) -> Any:
-    missing = {} if exactly(bool, has_na) else {"na_value": numpy.nan}
+@cache
+def _text_dtype(storage: str, has_na: bool) -> Any:
+    missing = {} if has_na else {"na_value": numpy.nan}
     return pandas.StringDtype(storage, **missing)
 
 
@@ -476,13 +500,13 @@ def _has_na(array: Any) -> bool:
 def _of_texts(kind: type, texts: Any, has_na: Any) -> Any:
     if not all(issubclass(one, str | None) for one in set(map(type, _vector(texts, "O")))):
         raise ValueError("a column of text holds something else")
-    return pandas.array(texts, _text_dtype("python", has_na))
+    return pandas.array(texts, _text_dtype("python", exactly(bool, has_na)))
 
 
 def _of_arrow_texts(kind: type, column: Any, has_na: Any) -> Any:
     if str(_arrow(column).type) not in ("string", "large_string"):
         raise ValueError("a column of text holds something else")
-    return _text_dtype("pyarrow", has_na).__from_arrow__(column)
+    return _text_dtype("pyarrow", exactly(bool, has_na)).__from_arrow__(column)
 
 
 def _arrow_part(array: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby
-from struct import calcsize, pack
+from struct import calcsize
 from typing import Any, Final, Literal
 
 import pyarrow
@@ -16,6 +16,11 @@ from tiercluster.values.sections import Buffer, Section, digest
 from tiercluster.values.shapes import Shape
 
 from .ipc import padding_needed
+
+try:
+    import numpy
+except ImportError:  # pyarrow works without it
+    numpy = None
 
 LONG_ROWS = 10_000  # in a chunk; see `_validate`
 MAX_ASCII_BYTES = 256  # for each row; more would be long strings, or the rest of a sliced array
@@ -50,7 +55,7 @@ def read_stream(section: Any) -> Any:
     polars would build an array from the type alone, and no stored bytes would limit its size."""
     if padding_needed([exactly(memoryview, section)]):
         raise ValueError("an Arrow stream has too many cells for its size")
-    table = pyarrow.ipc.open_stream(pyarrow.py_buffer(section), options=_READ).read_all()
+    table = pyarrow.ipc.open_stream(pyarrow.BufferReader(section), options=_READ).read_all()
     if not all(column.num_chunks for column in table.columns):
         raise ValueError("an Arrow stream has no batch")
     _validate(table)  # or an offset may point anywhere in this process
@@ -59,25 +64,29 @@ def read_stream(section: Any) -> Any:
 
 def _validate(table: Any) -> None:
     """Like ``validate(full=True)``, which checks the UTF-8 of each string separately. Where all
-    bytes of a long column are ASCII, checking them at once takes a third of that time."""
+    bytes of a long column are ASCII, checking them at once is several times quicker."""
     table.validate()
     for column in table.columns:
         is_text = types.is_string(column.type) or types.is_large_string(column.type)
         is_long_text = is_text and len(column) >= LONG_ROWS * column.num_chunks
-        for array in map(_binary_if_ascii, column.chunks) if is_long_text else (column,):
-            array.validate(full=True)
+        if not (is_long_text and all(map(_is_valid_ascii, column.chunks))):
+            column.validate(full=True)
 
 
-def _binary_if_ascii(text: Any) -> Any:
-    buffers, make = text.buffers(), pyarrow.Array.from_buffers
-    if buffers[-1] is None or len(buffers[-1]) > MAX_ASCII_BYTES * len(text):
-        return text
-    offsets = pyarrow.py_buffer(pack("qq", 0, len(buffers[-1])))
-    joined = make(pyarrow.large_string(), 1, [None, offsets, buffers[-1]])
-    if not pyarrow.compute.string_is_ascii(joined)[0].as_py():
-        return text
-    kind = pyarrow.binary() if types.is_string(text.type) else pyarrow.large_binary()
-    return make(kind, len(text), buffers, text.null_count, text.offset)
+def _is_valid_ascii(text: Any) -> bool:
+    """False leaves the verdict to Arrow. The sizes of the buffers have been checked."""
+    (present, offsets, data), rows = text.buffers(), len(text)
+    if numpy is None or not data or len(data) > MAX_ASCII_BYTES * rows:
+        return False
+    form = _OFFSETS[str(text.type)]
+    ends = numpy.frombuffer(offsets, form, rows + 1, text.offset * calcsize(form))
+    if ends[0] < 0 or ends[-1] > len(data) or (ends[1:] < ends[:-1]).any():
+        return False
+    nulls = 0
+    if present is not None:
+        bits = pyarrow.Array.from_buffers(pyarrow.bool_(), rows, [None, present], 0, text.offset)
+        nulls = bits.false_count
+    return bool(nulls == text.null_count and numpy.frombuffer(data, "B").max() < 128)
 
 
 class _Sink:
