@@ -17,6 +17,8 @@ from tests.harness import mounts
 from tiercluster import Client
 from tiercluster.cluster.local_directory import PARTS, LocalDirectory
 from tiercluster.errors import ValueTooLarge
+from tiercluster.large import transfer
+from tiercluster.tiermap import TierRecord
 
 from .test_local import end_node, local, new_place, program, said, slow, starts, wait_until
 
@@ -72,6 +74,16 @@ def test_a_hit_is_a_private_writable_mapping_that_holds_no_descriptor(
     assert [(hit - value).max() for hit in (*hits, cache.get("mapped"))] == [1, 0, 0]
     hits.clear()
     assert path.name not in Path("/proc/self/maps").read_text()
+
+
+def test_a_hit_asks_about_its_file_only_if_the_disk_is_out(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert cache.set("asked", array(2))
+    monkeypatch.setattr(transfer, "FindParts", asked := Mock(wraps=transfer.FindParts))
+    assert (cache.get("asked")[1], asked.call_count) == (1, 0)
+    monkeypatch.setattr(TierRecord, "is_usable", False)
+    assert (cache.get("asked")[1], asked.call_count) == (1, 1)
 
 
 @slow

@@ -67,7 +67,7 @@ def open_file(
 def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
     encoded_key = api.space.encode_key(key)
     read = GetOp((encoded_key,), meta=True)
-    entry = yield from api.or_miss(api.head(read, Use.KEEP), None)
+    entry = yield from api.or_miss(api.head(read, Use.HIT), None)
     if entry is None:
         raise KeyError(key)
     manifest = read_manifest(entry.data) if entry.flags == MANIFEST else None
@@ -77,7 +77,7 @@ def _open_to_read(api: Api, key: Key) -> Procedure[Reading]:
         raise error
     if manifest is None:
         return Reading(entry.data)
-    download = Download(api.access, read.router, encoded_key, manifest)
+    download = Download(api.access, read.router, encoded_key, manifest, is_checked=True)
     try:
         return Reading((yield from api.or_miss(api.local_copy(download, False), None)) or download)
     except PartGone:  # the file's reads will say so, as they do without a disk cache

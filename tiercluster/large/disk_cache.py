@@ -20,7 +20,7 @@ import shutil
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from functools import lru_cache, partial
 from pathlib import Path
 from random import SystemRandom
 from typing import NamedTuple, TypeVar
@@ -109,6 +109,12 @@ def _fill(copy: _Copy, download: Download, timeout: float) -> Procedure[memoryvi
     return (yield from copy.run(copy.publish))
 
 
+@lru_cache(1)
+def _directory_of(parent: Path, user: int) -> LocalDirectory:
+    """Only its paths, which depend on the user. It is still checked at every use."""
+    return LocalDirectory(parent)
+
+
 class _Partial(NamedTuple):
     file: LockFile
     writer: PartFile
@@ -125,7 +131,7 @@ class _Copy:
         report: Callable[[TierclusterError], None],
     ) -> None:
         self._options, self._is_writable, self._report = options, is_writable, report
-        self._directory = LocalDirectory(options.directory)
+        self._directory = _directory_of(options.directory, os.geteuid())
         manifest = download.manifest
         self._part = part = Part(manifest.id, 0, 0, manifest.size_bytes, download.encoded_key)
         self._key = xxh3_128_hexdigest(part.key)
@@ -253,7 +259,7 @@ class _Copy:
         """Complete the file, give it its name unless it was removed meanwhile, and map it."""
         assert self._partial is not None
         file, writer = self._partial
-        os.fchmod(file.descriptor, 0o400)  # a write in place would change its readers' arrays
+        writer.seal()
         with suppress(FileNotFoundError), self._folder() as folder:
             if _is_at(file.descriptor, path := folder / f"{self._name}{PARTIAL}"):
                 path.rename(folder / self._name)

@@ -11,20 +11,22 @@ import mmap
 import os
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import cached_property, partial
 from io import BytesIO
 
 from tiercluster.cluster.protocol.messages import MovePart, PartState, Use, Via
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import check
-from tiercluster.cluster.session.steps import Procedure
+from tiercluster.cluster.session.steps import FileWork, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError, TierclusterError, Unavailable
+from tiercluster.tiermap import Tier
 from tiercluster.values.sections import Buffer
 
 from .channels import Channel
 from .part_files import PartFile
 from .parts import Manifest, Part, bytes_of
-from .transfer import MAX_CHANNELS, Access, Job, Transfer
+from .transfer import MAX_CHANNELS, Access, Job, Transfer, try_file
 
 KEEP_S = 1.0  # between two reminders to keep the parts of a value that is being read
 
@@ -70,14 +72,27 @@ class _Range:
 
 class Download:
     """Reads the value that has this manifest under ``encoded_key``. ``router``: that of the
-    manifest's read. All methods raise `PartGone` if a part is missing."""
+    manifest's read. ``is_checked``: the caller has just done what `check` does.
+
+    All methods raise `PartGone` if a part is missing."""
 
     def __init__(
-        self, access: Access, router: Router | None, encoded_key: bytes, manifest: Manifest
+        self,
+        access: Access,
+        router: Router | None,
+        encoded_key: bytes,
+        manifest: Manifest,
+        *,
+        is_checked: bool = False,
     ) -> None:
         self.encoded_key, self.manifest = encoded_key, manifest
-        self._transfer = Transfer(access, router)
-        self._kept_at: float | None = None
+        self._access, self._router = access, router
+        self._kept_at = monotonic() if is_checked else None
+
+    @cached_property
+    def _transfer(self) -> Transfer:
+        """A read that maps a file needs none."""
+        return Transfer(self._access, self._router)
 
     def check(self) -> Procedure[None]:
         """Make sure that all parts are there, and have their nodes keep them for a moment even if
@@ -98,18 +113,29 @@ class Download:
 
     def whole(self, is_writable: bool) -> Procedure[Buffer]:
         """The value, in one buffer: as bytes, or one on which arrays can be built."""
+        if is_writable and (mapped := (yield from self._map())):
+            return mapped
         yield from self.check()
-        if is_writable and self._transfer.local and len(self.manifest.numbers) == 1:
-            part = self.manifest.part(self.encoded_key, 0)
-            mapping = self._transfer.use_file(part, os.O_RDONLY, lambda file: file.map(True))
-            if mapped := (yield from mapping):
-                return mapped[0]
         buffer = _buffer(self.manifest.size_bytes, is_writable)
         if isinstance(buffer, BytesIO):
             yield from self.read(0, buffer.getbuffer())
             return buffer.getvalue()
         yield from self.read(0, memoryview(buffer))
         return memoryview(buffer)
+
+    def _map(self) -> Procedure[memoryview | None]:
+        """Map a local node's file without asking the node, which has counted the hit with the read
+        of the manifest. A file with the right checksums is the value, even if it was evicted just
+        now. None if it cannot be mapped, or the map says that its disk is not to be relied on."""
+        if (local := self._access.local) is None or len(self.manifest.numbers) > 1:
+            return None
+        assert self._router is not None
+        disks = [member.tier(Tier.COLD) for member in self._router.members]
+        if any(disk.suspect or not disk.is_usable for disk in disks):
+            return None
+        part = self.manifest.part(self.encoded_key, 0)
+        found = yield FileWork(partial(try_file, local, part, os.O_RDONLY, lambda it: it.map(True)))
+        return found.value if found else None
 
     def read(self, offset: int, into: memoryview) -> Procedure[None]:
         """Fill the buffer with whole pieces of the value, from this position on."""

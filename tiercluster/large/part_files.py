@@ -13,16 +13,18 @@ mappings valid. Everything here raises OSError.
 
 from __future__ import annotations
 
+import _thread
 import ctypes
 import errno
 import mmap
 import os
 import sys
 import weakref
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from ctypes import c_int, c_long, c_size_t, c_void_p
 from functools import cache
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import NoReturn
 
 from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_intdigest
@@ -36,6 +38,7 @@ CHECKSUM_BYTES, LENGTH_BYTES = 8, 2
 WRITTEN_PIECES = 2
 MAX_GATHERED = 1024  # buffers in one system call
 READ_BYTES = 2**20
+MIN_TWO_THREADS_BYTES = 8 * 2**20  # a smaller file is verified before a new thread is of use
 MADV_POPULATE_READ = 22  # since Linux 5.14
 _MAP_FAILED = c_void_p(-1).value
 
@@ -81,6 +84,10 @@ class PartFile:
             write_all(self.descriptor, checksums, self._checksum_at(start))
             start += len(some) * starts.step
 
+    def seal(self) -> None:
+        """Make the file read-only: a write in place would change its readers' arrays."""
+        os.fchmod(self.descriptor, 0o400)
+
     def _checksum(self, start: int, piece: list[memoryview]) -> bytes:
         checksum = xxh3_64(seed=self._seed ^ start)
         for view in piece:
@@ -100,10 +107,13 @@ class PartFile:
         if (size_bytes := os.fstat(self.descriptor).st_size) != file_bytes(self._part):
             raise DamagedFile(f"{self._part.name} has the wrong size")
         whole = _map(self.descriptor, size_bytes, is_writable)
-        content = whole[: self._part.size_bytes]
-        for start in self._pieces:
-            piece, at = content[start : start + self._pieces.step], self._checksum_at(start)
-            self._verify(start, piece, whole[at : at + CHECKSUM_BYTES])
+        content, size = whole[: self._part.size_bytes], self._pieces.step
+
+        def verify(start: int) -> None:
+            at = self._checksum_at(start)
+            self._verify(start, content[start : start + size], whole[at : at + CHECKSUM_BYTES])
+
+        _from_both_ends(verify, self._pieces)
         return content
 
     def _checksum_at(self, start: int) -> int:
@@ -112,6 +122,26 @@ class PartFile:
     def _verify(self, start: int, piece: memoryview, checksum: bytes | memoryview) -> None:
         if xxh3_64_digest(piece, self._seed ^ start) != checksum:
             raise DamagedFile(f"{self._part.name} is corrupt")
+
+
+def _from_both_ends(verify: Callable[[int], None], starts: range) -> None:
+    """Verify all pieces. One core cannot read as fast as memory delivers, so a second thread works
+    from the end. The caller never waits for it, and itself meets any damage that stops it."""
+    verified = set[int]()
+
+    def until_they_meet(order: range) -> None:
+        for start in takewhile(lambda start: start not in verified, order):
+            verify(start)
+            verified.add(start)
+
+    def from_the_end() -> None:
+        with suppress(DamagedFile):
+            until_they_meet(starts[::-1])
+
+    if len(starts) * starts.step >= MIN_TWO_THREADS_BYTES:
+        with suppress(RuntimeError):  # the process may have no more threads, or is exiting
+            _thread.start_new_thread(from_the_end, ())  # `Thread.start` would wait for it
+    until_they_meet(starts)
 
 
 def _divided(buffers: Iterable[bytes | memoryview], size_bytes: int) -> Iterator[list[memoryview]]:

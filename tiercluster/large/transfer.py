@@ -18,7 +18,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -36,7 +36,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session import operations
 from tiercluster.cluster.session.operations import MapOp, NodeOp, check
-from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
+from tiercluster.cluster.session.steps import FileWork, Just, Pause, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 
@@ -48,8 +48,6 @@ from .tickets import Detours, Ticket, read_ticket
 
 if TYPE_CHECKING:
     from tiercluster.cluster.local_directory import LocalDirectory
-
-T = TypeVar("T")
 
 MAX_CHANNELS = 4  # of one call, at a time
 # A silent member is given this share of the timeout, so that time is left for another.
@@ -258,26 +256,14 @@ class Transfer:
                 kind = DeadlineExceeded if isinstance(job.error, TimeoutError) else Unavailable
                 self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
 
-    def use_file(
-        self, part: Part, flags: int, work: Callable[[PartFile], T]
-    ) -> Procedure[tuple[T] | None]:
-        """Work on a file of the local node. If that fails, return None and leave all files to the
+    def use_file(self, part: Part, flags: int, work: Callable[[PartFile], None]) -> Procedure[bool]:
+        """Work on a file of the local node. If that fails, return False and leave all files to the
         node: it then meets the failure itself, and holds it against its disk."""
-
-        def with_file(local: LocalDirectory) -> T:
-            descriptor = local.open_part(part.name, flags)
-            try:
-                return work(PartFile(part, descriptor))
-            finally:
-                os.close(descriptor)
-
         assert self.local is not None
-        try:
-            return ((yield FileWork(partial(with_file, self.local))),)
-        except (OSError, Unavailable):
+        if not (yield FileWork(partial(try_file, self.local, part, flags, work))):
             self.local = None
             self.note_progress()
-            return None
+        return self.local is not None
 
     # --- searching --------------------------------------------------------------------------------
 
@@ -338,6 +324,20 @@ class Transfer:
         assert isinstance(ask.result, PartStates)
         check(len(ask.result.states) == len(parts), "states of parts")
         return ask.result.states
+
+
+def try_file(
+    local: LocalDirectory, part: Part, flags: int, work: Callable[[PartFile], object]
+) -> Just | None:
+    """The result of some work on a file of the local node; None if it has failed. It blocks."""
+    try:
+        descriptor = local.open_part(part.name, flags)
+        try:
+            return Just(work(PartFile(part, descriptor)))
+        finally:
+            os.close(descriptor)
+    except (OSError, Unavailable):
+        return None
 
 
 def _run_together(jobs: Sequence[Job]) -> list[threading.Thread]:

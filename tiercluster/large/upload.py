@@ -79,7 +79,6 @@ def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> P
     """Send the value, and return what ``commit`` does. Raises as the methods of `Upload`."""
     upload = Upload(access, encoded_key, value.metadata)
     try:
-        yield from upload.expect(value.size_bytes)
         yield from upload.send(value.buffers, is_all=True)
         return (yield from upload.finish(value.flags, commit))
     except (NotKept, ValueTooLarge):
@@ -137,7 +136,7 @@ class _Outgoing:
     def write(self, start: int, end: int, file: PartFile) -> None:
         file.write(start, self.views(start, end))
         if end == self.part.size_bytes:
-            os.fchmod(file.descriptor, 0o400)  # a write in place would change its readers' arrays
+            file.seal()
 
 
 class Upload:

@@ -69,6 +69,21 @@ def test_a_wrong_bit_in_any_piece_or_checksum_is_found(file: PartFile, load: Loa
         os.pwrite(file.descriptor, bytes([good]), at)
 
 
+@pytest.mark.parametrize(
+    "start",
+    [lambda run, _: run(), Mock(), Mock(side_effect=RuntimeError)],
+    ids=["is quicker", "never runs", "cannot start"],
+)
+def test_each_piece_is_verified_once_if_the_second_thread(
+    file: PartFile, monkeypatch: pytest.MonkeyPatch, start: Callable[..., None]
+) -> None:
+    monkeypatch.setattr(part_files, "MIN_TWO_THREADS_BYTES", len(CONTENT))
+    monkeypatch.setattr(part_files, "_thread", threads := Mock(start_new_thread=Mock(wraps=start)))
+    monkeypatch.setattr(part_files, "xxh3_64_digest", sums := Mock(wraps=part_files.xxh3_64_digest))
+    assert (mapped(file), threads.start_new_thread.call_count, sums.call_count) == (CONTENT, 1, 3)
+    test_a_wrong_bit_in_any_piece_or_checksum_is_found(file, mapped)
+
+
 @both_ways
 def test_a_file_that_is_cut_off_anywhere_is_damaged(file: PartFile, load: Load) -> None:
     for size_bytes in reversed(range(CHECKED_BYTES)):

@@ -105,6 +105,8 @@ class EntryStore:
         self.directory = Directory(self.hot)
         self.packed = PackedEntries(settings)
         self.parts = PartTable(self.packed.disk)
+        # Clients then map a part without asking, so the read of its manifest counts as the hit.
+        self.shares_files = settings.shares_files
         self.clears = Clears()
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))

@@ -50,7 +50,7 @@ from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE, HOT, NEVER, REMOTE
 from tiercluster.node.usage.reads import ReadCounts
 from tiercluster.node.wall_clock import WallClock
-from tiercluster.values.serialization import is_claim
+from tiercluster.values.serialization import ENVELOPE, is_claim
 
 from .block_reads import PORTION_BYTES
 from .clears import MAX_MARKS, Mark
@@ -168,6 +168,9 @@ class Verbs:
             sizes, flags, values = self._store.read_hot(args.keys, slots, now)
             misses = sizes.count(MISS)
             self.hits[HOT] += count - misses
+            if self._store.shares_files and ENVELOPE in flags:
+                for entry in zip(args.keys, flags, values, strict=True):
+                    self._store.parts.note_entry_read(*entry, now)
             # A miss counts as -1 in the sum.
             if (not misses or self._store.is_all_in_hot) and sum(sizes) + misses <= MAX_READ_BYTES:
                 self.misses += misses
@@ -218,6 +221,8 @@ class Verbs:
             retention.note_miss(key)
             return
         self.hits[one.place] += 1
+        if self._store.shares_files:
+            self._store.parts.note_entry_read(key, one.flags, one.value, now)
         if one.place == COLD:
             self._cold_bytes += len(one.value)
         if one.place == HOT:

@@ -67,7 +67,7 @@ class ChannelOffer:
 
 class PartService:
     """All that a shard does with parts. ``owner_of`` is for `Collector`, ``expected`` for
-    `Replicator`. ``hits`` counts the reads of large values that have found parts here."""
+    `Replicator`."""
 
     def __init__(
         self,
@@ -88,7 +88,12 @@ class PartService:
         self._room = Room(view, store, self._collector, outbox, settings.cold.capacity_bytes)
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, tuple[float, HeldPart, ColdMovePart]] = {}  # the oldest first
-        self._issued = self.hits = 0
+        self._issued = 0
+
+    @property
+    def hits(self) -> int:
+        """The reads of large values that have found parts here."""
+        return self._table.counts["hits"]
 
     def use_offer(self, offer: ChannelOffer) -> None:
         """Earlier tickets become void, because their holders' credentials may have been revoked."""
@@ -159,9 +164,8 @@ class PartService:
         ids = dict.fromkeys(part.id for part in parts if args.use and part in table.held)
         for value in map(table.values.__getitem__, ids):
             value.read_at = now
-            if args.use == Use.HIT:
-                table.note_hits(value, value.hits + 1)
-                self.hits += 1
+            if args.use == Use.HIT and not self._store.shares_files:
+                table.note_read(value, now)
                 self.replicator.recheck(value)
         states = bytes(map(self._files.state_of, parts))
         return Status.OK, PartStates(states, self._files.takes_parts), b""

@@ -25,8 +25,9 @@ from typing import Any
 from xxhash import xxh32_intdigest
 
 from tiercluster.large.part_files import file_bytes
-from tiercluster.large.parts import Part, bytes_of, read_part
+from tiercluster.large.parts import ID_BYTES, Part, bytes_of, read_part
 from tiercluster.node.tiers.cold import ColdTier
+from tiercluster.values.serialization import is_manifest
 
 ROW_BYTES = 1200  # of memory for a part and its value
 # A part counts as at least this share of a piece, so that the disk's size limits the table's.
@@ -180,6 +181,18 @@ class PartTable:
         """This key's entry was removed here. If it had a large value, that is checked next."""
         if id := self._newest.get(key):
             self.values.move_to_end(id, last=False)
+
+    def note_read(self, value: LargeValue, now: float) -> None:
+        """A client has begun to read the value here."""
+        value.read_at = now
+        self.counts["hits"] += 1
+        self.note_hits(value, value.hits + 1)
+
+    def note_entry_read(self, key: bytes, flags: int, data: bytes, now: float) -> None:
+        """`note_read` if this entry is the manifest of a value that is here."""
+        value = self.values.get(data[-ID_BYTES:]) if is_manifest(data, flags) else None
+        if value is not None and value.key == key:
+            self.note_read(value, now)
 
     def note_hits(self, value: LargeValue, hits: int) -> None:
         """The value has been read this often, here or elsewhere."""
