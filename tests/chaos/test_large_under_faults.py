@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import threading
 import time
 from collections import Counter
@@ -25,8 +24,9 @@ from typing import Any
 import numpy
 import pytest
 
-from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.cluster import wait_until
 from tests.harness.figures import report
+from tests.harness.heavy_cluster import STEP_S, HeavyCluster
 from tests.harness.lab.preload import Call, SickDisk
 from tests.harness.promise import FOREIGN, Oracle
 from tiercluster import Client
@@ -41,7 +41,7 @@ KEYS = list(SIZES_MB)
 OVERWRITTEN = KEYS[::-2]  # not all: an overwrite would hide a loss
 # An overwritten value stays for a few seconds, and nothing alive may be evicted.
 TIERS = {"hot": "64MiB", "warm": "64MiB", "cold": f"{2 * TOTAL_MB + 1000}MB"}
-STEP_S, HANG_S, PAUSE_S = 600.0, 20.0, 0.2
+HANG_S, PAUSE_S = 20.0, 0.2
 WORDS = MB // 8
 
 
@@ -111,7 +111,7 @@ class Traffic:
                 self.calls[f"{call.__name__}: {error}"] += 1
 
 
-class Site(ClusterUnderTest):
+class Site(HeavyCluster):
     """Three nodes with credentials, whose disks fail in their system calls."""
 
     def __init__(self, directory: Path) -> None:
@@ -121,21 +121,8 @@ class Site(ClusterUnderTest):
         assert self.cli("keygen", "--out", str(self.keys), *nodes).code == 0
 
     def environment(self, node: str) -> dict[str, str]:
-        (cold := self.data(node) / "cold").mkdir(exist_ok=True)
-        self.disks[node] = SickDisk(self.directory / f"disk-{node}", cold)
+        self.disks[node] = self.new_disk(node)
         return super().environment(node) | self.disks[node].env()
-
-    def wait_ready(self, *nodes: str) -> None:
-        for node in nodes:
-            self.processes[node].wait_ready(STEP_S)
-
-    def close(self) -> None:
-        super().close()
-        shutil.rmtree(self.directory / "data", ignore_errors=True)  # gigabytes; the logs stay
-
-    def wait(self, *arguments: str) -> None:
-        done = self.order(*arguments, "--wait", f"--timeout={STEP_S}")
-        assert done.code == 0, (arguments, done.err)
 
     def spoil_disk(self, node: str, error: int = 0, delay_s: float = 0.0) -> None:
         for call in Call:

@@ -6,7 +6,6 @@ TIERCLUSTER_PLANNED_MB=2000 ./dev pytest -m slow -s tests/chaos/test_planned_wor
 from __future__ import annotations
 
 import os
-import shutil
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
@@ -15,9 +14,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.harness.cluster import ClusterUnderTest
 from tests.harness.figures import report
-from tests.harness.lab.preload import SickDisk
+from tests.harness.heavy_cluster import HeavyCluster
 from tests.harness.promise import Verdict
 from tests.harness.stock import Stock
 
@@ -25,11 +23,10 @@ MB = 10**6
 FULL_MB = int(os.environ.get("TIERCLUSTER_PLANNED_MB", "500"))
 DEFAULT_MEMORY = {"hot": "64MiB", "warm": "64MiB", "cold": f"{5 * FULL_MB + 1000}MB"}
 TINY_MEMORY = {"hot": "2MiB", "warm": "2MiB", "cold": "1GB"}
-STEP_S = 600.0
 SAMPLE = 10  # one key in so many is read after each step: reading all would warm and repair them
 
 
-class Site(ClusterUnderTest):
+class Site(HeavyCluster):
     """``bytes_per_s``: the bandwidth of each node's disk; 0: that of the real one."""
 
     def __init__(self, directory: Path, sizes: Mapping[str, str], bytes_per_s: int) -> None:
@@ -39,25 +36,7 @@ class Site(ClusterUnderTest):
     def environment(self, node: str) -> dict[str, str]:
         if not self._bytes_per_s:
             return super().environment(node)
-        cold = self.data(node) / "cold"
-        cold.mkdir(exist_ok=True)
-        disk = SickDisk(self.directory / f"disk-{node}", cold, bytes_per_s=self._bytes_per_s)
-        return super().environment(node) | disk.env()
-
-    def wait_ready(self, *nodes: str) -> None:
-        for node in nodes:
-            self.processes[node].wait_ready(STEP_S)
-
-    def close(self) -> None:
-        super().close()
-        shutil.rmtree(self.directory / "data", ignore_errors=True)  # gigabytes; the logs stay
-
-    def run(self, *arguments: str) -> None:
-        done = self.order(*arguments)
-        assert done.code == 0, (arguments, done.err)
-
-    def wait(self, *arguments: str) -> None:
-        self.run(*arguments, "--wait", f"--timeout={STEP_S}")
+        return super().environment(node) | self.new_disk(node, self._bytes_per_s).env()
 
 
 def restart(site: Site, node: str) -> None:

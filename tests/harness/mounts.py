@@ -11,6 +11,9 @@ import fcntl
 import os
 import struct
 import subprocess
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import cache
 from glob import glob
 from pathlib import Path
@@ -96,3 +99,11 @@ def _target(link: str) -> str:
 
 def _run(*command: str) -> None:
     subprocess.run(command, check=True, capture_output=True)
+
+
+@contextmanager
+def new_place() -> Iterator[Path]:
+    """A directory that all users may enter. Its removal ends a node that a test has left."""
+    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
+        os.chmod(name, 0o755)
+        yield Path(name).resolve()

@@ -9,11 +9,13 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from tests.harness.cluster import ClusterUnderTest
+from tests.harness.mounts import new_place
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 
@@ -76,3 +78,10 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ClusterUnderTe
     with ClusterUnderTest(tmp_path_factory.mktemp("cluster")) as cluster:
         cluster.wait_until_stable()
         yield cluster
+
+
+@pytest.fixture(scope="module")
+def home() -> Iterator[Path]:
+    """The directory of a local node, for the tests of one file."""
+    with new_place() as path:
+        yield path

@@ -14,27 +14,17 @@ from unittest.mock import patch
 import pytest
 
 from tiercluster import Client, async_local
-from tiercluster.cluster.local_directory import PARTS, LocalDirectory
 from tiercluster.large import upload
 from tiercluster.large.channels import Channel
 from tiercluster.large.part_files import PartFile
 
-from .test_local import local, new_place, slow, wait_until
+from .test_local import local, slow, wait_until
+from .test_local_files import files
 
 VALUE = b"v" * 9 * 2**20
 WAIT_S = 30.0
 
 pytestmark = slow
-
-
-def files(home: Path) -> set[Path]:
-    return set((LocalDirectory(home).path / PARTS).glob("*.part"))
-
-
-@pytest.fixture(scope="module")
-def home() -> Iterator[Path]:
-    with new_place() as path:
-        yield path
 
 
 @pytest.fixture(scope="module")

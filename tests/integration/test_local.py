@@ -12,7 +12,6 @@ import shutil
 import signal
 import subprocess
 import sys
-import tempfile
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -24,7 +23,7 @@ from typing import Any
 import pytest
 
 import tiercluster
-from tests.harness.mounts import Ext4Disk
+from tests.harness.mounts import Ext4Disk, new_place
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.cli.main import cli
@@ -79,14 +78,6 @@ def wait_until(condition: Callable[[], object]) -> None:
 def end_node(place: Path, number: int = signal.SIGKILL) -> None:
     os.kill(told(place)["pid"], number)
     wait_until(lambda: not is_running(place))
-
-
-@contextmanager
-def new_place() -> Iterator[Path]:
-    """A directory that all users may enter. Its removal ends a node that a test has left."""
-    with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as name:
-        os.chmod(name, 0o755)
-        yield Path(name).resolve()
 
 
 @pytest.fixture

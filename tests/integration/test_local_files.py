@@ -20,7 +20,7 @@ from tiercluster.errors import ValueTooLarge
 from tiercluster.large import transfer
 from tiercluster.tiermap import TierRecord
 
-from .test_local import end_node, local, new_place, program, said, slow, starts, wait_until
+from .test_local import end_node, local, program, said, slow, starts, wait_until
 
 MIB = 2**20
 
@@ -46,13 +46,7 @@ def file_under(value: Any) -> Path:
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    with new_place() as path:
-        yield path
-
-
-@pytest.fixture(scope="module")
-def home() -> Iterator[Path]:
-    with new_place() as path:
+    with mounts.new_place() as path:
         yield path
 
 

@@ -75,11 +75,10 @@ class Channel:
         self.send(MAGIC + ticket.number)
         if ticket.fingerprint:
             # Not earlier: `ssl` is slow to import, and gevent must be able to patch it first.
-            from tiercluster.cluster.net.tls import client_context, fingerprint_of  # noqa: PLC0415
+            from tiercluster.cluster.net.tls import check_pinned, client_context  # noqa: PLC0415
 
             self._socket = secure = client_context().wrap_socket(self._socket)
-            if fingerprint_of(secure.getpeercert(binary_form=True) or b"") != ticket.fingerprint:
-                raise ConnectionAbortedError("not the certificate that was announced")
+            check_pinned(secure, ticket.fingerprint)
         self.send(ticket.secret)
         self.expect()
         self._socket.settimeout(idle_s)

@@ -18,7 +18,9 @@ _HEAD = Struct(f">H{NUMBER_BYTES}s{SECRET_BYTES}s")
 
 
 class Ticket(NamedTuple):
-    """``port``: the member's direct port. ``fingerprint``: the SHA-256 of its certificate; empty
+    """The permission to open one channel.
+
+    ``port``: the member's direct port. ``fingerprint``: the SHA-256 of its certificate; empty
     for plain TCP."""
 
     port: int

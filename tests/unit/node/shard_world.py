@@ -39,6 +39,7 @@ from tiercluster.node.effects import (
     InnerEffect,
     LateAnswer,
     Origin,
+    Release,
     ToCold,
     ToControl,
     ToPeer,
@@ -212,7 +213,9 @@ class World:
                 self.shard.tick(self.now)
             for effect in effects:
                 match effect:
-                    case LateAnswer(origin, status, fields, body):
+                    case LateAnswer(origin, status, fields, body) | Release(
+                        origin, (status, fields, body), True
+                    ):
                         assert origin.rid not in self.answers
                         self.answers[origin.rid] = status, fields, body
                     case ToCold(command):

@@ -31,6 +31,13 @@ def fingerprint_of(certificate: bytes) -> bytes:
     return hashlib.sha256(certificate).digest()
 
 
+def check_pinned(tls: ssl.SSLObject | ssl.SSLSocket, fingerprint: bytes) -> None:
+    """OSError unless the peer has shown the certificate with this fingerprint. The handshake has
+    proved that it holds the certificate's key, also with CERT_NONE."""
+    if fingerprint_of(tls.getpeercert(binary_form=True) or b"") != fingerprint:
+        raise ConnectionAbortedError("not the certificate that was announced")
+
+
 class TlsStream(Stream):
     """The side that accepts; `receive` does its part of the handshake. After any call OpenSSL holds
     nothing that could be read, so it is enough to poll the socket."""
@@ -140,9 +147,7 @@ class PinnedStream(TlsStream):
             return False
         if self._tls.version() is None and not self._shake_hands():
             return False
-        # The handshake has proved that the peer holds this certificate's key, also with CERT_NONE.
-        if fingerprint_of(self._tls.getpeercert(binary_form=True) or b"") != self._fingerprint:
-            raise ConnectionAbortedError("not the certificate that was announced")
+        check_pinned(self._tls, self._fingerprint)
         return True
 
     def _shake_hands(self) -> bool:
@@ -171,7 +176,7 @@ def restrict(context: ssl.SSLContext) -> ssl.SSLContext:
 
 @cache
 def client_context() -> ssl.SSLContext:
-    """It accepts any certificate: the caller must compare the fingerprint."""
+    """It accepts any certificate: the caller must use `check_pinned`."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     return restrict(context)

@@ -59,7 +59,9 @@ _HUNG = Failure(FailureKind.TIMEOUT, f"a read or write of a part has taken over 
 
 
 class PartWorkers:
-    """For the main thread. ``send`` takes the answers, from any thread."""
+    """Hands the commands about parts to their threads.
+
+    For the main thread. ``send`` takes the answers, from any thread."""
 
     def __init__(self, directory: str, send: Callable[[ColdAnswer], None]) -> None:
         self.directory, self.send = directory, send

@@ -50,7 +50,8 @@ Entry = tuple[int, bytes] | None  # flags and value; None: it is gone
 
 
 class Collector:
-    """``owner_of``: the owner of a slot, "" if there is none."""
+    """Checks this node's values in rounds: routinely, and at once when room is needed.
+    ``owner_of``: the owner of a slot, "" if there is none."""
 
     def __init__(
         self,
@@ -87,23 +88,23 @@ class Collector:
 
     def _hurried_round(self, began: float) -> Steps[None]:
         before = self._table.counts["large_values_collected"]
-        yield from self._check(self._next_values(ROUND_VALUES))
+        yield from self._check(self._next_values())
         if self._table.counts["large_values_collected"] == before:
             self._clean_since = began
 
     def _routine_round(self) -> Steps[None]:
-        alive = yield from self._check(self._next_values(ROUND_VALUES))
+        alive = yield from self._check(self._next_values())
         samples = [part for value, manifest in alive.items() for part in _samples(value, manifest)]
         for value in alive:
             self._replicator.recheck(value)
         yield from self._look_for(samples)
 
-    def _next_values(self, count: int) -> list[LargeValue]:
+    def _next_values(self) -> list[LargeValue]:
         """The newest values, those that they overwrite, and those that have waited longest."""
         table = self._table
-        new = list(islice(reversed(table.unfinished), count))
+        new = list(islice(reversed(table.unfinished), ROUND_VALUES))
         overwritten = filter(None, [table.values.get(value.previous) for value in new])
-        values = dict.fromkeys((*new, *overwritten, *islice(table.values.values(), count)))
+        values = dict.fromkeys((*new, *overwritten, *islice(table.values.values(), ROUND_VALUES)))
         for value in values:
             table.values.move_to_end(value.id)
         return [value for value in values if value not in table.ended]

@@ -37,7 +37,9 @@ ABANDONED_S = 10.0  # without a write; then the reservation of a part ends
 
 
 class PartFiles:
-    """``is_starting``: whether it is still open what the disk holds. ``moving``: the transfers
+    """Keeps the table of parts and the files on the disk in step.
+
+    ``is_starting``: whether it is still open what the disk holds. ``moving``: the transfers
     under way. ``are_shared``: clients write and map the files themselves."""
 
     def __init__(

@@ -15,7 +15,7 @@ values. The last copy of a part is worth as much as a new write.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
 
@@ -31,7 +31,6 @@ from tiercluster.cluster.protocol.messages import (
     Use,
     Via,
 )
-from tiercluster.cluster.protocol.routing import ring_of, serving_nodes
 from tiercluster.large.parts import Part, bytes_of
 from tiercluster.large.placement import Placement, slot_of_part, takes_parts
 from tiercluster.large.tickets import Detours
@@ -50,11 +49,13 @@ WRITER_S = 0.5  # after a part has come: its writer is probably sending the othe
 NEW_S = 2.0  # after which a part that is still unverified is reported
 MAX_SENT_HITS = 2**31 - 1
 
+UsualHolders = Callable[[float], Sequence[tuple[str, ...]]]
 States = dict[tuple[str, Part], int]  # by member and part; no key: not known
 
 
 class Replicator:
-    """``expected``: gives the members that are expected back from a planned restart."""
+    """Looks for the other copies of this node's parts, in rounds, and sends those that are missing.
+    ``usual_holders``: see `TemporaryReplicas`."""
 
     def __init__(
         self,
@@ -62,10 +63,10 @@ class Replicator:
         table: PartTable,
         files: PartFiles,
         peers: PeerRequests,
-        expected: Callable[[float], set[str]],
+        usual_holders: UsualHolders,
     ) -> None:
         self._view, self._table, self._files, self._peers = view, table, files, peers
-        self._expected = expected
+        self._usual_holders = usual_holders
         self._task, self._round_at = Task(), 0.0
         self._copiers = [Task() for _ in range(MAX_COPIES)]
         self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
@@ -263,11 +264,8 @@ class Replicator:
 
     def _is_put_off(self, node: str, part: Part) -> bool:
         """Whether the member holds the part's slot only until another is back from a restart."""
-        tier_map, expected = self._view.map, self._expected(self._task.now)
-        if not expected or tier_map.old_ring:
-            return False
-        usual = ring_of(tier_map).best(serving_nodes(tier_map) | expected, tier_map.copies)
-        return node not in usual[slot_of_part(part)]
+        usual = self._usual_holders(self._task.now)
+        return bool(usual) and node not in usual[slot_of_part(part)]
 
     # --- copying ----------------------------------------------------------------------------------
 

@@ -34,7 +34,8 @@ HUGE_SHARE = WORTH_FACTOR = 8
 
 
 class Room:
-    """``full_bytes``: the configured size of the disk tier."""
+    """Decides whether a part fits, and evicts for it.
+    ``full_bytes``: the configured size of the disk tier."""
 
     def __init__(
         self,

@@ -33,7 +33,7 @@ from tiercluster.errors import SerializationError
 from tiercluster.large.parts import PART_PIECES, Part, bytes_of, read_part
 from tiercluster.large.tickets import NUMBER_BYTES, Ticket
 from tiercluster.node.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
-from tiercluster.node.effects import Answer, Origin, Outbox
+from tiercluster.node.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.map_view import MapView
 from tiercluster.node.peer_requests import PeerRequests
@@ -41,7 +41,7 @@ from tiercluster.node.settings import NodeSettings
 
 from .collector import Collector
 from .files import PartFiles
-from .replicator import WRITER_S, Replicator
+from .replicator import WRITER_S, Replicator, UsualHolders
 from .room import Room
 from .table import HeldPart
 
@@ -66,7 +66,7 @@ class ChannelOffer:
 
 
 class PartService:
-    """All that a shard does with parts. ``owner_of`` is for `Collector`, ``expected`` for
+    """All that a shard does with parts. ``owner_of`` is for `Collector`, ``usual_holders`` for
     `Replicator`."""
 
     def __init__(
@@ -78,11 +78,11 @@ class PartService:
         peers: PeerRequests,
         outbox: Outbox,
         owner_of: Callable[[int], str],
-        expected: Callable[[float], set[str]],
+        usual_holders: UsualHolders,
     ) -> None:
         self._settings, self._store, self._files, self._outbox = settings, store, files, outbox
         self._table = table = store.parts
-        self.replicator = Replicator(view, table, files, peers, expected)
+        self.replicator = Replicator(view, table, files, peers, usual_holders)
         table.on_removal = self.replicator.forget
         self._collector = Collector(table, files, self.replicator, peers, owner_of)
         self._room = Room(view, store, self._collector, outbox, settings.cold.capacity_bytes)
@@ -143,7 +143,7 @@ class PartService:
     def handle(
         self, args: FindParts | MovePart | DropValues, body: bytes, origin: Origin, now: float
     ) -> Answer | None:
-        """None if a `LateAnswer` will follow."""
+        """None if the answer will follow."""
         try:
             match args:
                 case FindParts():
@@ -228,7 +228,7 @@ class PartService:
         def created(outcome: ColdPartDone | None, now: float) -> None:
             failed = _moved(PartState.FAILED)
             if answer := self._transfer(args, held, body, origin, now) if outcome else failed:
-                self._outbox.answer(origin, answer)
+                self._answer_late(origin, answer)
 
         self._files.create(held, created, now)
         return None
@@ -241,9 +241,7 @@ class PartService:
             return _moved(PartState.STORED if is_done else PartState.READY, held, data)
 
         def moved(outcome: ColdPartDone | None, now: float) -> None:
-            self._outbox.answer(
-                origin, answer(outcome.data) if outcome else _moved(PartState.FAILED)
-            )
+            self._answer_late(origin, answer(outcome.data) if outcome else _moved(PartState.FAILED))
 
         if args.is_write:
             held.written_at = now
@@ -258,6 +256,10 @@ class PartService:
         if args.via == Via.CHANNEL:
             return Status.OK, PartMoved(PartState.READY, 0, self._ticket(held, order, now)), b""
         return None if self._files.move(held, order, moved, now) else _moved(PartState.FAILED)
+
+    def _answer_late(self, origin: Origin, answer: Answer) -> None:
+        """It concerns no key, so it waits for no replica, and holds whoever owns a slot by now."""
+        self._outbox.append(Release(origin, answer, True))
 
     # --- channels ---------------------------------------------------------------------------------
 

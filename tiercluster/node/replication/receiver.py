@@ -40,7 +40,7 @@ from tiercluster.cluster.protocol.messages import (
     Stored,
     Transacted,
 )
-from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, slots_of
+from tiercluster.cluster.protocol.routing import SLOTS, holders, ring_of, serving_nodes, slots_of
 from tiercluster.node.changes import (
     BY_KEY,
     NO_IDEMPOTENCY_KEY,
@@ -477,17 +477,21 @@ class TemporaryReplicas:
             if m.id in self._stopped_at and _is_expected(m, now - self._stopped_at[m.id])
         }
 
+    def usual_holders(self, tier_map: TierMap, now: float) -> Sequence[tuple[str, ...]]:
+        """The holders of each slot once those members are back; empty if nothing waits for that."""
+        if tier_map.old_ring or not (expected := self.expected(tier_map, now)):
+            return ()
+        return ring_of(tier_map).best(serving_nodes(tier_map) | expected, tier_map.copies)
+
     def slots(self, tier_map: TierMap, leaving: set[str], now: float) -> set[int]:
         """The slots whose backfill is postponed now. ``leaving``: the members that wait to hand
         over their slots, which they can do only when the others are fully synced."""
-        expected = self.expected(tier_map, now)
-        if not expected or tier_map.old_ring:
+        if not (usual := self.usual_holders(tier_map, now)):
             return set()
         serving = {m.id for m in tier_map.serving}
         is_awaited = not serving.isdisjoint(leaving) or any(map(_is_draining, tier_map.serving))
         if is_awaited or self._node not in serving:
             return set()
-        usual = ring_of(tier_map).best(serving | expected, tier_map.copies)
         return {slot for slot in self._held if self._node not in usual[slot]}
 
 

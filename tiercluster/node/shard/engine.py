@@ -158,7 +158,7 @@ class ShardEngine:
             peers,
             outbox,
             self.replica_state.owner_of,
-            lambda now: self.receiver.temporary_replicas.expected(view.map, now),
+            lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
         )
         self.probes = Probes(
             store, queue, recovery, settings, outbox, self.startup.found_empty, parts.shrink

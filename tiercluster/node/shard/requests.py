@@ -308,9 +308,7 @@ class Requests:
                 # 2. The slot moves, before the next owner has confirmed the write. The stream
                 #    forgets the change, so nothing would hold the answer back.
                 # 3. The client would hear that its write is done, and read the older value there.
-                if origin.kind is Kind.MOVE_PART:  # it concerns no key
-                    self._replies.send(origin, status, fields, body, now)
-                elif status is Status.OK and self._has_moved(origin):
+                if status is Status.OK and self._has_moved(origin):
                     self._refuse_moved(origin, answer_for_all(fields, origin.done), now)
                 else:
                     self._answer(origin, (status, fields, body), now)
