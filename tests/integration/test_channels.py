@@ -23,7 +23,7 @@ from tests.harness.process import WAIT_TIMEOUT_S, python_output
 from tiercluster import AsyncClient, Client
 from tiercluster.large import channels, transfer
 from tiercluster.large.channels import Channel, NotOpened, connect
-from tiercluster.large.tickets import MAGIC, Ticket, read_ticket
+from tiercluster.large.tickets import MAGIC, ChannelTicket, read_ticket
 from tiercluster.node.cold_messages import MAX_TRANSFERS
 from tiercluster.node.parts.service import TICKET_S
 
@@ -101,14 +101,14 @@ def cache(site: Site, namespace: str, monkeypatch: pytest.MonkeyPatch) -> Iterat
         client.clear()
 
 
-def unused_ticket(cache: Client) -> tuple[str, Ticket]:
+def unused_ticket(cache: Client) -> tuple[str, ChannelTicket]:
     """The address and the ticket with which a read was about to begin."""
     with patch.object(transfer, "connect", Mock(side_effect=EOFError)) as held, suppress(EOFError):
         cache.get("k")
     return held.call_args.args[:2]
 
 
-def opens(address: str, ticket: Ticket) -> bool:
+def opens(address: str, ticket: ChannelTicket) -> bool:
     with suppress(NotOpened), connect(address, ticket, WAIT_TIMEOUT_S):
         return True
     return False

@@ -11,7 +11,7 @@ from collections.abc import Callable, Generator
 from typing import Any, TypeVar, cast
 
 from tiercluster.large.channels import MAX_OPENING_S, Channel, NotOpened
-from tiercluster.large.tickets import MAGIC, Ticket
+from tiercluster.large.tickets import MAGIC, ChannelTicket
 from tiercluster.large.transfer import Job
 
 from .loop import Loop
@@ -71,7 +71,7 @@ class End:
 
 
 def connect(
-    network: Network, host: Host, address: str, ticket: Ticket, idle_s: float
+    network: Network, host: Host, address: str, ticket: ChannelTicket, idle_s: float
 ) -> Thread[End]:
     """The caller's end of an open channel, or `NotOpened`."""
     server: Any = network.servers[address]

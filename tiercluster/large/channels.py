@@ -1,6 +1,6 @@
 """A channel: a TCP connection that carries the bytes of one transfer to or from a disk process.
 
-    caller --MovePart over ZeroMQ--> shard    decides, and answers with a `Ticket`
+    caller --MovePart over ZeroMQ--> shard    decides, and answers with a `ChannelTicket`
     caller --MAGIC, number--> direct port     the shard passes the socket to its cold process
     caller <--TLS, if the node has keys-->    the caller checks the certificate's fingerprint
     caller --secret-->  <--MAGIC--            the channel is open
@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from tiercluster.common.addresses import split
 
-from .tickets import MAGIC, Ticket
+from .tickets import MAGIC, ChannelTicket
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -69,7 +69,7 @@ class Channel:
         self.expect(secret)
         self.send(MAGIC)
 
-    def present(self, ticket: Ticket, idle_s: float) -> None:
+    def present(self, ticket: ChannelTicket, idle_s: float) -> None:
         """Open the caller's end."""
         self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.send(MAGIC + ticket.number)
@@ -95,7 +95,7 @@ class Channel:
 
 
 @contextmanager
-def connect(address: str, ticket: Ticket, idle_s: float) -> Iterator[Channel]:
+def connect(address: str, ticket: ChannelTicket, idle_s: float) -> Iterator[Channel]:
     """A channel to the member with this client address, or `NotOpened`."""
     channel = None
     try:

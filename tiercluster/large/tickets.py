@@ -17,7 +17,7 @@ MAX_DETOURS = 4096
 _HEAD = Struct(f">H{NUMBER_BYTES}s{SECRET_BYTES}s")
 
 
-class Ticket(NamedTuple):
+class ChannelTicket(NamedTuple):
     """The permission to open one channel.
 
     ``port``: the member's direct port. ``fingerprint``: the SHA-256 of its certificate; empty
@@ -32,11 +32,11 @@ class Ticket(NamedTuple):
         return _HEAD.pack(*self[:-1]) + self.fingerprint
 
 
-def read_ticket(data: bytes) -> Ticket:
+def read_ticket(data: bytes) -> ChannelTicket:
     """ProtocolError if the bytes are not a ticket."""
     if len(data) < _HEAD.size:
         raise ProtocolError("the ticket for a transfer is cut off")
-    return Ticket._make((*_HEAD.unpack_from(data), data[_HEAD.size :]))
+    return ChannelTicket._make((*_HEAD.unpack_from(data), data[_HEAD.size :]))
 
 
 class Detours:

@@ -34,8 +34,7 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session import operations
-from tiercluster.cluster.session.operations import MapOp, NodeOp, check
+from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check
 from tiercluster.cluster.session.steps import FileWork, Just, Pause, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
@@ -44,7 +43,7 @@ from .channels import Channel, NotOpened, connect
 from .part_files import PartFile
 from .parts import Manifest, Part
 from .placement import Placement
-from .tickets import Detours, Ticket, read_ticket
+from .tickets import ChannelTicket, Detours, read_ticket
 
 if TYPE_CHECKING:
     from tiercluster.cluster.local_directory import LocalDirectory
@@ -79,10 +78,10 @@ class PartOp(NodeOp):
         super().__init__(kind, node, fields)
         self.body, self.map_version = body, 0
 
-    def build_request(self, part: operations.Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return self.fields, self.body
 
-    def read_reply(self, part: operations.Part, reply: Reply) -> operations.Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         self.body, self.map_version = reply.body, reply.map_version
         return super().read_reply(part, reply)
 
@@ -93,7 +92,7 @@ class Job:
 
     node: str
     address: str
-    ticket: Ticket
+    ticket: ChannelTicket
     idle_s: float
     work: Callable[[Channel], None]
     error: BaseException | None = None

@@ -123,7 +123,7 @@ class ColdMovePart:
 
     Attributes:
         data: The one piece to write, if there is no channel. One that is read is in the answer.
-        ticket: That of the channel (`Ticket.pack`), if there is one.
+        ticket: That of the channel (`ChannelTicket.pack`), if there is one.
         to: The address of the member to which to open the channel.
         descriptor: Otherwise its socket, in the shard; a copy travels beside the command.
         identity: With that, the certificate and key for TLS.

@@ -41,7 +41,7 @@ from tiercluster.errors import (
 )
 from tiercluster.tiermap import Member, NodeState, Tier
 
-from .operations import MapOp, Operation, Part
+from .operations import KeyIndices, MapOp, Operation
 
 MAX_SHED = 3  # SHED answers to one part of a call, after which the call fails
 MAX_UNKNOWN = 2  # UNKNOWN_OUTCOME answers of one node to one part of a SET, after which it fails
@@ -89,7 +89,7 @@ class Attempt:
         began: float,
         deadline: float,
         jitter: Callable[[], float],
-        parts: Iterable[Part] | None = None,
+        parts: Iterable[KeyIndices] | None = None,
         budget: RetryBudget | None = None,
         calls: int = 0,
     ) -> None:
@@ -128,7 +128,7 @@ class Attempt:
 
     # --- what was sent before the attempt began ---------------------------------------------------
 
-    def resume(self, part: Part, member: Member | None, sent: Sent, now: float) -> Subcall:
+    def resume(self, part: KeyIndices, member: Member | None, sent: Sent, now: float) -> Subcall:
         """Add a part that is waiting for its reply. ``member``: its node's record in the map."""
         subcall = Subcall(part)
         self.subcalls.append(subcall)
@@ -340,7 +340,7 @@ class Attempt:
                 assert_never(status)
 
     def _complete(self, subcall: Subcall, reply: Reply) -> None:
-        left: Part = ()
+        left: KeyIndices = ()
         try:
             left = self.operation.read_reply(subcall.part, reply)
         except ProtocolError as error:
@@ -448,7 +448,7 @@ class Subcall:
         "unknown_at",
     )
 
-    def __init__(self, part: Part) -> None:
+    def __init__(self, part: KeyIndices) -> None:
         self.part = part
         # The request under way: see `Sent`.
         self.node: str | None = None  # None: there is none, the part is waiting
@@ -472,7 +472,7 @@ class Subcall:
         self.reason = ""  # why the last one was not applied
         self.not_before = 0.0
 
-    def piece(self, part: Part) -> Subcall:
+    def piece(self, part: KeyIndices) -> Subcall:
         """Some of the keys of a waiting subcall, with what is known of its earlier requests."""
         piece = Subcall(part)
         piece._doubt, piece.prior, piece.began = self._doubt, self.prior, self.began

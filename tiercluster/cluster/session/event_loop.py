@@ -28,7 +28,7 @@ from tiercluster.common.threads import fork_lock, process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 
 from .attempt import Attempt
-from .operations import GetOp, Operation, Part, check, cut
+from .operations import GetOp, KeyIndices, Operation, check, cut
 from .session import MAX_SESSIONS, Counts, Pool, Session, SharedCall, SharedSession
 
 MIN_S = 0.002  # with less time left, a merged read is not retried alone
@@ -408,10 +408,10 @@ class MergedRead(Operation):
         self.answered = [False] * len(reads)
         self.calls = 0
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return Get(tuple([self.keys[i] for i in part]), at_once=True), b""
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
         assert isinstance(fields, Values)
         check(len(fields.sizes) == len(fields.flags) == len(part), "sizes of values")

@@ -48,7 +48,7 @@ from tiercluster.values.sections import Buffer
 from tiercluster.values.serialization import ValueCodec
 
 T = TypeVar("T")
-Part = tuple[int, ...]  # indices of keys
+KeyIndices = tuple[int, ...]  # into the keys of an operation
 _CAS = Mode.CAS
 
 
@@ -91,10 +91,10 @@ class Operation:
         """Whether it stores without a condition: applied again, it might undo a newer write."""
         return self.kind is Kind.STORE and self.is_repeatable
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         raise NotImplementedError
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         """Read the answer and return the keys that must be asked for again. ProtocolError if it
         does not answer this part."""
         raise NotImplementedError
@@ -111,7 +111,7 @@ class Operation:
         """Whether all keys, and so any part of them, fit in one message."""
         return len(self.keys) <= MAX_REQUEST_KEYS and self.total_size() <= MAX_VALUE_BYTES
 
-    def split(self, part: Part) -> Iterator[Part]:
+    def split(self, part: KeyIndices) -> Iterator[KeyIndices]:
         """Split a part into pieces that each fit in one message."""
         if self.total_size() <= MAX_VALUE_BYTES:  # only the number of keys matters
             for at in range(0, len(part), MAX_REQUEST_KEYS):
@@ -192,10 +192,10 @@ class GetOp(Operation):
         misses = 0 if all(self.datas) else self.datas.count(None)
         return len(self.datas) - misses, misses
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return Get(picked(self.keys, part), self.meta), b""
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
         assert type(fields) is Values
         if len(self.keys) == len(fields.flags) == 1 and not self.meta:
@@ -249,10 +249,10 @@ class WatchOp(GetOp):
         self.ticket = ticket
         self.kept: list[Kept] = []
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return WatchGet(picked(self.keys, part), self.watcher), b""
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
         assert isinstance(fields, Watched)
         columns = zip(part, fields.versions, fields.ttls, strict=False)
@@ -299,7 +299,7 @@ class StoreOp(Operation):
     def total_size(self) -> int:
         return sum(map(len, self.datas))
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         keys, datas, flags = tuple(self.keys), self.datas, self.flags
         if len(part) != len(keys):
             keys, datas = picked(keys, part), picked(datas, part)
@@ -310,7 +310,7 @@ class StoreOp(Operation):
         fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at, self.is_costly)
         return fields, datas[0] if len(datas) == 1 else b"".join(datas)
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Stored)
         versions = reply.fields.versions
         check(len(versions) == len(part), "versions stored")
@@ -355,14 +355,14 @@ class LockOp(Operation):
     def is_set(self) -> bool:
         return False
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         self.sends += 1
         keys, claims = picked(self.keys, part), picked(self.claims, part)
         sizes, ttls = tuple(map(len, claims)), picked(self.ttls, part)
         expected = (self.expected,) if self.mode is _CAS else ()
         return Store(self.mode, keys, sizes, bytes(len(part)), ttls, expected), b"".join(claims)
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Stored)
         check(len(reply.fields.versions) == len(part), "versions of locks")
         for i, version in zip(part, reply.fields.versions, strict=True):
@@ -375,7 +375,7 @@ class _FlagsOp(Operation):
         self.keys = keys
         self.found = [False] * len(keys)
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Flags)
         check(len(reply.fields.found) == len(part), "flags")
         for i, found in zip(part, reply.fields.found, strict=True):
@@ -390,7 +390,7 @@ class DeleteOp(_FlagsOp):
         super().__init__(keys)
         self.version = version
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return Delete(picked(self.keys, part), self.version), b""
 
 
@@ -404,7 +404,7 @@ class TouchOp(_FlagsOp):
         super().__init__(keys)
         self.ttl = ttl
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         ttls = picked(self.ttls, part) if self.ttls else ()
         return Touch(picked(self.keys, part), self.ttl, ttls, type(self.ttl) is UnixTime), b""
 
@@ -420,10 +420,10 @@ class IncrOp(Operation):
         self.fields = fields
         self.counter: Counter | None = None
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return self.fields, b""
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Counter)
         self.counter = reply.fields
         return ()
@@ -445,10 +445,10 @@ class PeekOp(Operation):
         """Make a miss of what was found."""
         self.versions[index], self.ttls[index], self.flags[index] = 0, None, 0
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return Peek(picked(self.keys, part), self.is_at), b""
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         fields = reply.fields
         assert isinstance(fields, Peeked)
         columns = fields.versions, fields.ttls, fields.flags
@@ -468,10 +468,10 @@ class NodeOp(Operation):
         self.fields = fields
         self.result: Result | None = None
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return self.fields, b""
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         self.result = reply.fields
         return ()
 
@@ -505,7 +505,7 @@ class DeletePrefixOp(NodeOp):
         return self.result
 
 
-def picked(items: Sequence[T], part: Part) -> tuple[T, ...]:
+def picked(items: Sequence[T], part: KeyIndices) -> tuple[T, ...]:
     """The items of a part. Parts are in order, so one of full length is all of them."""
     return tuple(items if len(part) == len(items) else map(items.__getitem__, part))
 

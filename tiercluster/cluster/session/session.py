@@ -49,7 +49,7 @@ from tiercluster.errors import DeadlineExceeded, ProtocolError, TierclusterError
 
 from .attempt import Attempt, RetryBudget, Sent, Subcall
 from .members import ANYBODY, HURRIED_RENEW_S, PROBE_S, RENEW_S, Members, Outages
-from .operations import MapOp, Operation, Part
+from .operations import KeyIndices, MapOp, Operation
 
 MAX_SESSIONS = 10  # of a pool; each takes five file descriptors for each node
 CHORES_S = 0.05  # between checks of all connections while the fast path succeeds
@@ -58,7 +58,7 @@ IDLE_S = 5.0  # without a call: the thread of the shared session ends, and close
 LATE_S = 1.0  # after its deadline a caller stops waiting for that thread
 # Time to allow for each owner, so that the fast path can be left before the deadline.
 _MIN_TIME_S = 2 * QUICK_WAIT_MS / 1000
-_ONE: Part = (0,)
+_ONE: KeyIndices = (0,)
 
 
 class Pool:
@@ -364,7 +364,7 @@ class Session:
     def _encode(
         self,
         operation: Operation,
-        part: Part,
+        part: KeyIndices,
         rid: int,
         stamp: int,
         is_retry: bool = False,
@@ -412,7 +412,11 @@ class Session:
         return attempt
 
     def _new_attempt(
-        self, operation: Operation, began: float, deadline: float, parts: list[Part] | None = None
+        self,
+        operation: Operation,
+        began: float,
+        deadline: float,
+        parts: list[KeyIndices] | None = None,
     ) -> Attempt:
         return Attempt(
             operation, began, deadline, random.random, parts, self._budget, self.counts.calls
@@ -679,7 +683,7 @@ def _give_up(attempt: Attempt, error: TierclusterError) -> None:
 
 def _parts_by_link(
     operation: Operation, router: Router, links: Mapping[str, Link]
-) -> Sequence[tuple[Link, Part]]:
+) -> Sequence[tuple[Link, KeyIndices]]:
     """The part of each owner with the connection to it. Empty if the fast path cannot be tried: a
     connection is missing, or the keys do not fit in one message."""
     keys = operation.keys
@@ -708,7 +712,7 @@ class _InFlight:
 
     way: Direct | Link
     link: Link
-    part: Part
+    part: KeyIndices
     rid: int
     link_epoch: int
     stamp: int
@@ -720,7 +724,7 @@ class _Detour(NamedTuple):
 
     reply: Reply | None = None
     invalid: str = ""
-    left: Part = ()
+    left: KeyIndices = ()
 
 
 @dataclass(slots=True)

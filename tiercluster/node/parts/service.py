@@ -31,7 +31,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.errors import SerializationError
 from tiercluster.large.parts import PART_PIECES, Part, bytes_of, read_part
-from tiercluster.large.tickets import NUMBER_BYTES, Ticket
+from tiercluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.node.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
 from tiercluster.node.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.entries.store import EntryStore
@@ -274,7 +274,9 @@ class PartService:
         if not offer.port:
             return b""
         drawn = hmac.digest(offer.secret, b"%d" % self._issued, "sha256")
-        ticket = Ticket(offer.port, drawn[:NUMBER_BYTES], drawn[NUMBER_BYTES:], offer.fingerprint)
+        ticket = ChannelTicket(
+            offer.port, drawn[:NUMBER_BYTES], drawn[NUMBER_BYTES:], offer.fingerprint
+        )
         order = replace(order, ticket=ticket.pack(), identity=offer.identity)
         self._tickets[ticket.number] = now + TICKET_S, held, order
         return order.ticket

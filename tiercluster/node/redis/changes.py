@@ -24,7 +24,7 @@ from tiercluster.cluster.protocol.messages import (
     WireError,
 )
 from tiercluster.cluster.protocol.routing import slots_of
-from tiercluster.cluster.session.operations import Operation, Part, check
+from tiercluster.cluster.session.operations import KeyIndices, Operation, check
 from tiercluster.errors import ProtocolError
 
 from .resp import Answer, CommandError, Encoded, Request
@@ -146,10 +146,10 @@ class TransactOp(Operation):
     def total_size(self) -> int:
         return len(self._body)
 
-    def build_request(self, part: Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return self._fields, self._body
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         assert isinstance(reply.fields, Transacted)
         self.result = reply.fields
         if not (self.result.error or self.result.is_aborted):

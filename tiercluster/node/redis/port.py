@@ -33,7 +33,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.operations import Operation, Part
+from tiercluster.cluster.session.operations import KeyIndices, Operation
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.node.backpressure import TimeSlice
@@ -51,7 +51,7 @@ LOCAL_S = 1.0
 COUNT_S = 1.0  # between two updates of the node's counters
 IDENTITY = b""  # of this port's requests at the core; that of a connection is never empty
 FIRST_RID = 1 << 40  # above those of the session, which has the same client id
-_ONE: Part = (0,)
+_ONE: KeyIndices = (0,)
 _NO_LEASE = NearGrant(0, 0, 0)
 _NOT_APPLIED = frozenset({Status.STALE_MAP, Status.RETRY, Status.SHED, Status.DEADLINE})
 
@@ -159,7 +159,7 @@ class _LocalCall:
     rid: int
     run: Run
     operation: Operation
-    part: Part
+    part: KeyIndices
     began: float
     reply: Reply | None = None
     is_late: bool = False

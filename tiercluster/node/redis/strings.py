@@ -10,7 +10,7 @@ from itertools import islice
 
 from tiercluster.cluster.protocol.messages import MAX_BODY_BYTES, UNSTORED, Incr, Mode, Reply
 from tiercluster.cluster.protocol.routing import slots_of
-from tiercluster.cluster.session.operations import GetOp, IncrOp, OnceStoreOp, Part, StoreOp
+from tiercluster.cluster.session.operations import GetOp, IncrOp, KeyIndices, OnceStoreOp, StoreOp
 from tiercluster.errors import ProtocolError, SerializationError, Unavailable
 from tiercluster.values.limits import MAX_VALUE_BYTES
 from tiercluster.values.serialization import RAW
@@ -51,13 +51,13 @@ class BoundedRead(GetOp):
     ``room_bytes``. ``left``: the keys that were left out."""
 
     size_bytes = 0
-    left: Part = ()
+    left: KeyIndices = ()
 
     def __init__(self, keys: Sequence[bytes], room_bytes: int = MAX_BODY_BYTES) -> None:
         super().__init__(keys)
         self._room_bytes = room_bytes
 
-    def read_reply(self, part: Part, reply: Reply) -> Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         self.left += super().read_reply(part, reply)
         self.size_bytes = sum(map(len, filter(None, self.datas)))
         if self.size_bytes + bool(self.left) > self._room_bytes:

@@ -23,7 +23,7 @@ from tests.harness.small_parts import small_parts
 from tiercluster.large import channels
 from tiercluster.large.channels import Channel, NotOpened, connect
 from tiercluster.large.parts import Part
-from tiercluster.large.tickets import MAGIC, PREAMBLE_BYTES, Ticket
+from tiercluster.large.tickets import MAGIC, PREAMBLE_BYTES, ChannelTicket
 from tiercluster.node.cold import disk as disk_module
 from tiercluster.node.cold import parts
 from tiercluster.node.cold.directory import NAME
@@ -64,7 +64,7 @@ class Disk:
         self.workers = PartWorkers(str(directory), self._answers.put)
         self.port = socket.create_server(("127.0.0.1", 0))
         self.port.settimeout(WAIT_S)
-        self.ticket = Ticket(self.port.getsockname()[1], b"n" * 16, b"s" * 16, fingerprint)
+        self.ticket = ChannelTicket(self.port.getsockname()[1], b"n" * 16, b"s" * 16, fingerprint)
         assert self.ask(ColdCreatePart(1, PART.pack())) == DONE
 
     def close(self) -> None:
