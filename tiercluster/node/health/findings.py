@@ -746,7 +746,7 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
         )
         advice = "they are lost unless another node has them; increase --cold, or reduce --shards"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
-    elif parts := status.count("parts_without_room"):
+    if parts := status.count("parts_without_room"):
         text = f"{parts:,} parts of large values on {node} lack a replica, as no disk has room"
         advice = "they may be lost with this node; bring absent nodes back, or increase --cold"
         yield Finding(FindingKind.TOO_LARGE, node, text, advice)
@@ -757,7 +757,7 @@ def _of_counts(node: str, status: NodeStatus) -> Iterator[Finding]:
             "`tiercluster events` shows the cause"
         )
         yield Finding(FindingKind.LOST, node, text, advice)
-    elif lost := status.count("large_values_lost"):
+    if lost := status.count("large_values_lost"):
         text = f"{lost:,} large values have lost all replicas of a part since {node} started"
         advice = "their keys miss until they are written again; see `tiercluster events` for why"
         yield Finding(FindingKind.LOST, node, text, advice)

@@ -122,6 +122,12 @@ CASES: list[tuple[View, str, bool]] = [
     (view(says={"counters": {"slots_lost": 1}}), "lost n2", False),
     (view(says={"counters": {"large_values_lost": 1}}), "lost n2", False),
     (view(says={"counters": {"parts_without_room": 1}}), "too_large n2", False),
+    (view(says={"counters": {"slots_lost": 1, "large_values_lost": 1}}), "lost n2, lost n2", False),
+    (
+        view(says={"counters": {"dropped_too_large": 1, "parts_without_room": 1}}),
+        "too_large n2, too_large n2",
+        False,
+    ),
     (view(says={"counters": {"parts_to_copy": 1}}), "lacks_copies n2", True),
     (view(says={"counters": {"redis_unknown:HSET": 1}}), "unknown_commands", False),
     (view(says={"counters": {"redis_unknown:SLOWLOG": 1, "redis_unknown:(other)": 1}}), "", False),
