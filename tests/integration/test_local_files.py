@@ -16,6 +16,7 @@ import pytest
 from tests.harness import mounts
 from tiercluster import Client
 from tiercluster.cluster.local_directory import PARTS, LocalDirectory
+from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import ValueTooLarge
 from tiercluster.large import transfer
 from tiercluster.tiermap import TierRecord
@@ -78,6 +79,14 @@ def test_a_hit_asks_about_its_file_only_if_the_disk_is_out(
     assert (cache.get("asked")[1], asked.call_count) == (1, 0)
     monkeypatch.setattr(TierRecord, "is_usable", False)
     assert (cache.get("asked")[1], asked.call_count) == (1, 1)
+
+
+def test_a_codec_that_other_clients_share_keeps_its_limit(cache: Client, home: Path) -> None:
+    before = files(home)
+    with local(home, serializer=(codec := SignedCodec("s" * 32, "cbor"))) as signed:
+        assert signed.set("signed", array(2))
+    assert files(home) - before
+    assert isinstance(codec.encode(array(2), b"\0k")[0], bytes)
 
 
 @slow

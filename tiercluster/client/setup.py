@@ -65,6 +65,7 @@ class Handle(StandsFor, Generic[C]):
         options = make_options(
             nodes, namespace, default_ttl, serializer, timeout, on_error, near_cache, on_disk
         )
+        options = self._adapted(options)
         curve = self._load_keys(path) if path is not None else None
         near = (
             NearCache(options.near_cache, options.seeds, curve, options.values)
@@ -81,6 +82,9 @@ class Handle(StandsFor, Generic[C]):
         self._access = self._access_to_parts(options)
         self._setup(options, swallowed, options.namespace, near)
         self._owns_connection = True
+
+    def _adapted(self, options: Options) -> Options:
+        return options
 
     def _access_to_parts(self, options: Options) -> Access:
         return Access(options.timeout)

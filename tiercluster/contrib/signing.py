@@ -51,9 +51,12 @@ class SignedCodec(ValueCodec):
                 f"hmac_key must be a str or bytes of at least {MIN_KEY_BYTES} bytes, "
                 "or a list of them"
             )
-        self._plain = ValueCodec(serializer)
+        self._serializer, self._plain = serializer, ValueCodec(serializer)
         self.max_entry_bytes = self._plain.max_entry_bytes
         self.name = f"signed {self._plain.name}"
+
+    def __copy__(self) -> SignedCodec:
+        return SignedCodec(self._secrets, self._serializer)
 
     def __reduce__(self) -> NoReturn:
         raise SerializationError(

@@ -24,6 +24,7 @@ import pickle
 import re
 import struct
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from datetime import date, datetime, timedelta
 from enum import Enum, IntEnum
 from fractions import Fraction
@@ -321,6 +322,12 @@ class ValueCodec:
         self._readers = {int(flags): readers[flags] for flags in _READABLE[self._encoding]}
         self.max_entry_bytes = MAX_VALUE_BYTES
         self._takes_bytes = self._encoding in (Encoding.RAW, Encoding.CBOR, Encoding.PICKLE)
+
+    def with_limit(self, max_entry_bytes: int) -> ValueCodec:
+        """A codec with this ``max_entry_bytes``. Other clients may share this one."""
+        limited = copy(self)
+        limited.max_entry_bytes = max_entry_bytes
+        return limited
 
     def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
         """Return (bytes, flags), as `as_entry` does. SerializationError if that fails."""

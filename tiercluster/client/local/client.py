@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from copy import copy
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypedDict, Unpack
 
@@ -103,7 +104,9 @@ class LocalHandle(Handle[Any]):
         node.prepare()
         options["credentials"] = node.directory.keys
         super().__init__(node, **options)
-        self._options.values.max_entry_bytes = MAX_ENTRY_BYTES
+
+    def _adapted(self, options: Options) -> Options:
+        return replace(options, values=options.values.with_limit(MAX_ENTRY_BYTES))
 
     def _access_to_parts(self, options: Options) -> Access:
         assert isinstance(options.seeds, LocalNode)
