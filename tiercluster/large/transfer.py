@@ -38,6 +38,7 @@ from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, ch
 from tiercluster.cluster.session.steps import FileWork, Just, Pause, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+from tiercluster.tiermap import TierMap
 
 from .channels import Channel, NotOpened, connect
 from .part_files import PartFile
@@ -58,6 +59,20 @@ SLICE_S = 1.0  # the longest that a call waits for its channels without doing an
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
 
 
+class DiskSizes:
+    """The sizes of the members' disks, as far as a client has asked for them under its last map.
+    Threads may share it: a lost update costs one more request."""
+
+    def __init__(self) -> None:
+        self._last: tuple[TierMap | None, dict[str, int]] = None, {}
+
+    def under(self, tier_map: TierMap) -> dict[str, int]:
+        """The bytes by member, to which the caller adds what it learns."""
+        if (last := self._last)[0] != tier_map:
+            self._last = last = tier_map, {}
+        return last[1]
+
+
 @dataclass(frozen=True, slots=True)
 class Access:
     """How a client reaches parts. ``local``: the directory of its node, if that is a local one."""
@@ -65,6 +80,7 @@ class Access:
     timeout: float
     local: LocalDirectory | None = None
     detours: Detours = field(default_factory=Detours)
+    disk_sizes: DiskSizes = field(default_factory=DiskSizes)
 
 
 class PartOp(NodeOp):

@@ -55,7 +55,7 @@ from tiercluster.values.serialization import (
 from .channels import Channel
 from .part_files import PartFile
 from .parts import ID_BYTES, PART_PIECES, Manifest, Part, bytes_of, lease_key, pieces
-from .transfer import MAX_CHANNELS, Access, Job, Transfer
+from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer
 
 LEASE_S = 30.0  # after which the parts of a writer that has crashed are removed
 RENEW_S = 10.0
@@ -207,7 +207,8 @@ class Upload:
             yield take
             if not take.versions[0]:
                 raise NotKept(NO_DISK)
-            self._disks, self._transfer = _Disks(take), Transfer(self._access, take.router)
+            self._disks = _Disks(take, self._access.disk_sizes)
+            self._transfer = Transfer(self._access, take.router)
         yield from self._disks.require(size_bytes)
 
     def _confirm(self, manifest: Manifest) -> Procedure[None]:
@@ -332,12 +333,15 @@ class _Disks:
     """What the cluster's disks could hold. Only as many members are asked as a value needs, most
     often the one that has just answered ``first``."""
 
-    def __init__(self, first: Operation) -> None:
+    def __init__(self, first: Operation, known: DiskSizes) -> None:
         assert first.router is not None
         members = sorted(first.router.members, key=lambda member: member.id != first.answered_by)
-        self._unasked = [member.id for member in members if member.state is NodeState.UP][::-1]
+        self._known = known.under(first.router.tier_map)
+        sizes = self._known.copy()
+        up = [member.id for member in members if member.state is NodeState.UP]
+        self._unasked = [node for node in reversed(up) if node not in sizes]
         self._copies, self._count = first.router.tier_map.copies, len(members)
-        self._sizes: list[int] = []
+        self._sizes = list(sizes.values())
 
     @property
     def part_pieces(self) -> int:
@@ -347,13 +351,14 @@ class _Disks:
 
     def require(self, size_bytes: int) -> Procedure[None]:
         while size_bytes > self._room(0) and self._unasked:
-            ask = NodeOp(Kind.STATUS, self._unasked.pop(), StatusQuery())
+            ask = NodeOp(Kind.STATUS, node := self._unasked.pop(), StatusQuery())
             with suppress(Unavailable, DeadlineExceeded):
                 yield ask
                 disk = decode_status(ask.result).tier("cold")
                 if disk.note != "shrunk":  # else its limit is low only until it has space again
                     size = disk.capacity_bytes
                     self._sizes.append(size if size >= bytes_of(MIN_DISK_PIECES) else 0)
+                    self._known[node] = self._sizes[-1]
         room = self._room(self._count - len(self._sizes))
         if self._sizes and size_bytes > room:
             raise ValueTooLarge(

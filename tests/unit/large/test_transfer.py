@@ -415,6 +415,16 @@ def test_a_value_that_the_disks_could_never_hold_is_refused_unsent(make: Make) -
 
 
 @pytest.mark.slow
+def test_the_size_of_a_disk_is_asked_for_once_under_each_map(three: Nodes) -> None:
+    def asked_after_a_write() -> int:
+        assert three.set("k", value(1))
+        return sum(isinstance(one, Operation) and one.kind is Kind.STATUS for one in three.steps)
+
+    assert asked_after_a_write() == asked_after_a_write() == 1
+    three.cluster.commit(failed("n1/warm"))
+    assert asked_after_a_write() == 2
+
+
 def test_a_full_disk_evicts_whole_values_even_if_their_parts_came_mixed(make: Make) -> None:
     one = make(nodes=1, replicas=1, cold_bytes=4 * MiB)
     opened = [one.run(files.open_file(one.api, f"k{n}", "wb", None, (), 0)) for n in range(10)]
