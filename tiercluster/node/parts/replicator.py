@@ -43,6 +43,7 @@ from .table import HeldPart, LargeValue, PartTable
 from .tasks import Steps, Task, ask
 
 ROUND_PARTS = 64
+MARKED_PARTS = 1024  # as unverified in one turn, after a new map
 MAX_COPIES = 2  # under way; they compete with clients for the disk and the network
 RETRY_S = 0.2  # after a round without progress
 WRITER_S = 0.5  # after a part has come: its writer is probably sending the other copies
@@ -70,6 +71,7 @@ class Replicator:
         self._task, self._round_at = Task(), 0.0
         self._copiers = [Task() for _ in range(MAX_COPIES)]
         self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
+        self._unmarked: list[HeldPart] = []  # unverified since the last map, but not marked yet
         self._rechecks: dict[HeldPart, None] = {}  # verified, but their turn has come again
         self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
         self._full: dict[HeldPart, set[str]] = {}  # the members that have had no room for it
@@ -92,14 +94,20 @@ class Replicator:
     @property
     def pending(self) -> int:
         """The parts that may still have to be copied."""
-        return len(self._table.unverified) + self._is_leaving * len(self._table.arriving)
+        return self._unverified + self._is_leaving * len(self._table.arriving)
+
+    @property
+    def _unverified(self) -> int:
+        """Too many while parts are being marked, but never too few."""
+        table = self._table
+        return min(len(table.unverified) + len(self._unmarked), len(table) - len(table.arriving))
 
     @property
     def missing(self) -> int:
         """The parts that may lack a copy, apart from those whose writers have just brought them."""
         unverified, newest = self._table.unverified, self._ticked_at - NEW_S
         recent = islice(reversed(unverified), MAX_FOUND_PARTS)
-        return len(unverified) - sum(
+        return self._unverified - sum(
             [held.written_at > max(newest, self._view.applied_at) for held in recent]
         )
 
@@ -116,7 +124,7 @@ class Replicator:
     def is_idle(self) -> bool:
         """False while rounds follow each other at once. A retry can wait for a routine tick."""
         has_work = (self._table.unverified or self._rechecks) and self._files.is_readable
-        return not has_work or self._round_at > self._ticked_at
+        return not self._unmarked and (not has_work or self._round_at > self._ticked_at)
 
     # --- what sets it to work ---------------------------------------------------------------------
 
@@ -124,11 +132,17 @@ class Replicator:
         """Any change of the map may have cost a copy, or moved a slot. The parts that are still
         unverified stay ahead, or frequent changes would keep the last ones from their turn."""
         if self._version != self._view.version:
-            self._version, table = self._view.version, self._table
-            table.unverified |= dict.fromkeys(table.held.values())
-            for held in table.arriving:
-                del table.unverified[held]
+            self._version, self._unmarked = (
+                self._view.version,
+                [*reversed(self._table.held.values())],
+            )
+            self._mark_some()
             self._to_copy, self._full, self._stranded, self._round_at = {}, {}, set(), 0.0
+
+    def _mark_some(self) -> None:
+        for _ in range(min(len(self._unmarked), MARKED_PARTS)):
+            if (held := self._unmarked.pop()).is_stored and held in self._table:
+                self._table.unverified[held] = None
 
     def recheck(self, value: LargeValue) -> None:
         """Look for the other copies of the value's parts again, and tell them of its hits."""
@@ -141,6 +155,7 @@ class Replicator:
 
     def tick(self, now: float) -> None:
         self._ticked_at = now
+        self._mark_some()
         self._start_copies(now)
         is_copying = not all(copier.is_idle for copier in self._copiers)
         if is_copying or not self._task.is_idle or now < self._round_at:

@@ -440,3 +440,18 @@ def test_parts_that_wait_for_a_disk_in_service_are_reported(three: Nodes) -> Non
     stop(three, "n1")
     three.wait(SOON_S)
     assert three.count("parts_without_room") == 2 * PARTS
+
+
+def test_a_new_map_marks_a_few_parts_in_each_turn_and_a_handover_waits_for_all(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replicator, "MARKED_PARTS", 0)
+    (two := make(1, 2)).set("k", WIDE)
+    two.wait(SOON_S)
+    monkeypatch.setattr(replicator.Replicator, "recheck", lambda self, value: None)
+    stop(two, "n1")
+    two.wait(0.3)
+    assert sole_parts(two, "n1") == len(two.table()) > len(two.table().unverified) == 0
+    monkeypatch.setattr(replicator, "MARKED_PARTS", 1)
+    two.wait(SOON_S)
+    assert (sole_parts(two, "n1"), len(two.table("n2"))) == (0, len(two.sent_parts()))
