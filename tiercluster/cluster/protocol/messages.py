@@ -396,11 +396,13 @@ class PartStates(Result):
 class PartMoved(Result):
     """``state``: a `PartState`. ``written``: the bytes that the node has of a part that is being
     written. ``ticket``: for a channel (`large.tickets`); empty if the node offers none. A piece
-    that was read by RELAY is in the body."""
+    that was read by RELAY is in the body. ``evicted``: the live values that have just made
+    way for the part; 0 if the request has also brought a piece."""
 
     state: Unsigned
     written: Unsigned = 0
     ticket: bytes = b""
+    evicted: Unsigned = 0
 
 
 @message

@@ -135,8 +135,10 @@ class Drains:
     @property
     def _lost(self) -> int:
         """The number of entries and parts lost to failures so far, without those of drained tiers.
-        Any increase during a drain is reported to the operator as left behind."""
-        left, parts = self._store.left, self._store.parts.counts["parts_lost"]
+        Values that other members have evicted for our parts count, too. Any increase during a drain
+        is reported to the operator as left behind."""
+        left, counts = self._store.left, self._store.parts.counts
+        parts = counts["parts_lost"] + counts["large_values_displaced"]
         return left["unreadable"] + left["tier_lost"] + parts - self._closed_with
 
     def _evacuation(self, place: int) -> Evacuation | None:

@@ -317,7 +317,10 @@ class Replicator:
             fields = MovePart(packed, start, end, via, True, evicts, cost)
             (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
             answer = reply.fields if reply else None
-            return answer if isinstance(answer, PartMoved) else PartMoved(PartState.FAILED)
+            if not isinstance(answer, PartMoved):
+                return PartMoved(PartState.FAILED)
+            self._table.counts["large_values_displaced"] += answer.evicted
+            return answer
 
         if not self._detours.is_needed(node, task.now):
             answer = yield from write(0, size_bytes, Via.CHANNEL)

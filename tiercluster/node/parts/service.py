@@ -220,15 +220,18 @@ class PartService:
     ) -> Answer | None:
         if args.via == Via.FILE and args.end:  # they were written to a file that is gone
             return _moved(PartState.ABSENT)
-        value = self._table.value_for(part, args.cost)
-        if (state := self._room.make(value, part, args.evicts, now)) is not PartState.READY:
-            return _moved(state)
+        value, counts = self._table.value_for(part, args.cost), self._table.counts
+        before = counts["large_values_evicted"]
+        state = self._room.make(value, part, args.evicts, now)
+        evicted = counts["large_values_evicted"] - before
+        if state is not PartState.READY:
+            return _with_evicted(_moved(state), evicted)
         held = self._table.reserve(value, part, now)
 
         def created(outcome: ColdPartDone | None, now: float) -> None:
             failed = _moved(PartState.FAILED)
             if answer := self._transfer(args, held, body, origin, now) if outcome else failed:
-                self._answer_late(origin, answer)
+                self._answer_late(origin, _with_evicted(answer, evicted))
 
         self._files.create(held, created, now)
         return None
@@ -289,6 +292,12 @@ class PartService:
 
 
 _STORED = (PartState.STORED,)
+
+
+def _with_evicted(answer: Answer, count: int) -> Answer:
+    status, fields, body = answer
+    assert isinstance(fields, PartMoved)
+    return status, replace(fields, evicted=count), body
 
 
 def _moved(state: PartState, held: HeldPart | None = None, data: bytes = b"") -> Answer:

@@ -291,14 +291,17 @@ def test_a_drain_in_the_middle_of_a_write_loses_nothing(make: Make) -> None:
 
 
 @pytest.mark.slow
-def test_the_last_copy_of_a_costly_value_evicts_cheap_ones(make: Make) -> None:
+def test_the_last_copy_of_a_costly_value_evicts_cheap_ones_and_says_so(make: Make) -> None:
     two = make(1, 2, MiB)
     two.set("costly", value(0), cost=600)
     for seed in range(12):
         two.set(f"k{seed}", value(seed))
+    before = two.count("large_values_evicted")
     drain(two, "n1")
     two.wait(15)
-    assert two.cluster["n1"].drained
+    assert (
+        two.cluster["n1"].drained[0].left_behind == two.count("large_values_evicted") - before > 0
+    )
     assert two.get("costly") == value(0)
 
 
