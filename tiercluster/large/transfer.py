@@ -240,7 +240,7 @@ class Transfer:
         if answer.state == PartState.BUSY:
             self._note_queued()
         elif answer.state == PartState.FAILED:
-            self.note_failure(node, Unavailable(f"the disk of {node} is failing"))
+            self.note_failure(node, Unavailable(f"the disk of {node} is failing or overloaded"))
         return answer, ask.body
 
     # --- channels and files -----------------------------------------------------------------------

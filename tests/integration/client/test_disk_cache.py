@@ -22,6 +22,7 @@ from tests.harness.served_cluster import ServedCluster
 from tests.harness.small_parts import small_parts
 from tests.integration.both_clients import Make
 from tiercluster import AsyncClient, Client
+from tiercluster.cluster.session.event_loop import MAX_FILE_THREADS
 from tiercluster.contrib.signing import SignedCodec
 from tiercluster.large import disk_cache, part_files
 from tiercluster.large.download import Download
@@ -197,6 +198,44 @@ def test_reads_go_to_the_cluster_while_the_directory_fails(
         assert blocking.get("k") == LARGE
     assert (files_in(tmp_path), blocking.stats().swallowed) == ([], FAILED_ONCE)
     assert (blocking.get("k"), len(files_in(tmp_path))) == (LARGE, 1)
+
+
+def test_a_copy_whose_time_of_use_cannot_be_set_is_served(
+    blocking: Client, downloads: list[bytes], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(os, "utime", failing(errno.EROFS))
+    assert blocking.get("k") == blocking.get("k") == LARGE
+    assert (len(downloads), blocking.stats().swallowed) == (1, {})
+
+
+@pytest.mark.parametrize("fails", [False, True], ids=["ends", "fails"])
+def test_a_read_succeeds_if_the_directory_is_removed_under_a_download_that(
+    blocking: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fails: bool
+) -> None:
+    def remove(file: PartFile) -> None:
+        shutil.rmtree(tmp_path)
+        if fails:
+            failing(errno.EIO)()
+
+    monkeypatch.setattr(PartFile, "seal", remove)
+    assert (blocking.get("k"), blocking.stats().swallowed) == (LARGE, FAILED_ONCE if fails else {})
+
+
+def test_more_reads_than_there_are_threads_for_files_take_turns(
+    blocking: Client, triple: ServedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def in_full_rounds(*arguments: object) -> None:
+        threads.add(threading.get_ident())
+        barrier.wait(WAIT_S)
+
+    async def main() -> list[bytes]:
+        async with AsyncClient(triple.address, disk_cache=tmp_path, timeout=WAIT_S) as client:
+            return await asyncio.gather(*[client.get("k") for _ in range(2 * MAX_FILE_THREADS)])
+
+    blocking.get("k")
+    threads, barrier = set[int](), threading.Barrier(MAX_FILE_THREADS)
+    monkeypatch.setattr(os, "utime", in_full_rounds)
+    assert (set(asyncio.run(main())), len(threads)) == ({LARGE}, MAX_FILE_THREADS)
 
 
 def test_a_directory_that_others_can_enter_is_not_used(

@@ -27,10 +27,12 @@ from tiercluster.cluster.session.operations import GetOp, Operation
 from tiercluster.cluster.session.steps import with_deadline
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.large.parts import Manifest, Part, read_part
+from tiercluster.large.tickets import MAX_DETOURS, Detours
+from tiercluster.large.transfer import MAX_QUEUED_S
 from tiercluster.node.cold_messages import MAX_TRANSFERS
 from tiercluster.node.entries import store
 from tiercluster.node.failures import FailureKind
-from tiercluster.node.parts import collector, tasks
+from tiercluster.node.parts import collector, service, tasks
 from tiercluster.node.replication import backfill
 from tiercluster.node.settings import MiB
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_METADATA, RAW, in_envelope
@@ -355,6 +357,26 @@ def test_a_call_ends_with_its_timeout_however_many_parts_wait_for_silent_nodes(
         with pytest.raises(DeadlineExceeded):
             three.run(call)
         assert 0.8 < three.now - began < 1.2
+
+
+@pytest.mark.slow
+def test_a_call_waits_beyond_its_timeout_for_a_busy_node_but_not_for_ever(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (one := make(1, 1)).set("k", value(1))
+    monkeypatch.setattr(service, "MAX_TRANSFERS", 0)
+    began = one.now
+    with pytest.raises(Unavailable, match="busy"):
+        one.get("k")
+    assert one.now - began == pytest.approx(MAX_QUEUED_S + one.api.options.timeout, abs=0.2)
+
+
+def test_only_so_many_detours_are_remembered() -> None:
+    detours, nodes = Detours(), [f"n{number}" for number in range(MAX_DETOURS + 1)]
+    for node in nodes:
+        detours.note(node, 0.0, was_opened=False)
+        assert detours.is_needed(node, 0.0)
+    assert sum(detours.is_needed(node, 0.0) for node in nodes) <= MAX_DETOURS
 
 
 def test_one_silent_node_does_not_use_up_the_timeout(three: Nodes) -> None:

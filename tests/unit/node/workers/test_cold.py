@@ -22,6 +22,7 @@ from tiercluster.node.cold_messages import (
     ColdFailed,
     ColdFault,
     ColdKill,
+    ColdListParts,
     ColdOpen,
     ColdOpened,
     ColdOpening,
@@ -243,6 +244,17 @@ def test_a_process_that_is_stopped_refuses_at_a_limit_and_goes_on_later(
         assert isinstance(answer, ColdWritten)
         assert answer.token == token
     assert isinstance(shard.ask(ColdProbe(1)), ColdDone)
+
+
+def test_commands_about_parts_have_a_limit_that_leaves_room_for_blocks(shard: Shard) -> None:
+    kill(shard, signal.SIGSTOP)
+    tokens = range(10, 10 + cold_module.PART_COMMANDS_LIMIT)
+    assert all(shard.cold.tell(ColdListParts(token)) for token in tokens)
+    assert not shard.cold.tell(ColdListParts(2))
+    assert shard.cold.tell(write(3, 1))
+    kill(shard, signal.SIGCONT)
+    assert {shard.next().token for _ in range(len(tokens) + 1)} == {3, *tokens}
+    assert shard.cold.tell(ColdListParts(4))
 
 
 def test_closing_ends_a_process_that_does_not_answer(shard: Shard) -> None:
