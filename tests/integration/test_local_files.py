@@ -16,9 +16,12 @@ import pytest
 from tests.harness import mounts
 from tiercluster import Client
 from tiercluster.cluster.local_directory import PARTS, LocalDirectory
+from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import ValueTooLarge
+from tiercluster.large import transfer
+from tiercluster.tiermap import TierRecord
 
-from .test_local import end_node, local, new_place, program, said, slow, starts, wait_until
+from .test_local import end_node, local, program, said, slow, starts, wait_until
 
 MIB = 2**20
 
@@ -44,13 +47,7 @@ def file_under(value: Any) -> Path:
 
 @pytest.fixture
 def place() -> Iterator[Path]:
-    with new_place() as path:
-        yield path
-
-
-@pytest.fixture(scope="module")
-def home() -> Iterator[Path]:
-    with new_place() as path:
+    with mounts.new_place() as path:
         yield path
 
 
@@ -72,6 +69,24 @@ def test_a_hit_is_a_private_writable_mapping_that_holds_no_descriptor(
     assert [(hit - value).max() for hit in (*hits, cache.get("mapped"))] == [1, 0, 0]
     hits.clear()
     assert path.name not in Path("/proc/self/maps").read_text()
+
+
+def test_a_hit_asks_about_its_file_only_if_the_disk_is_out(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    assert cache.set("asked", array(2))
+    monkeypatch.setattr(transfer, "FindParts", asked := Mock(wraps=transfer.FindParts))
+    assert (cache.get("asked")[1], asked.call_count) == (1, 0)
+    monkeypatch.setattr(TierRecord, "is_usable", False)
+    assert (cache.get("asked")[1], asked.call_count) == (1, 1)
+
+
+def test_a_codec_that_other_clients_share_keeps_its_limit(cache: Client, home: Path) -> None:
+    before = files(home)
+    with local(home, serializer=(codec := SignedCodec("s" * 32, "cbor"))) as signed:
+        assert signed.set("signed", array(2))
+    assert files(home) - before
+    assert isinstance(codec.encode(array(2), b"\0k")[0], bytes)
 
 
 @slow

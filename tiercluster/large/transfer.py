@@ -18,7 +18,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -34,22 +34,20 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.protocol.routing import Router
-from tiercluster.cluster.session import operations
-from tiercluster.cluster.session.operations import MapOp, NodeOp, check
-from tiercluster.cluster.session.steps import FileWork, Pause, Procedure
+from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check
+from tiercluster.cluster.session.steps import FileWork, Just, Pause, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
+from tiercluster.tiermap import TierMap
 
 from .channels import Channel, NotOpened, connect
 from .part_files import PartFile
 from .parts import Manifest, Part
 from .placement import Placement
-from .tickets import Detours, Ticket, read_ticket
+from .tickets import ChannelTicket, Detours, read_ticket
 
 if TYPE_CHECKING:
     from tiercluster.cluster.local_directory import LocalDirectory
-
-T = TypeVar("T")
 
 MAX_CHANNELS = 4  # of one call, at a time
 # A silent member is given this share of the timeout, so that time is left for another.
@@ -61,6 +59,20 @@ SLICE_S = 1.0  # the longest that a call waits for its channels without doing an
 _NOT_YET_KNOWN = PartState.ARRIVING, PartState.BUSY
 
 
+class DiskSizes:
+    """The sizes of the members' disks, as far as a client has asked for them under its last map.
+    Threads may share it: a lost update costs one more request."""
+
+    def __init__(self) -> None:
+        self._last: tuple[TierMap | None, dict[str, int]] = None, {}
+
+    def under(self, tier_map: TierMap) -> dict[str, int]:
+        """The bytes by member, to which the caller adds what it learns."""
+        if (last := self._last)[0] != tier_map:
+            self._last = last = tier_map, {}
+        return last[1]
+
+
 @dataclass(frozen=True, slots=True)
 class Access:
     """How a client reaches parts. ``local``: the directory of its node, if that is a local one."""
@@ -68,6 +80,7 @@ class Access:
     timeout: float
     local: LocalDirectory | None = None
     detours: Detours = field(default_factory=Detours)
+    disk_sizes: DiskSizes = field(default_factory=DiskSizes)
 
 
 class PartOp(NodeOp):
@@ -81,10 +94,10 @@ class PartOp(NodeOp):
         super().__init__(kind, node, fields)
         self.body, self.map_version = body, 0
 
-    def build_request(self, part: operations.Part) -> tuple[Fields, bytes]:
+    def build_request(self, part: KeyIndices) -> tuple[Fields, bytes]:
         return self.fields, self.body
 
-    def read_reply(self, part: operations.Part, reply: Reply) -> operations.Part:
+    def read_reply(self, part: KeyIndices, reply: Reply) -> KeyIndices:
         self.body, self.map_version = reply.body, reply.map_version
         return super().read_reply(part, reply)
 
@@ -95,7 +108,7 @@ class Job:
 
     node: str
     address: str
-    ticket: Ticket
+    ticket: ChannelTicket
     idle_s: float
     work: Callable[[Channel], None]
     error: BaseException | None = None
@@ -227,7 +240,7 @@ class Transfer:
         if answer.state == PartState.BUSY:
             self._note_queued()
         elif answer.state == PartState.FAILED:
-            self.note_failure(node, Unavailable(f"the disk of {node} is failing"))
+            self.note_failure(node, Unavailable(f"the disk of {node} is failing or overloaded"))
         return answer, ask.body
 
     # --- channels and files -----------------------------------------------------------------------
@@ -258,26 +271,14 @@ class Transfer:
                 kind = DeadlineExceeded if isinstance(job.error, TimeoutError) else Unavailable
                 self.note_failure(job.node, kind(f"a transfer with {job.node} failed: {job.error}"))
 
-    def use_file(
-        self, part: Part, flags: int, work: Callable[[PartFile], T]
-    ) -> Procedure[tuple[T] | None]:
-        """Work on a file of the local node. If that fails, return None and leave all files to the
+    def use_file(self, part: Part, flags: int, work: Callable[[PartFile], None]) -> Procedure[bool]:
+        """Work on a file of the local node. If that fails, return False and leave all files to the
         node: it then meets the failure itself, and holds it against its disk."""
-
-        def with_file(local: LocalDirectory) -> T:
-            descriptor = local.open_part(part.name, flags)
-            try:
-                return work(PartFile(part, descriptor))
-            finally:
-                os.close(descriptor)
-
         assert self.local is not None
-        try:
-            return ((yield FileWork(partial(with_file, self.local))),)
-        except (OSError, Unavailable):
+        if not (yield FileWork(partial(try_file, self.local, part, flags, work))):
             self.local = None
             self.note_progress()
-            return None
+        return self.local is not None
 
     # --- searching --------------------------------------------------------------------------------
 
@@ -338,6 +339,20 @@ class Transfer:
         assert isinstance(ask.result, PartStates)
         check(len(ask.result.states) == len(parts), "states of parts")
         return ask.result.states
+
+
+def try_file(
+    local: LocalDirectory, part: Part, flags: int, work: Callable[[PartFile], object]
+) -> Just | None:
+    """The result of some work on a file of the local node; None if it has failed. It blocks."""
+    try:
+        descriptor = local.open_part(part.name, flags)
+        try:
+            return Just(work(PartFile(part, descriptor)))
+        finally:
+            os.close(descriptor)
+    except (OSError, Unavailable):
+        return None
 
 
 def _run_together(jobs: Sequence[Job]) -> list[threading.Thread]:

@@ -27,10 +27,12 @@ from tiercluster.cluster.session.operations import GetOp, Operation
 from tiercluster.cluster.session.steps import with_deadline
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.large.parts import Manifest, Part, read_part
+from tiercluster.large.tickets import MAX_DETOURS, Detours
+from tiercluster.large.transfer import MAX_QUEUED_S
 from tiercluster.node.cold_messages import MAX_TRANSFERS
 from tiercluster.node.entries import store
 from tiercluster.node.failures import FailureKind
-from tiercluster.node.parts import collector, tasks
+from tiercluster.node.parts import collector, service, tasks
 from tiercluster.node.replication import backfill
 from tiercluster.node.settings import MiB
 from tiercluster.values.serialization import ENVELOPE, MANIFEST, NO_METADATA, RAW, in_envelope
@@ -129,6 +131,27 @@ def test_a_small_value_is_opened_with_one_request(three: Nodes) -> None:
     three.steps.clear()
     file = three.run(files.open_file(three.api, "k", "rb", None, (), 0))
     assert (three.run(file.read(-1)), len(three.steps)) == (b"small", 1)
+
+
+def test_the_parts_of_a_file_are_looked_for_once(make: Make) -> None:
+    (one := make(1, 1)).set("k", value(1))
+    one.steps.clear()
+    one.run(one.run(files.open_file(one.api, "k", "rb", None, (), 0)).read(1))
+    assert [step.kind for step in one.steps if isinstance(step, Operation)].count(
+        Kind.FIND_PARTS
+    ) == 1
+    assert one.statuses()[0].tier("cold").hits == 1
+
+
+def test_a_node_that_shares_its_files_counts_a_hit_with_the_read_of_the_manifest(
+    make: Make,
+) -> None:
+    (one := make(1, 1, shares_files=True)).set("k", value(1))
+    (held,) = one.table().values.values()
+    for hits, meta in enumerate((False, True), 1):
+        one.send(GetOp((held.key,), meta))
+        assert (held.hits, held.read_at) == (hits, one.now)
+    assert (one.get("k"), held.hits, one.statuses()[0].tier("cold").hits) == (value(1), 3, 3)
 
 
 def test_a_manifest_is_not_stored_after_the_lease_may_have_ended(three: Nodes) -> None:
@@ -336,6 +359,26 @@ def test_a_call_ends_with_its_timeout_however_many_parts_wait_for_silent_nodes(
         assert 0.8 < three.now - began < 1.2
 
 
+@pytest.mark.slow
+def test_a_call_waits_beyond_its_timeout_for_a_busy_node_but_not_for_ever(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (one := make(1, 1)).set("k", value(1))
+    monkeypatch.setattr(service, "MAX_TRANSFERS", 0)
+    began = one.now
+    with pytest.raises(Unavailable, match="busy"):
+        one.get("k")
+    assert one.now - began == pytest.approx(MAX_QUEUED_S + one.api.options.timeout, abs=0.2)
+
+
+def test_only_so_many_detours_are_remembered() -> None:
+    detours, nodes = Detours(), [f"n{number}" for number in range(MAX_DETOURS + 1)]
+    for node in nodes:
+        detours.note(node, 0.0, was_opened=False)
+        assert detours.is_needed(node, 0.0)
+    assert sum(detours.is_needed(node, 0.0) for node in nodes) <= MAX_DETOURS
+
+
 def test_one_silent_node_does_not_use_up_the_timeout(three: Nodes) -> None:
     def silent(operation: Operation) -> None:
         if operation.kind in (Kind.MOVE_PART, Kind.FIND_PARTS) and operation.node == "n2":
@@ -394,6 +437,16 @@ def test_a_value_that_the_disks_could_never_hold_is_refused_unsent(make: Make) -
 
 
 @pytest.mark.slow
+def test_the_size_of_a_disk_is_asked_for_once_under_each_map(three: Nodes) -> None:
+    def asked_after_a_write() -> int:
+        assert three.set("k", value(1))
+        return sum(isinstance(one, Operation) and one.kind is Kind.STATUS for one in three.steps)
+
+    assert asked_after_a_write() == asked_after_a_write() == 1
+    three.cluster.commit(failed("n1/warm"))
+    assert asked_after_a_write() == 2
+
+
 def test_a_full_disk_evicts_whole_values_even_if_their_parts_came_mixed(make: Make) -> None:
     one = make(nodes=1, replicas=1, cold_bytes=4 * MiB)
     opened = [one.run(files.open_file(one.api, f"k{n}", "wb", None, (), 0)) for n in range(10)]

@@ -15,7 +15,7 @@ values. The last copy of a part is worth as much as a new write.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
 
@@ -31,7 +31,6 @@ from tiercluster.cluster.protocol.messages import (
     Use,
     Via,
 )
-from tiercluster.cluster.protocol.routing import ring_of, serving_nodes
 from tiercluster.large.parts import Part, bytes_of
 from tiercluster.large.placement import Placement, slot_of_part, takes_parts
 from tiercluster.large.tickets import Detours
@@ -44,17 +43,20 @@ from .table import HeldPart, LargeValue, PartTable
 from .tasks import Steps, Task, ask
 
 ROUND_PARTS = 64
+MARKED_PARTS = 1024  # as unverified in one turn, after a new map
 MAX_COPIES = 2  # under way; they compete with clients for the disk and the network
 RETRY_S = 0.2  # after a round without progress
 WRITER_S = 0.5  # after a part has come: its writer is probably sending the other copies
 NEW_S = 2.0  # after which a part that is still unverified is reported
 MAX_SENT_HITS = 2**31 - 1
 
+UsualHolders = Callable[[float], Sequence[tuple[str, ...]]]
 States = dict[tuple[str, Part], int]  # by member and part; no key: not known
 
 
 class Replicator:
-    """``expected``: gives the members that are expected back from a planned restart."""
+    """Looks for the other copies of this node's parts, in rounds, and sends those that are missing.
+    ``usual_holders``: see `TemporaryReplicas`."""
 
     def __init__(
         self,
@@ -62,13 +64,14 @@ class Replicator:
         table: PartTable,
         files: PartFiles,
         peers: PeerRequests,
-        expected: Callable[[float], set[str]],
+        usual_holders: UsualHolders,
     ) -> None:
         self._view, self._table, self._files, self._peers = view, table, files, peers
-        self._expected = expected
+        self._usual_holders = usual_holders
         self._task, self._round_at = Task(), 0.0
         self._copiers = [Task() for _ in range(MAX_COPIES)]
         self._to_copy: dict[tuple[str, HeldPart], Evicts] = {}
+        self._unmarked: list[HeldPart] = []  # unverified since the last map, but not marked yet
         self._rechecks: dict[HeldPart, None] = {}  # verified, but their turn has come again
         self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
         self._full: dict[HeldPart, set[str]] = {}  # the members that have had no room for it
@@ -91,14 +94,20 @@ class Replicator:
     @property
     def pending(self) -> int:
         """The parts that may still have to be copied."""
-        return len(self._table.unverified) + self._is_leaving * len(self._table.arriving)
+        return self._unverified + self._is_leaving * len(self._table.arriving)
+
+    @property
+    def _unverified(self) -> int:
+        """Too many while parts are being marked, but never too few."""
+        table = self._table
+        return min(len(table.unverified) + len(self._unmarked), len(table) - len(table.arriving))
 
     @property
     def missing(self) -> int:
         """The parts that may lack a copy, apart from those whose writers have just brought them."""
         unverified, newest = self._table.unverified, self._ticked_at - NEW_S
         recent = islice(reversed(unverified), MAX_FOUND_PARTS)
-        return len(unverified) - sum(
+        return self._unverified - sum(
             [held.written_at > max(newest, self._view.applied_at) for held in recent]
         )
 
@@ -115,7 +124,7 @@ class Replicator:
     def is_idle(self) -> bool:
         """False while rounds follow each other at once. A retry can wait for a routine tick."""
         has_work = (self._table.unverified or self._rechecks) and self._files.is_readable
-        return not has_work or self._round_at > self._ticked_at
+        return not self._unmarked and (not has_work or self._round_at > self._ticked_at)
 
     # --- what sets it to work ---------------------------------------------------------------------
 
@@ -123,11 +132,17 @@ class Replicator:
         """Any change of the map may have cost a copy, or moved a slot. The parts that are still
         unverified stay ahead, or frequent changes would keep the last ones from their turn."""
         if self._version != self._view.version:
-            self._version, table = self._view.version, self._table
-            table.unverified |= dict.fromkeys(table.held.values())
-            for held in table.arriving:
-                del table.unverified[held]
+            self._version, self._unmarked = (
+                self._view.version,
+                [*reversed(self._table.held.values())],
+            )
+            self._mark_some()
             self._to_copy, self._full, self._stranded, self._round_at = {}, {}, set(), 0.0
+
+    def _mark_some(self) -> None:
+        for _ in range(min(len(self._unmarked), MARKED_PARTS)):
+            if (held := self._unmarked.pop()).is_stored and held in self._table:
+                self._table.unverified[held] = None
 
     def recheck(self, value: LargeValue) -> None:
         """Look for the other copies of the value's parts again, and tell them of its hits."""
@@ -140,6 +155,7 @@ class Replicator:
 
     def tick(self, now: float) -> None:
         self._ticked_at = now
+        self._mark_some()
         self._start_copies(now)
         is_copying = not all(copier.is_idle for copier in self._copiers)
         if is_copying or not self._task.is_idle or now < self._round_at:
@@ -263,11 +279,8 @@ class Replicator:
 
     def _is_put_off(self, node: str, part: Part) -> bool:
         """Whether the member holds the part's slot only until another is back from a restart."""
-        tier_map, expected = self._view.map, self._expected(self._task.now)
-        if not expected or tier_map.old_ring:
-            return False
-        usual = ring_of(tier_map).best(serving_nodes(tier_map) | expected, tier_map.copies)
-        return node not in usual[slot_of_part(part)]
+        usual = self._usual_holders(self._task.now)
+        return bool(usual) and node not in usual[slot_of_part(part)]
 
     # --- copying ----------------------------------------------------------------------------------
 
@@ -304,7 +317,10 @@ class Replicator:
             fields = MovePart(packed, start, end, via, True, evicts, cost)
             (reply,) = yield [ask(self._peers, node, Kind.MOVE_PART, fields, body)]
             answer = reply.fields if reply else None
-            return answer if isinstance(answer, PartMoved) else PartMoved(PartState.FAILED)
+            if not isinstance(answer, PartMoved):
+                return PartMoved(PartState.FAILED)
+            self._table.counts["large_values_displaced"] += answer.evicted
+            return answer
 
         if not self._detours.is_needed(node, task.now):
             answer = yield from write(0, size_bytes, Via.CHANNEL)

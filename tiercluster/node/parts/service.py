@@ -31,9 +31,9 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.errors import SerializationError
 from tiercluster.large.parts import PART_PIECES, Part, bytes_of, read_part
-from tiercluster.large.tickets import NUMBER_BYTES, Ticket
+from tiercluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.node.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
-from tiercluster.node.effects import Answer, Origin, Outbox
+from tiercluster.node.effects import Answer, Origin, Outbox, Release
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.map_view import MapView
 from tiercluster.node.peer_requests import PeerRequests
@@ -41,7 +41,7 @@ from tiercluster.node.settings import NodeSettings
 
 from .collector import Collector
 from .files import PartFiles
-from .replicator import WRITER_S, Replicator
+from .replicator import WRITER_S, Replicator, UsualHolders
 from .room import Room
 from .table import HeldPart
 
@@ -66,8 +66,8 @@ class ChannelOffer:
 
 
 class PartService:
-    """All that a shard does with parts. ``owner_of`` is for `Collector`, ``expected`` for
-    `Replicator`. ``hits`` counts the reads of large values that have found parts here."""
+    """All that a shard does with parts. ``owner_of`` is for `Collector`, ``usual_holders`` for
+    `Replicator`."""
 
     def __init__(
         self,
@@ -78,17 +78,22 @@ class PartService:
         peers: PeerRequests,
         outbox: Outbox,
         owner_of: Callable[[int], str],
-        expected: Callable[[float], set[str]],
+        usual_holders: UsualHolders,
     ) -> None:
         self._settings, self._store, self._files, self._outbox = settings, store, files, outbox
         self._table = table = store.parts
-        self.replicator = Replicator(view, table, files, peers, expected)
+        self.replicator = Replicator(view, table, files, peers, usual_holders)
         table.on_removal = self.replicator.forget
         self._collector = Collector(table, files, self.replicator, peers, owner_of)
         self._room = Room(view, store, self._collector, outbox, settings.cold.capacity_bytes)
         self._offer = ChannelOffer()
         self._tickets: dict[bytes, tuple[float, HeldPart, ColdMovePart]] = {}  # the oldest first
-        self._issued = self.hits = 0
+        self._issued = 0
+
+    @property
+    def hits(self) -> int:
+        """The reads of large values that have found parts here."""
+        return self._table.counts["hits"]
 
     def use_offer(self, offer: ChannelOffer) -> None:
         """Earlier tickets become void, because their holders' credentials may have been revoked."""
@@ -138,7 +143,7 @@ class PartService:
     def handle(
         self, args: FindParts | MovePart | DropValues, body: bytes, origin: Origin, now: float
     ) -> Answer | None:
-        """None if a `LateAnswer` will follow."""
+        """None if the answer will follow."""
         try:
             match args:
                 case FindParts():
@@ -159,9 +164,8 @@ class PartService:
         ids = dict.fromkeys(part.id for part in parts if args.use and part in table.held)
         for value in map(table.values.__getitem__, ids):
             value.read_at = now
-            if args.use == Use.HIT:
-                table.note_hits(value, value.hits + 1)
-                self.hits += 1
+            if args.use == Use.HIT and not self._store.shares_files:
+                table.note_read(value, now)
                 self.replicator.recheck(value)
         states = bytes(map(self._files.state_of, parts))
         return Status.OK, PartStates(states, self._files.takes_parts), b""
@@ -218,15 +222,18 @@ class PartService:
             return _moved(PartState.ABSENT)
         if self._files.is_behind(now):
             return _moved(PartState.BUSY)
-        value = self._table.value_for(part, args.cost)
-        if (state := self._room.make(value, part, args.evicts, now)) is not PartState.READY:
-            return _moved(state)
+        value, counts = self._table.value_for(part, args.cost), self._table.counts
+        before = counts["large_values_evicted"]
+        state = self._room.make(value, part, args.evicts, now)
+        evicted = counts["large_values_evicted"] - before
+        if state is not PartState.READY:
+            return _with_evicted(_moved(state), evicted)
         held = self._table.reserve(value, part, now)
 
         def created(outcome: ColdPartDone | None, now: float) -> None:
             failed = _moved(PartState.FAILED)
             if answer := self._transfer(args, held, body, origin, now) if outcome else failed:
-                self._outbox.answer(origin, answer)
+                self._answer_late(origin, _with_evicted(answer, evicted))
 
         self._files.create(held, created, now)
         return None
@@ -239,9 +246,7 @@ class PartService:
             return _moved(PartState.STORED if is_done else PartState.READY, held, data)
 
         def moved(outcome: ColdPartDone | None, now: float) -> None:
-            self._outbox.answer(
-                origin, answer(outcome.data) if outcome else _moved(PartState.FAILED)
-            )
+            self._answer_late(origin, answer(outcome.data) if outcome else _moved(PartState.FAILED))
 
         if args.is_write:
             held.written_at = now
@@ -258,6 +263,10 @@ class PartService:
             return Status.OK, PartMoved(PartState.READY, 0, self._ticket(held, order, now)), b""
         return None if self._files.move(held, order, moved, now) else _moved(PartState.FAILED)
 
+    def _answer_late(self, origin: Origin, answer: Answer) -> None:
+        """It concerns no key, so it waits for no replica, and holds whoever owns a slot by now."""
+        self._outbox.append(Release(origin, answer, True))
+
     # --- channels ---------------------------------------------------------------------------------
 
     def _has_place(self, now: float) -> bool:
@@ -271,7 +280,9 @@ class PartService:
         if not offer.port:
             return b""
         drawn = hmac.digest(offer.secret, b"%d" % self._issued, "sha256")
-        ticket = Ticket(offer.port, drawn[:NUMBER_BYTES], drawn[NUMBER_BYTES:], offer.fingerprint)
+        ticket = ChannelTicket(
+            offer.port, drawn[:NUMBER_BYTES], drawn[NUMBER_BYTES:], offer.fingerprint
+        )
         order = replace(order, ticket=ticket.pack(), identity=offer.identity)
         self._tickets[ticket.number] = now + TICKET_S, held, order
         return order.ticket
@@ -284,6 +295,12 @@ class PartService:
 
 
 _STORED = (PartState.STORED,)
+
+
+def _with_evicted(answer: Answer, count: int) -> Answer:
+    status, fields, body = answer
+    assert isinstance(fields, PartMoved)
+    return status, replace(fields, evicted=count), body
 
 
 def _moved(state: PartState, held: HeldPart | None = None, data: bytes = b"") -> Answer:

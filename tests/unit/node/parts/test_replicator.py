@@ -291,14 +291,17 @@ def test_a_drain_in_the_middle_of_a_write_loses_nothing(make: Make) -> None:
 
 
 @pytest.mark.slow
-def test_the_last_copy_of_a_costly_value_evicts_cheap_ones(make: Make) -> None:
+def test_the_last_copy_of_a_costly_value_evicts_cheap_ones_and_says_so(make: Make) -> None:
     two = make(1, 2, MiB)
     two.set("costly", value(0), cost=600)
     for seed in range(12):
         two.set(f"k{seed}", value(seed))
+    before = two.count("large_values_evicted")
     drain(two, "n1")
     two.wait(15)
-    assert two.cluster["n1"].drained
+    assert (
+        two.cluster["n1"].drained[0].left_behind == two.count("large_values_evicted") - before > 0
+    )
     assert two.get("costly") == value(0)
 
 
@@ -440,3 +443,18 @@ def test_parts_that_wait_for_a_disk_in_service_are_reported(three: Nodes) -> Non
     stop(three, "n1")
     three.wait(SOON_S)
     assert three.count("parts_without_room") == 2 * PARTS
+
+
+def test_a_new_map_marks_a_few_parts_in_each_turn_and_a_handover_waits_for_all(
+    make: Make, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(replicator, "MARKED_PARTS", 0)
+    (two := make(1, 2)).set("k", WIDE)
+    two.wait(SOON_S)
+    monkeypatch.setattr(replicator.Replicator, "recheck", lambda self, value: None)
+    stop(two, "n1")
+    two.wait(0.3)
+    assert sole_parts(two, "n1") == len(two.table()) > len(two.table().unverified) == 0
+    monkeypatch.setattr(replicator, "MARKED_PARTS", 1)
+    two.wait(SOON_S)
+    assert (sole_parts(two, "n1"), len(two.table("n2"))) == (0, len(two.sent_parts()))
