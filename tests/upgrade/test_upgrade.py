@@ -59,8 +59,13 @@ def newer(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize("archive", ARCHIVES)
-def test_the_directory_of_a_release_still_has_its_values(archive: str, tmp_path: Path) -> None:
-    unpack(archive, tmp_path)
+@pytest.mark.parametrize("has_crashed", [False, True], ids=["stopped", "crashed"])
+def test_the_directory_of_a_release_still_has_its_values(
+    archive: str, has_crashed: bool, tmp_path: Path
+) -> None:
+    data = unpack(archive, tmp_path)
+    if has_crashed:
+        (data / "cold/clean").unlink()
     with tiercluster.local(tmp_path, linger=0, timeout=WAIT_TIMEOUT_S) as cache:
         verify(cache)
 
