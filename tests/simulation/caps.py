@@ -17,6 +17,8 @@ KIB = 1024
 
 # By module below `tiercluster.node`. A name that the module does not have is an error.
 CAPS = {
+    "cold.ledger.LOADED_ROWS": 3,
+    "cold.ledger.REMOVED_ROWS": 4,
     "entries.tiering.LENT_WHILE_OUT_BYTES": 16 * KIB,
     "entries.tiering.MAX_LENT_BYTES": 128 * KIB,
     "entries.block_reads.MAX_HELD_BYTES": 32 * KIB,
@@ -34,6 +36,14 @@ CAPS = {
     "entries.tiering.MAX_DEMOTED": 8,
     "entries.walk.PAGE": 16,
     "entries.walk.PAGE_CHECKS": 24,
+    "ledger.batches.CHECKED_BYTES": 800,
+    "ledger.table.MAX_DEFERRED": 12,
+    "ledger.table.MAX_DISPLACED": 32,
+    "ledger.table.MAX_LAG_BYTES": 6 * KIB,
+    "ledger.table.MAX_PENDING_BYTES": 16 * KIB,
+    "ledger.table.MAX_READ": 4,
+    "ledger.writer.MAX_HELD": 8,
+    "ledger.writer.MAX_HELD_BYTES": 16 * KIB,
     "redis.command_queue.MAX_RUNNING": 2,
     "backpressure.MAX_OUTPUT_BYTES": 4 * KIB,
     "replication.backfill.MAX_AHEAD_BYTES": 8 * KIB,

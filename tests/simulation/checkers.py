@@ -51,6 +51,7 @@ from tiercluster.tiermap import (
 )
 from tiercluster.tiermap.lifecycle import violations
 
+from . import ledger_checkers
 from .copies import EACH, ReplicationReceiver
 from .excuses import Excuses
 from .loop import Loop
@@ -80,6 +81,7 @@ class Checkers:
         self._loop = loop
         self._slots = sorted({slot_of(key) for key in keys})
         self._recovery = RECOVERY
+        self._volatile = set(keys)  # those that no call has made persistent
         self.nodes: list[SimNode] = []
         self.promises = Promises()
         self.copies = ReplicationReceiver(keys, waits, max(EACH, plan.stock * plan.has_users))
@@ -121,6 +123,7 @@ class Checkers:
                     self._out_since.pop(TierRef(node, tier), None)
         self._digests[new.version], self._maps[new.version] = new.digest, new
         self._loop.note("map", f"{new.version}: {_brief(command)}")
+        self.copies.judge_ledgers()
         if isinstance(command, RecoverVoters) and new.version > old.version:
             return  # it may follow an earlier map than the newest
         if new.version != old.version + 1 or new.ring_version < old.ring_version:
@@ -315,6 +318,7 @@ class Checkers:
         if request.kind in _OF_CLIENTS:
             client = _client_of(identity, node)
             self._loop.note(node.name, f"takes {request.kind.name} {client}/{request.rid}")
+            self.excuses.taken(node, request)
             if client.startswith("c"):  # a Redis port's request ids begin anew with its process
                 self.copies.taken(node, client, request)
             if request.kind in WRITES:
@@ -366,6 +370,9 @@ class Checkers:
         if place != REMOTE and not me.tier(TIERS[place]).is_readable:
             raise Violation("tiers as the map says", f"{node.name} reads from its {TIERS[place]}")
 
+    def waits_for_ledger(self, node: SimNode, keys: Sequence[bytes]) -> None:
+        ledger_checkers.judge_wait(node, keys, self._volatile)
+
     def cold_asked(self, node: SimNode, command: ColdCommand) -> None:
         _, me = self._me(node)
         is_data = isinstance(command, ColdWrite) or (
@@ -391,6 +398,8 @@ class Checkers:
         call.began = self._loop.now
         for part in call.parts or (call,):
             part.began, part.deadline = self._loop.now, self._loop.now + timeout_s
+            if part.is_persistent:
+                self._volatile.discard(part.key)
             self.promises.began(part)
             self.misses.began(part)
         self._loop.note(call.client, f"{call.kind} {_named(call)}")

@@ -74,6 +74,7 @@ class Disk:
     capacity_bytes: int = 0  # as the last write said
     bytes_per_s: float = math.inf  # written
     sync_s: float = 0.0  # only the probe of a tier that is out waits for that
+    commit_s: float = 0.0  # added to each commit of the ledger
     room_bytes: float = math.inf  # that other programs leave
     is_mounted: bool = True
     evicted: Callable[[list[bytes]], None] = lambda keys: None
@@ -115,7 +116,7 @@ class Disk:
 
     @property
     def is_sick(self) -> bool:
-        return self.plan is not None or not self.is_mounted or self.room_bytes < math.inf
+        return bool(self.plan or self.commit_s) or not self.is_mounted or self.room_bytes < math.inf
 
 
 class ColdModel:
@@ -385,7 +386,7 @@ class ColdModel:
             slots = cbor2.loads(command.slots)
             result = result or (disk.ledger.load(slots) if disk.ledger else _MISSING)
         elif result is None or (disk.is_mounted and loop.chance(APPLIED_ANYWAY)):
-            yield len(command.data) / disk.bytes_per_s
+            yield disk.commit_s + len(command.data) / disk.bytes_per_s
             committed = self._commit(Commit(*cbor2.loads(command.data)))
             result = result or committed
             yield loop.uniform(0.0, sync_s)
@@ -408,6 +409,6 @@ class ColdModel:
         if ledger.used_bytes > before.used_bytes and (full := self.no_room(disk.used_bytes)):
             disk.ledger = before
             return full
-        disk.evicted([ledger.keys[id] for id, _ in committed.evicted])
+        disk.evicted(ledger.keys(id for id, _ in committed.evicted))
         self._loop.note(self._host.name, ledger.describe(commit, committed))
         return committed

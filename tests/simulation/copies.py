@@ -32,6 +32,7 @@ from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.entries.store import Found
 from tiercluster.tiermap import NodeState, TierMap
 
+from . import ledger_checkers
 from .internals import last_version, unchecked, visible
 from .promises import Violation
 
@@ -124,6 +125,7 @@ class ReplicationReceiver:
             self._least[key] = version
             for other in self.nodes:
                 self._judge(other, (key,))
+            self.judge_ledgers((key,))
         self._judge_keepers(node, key, version)
 
     def _judge_keepers(self, node: SimNode, key: bytes, version: int) -> None:
@@ -161,6 +163,10 @@ class ReplicationReceiver:
         if has_new_map or steps % self._each == 0:
             self._judge(node, self._least)
             self._judge_audit(node)
+
+    def judge_ledgers(self, keys: Iterable[bytes] = ()) -> None:
+        """For these keys, or for all."""
+        ledger_checkers.judge_rows(self.nodes, self.newest_map, keys or self._least, self._least)
 
     def _judge_audit(self, node: SimNode) -> None:
         audit = _core(node).engine.auditor

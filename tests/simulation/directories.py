@@ -217,6 +217,8 @@ class Directories:
         if damage in ("emptied", "map_lost", "map_damaged"):
             node.saved = NO_STATE
         node.damage = "a file is damaged" if damage.endswith("damaged") else ""
+        if damage in ("emptied", "older_copy"):
+            self._world.checkers.excuses.wiped(node)
         if damage == "emptied":
             node.disk.wipe()
         if damage == "older_copy":

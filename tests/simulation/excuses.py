@@ -18,6 +18,8 @@ member that served, and was in sync with their owner.
 
 A stop of the whole cluster takes no node out, unless that loses its disk or is late for the start.
 
+Of a persistent value that has reached the disk, these excuse less (`durability`).
+
 Where the plan says that all values fit (`Plan.is_spacious`), no eviction excuses anything. Where it
 says that nothing may be lost (`Plan.is_roomy`), nothing does.
 """
@@ -28,8 +30,9 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from tiercluster.cluster.protocol.messages import Fault
+from tiercluster.cluster.protocol.messages import WRITES, Fault, Kind, Request, Scan
 from tiercluster.cluster.protocol.routing import holders, slot_of
+from tiercluster.node.shard.requests import keys_of
 from tiercluster.tiermap import (
     AdminState,
     Command,
@@ -43,6 +46,7 @@ from tiercluster.tiermap import (
 )
 
 from . import internals
+from .durability import PARTS, Durability
 from .loop import Loop
 from .network import Network
 from .plan import Plan
@@ -52,6 +56,7 @@ if TYPE_CHECKING:
     from .node_model import SimNode
 
 AFTER_S = 1.5  # for so long a fault may still show: an I/O that hangs, a link that reconnects
+LOOK_S = 0.05  # between two looks at the nodes
 AMPLE_GRACE_S = 5.0  # a stop with so much grace has the time to hand everything over
 FULL_SHARE = 0.5  # of a disk's capacity; it evicts whole blocks, and admits from two thirds on
 NOBODY = ""  # in place of a second holder that the map does not name
@@ -61,6 +66,7 @@ NOBODY = ""  # in place of a second holder that the map does not name
 class _Slot:
     """Times are the latest at which something was so."""
 
+    number: int
     out: set[str] = field(default_factory=set)
     copies: int = 2  # that it had when it was last complete
     is_spread: tuple[bool, bool] = (False, False)  # it could be then: over domains, over machines
@@ -82,7 +88,8 @@ class Excuses:
         self.faulty: set[str] = set()
         self._slot_of = {key: slot_of(key) for key in plan.all_keys}
         used = range(len(self.holders)) if plan.has_large_values else self._slot_of.values()
-        self._slots = {slot: _Slot() for slot in sorted(set(used))}
+        self._slots = {slot: _Slot(slot) for slot in sorted(set(used))}
+        self._durability = Durability(loop, self._slots)
         self._evicted_at: dict[bytes, float] = {}
         self._faulty_until: defaultdict[str, float] = defaultdict(lambda: -INF)
         self._sick_tiers: defaultdict[str, set[str]] = defaultdict(set)
@@ -90,28 +97,50 @@ class Excuses:
         self._stopped: set[str] = set()  # by the book, and not back yet
         self._spills: dict[str, int] = {}
         self._disturbed_until = self._cut_until = -INF
-        self._parts = _Slot()  # all parts of large values, which any node may hold
+        self._parts = _Slot(PARTS)  # all parts of large values, which any node may hold
 
     # --- questions ------------------------------------------------------------------------------
 
-    def may_be_lost(self, key: bytes, since: float) -> bool:
-        """Whether a value that the key had at that time may be gone."""
-        lost_at = max(self._slots[self._slot_of[key]].lost_at, self._evicted_at.get(key, -INF))
-        return lost_at >= since and not self._plan.is_roomy
+    def may_be_lost(self, key: bytes, since: float, persisted_at: float = INF) -> bool:
+        """Whether a value that the key had at that time may be gone. ``persisted_at``: by when it
+        was stored, if it is persistent."""
+        slot = self._slots[self._slot_of[key]]
+        is_lost = slot.lost_at >= since and self._is_volatile(slot, since, persisted_at)
+        return (is_lost or self._evicted_at.get(key, -INF) >= since) and not self._plan.is_roomy
+
+    def _is_volatile(self, slot: _Slot, since: float, persisted_at: float) -> bool:
+        return persisted_at == INF or self._durability.may_be_lost(slot.number, since, persisted_at)
 
     def may_be_unreachable(self, key: bytes, since: float) -> bool:
         """Whether no copy may have been readable at some moment since then."""
         return self._slots[self._slot_of[key]].unreachable_at >= since and not self._plan.is_roomy
 
-    def may_lose_any(self, since: float) -> bool:
+    def is_durable(self, key: bytes, since: float, persisted_at: float) -> bool:
+        """Whether the key's owner has been able to read it from its own disk since then."""
+        number, durability = self._slot_of[key], self._durability
+        is_stored = persisted_at <= durability.durable_until(number)
+        return is_stored and not durability.is_disk_out(number, since - AFTER_S)
+
+    def may_be_hidden(self, key: bytes, since: float) -> bool:
+        """Whether the last copy of a persistent value may have been on a disk that was out."""
+        return self._may_hide(self._slots[self._slot_of[key]], since)
+
+    def _may_hide(self, slot: _Slot, since: float) -> bool:
+        is_out = slot.lost_at >= since and self._durability.is_disk_out(slot.number, since - LOOK_S)
+        return is_out and not self._plan.is_roomy
+
+    def may_lose_any(self, since: float, persisted_at: float = INF) -> bool:
         """`may_be_lost` for a value that has parts in all slots, on disks that evict nothing."""
         lost_at = max(self._parts.lost_at, *[slot.lost_at for slot in self._slots.values()])
-        return lost_at >= since and not self._plan.is_roomy
+        slots = self._parts, *self._slots.values()
+        is_volatile = any(self._is_volatile(slot, since, persisted_at) for slot in slots)
+        return lost_at >= since and is_volatile and not self._plan.is_roomy
 
     def may_miss_any(self, since: float) -> bool:
         """`may_be_unreachable` for such a value."""
         unreachable_at = max(slot.unreachable_at for slot in self._slots.values())
-        return unreachable_at >= since and not self._plan.is_roomy
+        is_hidden = any(self._may_hide(slot, since) for slot in self._slots.values())
+        return (unreachable_at >= since or is_hidden) and not self._plan.is_roomy
 
     def may_be_cut_off(self, since: float) -> bool:
         """Whether two living nodes may not have heard each other at some moment since then."""
@@ -143,6 +172,8 @@ class Excuses:
             self._forced.add(command.node)
         old, before = self.map, self.holders
         self.map = new
+        if self._plan.has_persistence:
+            self._durability.committed(command, new)
         if old.is_stopped or new.is_stopped:
             self._note_stop(command, old, new)
         else:
@@ -157,7 +188,7 @@ class Excuses:
             slot.out |= gone.intersection(before[number]).difference(self.holders[number])
             is_single = slot.is_single or old.copies == 1 or new.copies == 1
             if is_single and before[number][:1] != self.holders[number][:1]:
-                slot.lost_at = self._loop.now
+                self._lose(slot)
         self.look(clears=False)
 
     def _note_stop(self, command: Command, old: TierMap, new: TierMap) -> None:
@@ -190,12 +221,29 @@ class Excuses:
             before, after = holders(old), holders(new)
             for number, slot in self._slots.items():
                 if before[number] == (node.name,) != after[number][:1]:
-                    slot.lost_at = self._loop.now
+                    self._lose(slot)
 
     def struck(self, name: str) -> None:
         """A fault has cost this node copies just now."""
         self._faulty_until[name] = max(self._faulty_until[name], self._loop.now)
+        self._durability.lose_replicas(name)
         self.look(clears=False)
+
+    def wiped(self, node: SimNode) -> None:
+        self._durability.lose_disk(node.name)
+        self.crashed(node)
+
+    def taken(self, node: SimNode, request: Request) -> None:
+        """A node whose disk is out gives up the entries there that a change may concern."""
+        if not self._plan.has_persistence or internals.uses_disk(node):
+            return
+        is_final = isinstance(request.fields, Scan) and request.fields.to_delete
+        if not internals.has_slots(node):
+            return
+        if is_final or request.kind is Kind.DELETE_PREFIX:
+            self._durability.lose_disk(node.name)
+        elif request.kind in WRITES and self.map.copies == 1:
+            self._evicted_at.update(dict.fromkeys(keys_of(request), self._loop.now))
 
     def crashed(self, node: SimNode) -> None:
         self._stopped.discard(node.name)
@@ -213,6 +261,9 @@ class Excuses:
     def process_ended(self, node: SimNode) -> None:
         self._sick_tiers.pop(node.name, None)
         self._spills.pop(node.name, None)
+        if self._plan.has_persistence:
+            self._durability.process_ended(node, self.nodes)
+            self.look(clears=False)
 
     def injected(self, node: SimNode, fault: Fault) -> None:
         self.look(clears=False)
@@ -237,6 +288,8 @@ class Excuses:
         self.faulty = {node.name for node in nodes if self._is_faulty(node)}
         out = self.faulty | {node.name for node in nodes if self._is_worked_on(node)}
         backfilled = self._ask(nodes) - out if clears else set()
+        if self._plan.has_persistence:
+            self._durability.look(nodes, backfilled if clears else None)
         is_disturbed = now <= self._disturbed_until or self._plan.is_starved
         is_single = self.map.copies == 1
         is_spread = {node.name: self._can_be_spread(node.name) for node in self.nodes}
@@ -269,7 +322,12 @@ class Excuses:
             parts.out = set()
         parts.out |= self.faulty | {m.id for m in self.map.members if m.id in out and m.has_tier}
         if self.faulty and len(parts.out) >= self.map.copies:
-            parts.lost_at = self._loop.now
+            self._lose(parts)
+
+    def _lose(self, slot: _Slot) -> None:
+        slot.lost_at = self._loop.now
+        if self._plan.has_persistence:
+            self._durability.may_lose(slot.number)
 
     def _can_be_spread(self, owner: str) -> tuple[bool, bool]:
         """Whether the owner's copies can be in several domains, and on several machines."""
@@ -289,7 +347,7 @@ class Excuses:
     def _may_lose(self, slot: _Slot, names: tuple[str, ...], out: set[str]) -> None:
         """Only while a holder is out: what is written afterwards is on all that there are."""
         if not names or not out.isdisjoint(names):
-            slot.lost_at = self._loop.now
+            self._lose(slot)
 
     def _ask(self, nodes: list[SimNode]) -> set[str]:
         """Read the nodes' counters, and return those that say that they are complete. A process
@@ -315,7 +373,7 @@ class Excuses:
         if is_full or node.name in self.faulty or self._is_worked_on(node):
             for number, slot in self._slots.items():
                 if node.name in self.holders[number] or node.name in slot.out:
-                    slot.lost_at = self._loop.now
+                    self._lose(slot)
 
     def _is_faulty(self, node: SimNode) -> bool:
         name, now = node.name, self._loop.now

@@ -41,7 +41,7 @@ class FullStop:
         yield self._random.uniform(0.0, 1.0)
         if self._mishap == "wiped":
             self._victim.disk.wipe()
-            self._excuses.crashed(self._victim)
+            self._excuses.wiped(self._victim)
         if self._random.random() < 0.25:
             yield from self._start([node for node in self._nodes if node is not self._victim])
             yield self._random.uniform(0.0, 0.7)

@@ -11,12 +11,13 @@ from tiercluster.cluster.protocol.messages import Get
 from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.large.parts import Part
 from tiercluster.node.effects import Origin
+from tiercluster.node.entries.packed_index import words_of
 from tiercluster.node.entries.store import EntryStore, Found
 from tiercluster.node.failover.tier_health import NOT_LIVE
 from tiercluster.node.failures import Failure
-from tiercluster.node.ledger.table import address_of
+from tiercluster.node.ledger.table import address_of, id_at
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Packer, Record, record_at
-from tiercluster.node.tiers.entry import GONE, HOT, UNCHECKED, WARM
+from tiercluster.node.tiers.entry import COLD, GONE, HOT, UNCHECKED, WARM
 from tiercluster.tiermap import TIERS
 
 if TYPE_CHECKING:
@@ -54,6 +55,40 @@ def cold_capacity(node: SimNode) -> int:
 def uses_all_tiers(node: SimNode) -> bool:
     """Whether it writes to each of its tiers. It may stop before any map says so."""
     return len(_engine(node).tier_health.writable) == len(TIERS)
+
+
+def uses_disk(node: SimNode) -> bool:
+    return COLD in _engine(node).tier_health.writable
+
+
+def has_slots(node: SimNode) -> bool:
+    return node.core is not None and bool(_engine(node).replica_state.incarnation)
+
+
+def not_persisted(node: SimNode) -> int:
+    return int(_engine(node).store.ledger.counts["not_persisted"])
+
+
+def clearing(node: SimNode) -> tuple[bytes, ...]:
+    """The prefixes whose delete its ledger has yet to record."""
+    return tuple(_engine(node).store.ledger.cleared)
+
+
+def ledger_work(node: SimNode) -> list[str]:
+    """What keeps its ledger from being valid, and equal to its index of it."""
+    engine, ledger = _engine(node), node.disk.ledger
+    store, table = engine.store, engine.store.ledger
+    if not table.is_used:
+        return []
+    names = "pending displaced dirty cleared expiries gaps deferred unloaded former pending_bytes"
+    work = {name: getattr(table, name) for name in names.split()}
+    rows = (row for slot in table.index.parts for row in table.rows(slot, words_of(b""), True))
+    on_disk = {put.id for put in ledger.rows()} if ledger else set()
+    work["other rows"] = on_disk ^ {id_at(address) for _, address, _ in rows}
+    stored = {part.name for part, held in store.parts.held.items() if held.is_stored}
+    work["other files"] = stored.symmetric_difference(ledger.synced_files() if ledger else ())
+    work["void"] = dict(engine.ledger.counters())["ledger_void"]
+    return [f"{name}: {what}" for name, what in work.items() if what]
 
 
 def has_let_go(node: SimNode) -> bool:
@@ -174,6 +209,29 @@ def watch_reads(core: Any, judge: Judge) -> None:
     shard = core.engine
     _watch_finding(shard.store, judge)
     _watch_bulk(shard.verbs, judge)
+
+
+def watch_ledger(
+    core: Any, waits: Callable[[Sequence[bytes]], None], overflows: Callable[[], None]
+) -> None:
+    """``waits`` gets the keys of each answer that is held, unless one of them has changed before
+    the index was read back. ``overflows`` is called when too many have."""
+    writer, store, unseen = core.engine.ledger, core.engine.store, set[bytes]()
+    holds, change_unseen = writer.holds, store.ledger._change_unseen
+
+    def watched_holds(origin: Origin, *rest: Any) -> bool:
+        is_held: bool = holds(origin, *rest)
+        if is_held and origin.keys and not unseen & store.ledger.dirty.keys() & {*origin.keys}:
+            waits(origin.keys)
+        return is_held
+
+    def watched_change(key: bytes, *rest: Any) -> None:
+        change_unseen(key, *rest)
+        unseen.add(key)
+        if store.ledger.defers_too_many:
+            overflows()
+
+    writer.holds, store.ledger._change_unseen = watched_holds, watched_change
 
 
 def _watch_finding(store: Any, judge: Judge) -> None:

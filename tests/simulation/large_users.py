@@ -122,7 +122,9 @@ class LargeUsers:
         self._loop, self._plan, self._nodes, self._excuses = network.loop, plan, nodes, excuses
         self._network = network
         self._client, self._random = clients[0], Random(f"large users {plan.seed}")
-        options = make_options("sim:1", "", None, "cbor", CALL_S, "raise", 0)
+        options = make_options(
+            "sim:1", "", None, "cbor", CALL_S, "raise", 0, persist=plan.has_persistence or None
+        )
         self._api = api.Api(options, Space(b"large"), _Traced(self._loop))
         self._changes: list[Change] = []
         self._misses: list[tuple[str, float, float]] = []  # that no fault excuses
@@ -315,12 +317,14 @@ class LargeUsers:
         return [change for change in changes if known and change.latest >= max(known)]
 
     def _is_excused(self, key: str, began: float) -> bool:
-        since = min((c.began for c in self._candidates(key, began, self._loop.now)), default=began)
-        return self._may_be_lost(since) or self._excuses.may_miss_any(began)
+        seen = self._candidates(key, began, self._loop.now)
+        since = min((c.began for c in seen), default=began)
+        persisted_at = max((c.latest for c in seen if self._plan.has_persistence), default=inf)
+        return self._may_be_lost(since, persisted_at) or self._excuses.may_miss_any(began)
 
-    def _may_be_lost(self, since: float) -> bool:
+    def _may_be_lost(self, since: float, persisted_at: float = inf) -> bool:
         self._excuses.look()
-        return self._plan.evicts_large_values or self._excuses.may_lose_any(since)
+        return self._plan.evicts_large_values or self._excuses.may_lose_any(since, persisted_at)
 
     def _judge_miss(self, key: str, began: float, ended: float) -> None:
         """At the end, when it is known how the writes have ended that were under way."""

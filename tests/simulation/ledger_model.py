@@ -4,33 +4,91 @@ from __future__ import annotations
 
 import sqlite3
 import weakref
+from collections import defaultdict
+from collections.abc import Callable, Iterable
+from typing import Any
 
-from tiercluster.node.cold.ledger import LedgerTables
-from tiercluster.node.ledger.batches import Commit, Committed, Put
+import cbor2
+
+from tiercluster.node.cold.ledger import _IS_UNCHECKED, LedgerTables
+from tiercluster.node.ledger.batches import ROW_BITS, Commit, Committed, FoundLedger, Put
+from tiercluster.node.maintenance.restart import Holding, holding_in
+from tiercluster.node.wall_clock import Stamp, WallClock
 
 PAGE_BYTES = 512  # the least, as the worlds' disks are tiny
+SLACK_S = 0.01  # by which two clocks of a node may drift apart
+
+_ROW = f"SELECT expires, {_IS_UNCHECKED} FROM entries WHERE id = :id"
 
 
 class Ledger(LedgerTables):
-    """``keys``: by id, the key of each row that it has ever had."""
+    """``puts``: every row that it has ever had, by id. ``holding``: that of its header."""
 
     def __init__(self, copy_of: Ledger | None = None) -> None:
         connection = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
         weakref.finalize(self, connection.close)
         super().__init__(connection)
         connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
-        self.keys: dict[int, bytes] = dict(copy_of.keys) if copy_of else {}
         if copy_of:
             copy_of._connection.backup(connection)
         else:
             self.create()
-        self.used_bytes = self.size_bytes
+        self.puts: dict[int, Put] = dict(copy_of.puts) if copy_of else {}
+        self._by_key = defaultdict[bytes, list[Put]](list)  # some have been removed since
+        for put in self.rows():
+            self._by_key[put.key].append(put)
+        self._head: dict[str, Any] = {}
+        self.holding: Holding | None = None
+        self._read_state()
+
+    def _read_state(self) -> None:
+        ((header, processes),) = self._run("SELECT header, processes FROM state")
+        self.processes, self.used_bytes = processes.split(), self.size_bytes
+        before, self._head = self._head, cbor2.loads(header) if header else {}
+        if self._head.get("holding") != before.get("holding"):
+            self.holding = holding_in(header)
+
+    def open(self, process: str, is_complete: Callable[[bytes], bool]) -> FoundLedger:
+        found = super().open(process, is_complete)
+        self._read_state()
+        return found
 
     def commit(self, commit: Commit) -> Committed:
         committed = super().commit(commit)
-        self.keys.update((put.id, put.key) for put in map(Put._make, commit.puts))
-        self.used_bytes = committed.size_bytes
+        for put in map(Put._make, commit.puts):
+            self._by_key[put.key].append(self.puts.setdefault(put.id, put))
+        self._read_state()
         return committed
+
+    # --- for the checkers -------------------------------------------------------------------------
+
+    def rows(self) -> list[Put]:
+        return [self.puts[id] for (id,) in self._run("SELECT id FROM entries")]
+
+    def synced_files(self) -> list[str]:
+        return [name for (name,) in self._run("SELECT name FROM parts WHERE is_synced")]
+
+    def older_version(self, key: bytes, least: int, wall: WallClock, now: float) -> int:
+        """A version of the key below ``least`` for which the header vouches; 0 if there is none."""
+        for put in [put for put in self._by_key[key] if put.version < least]:
+            slot, head = put.id >> ROW_BITS, self._head
+            row = self._run(_ROW, {"id": put.id, "slot": slot}).fetchall()
+            if not row:
+                self._by_key[key].remove(put)
+                continue
+            stamp, ((expires, is_unchecked),) = Stamp(*head["stamp"]), row
+            has_expired = expires + head["ledger_shift"] + wall.shift_s(stamp, now) <= now + SLACK_S
+            is_cleared = any(
+                key.startswith(prefix) and slots[slot] and put.version <= version
+                for prefix, slots, version in head["marks"]
+            )
+            is_owned = self.holding is not None and slot in self.holding.owned
+            if is_owned and not (is_unchecked or has_expired or is_cleared):
+                return put.version
+        return 0
+
+    def keys(self, ids: Iterable[int]) -> list[bytes]:
+        return [self.puts[id].key for id in ids if id in self.puts]
 
     def describe(self, commit: Commit, committed: Committed) -> str:
         """A line for the trace."""
@@ -41,6 +99,6 @@ class Ledger(LedgerTables):
             "evicts": [id for id, _ in committed.evicted],
             "sweeps": [id for id, _ in committed.swept],
         }
-        said = [f"{verb} {[*map(self.keys.get, ids)]}" for verb, ids in rows.items() if ids]
+        said = [f"{verb} {self.keys(ids)}" for verb, ids in rows.items() if ids]
         said += ["anew"] * commit.is_new + ["without a header"] * (not commit.header)
         return " ".join(["commits", *said, *[f"gaps {sorted(commit.gaps)}"] * bool(commit.gaps)])

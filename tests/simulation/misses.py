@@ -11,12 +11,11 @@ from collections import defaultdict
 from collections.abc import Iterator
 
 from . import internals
-from .excuses import Excuses
+from .excuses import LOOK_S, Excuses
 from .loop import Loop
 from .promises import FIRST, INF, Call, Promises, Violation
 
 LOST, ABSENT, COMPLETE = "nothing is lost", "absent stays absent", "complete means complete"
-LOOK_S = 0.05  # between two looks at the nodes
 COMPARE_S = 0.5  # between two comparisons while the status stays "complete"
 PLAIN_READS = ("get", "peek")
 READS = (*PLAIN_READS, "scan")
@@ -36,6 +35,7 @@ class Misses:
         self._doubts: defaultdict[bytes, list[tuple[Call, Call]]] = defaultdict(list)
         self._look_at = self._compare_at = 0.0
         self.compared = 0  # copies
+        self.survivors: set[Call] = set()  # the writes that were demanded only for being persistent
 
     # --- calls ----------------------------------------------------------------------------------
 
@@ -88,10 +88,14 @@ class Misses:
             return
         excuses = self._excuses
         excuses.look()
-        if excuses.may_be_lost(miss.key, write.began):
+        key, persisted_at = miss.key, self._persisted_at(write, miss)
+        if excuses.may_be_lost(key, write.began, persisted_at):
+            return
+        if excuses.may_be_hidden(key, miss.began):
             return
         is_plain = miss.kind in PLAIN_READS and not miss.is_atomic
-        if not is_plain or not excuses.may_be_unreachable(miss.key, miss.began):
+        may_miss = is_plain and not excuses.is_durable(key, miss.began, persisted_at)
+        if not may_miss or not excuses.may_be_unreachable(key, miss.began):
             self._judge_doubt(miss, write)
 
     def _judge_doubt(self, miss: Call, write: Call) -> None:
@@ -125,6 +129,14 @@ class Misses:
     def _since(self, write: Call) -> Iterator[Call]:
         """The write, and the calls that may have taken effect after it."""
         return (call for call in self._changes[write.key] if call.latest >= write.began)
+
+    def _persisted_at(self, write: Call, miss: Call | None = None) -> float:
+        """By when the key's value was stored, if that is certainly persistent; otherwise INF."""
+        if not write.is_persistent:
+            return INF
+        others = (c for c in self._since(write) if c is not miss or miss.is_repeated)
+        stores = (c for c in others if c.kind in STORES and _may_have_stored(c))
+        return max(call.latest if call.is_persistent else INF for call in stores)
 
     def _may_be_removed(self, write: Call, miss: Call) -> bool:
         others = (c for c in self._since(write) if c is not miss or miss.is_repeated)
@@ -170,8 +182,12 @@ class Misses:
             return
         for key in self._changes:
             write = self._newest_write(key, now)
-            if write is None or excuses.may_be_lost(key, write.began):
+            if write is None or excuses.may_be_lost(key, write.began, self._persisted_at(write)):
                 continue
+            if write.is_persistent and excuses.may_be_lost(key, write.began):
+                if excuses.may_be_hidden(key, now):
+                    continue
+                self.survivors.add(write)
             for name in excuses.holders_of(key):
                 self.compared += 1
                 is_lacking = (
@@ -189,6 +205,10 @@ class Misses:
 
 def _is_sure(call: Call) -> bool:
     return call.outcome == "ok" and not call.is_weak
+
+
+def _may_have_stored(call: Call) -> bool:
+    return call.has_stored or call.is_repeated or not _is_sure(call)
 
 
 def _may_remove(call: Call) -> bool:

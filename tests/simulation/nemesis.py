@@ -56,7 +56,8 @@ class Nemesis:
 
     def start(self) -> None:
         self._network.spikes = self._plan.spikes
-        if self._plan.voters and not (self._plan.places or self._plan.has_directories):
+        plan = self._plan
+        if plan.voters and not (plan.places or plan.has_directories or plan.crashes):
             self._voters()
         if self._plan.faults:
             self._later()

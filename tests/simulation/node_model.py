@@ -32,7 +32,7 @@ from .checkers import Checkers
 from .cold_model import ColdModel, Disk
 from .consensus_model import Consensus
 from .control_seat import ControlSeat
-from .internals import watch_reads
+from .internals import watch_ledger, watch_reads
 from .loop import Loop
 from .network import Network
 from .shard_seat import ShardSeat
@@ -139,6 +139,11 @@ class SimNode:
         if self.channels:
             self.core.engine.parts.use_offer(ChannelOffer(1, token.encode()))
         watch_reads(self.core, lambda place: self._checkers.read(self, place))
+        watch_ledger(
+            self.core,
+            lambda keys: self._checkers.waits_for_ledger(self, keys),
+            lambda: self._checkers.excuses.wiped(self),
+        )
         self.control = ControlSeat(start, self, self._consensus, self._loop)
         self.shard.loop.start(f"boot {self.reboots}")
         self._consensus.restarted(self.name, start.saved)

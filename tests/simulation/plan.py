@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 from itertools import cycle
 from random import Random
 from typing import NamedTuple
+from zlib import crc32
 
 from tiercluster.node.settings import (
     DetectorSettings,
@@ -92,6 +93,23 @@ PLACES = ("/h1", "/h1", "/h2", "a/h3", "a/h3", "a/h4", "b/h5", "/")
 # What becomes of a channel to a node. "": it offers none; a firewall has "dropped" its packets.
 CHANNELS = ("open", "", "refused", "dropped")
 IN_A_TRANSFER = ("in_a_transfer", 40)
+# the methods of `crashes.Crashes` among which a world chooses
+BEFORE_A_CRASH = (
+    *("nothing", "nothing", "stop", "start", "restart", "drain", "late", "wiped", "alone"),
+    *("sick_memory", "sick_disk", "sick_disk", "full_disk", "cold_dies"),
+    *("slow_commits", "blind_scan", "slots_return"),
+)
+# Nodes and voters (0: all), with their weights.
+CRASHING = {
+    (1, 0): 24,
+    (2, 0): 3,
+    (2, 1): 3,
+    (3, 0): 14,
+    (3, 1): 3,
+    (4, 3): 1,
+    (5, 0): 1,
+    (5, 3): 1,
+}
 SICK_DISKS = tuple((name, 60 if name == "disk" else weight) for name, weight in FAULTS)
 
 
@@ -175,6 +193,13 @@ class Plan:
     has_transactions: bool = False  # Redis clients use MULTI, WATCH and scripts (`transactors`)
     has_directories: bool = False  # they are emptied, damaged and put back (`directories`)
     only_calls: tuple[str, ...] = ()  # of `transactors` or `large_users`, equally often; none: all
+    user_every_s: float = 0.04  # between two calls of `users`, on average
+    has_persistence: bool = False  # most values are persistent, and must survive (`durability`)
+    crashes: tuple[str, ...] = ()  # of all nodes, one after the other; from BEFORE_A_CRASH
+
+    def persists(self, key: bytes, value: bytes) -> bool:
+        """A quarter of the keys never do, a quarter always, and the others with most values."""
+        return self.has_persistence and crc32(value) % 4 < (0, 2, 3, 4)[crc32(key) // 7 % 4]
 
     @property
     def all_keys(self) -> tuple[bytes, ...]:
@@ -412,6 +437,52 @@ def stops_plan(plan: Plan) -> Plan:
         has_surges=False,
         work=("stop_all_badly",) if plan.seed % 2 else ("stop_all",),
     )
+
+
+def crashes_plan(plan: Plan) -> Plan:
+    """All nodes of a cluster of any shape crash, while most values are persistent. Every fourth
+    world has all other faults too, on disks that may evict; every seventh has large values."""
+    seed, random = plan.seed, Random(f"crashes' plan {plan.seed}")
+    ((nodes, voters),) = random.choices([*CRASHING], [*CRASHING.values()])
+    has_places = nodes > 2 and random.random() < 0.3
+    plan = replace(
+        stops_plan(plan),
+        has_persistence=True,
+        crashes=tuple(random.choices(BEFORE_A_CRASH, k=1 + (random.random() < 0.5 / nodes))),
+        nodes=nodes,
+        voters=voters,
+        late=int(0 < voters < nodes and random.random() < 0.4),
+        places=tuple(random.choices(PLACES, k=nodes * has_places)),
+        is_on_etcd=not voters and random.random() < 0.15,
+        work=(),
+        clients=1,
+        keys=plan.keys[:8],
+        stock=48,
+        memory_bytes=SMALL_TIER_BYTES,
+        call_every_s=0.08,
+        user_every_s=0.12,
+        has_near_cache=random.random() < 0.1,
+        rough_s=4.0,
+    )
+    if seed % 7 == 6:
+        plan = replace(plan, has_large_values=True, channels=CHANNELS[:1] * nodes, has_users=False)
+        plan = replace(plan, call_every_s=0.3, cold_bytes=2**23)
+    if seed % 4 != 3:
+        return plan
+    return replace(
+        plan,
+        faults=(*FAULTS, ("disk", 20), ("fill", 5)),
+        fault_every_s=1.5,
+        is_spacious=False,
+        cold_bytes=2**23 if plan.has_large_values else random.choice((30_000, 100_000, 2**22)),
+        lags=0.03,
+        snapshots=0.05,
+    )
+
+
+def sometimes_persistent(plan: Plan) -> Plan:
+    """In a fifth of the worlds of a kind, most values are persistent."""
+    return replace(plan, has_persistence=plan.seed % 5 == 1)
 
 
 def locks_plan(plan: Plan) -> Plan:

@@ -40,6 +40,7 @@ from .planted_directories import DIRECTORY_BUGS
 from .planted_domains import DOMAIN_BUGS
 from .planted_grantors import GRANTOR_BUGS
 from .planted_large import LARGE_BUGS
+from .planted_ledgers import LEDGER_BUGS
 from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
 from .planted_probes import PROBE_BUGS
@@ -163,6 +164,7 @@ BUGS: dict[str, Bug] = (
     | PROBE_BUGS
     | LOCK_BUGS
     | LARGE_BUGS
+    | LEDGER_BUGS
     | DOMAIN_BUGS
     | DIRECTORY_BUGS
     | RETURN_BUGS

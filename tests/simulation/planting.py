@@ -12,11 +12,13 @@ from unittest.mock import patch
 
 from .checkers import GAPS_ARE_KNOWN, Checkers
 from .copies import AGREE, KEPT, OLDER, ReplicationReceiver
+from .ledger_checkers import CURRENT
 from .misses import COMPLETE, LOST, Misses
 from .plan import (
     MANY,
     SMALL_TIER_BYTES,
     Plan,
+    crashes_plan,
     directories_plan,
     domains_plan,
     full_plan,
@@ -48,6 +50,7 @@ JUDGES: dict[str, tuple[tuple[type, str], ...]] = {
     OLDER: ((ReplicationReceiver, "_judge"), (ReplicationReceiver, "_judge_audit")),
     KEPT: ((ReplicationReceiver, "_judge_keepers"),),
     AGREE: ((ReplicationReceiver, "compare"),),
+    CURRENT: ((ReplicationReceiver, "judge_ledgers"),),
     OWNER: ((Checkers, "_judge_owners"),),
     GAPS_ARE_KNOWN: ((Checkers, "_judge_skip"), (Checkers, "_judge_holders")),
     COMPLETE: ((Misses, "_compare"),),
@@ -121,6 +124,7 @@ class Bug(NamedTuple):
     has_domains: bool = False  # likewise
     has_returns: bool = False  # likewise
     has_stops: bool = False  # likewise
+    has_crashes: bool = False  # likewise
     has_moves: bool = False  # likewise
     has_directories: bool = False  # likewise
     has_transactions: bool = False  # in the rough world
@@ -132,6 +136,8 @@ class Bug(NamedTuple):
     def _plan_of_its_kind(self, seed: int) -> Plan:
         if self.has_directories:
             return directories_plan(plan_of(seed))
+        if self.has_crashes:
+            return crashes_plan(plan_of(seed))
         if self.has_moves:
             return moves_plan(plan_of(seed))
         if self.has_stops:

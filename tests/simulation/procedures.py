@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from typing import Any
 
 from tiercluster.calls.api import Api, Swallowed
-from tiercluster.calls.scans import KeyScan, delete_prefix
+from tiercluster.calls.scans import KeyScan, delete_matching, delete_prefix
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.session.operations import Operation
 from tiercluster.cluster.session.steps import Procedure, Step
@@ -20,13 +21,19 @@ STEP_S = 1.0  # for each request, as for any call
 
 
 def clear(
-    client: SimClient, checkers: Checkers, space: Space, prefix: str, keys: list[bytes]
+    client: SimClient,
+    checkers: Checkers,
+    space: Space,
+    prefix: str,
+    keys: list[bytes],
+    by_scan: bool = False,
 ) -> None:
-    """One `delete_prefix`, whose ``keys`` count as deleted when it has ended."""
+    """One `delete_prefix` or `delete_matching`; ``keys`` count as deleted when it has ended."""
     parts = [Call(client.name, "delete", key, number=1) for key in keys]
     call = Call(client.name, "clear", space.starting_with(prefix), parts=parts)
     checkers.call_began(call, STEP_S)
-    procedure = delete_prefix(_api(space), prefix)
+    api, anything = _api(space), re.compile(".*")
+    procedure = delete_matching(api, prefix, anything) if by_scan else delete_prefix(api, prefix)
     _Steps(client, call, procedure, lambda outcome, _: checkers.ended(call, outcome)).go_on(None)
 
 

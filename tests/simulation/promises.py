@@ -47,6 +47,7 @@ class Call:
     may_have_died: bool = False  # applied before by a node that went down with all that it had
     is_repeated: bool = False  # it may have been applied more than once
     is_atomic: bool = False  # a read within a transaction, which must wait rather than miss
+    is_persistent: bool = False
     has_stored: bool = False
     is_refused: bool = False  # its condition held, but no tier took the value
     version: int = 0  # read or stored; 0: a miss, or not stored, or not asked for
@@ -67,6 +68,7 @@ class Call:
         read = self.read if self.read is None else self.read[:12]
         said = {"get": f"read {read!r}", "incr": f"counted {self.number}"}
         what = said.get(self.kind, f"wrote {self.value[:12]!r}" if self.value else "")
+        what += " persistent" * self.is_persistent
         return (
             f"{self.client} {self.kind} {self.key!r} {what} v{self.version:#x} at {self.node} "
             f"[{self.began:.4f}, {self.ended:.4f}] {self.outcome}{' weak' if self.is_weak else ''}"

@@ -14,6 +14,7 @@ from .caps import CAPS
 from .plan import (
     Plan,
     clocks_plan,
+    crashes_plan,
     direct_plan,
     directories_plan,
     domains_plan,
@@ -29,6 +30,7 @@ from .plan import (
     planned_plan,
     returns_plan,
     sometimes_in_domains,
+    sometimes_persistent,
     starved_plan,
     stops_plan,
     transactions_plan,
@@ -51,13 +53,17 @@ def _rough(plan: Plan) -> Plan:
     return list(BUGS.values())[plan.seed % len(BUGS)].plan(plan.seed)
 
 
-def _in_domains(kind: Kind) -> Kind:
-    return lambda plan: sometimes_in_domains(kind(plan))
+def _persistent(kind: Kind) -> Kind:
+    return lambda plan: sometimes_persistent(kind(plan))
+
+
+def _varied(kind: Kind) -> Kind:
+    return _persistent(lambda plan: sometimes_in_domains(kind(plan)))
 
 
 KINDS: dict[str, tuple[Kind, str]] = {
     "starved": (starved_plan, "each of them on a busy host"),
-    "planned": (_in_domains(planned_plan), "only planned work, in each of them"),
+    "planned": (_varied(planned_plan), "only planned work, in each of them"),
     "moves": (moves_plan, "the same, without replicas"),
     "direct": (direct_plan, "with direct connections of clients"),
     "etcd": (etcd_plan, "the map of each is on etcd"),
@@ -65,17 +71,18 @@ KINDS: dict[str, tuple[Kind, str]] = {
     "rough": (_rough, "as for planted bugs, without any"),
     "many": (many_plan, "ten members in each"),
     "full": (full_plan, "the disks of each are full"),
-    "users": (_in_domains(users_plan), "all kinds of calls, work by the book"),
-    "mixed": (_in_domains(mixed_plan), "all kinds of calls, and of faults"),
+    "users": (_varied(users_plan), "all kinds of calls, work by the book"),
+    "mixed": (_varied(mixed_plan), "all kinds of calls, and of faults"),
     "idle": (idle_plan, "tiers fail while nobody calls"),
     "locks": (locks_plan, "clients take and extend locks"),
-    "clocks": (clocks_plan, "wall clocks jump, machines reboot"),
+    "clocks": (_persistent(clocks_plan), "wall clocks jump, machines reboot"),
     "large": (large_plan, "values in parts"),
-    "returns": (_in_domains(returns_plan), "nodes return with their disks"),
+    "returns": (_varied(returns_plan), "nodes return with their disks"),
     "domains": (domains_plan, "whole hosts and zones fail"),
-    "stops": (stops_plan, "the whole cluster stops and starts"),
+    "stops": (_persistent(stops_plan), "the whole cluster stops and starts"),
+    "crashes": (crashes_plan, "all nodes crash, with persistent values"),
     "transactions": (transactions_plan, "MULTI, WATCH and scripts"),
-    "directories": (directories_plan, "emptied, damaged, put back"),
+    "directories": (_persistent(directories_plan), "emptied, damaged, put back"),
 }
 
 
@@ -123,15 +130,17 @@ def _run_one(seed: int, trace: bool, kind: Kind) -> int:
 def _run_many(arguments: argparse.Namespace, kind: Kind) -> int:
     """Print a line for each world that fails, and a summary."""
     first, count = arguments.seed, arguments.count
-    alarms, started = 0, time.process_time()
+    alarms, survivors, started = 0, 0, time.process_time()
     reached: set[str] = set()
     for seed, world, alarm in run_seeds(arguments, lambda seed, _: _world(seed, False, kind)):
         if alarm:
             alarms += 1
             print(f"seed {seed}: {alarm}", flush=True)
+        survivors += len(world.checkers.misses.survivors)
         reached |= world.checkers.reached
     took_s = time.process_time() - started
     print(f"seeds {first} to {first + count - 1}: {alarms} alarms, {took_s:.0f} s of CPU")
+    print(f"persistent values that had to outlive all copies in memory: {survivors}")
     print(never_reached(reached))
     return alarms > 0
 
@@ -142,6 +151,7 @@ def never_reached(reached: set[str]) -> str:
     requests += [
         "merged GET",
         "entries kept",
+        "kept after a crash",
         "near hit",
         *(f"Redis {name}" for name in REDIS_COMMANDS),
         *OUTCOMES,

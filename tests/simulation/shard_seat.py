@@ -15,7 +15,7 @@ from tiercluster.cluster.protocol.codec import (
 )
 from tiercluster.cluster.protocol.messages import CLIENT_ID_BYTES, Fields, Kind, Reply, Request
 from tiercluster.node.backpressure import UnreadAnswers
-from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdMovePart
+from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdLedgerDone, ColdMovePart
 from tiercluster.node.messages import ShardOrder, ShardReport, ShardStopped, UseMap
 from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.shard.core import ShardCore, drive
@@ -169,6 +169,8 @@ class ShardSeat:
             self._wake()
 
     def cold_says(self, answer: ColdAnswer) -> None:
+        if isinstance(answer, ColdLedgerDone):
+            self._checkers.copies.judge_ledgers()
         self._cold_answers.append(answer)
         if self._node.is_running:
             self._wake(self._node.hop())

@@ -8,9 +8,8 @@ from functools import partial
 from random import Random
 from typing import Any
 
-from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.event_loop import MergedRead
-from tiercluster.cluster.session.operations import GetOp, OnceStoreOp, PeekOp, StoreOp, TouchOp
+from tiercluster.cluster.session.operations import GetOp, PeekOp, TouchOp
 from tiercluster.node.redis.port import CALL_S
 from tiercluster.values.keys import DATABASES, Space
 
@@ -22,9 +21,8 @@ from .near_reader import NearReader
 from .node_model import SimNode
 from .plan import GROUPS, NAMESPACES, Plan
 from .promises import Call
-from .workload import MAX_BUSY, batch_of
+from .workload import MAX_BUSY, batch_of, store_of
 
-EVERY_S = 0.04  # between two calls, on average
 CALL_TIMEOUT_S = 3.0
 LOAD_KEYS = 10  # in one call
 LOAD_EVERY_S = 0.04
@@ -62,7 +60,7 @@ class Users:
         checkers: Checkers,
     ) -> None:
         self._loop, self._clients, self._nodes, self._checkers = loop, clients, nodes, checkers
-        self._random = Random(f"users {plan.seed}")
+        self._plan, self._random = plan, Random(f"users {plan.seed}")
         self._keys = list(plan.fillers)
         self._of_redis = [key for key in self._keys if key.startswith(DATABASES[0])]
         self._recent = self._keys[:LOAD_KEYS]  # written or touched lately
@@ -93,7 +91,7 @@ class Users:
         client = self._random.choice(self._clients)
         if client.busy < 2 * MAX_BUSY and client.is_running:
             getattr(self, f"_{self._pick(CALLS)}")(client)
-        self._loop.after(self._random.expovariate(1 / EVERY_S), self._next)
+        self._loop.after(self._random.expovariate(1 / self._plan.user_every_s), self._next)
 
     def _pick(self, weighted: Any) -> Any:
         return self._random.choices(*zip(*weighted, strict=True))[0]
@@ -135,15 +133,13 @@ class Users:
         call = batch_of(client.name, "set", keys)
         for part in call.parts:
             part.value = self._value(part.key, size)
-        values = [part.value for part in call.parts]
         self._note(keys)
-        client.begin(StoreOp(Mode.SET, keys, values, b"\1" * len(keys), None), call, CALL_TIMEOUT_S)
+        client.begin(store_of(self._plan, call), call, CALL_TIMEOUT_S)
 
     def _replace(self, client: SimClient) -> None:
         keys = self._some(1)
         call = Call(client.name, "replace", keys[0], self._value(keys[0]))
-        operation = OnceStoreOp(Mode.REPLACE, keys, [call.value], b"\1", None)
-        client.begin(operation, call, CALL_TIMEOUT_S)
+        client.begin(store_of(self._plan, call), call, CALL_TIMEOUT_S)
 
     def _touch(self, client: SimClient) -> None:
         ttl = self._random.choice(TTLS)
@@ -159,7 +155,9 @@ class Users:
 
     def _delete_prefix(self, client: SimClient) -> None:
         """Half of the prefixes have no keys."""
-        self._by_prefix(procedures.clear, client, f"g{self._random.randrange(2 * GROUPS)}/")
+        by_scan = self._plan.has_persistence and self._random.random() < 0.5
+        clear = partial(procedures.clear, by_scan=by_scan)
+        self._by_prefix(clear, client, f"g{self._random.randrange(2 * GROUPS)}/")
 
     def _by_prefix(self, procedure: Callable[..., None], client: SimClient, prefix: str) -> None:
         space = Space(self._random.choice(NAMESPACES))

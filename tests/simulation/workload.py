@@ -31,6 +31,7 @@ from tiercluster.tiermap import (
     outcome_of,
 )
 from tiercluster.values.keys import Space
+from tiercluster.values.serialization import PERSISTENT
 
 from . import procedures
 from .checkers import Checkers
@@ -108,8 +109,9 @@ class Workload:
                 operation = DeleteOp([key])
                 call = Call(client.name, "delete", key)
             else:
-                operation = IncrOp(Incr(key, 1, FIRST - 1, None))
                 call = Call(client.name, "incr", key)
+                call.is_persistent = self._plan.persists(key, b"%f" % self._loop.now)
+                operation = IncrOp(Incr(key, 1, FIRST - 1, None, persist=call.is_persistent))
         else:
             operation, call = self._plain_call(
                 client, random.choices(self._kinds, self._weights)[0]
@@ -135,7 +137,7 @@ class Workload:
         call = batch_of(name, "set", keys)
         for part in call.parts:
             part.value = self._value(part.key) + random.randbytes(700)
-        return _store(keys, call), call
+        return store_of(self._plan, call), call
 
     def _read_through(self, client: str, any_keys: list[bytes]) -> tuple[list[bytes], bool]:
         """By turns: read some popular keys and some others; store those others."""
@@ -172,16 +174,14 @@ class Workload:
                 call = batch_of(name, "set", keys)
                 for part in call.parts:
                     part.value = self._value(part.key)
-                return _store(keys, call), call
+                return store_of(self._plan, call), call
             case "cas":
                 call = Call(name, "cas", key, self._value(key), None, self._seen.get(key, 0))
-                cas = OnceStoreOp(Mode.CAS, [key], [call.value], b"\1", None, call.expected)
-                return cas, call
+                return store_of(self._plan, call), call
             case _:
                 ttl = random.uniform(0.05, 1.5) if random.random() < 0.25 else None
                 call = Call(name, kind, key, self._value(key), ttl)
-                mode, once = Mode[kind.upper()], OnceStoreOp if kind != "set" else StoreOp
-                return once(mode, [key], [call.value], b"\1", ttl), call
+                return store_of(self._plan, call), call
 
     def _value(self, key: bytes) -> bytes:
         """Unlike any other; of any length. It begins with as much of its key's end as fits."""
@@ -326,6 +326,12 @@ class Operators:
         client.begin(NodeOp(kind, node, fields), call, ADMIN_S, done)
 
 
-def _store(keys: list[bytes], call: Call) -> StoreOp:
-    values = [part.value for part in call.parts]
-    return StoreOp(Mode.SET, keys, values, b"\1" * len(values), None)
+def store_of(plan: Plan, call: Call) -> StoreOp:
+    """The operation for this write. It notes in the call which values are persistent."""
+    parts = call.parts or [call]
+    for part in parts:
+        part.is_persistent = plan.persists(part.key, part.value)
+    keys, values = [part.key for part in parts], [part.value for part in parts]
+    flags = bytes([1 | PERSISTENT * part.is_persistent for part in parts])
+    operation = StoreOp if call.kind == "set" else OnceStoreOp
+    return operation(Mode[call.kind.upper()], keys, values, flags, call.ttl, call.expected)

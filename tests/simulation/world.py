@@ -5,6 +5,7 @@ join --> rough: faults, clients, operators --> healed: all must be well again af
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -28,9 +29,12 @@ from .checkers import Call, Checkers, Violation
 from .client_model import SimClient
 from .clock_steps import ClockSteps
 from .consensus_model import USUAL_LAGS, Consensus, Etcd
+from .crashes import Crashes
 from .directories import Directories
 from .idle import IdleCluster
+from .internals import ledger_work
 from .large_users import LargeUsers, scaled_down
+from .ledger_checkers import judge_settled
 from .lockers import Lockers, short_leases
 from .loop import Loop
 from .lost_domain import lose_domain
@@ -181,7 +185,7 @@ class World:
             if self.plan.has_clock_steps:
                 ClockSteps(self.loop, self.plan, self.nodes, self.checkers.promises)
             nemesis.start()
-            self.loop.run(self.loop.now + self.plan.rough_s)
+            self._be_rough(operators)
             self._wait(
                 lambda: not (nemesis.is_restarting or rota.is_restarting),
                 BUSY_JOIN_S,
@@ -203,7 +207,7 @@ class World:
                 large_users.finish()
             if transactors is not None:
                 transactors.audit_all()
-            if self.plan.has_clock_steps:  # read what has expired, before it is overwritten
+            if self.plan.has_clock_steps or self.plan.crashes:  # before the keys are overwritten
                 self._call_all((1,))
             self._prove()
             if self.plan.ends_partitioned:
@@ -214,6 +218,13 @@ class World:
                 directories.prove()
             if self.plan.trial:
                 getattr(Trials(self), self.plan.trial)()
+
+    def _be_rough(self, operators: Operators) -> None:
+        if self.plan.crashes:
+            crashes = Crashes(self, operators)
+            self._wait(lambda: crashes.is_over, math.inf, "crashes")
+        else:
+            self.loop.run(self.loop.now + self.plan.rough_s)
 
     @contextmanager
     def _caps(self) -> Iterator[None]:
@@ -369,6 +380,10 @@ class World:
         if self.checkers.copies.count_unchecked():
             self.loop.run(self.loop.now + SWEPT_S)
         self.checkers.copies.judge_unchecked()
+        until, nodes = self.loop.now + SWEPT_S, self._taking_part()
+        while any(map(ledger_work, nodes)) and self.loop.now < until:
+            self.loop.run(self.loop.now + 0.1)
+        judge_settled(nodes)
 
     def _call_all(self, rounds: tuple[int, ...] = (0, 1)) -> None:
         if failed := self._try_all(rounds):

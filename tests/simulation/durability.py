@@ -1,0 +1,207 @@
+"""Which persistent values must outlive the loss of all copies in memory (decision 0061).
+
+`excuses` says when a slot may lose its values. That does not excuse the miss of a persistent value
+that is *durable* at the slot's owner: the node has held it for DURABLE_S, with all its slots
+complete and a disk that works. The value stops being durable there when
+
+- the disk is sick, drained or wiped. One that is only full, or whose process has died, keeps the
+  values, except those that a write, a clear or a backfill needs meanwhile;
+- the cluster runs on without the node, or starts without it because it is late;
+- the node crashes within COMMIT_S of a map that gave it the slot, or that voids its ledger;
+- the node reaches a limit of its ledger, and counts that.
+
+Only maps, faults and the nodes' counters are used here, never the contents of a ledger.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
+
+from tiercluster.cluster.protocol.routing import holders
+from tiercluster.tiermap import (
+    AdminState,
+    Command,
+    Member,
+    NodeJoined,
+    ReportUnreachable,
+    ResumeCluster,
+    Tier,
+    TierMap,
+    process_of,
+)
+
+from . import internals
+from .loop import Loop
+from .promises import INF, Violation
+
+if TYPE_CHECKING:
+    from .node_model import SimNode
+
+AWAITED = "a crash of all keeps the ledgers"
+PROMISED_S = 2.0
+DURABLE_S = 0.8  # in place of that, once the map has ledgers, so that worlds can be short
+COMMIT_S = 0.5
+PARTS = -1  # in place of a slot: the parts of large values, which any node may hold
+
+
+@dataclass(slots=True)
+class _Slot:
+    """``durable``: by holder, the time until which the acknowledged values are durable there."""
+
+    holders: tuple[str, ...] = ()
+    owned_in: int = 0  # the version of the map
+    durable: dict[str, float] = field(default_factory=dict)
+
+
+@dataclass(slots=True)
+class _Node:
+    """``maps``: when it had which version, since it has been able to commit."""
+
+    unwell_at: float = 0.0
+    disk_out_at: float = -INF
+    maps: deque[tuple[float, int]] = field(default_factory=deque)
+    committed_under: int = 0
+    has_ended: bool = False  # the process that last held its slots
+    not_persisted: int = 0
+
+
+class Durability:
+    def __init__(self, loop: Loop, slots: Iterable[int]) -> None:
+        self._loop, self._map = loop, TierMap()
+        self._slots = {number: _Slot() for number in slots}
+        # By slot, and by its `durable_until` then: when it may last have lost the later values.
+        self._losses = defaultdict[int, dict[float, float]](dict)
+        self._nodes = defaultdict[str, _Node](_Node)
+        self._crashed: set[str] = set()  # the nodes whose last process has left no marker
+        self._last_processes: set[str] = set()  # from a crash of all until the cluster resumes
+        self._ended: set[str] = set()
+
+    # --- questions ------------------------------------------------------------------------------
+
+    def may_be_lost(self, number: int, began: float, ended: float) -> bool:
+        """Whether a persistent value may be gone that was stored between these times."""
+        losses = self._losses[number].items()
+        return any(ended > durable and began <= lost_at for durable, lost_at in losses)
+
+    def is_disk_out(self, number: int, since: float) -> bool:
+        """Whether the disk of one of the slot's holders has been out of service since then."""
+        return any(self._nodes[name].disk_out_at >= since for name in self._slots[number].holders)
+
+    def durable_until(self, number: int) -> float:
+        if number == PARTS:
+            return min(map(self.durable_until, self._slots))
+        slot = self._slots[number]
+        if not slot.holders or (owner := self._map.member(slot.holders[0])) is None:
+            return -INF
+        node = self._nodes[owner.id]
+        needed = max(slot.owned_in, self._map.returned_after, owner.ledger_void_until + 1)
+        is_void = node.has_ended and node.committed_under < needed
+        return -INF if is_void else slot.durable.get(owner.id, -INF)
+
+    # --- what happens ---------------------------------------------------------------------------
+
+    def may_lose(self, number: int) -> None:
+        """The slot may lose all that is not durable."""
+        self._losses[number][self.durable_until(number)] = self._loop.now
+
+    def lose_disk(self, name: str) -> None:
+        self._nodes[name].unwell_at = self._loop.now
+        for slot in self._slots.values():
+            slot.durable.pop(name, None)
+
+    def lose_replicas(self, name: str) -> None:
+        self._nodes[name].unwell_at = self._loop.now
+        for slot in self._slots.values():
+            if name in slot.holders[1:]:
+                slot.durable.pop(name, None)
+
+    def process_ended(self, node: SimNode, nodes: list[SimNode]) -> None:
+        state = self._nodes[node.name]
+        state.has_ended, state.not_persisted, state.maps = True, 0, deque()
+        self.lose_replicas(node.name)
+        self._ended.add(node.token)
+        (self._crashed.discard if node.disk.marker else self._crashed.add)(node.name)
+        if not any(other.is_up for other in nodes):
+            self._last_processes = set(self._ended)
+
+    def committed(self, command: Command, new: TierMap) -> None:
+        old, self._map = self._map, new
+        for was in old.members:
+            member = new.member(was.id)
+            if member is None or not _keeps_disk(was, member, new):
+                self._judge_loss(command, was.id)
+                self.lose_disk(was.id)
+        if old.is_stopped and not new.is_stopped:
+            self._last_processes = set()
+        if old.is_stopped and new.is_stopped:
+            return
+        table = holders(new)
+        for number, slot in self._slots.items():
+            names, before = table[number], slot.holders
+            for name in set(names).difference(before):
+                self._nodes[name].unwell_at = self._loop.now
+            if names[:1] != before[:1]:
+                slot.owned_in = new.version
+            is_inherited = not set(names[:1]).isdisjoint(before)
+            slot.durable = {n: at for n, at in slot.durable.items() if n in names and is_inherited}
+            slot.holders = names
+
+    def _judge_loss(self, command: Command, name: str) -> None:
+        """After a crash of all, the new processes must not go on without a valid ledger."""
+        match command:
+            case NodeJoined(incarnation=by) | ReportUnreachable(by_incarnation=by):
+                is_wrong = process_of(by) not in self._last_processes
+            case ResumeCluster(late=late):  # a saved disk may have copies of all its entries
+                have_crashed = self._crashed.issuperset(m.id for m in self._map.serving)
+                is_wrong = name not in late and have_crashed
+            case _:
+                is_wrong = False
+        owned = (number for number, slot in self._slots.items() if slot.holders[:1] == (name,))
+        is_wrong &= bool(self._last_processes) and self._map.has_ledgers
+        if is_wrong and any(self.durable_until(number) > -INF for number in owned):
+            raise Violation(AWAITED, f"map {self._map.version} gives up the disk of {name}")
+
+    def look(self, nodes: list[SimNode], complete: set[str] | None) -> None:
+        """``complete``: the nodes that are in service and have all their entries, if known."""
+        for node in nodes:
+            self._look_at(node, self._nodes[node.name])
+            if complete is not None and node.name not in complete:
+                self._nodes[node.name].unwell_at = self._loop.now
+        until = self._loop.now - (DURABLE_S if self._map.has_ledgers else PROMISED_S)
+        well = {name for name in complete or () if self._nodes[name].unwell_at < until}
+        for slot in self._slots.values() if well else ():
+            for name in well.intersection(slot.holders):
+                slot.durable[name] = until
+
+    def _look_at(self, node: SimNode, state: _Node) -> None:
+        now, disk = self._loop.now, node.disk
+        is_out = node.core is not None and not internals.uses_disk(node)
+        has_slots = internals.has_slots(node)
+        is_needed = is_out and has_slots and self._map.copies > 1  # by a backfill
+        if disk.plan or not disk.is_mounted or is_needed:
+            self.lose_disk(node.name)
+        if disk.is_sick or (is_out and has_slots):
+            state.disk_out_at = now
+        if node.core is None or is_out or disk.is_sick or not (node.is_running and has_slots):
+            state.unwell_at, state.maps = now, deque()
+        else:
+            state.maps.append((now, node.core.view.map.version))
+            while state.maps[0][0] < now - COMMIT_S:
+                state.committed_under = state.maps.popleft()[1]
+        state.has_ended &= not has_slots
+        if node.core and (count := internals.not_persisted(node)) > state.not_persisted:
+            state.not_persisted = count
+            for number, slot in self._slots.items():
+                if node.name in slot.holders:
+                    self._losses[number][-INF] = now
+
+
+def _keeps_disk(was: Member, member: Member, new: TierMap) -> bool:
+    if member.tier(Tier.COLD).admin is not AdminState.IN:
+        return False
+    if new.is_stopped or was.disk_of != member.disk_of:
+        return bool(member.disk_of)
+    return member.has_tier and member.incarnation == was.incarnation
