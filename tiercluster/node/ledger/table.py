@@ -89,6 +89,7 @@ class LedgerTable:
         cleared: The prefixes for which that is so.
         expiries: By id, the new expiry of a row, or None to delete it.
         gaps: The slots whose rows become unchecked.
+        hidden_in: The last commit that ends rows which were given up with their keys unknown.
         pending: By id, the rows that the disk may lack.
         deferred: By slot and key, a new expiry, or None for any other change.
         wanted: The unloaded slots for which requests wait.
@@ -100,7 +101,7 @@ class LedgerTable:
         self._disk = disk
         self.is_used = self.is_open = self.is_evicting = False
         self.commit, self.lifetime = 1, 0
-        self.last_row = self.last_sent = 0
+        self.last_row = self.last_sent = self.hidden_in = 0
         self.dirty: dict[bytes, int] = {}
         self.cleared: dict[bytes, int] = {}
         self.displaced: dict[bytes, None] = {}
@@ -127,6 +128,7 @@ class LedgerTable:
         self.is_used, self._found_count, self.index.shift_s = True, count, shift_s
         self.commit, self._disk.ledger_bytes = found.commit + 1, found.size_bytes
         self.last_row = self.last_sent = found.last_row
+        self.hidden_in = 0  # its commits have other numbers
         self.unloaded.update(range(SLOTS))
         self._disk.restored()
 
@@ -137,7 +139,7 @@ class LedgerTable:
                 for key in copies.values():
                     self.displace(key)
             self.former, self.is_open = self.former or self._rows, False
-            self.lifetime += 1
+            self.lifetime, self.hidden_in = self.lifetime + 1, self.commit
             self._begin()
 
     @property
@@ -330,6 +332,7 @@ class LedgerTable:
         if not self.index.hide(slot, id & ROW_MASK):
             return False
         self._write_expiry(id, UNCHECKED)
+        self.hidden_in = self.commit
         self.versions.pop(id, None)
         if key := self._drop_copy(id):
             self.displace(key)
@@ -351,7 +354,7 @@ class LedgerTable:
                 del self.expiries[id]
         for slot in doubted:
             self.index.doubt(slot)
-            self.gaps[slot] = self.commit
+            self.gaps[slot] = self.hidden_in = self.commit
             self._deferred_count -= len(self.deferred.pop(slot, ()))
         return doubted
 

@@ -208,10 +208,12 @@ class LedgerWriter:
         # 2. Client B reads x, and misses at once.
         # 3. The power fails. After the start B reads the value that it has seen gone.
         dirty, cleared, keys = self._table.dirty, self._table.cleared, origin.keys
+        if origin.kind in _ABOUT_ALL_KEYS:
+            # A scan lists no hidden row, so no delete follows that would wait for its removal.
+            last = max((*dirty.values(), *cleared.values(), self._table.hidden_in))
+            return last if last > self._durable else 0
         if not (dirty or cleared):
             return 0
-        if origin.kind in _ABOUT_ALL_KEYS:
-            return max(*dirty.values(), *cleared.values(), 0)
         marks = [due for one, due in cleared.items() if any(key.startswith(one) for key in keys)]
         return max([dirty.get(key, 0) for key in keys] + marks, default=0)
 

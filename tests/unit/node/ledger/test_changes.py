@@ -11,6 +11,7 @@ from tiercluster.cluster.protocol.messages import (
     Get,
     Incr,
     Mode,
+    Scan,
     Status,
     Touch,
 )
@@ -114,6 +115,19 @@ def test_a_change_does_not_overtake_the_reading_of_the_index(change: str) -> Non
     node.resume()
     node.wait(0.3)
     assert after_crash(node) == (left if change in BLIND else b"5")
+
+
+@pytest.mark.parametrize("unread", ["row", "index", "abandoned"])
+def test_an_entry_that_a_scan_for_a_delete_could_not_list_never_returns(unread: str) -> None:
+    node = Node()
+    node.set("k", b"5")
+    node.wait(0.5)
+    node.start(hangs=(ColdLoad,) * (unread == "index"))
+    node.fail(Tier.COLD)
+    if unread == "abandoned":
+        node.core.engine.store.ledger.abandon()
+    assert not node.call(Scan(K, 0, 10, to_delete=True)).fields.keys
+    assert after_crash(node) is None
 
 
 def test_an_outage_in_which_nothing_changes_costs_nothing(node: Node) -> None:
