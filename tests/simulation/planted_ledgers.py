@@ -122,7 +122,7 @@ LEDGER_BUGS = {
     ),
     "displaced entries never reach the ledger": _bug(
         set_to(LedgerWriter, "_fetch_displaced", lambda self, now: None),
-        0,
+        1,
         SETTLED,
         1,
         "full_disk",

@@ -21,7 +21,7 @@ from .plan import plan_of
 from .run import KINDS
 from .world import World
 
-QUICK_KINDS = ("large", "transactions")
+QUICK_KINDS = ("crashes", "large", "transactions")
 
 
 class History(NamedTuple):
