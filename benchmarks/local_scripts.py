@@ -1,0 +1,133 @@
+"""What short scripts pay for `local()`, beside diskcache: `python benchmarks/local_scripts.py`.
+
+The two take turns. Each row has the median seconds, and the median ratio to diskcache. A script is
+timed from its launch to its exit, with compiled bytecode, as after an installation.
+"""
+
+from __future__ import annotations
+
+import argparse
+import compileall
+import os
+import signal
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from statistics import median
+
+import diskcache
+
+import tiercluster
+from tiercluster.client.setup import api_of
+from tiercluster.cluster.local_directory import LocalDirectory, LockFile
+from tiercluster.common.interpreter import python_command, python_environment
+
+VALUE = bytes(100)
+FILE_BYTES = 2**16  # both store such a value as a file here; a start reads none of them
+BATCH = 10_000
+DURABLE_S = 3.0  # after which a stored value survives a crash
+MISS = 3
+SCRIPT = f"import sys, {{}}; sys.exit({MISS} if {{}}.get(sys.argv[2]) is None else 0)"
+OURS = SCRIPT.format("tiercluster", "tiercluster.local(sys.argv[1])")
+THEIRS = SCRIPT.format("diskcache", "diskcache.Cache(sys.argv[1])")
+
+
+class Missed(Exception):
+    """A script did not find its value."""
+
+
+def script_s(code: str, place: Path, key: str) -> float:
+    command, env = python_command("-c", code, str(place), key), python_environment(os.environ)
+    began = time.perf_counter()
+    done = subprocess.run(command, env=env, check=False)
+    if done.returncode == MISS:
+        raise Missed
+    done.check_returncode()
+    return time.perf_counter() - began
+
+
+def end_node(place: Path, number: signal.Signals) -> None:
+    """Send the signal to the node and its cold process, and wait until the node has ended."""
+    directory = LocalDirectory(place)
+    if (last := directory.last_serving()) and last[0].is_held:
+        os.killpg(os.getpgid(last[1].pid), number)
+    while LockFile(directory.running).is_held:
+        time.sleep(0.02)
+
+
+def compare(name: str, rounds: int, theirs: Callable[[], float], ours: Callable[[], float]) -> None:
+    try:
+        times = [(theirs(), ours()) for _ in range(rounds)]
+    except Missed:
+        print(f"| {name} | | a miss |", flush=True)
+        return
+    their_s, our_s = map(median, zip(*times, strict=True))
+    ratio = median(one / other for other, one in times)
+    print(f"| {name} | {their_s:.2f} | {our_s:.2f} ({ratio:.1f}) |", flush=True)
+
+
+def hits(
+    name: str, place: Path, rounds: int, count: int, value: bytes, end: signal.Signals | None
+) -> None:
+    """Scripts read the middle one of ``count`` values. Before each, the node gets ``end``."""
+    with tiercluster.local(place, timeout=60) as ours, diskcache.Cache(place) as theirs:
+        api_of(ours).values.max_entry_bytes = FILE_BYTES // 2
+        for start in range(0, count, BATCH):
+            keys = list(map(str, range(start, min(start + BATCH, count))))
+            ours.set_many(dict.fromkeys(keys, value))
+            with theirs.transact():
+                for key in keys:
+                    theirs.set(key, value)
+        time.sleep(DURABLE_S if end == signal.SIGKILL else 0)
+
+    def our_script_s() -> float:
+        if end is not None:
+            end_node(place, end)
+        return script_s(OURS, place, str(count // 2))
+
+    compare(name, rounds, partial(script_s, THEIRS, place, str(count // 2)), our_script_s)
+    end_node(place, signal.SIGKILL)
+
+
+def writes(place: Path, rounds: int, count: int) -> None:
+    def store_s(store: Callable[[str, bytes], object]) -> float:
+        prefix, began = os.urandom(4).hex(), time.perf_counter()
+        for number in range(count):
+            store(f"{prefix}:{number}", VALUE)
+        return time.perf_counter() - began
+
+    with tiercluster.local(place, linger=0) as ours, diskcache.Cache(place) as theirs:
+        name = f"{count:,} new small values, one call each"
+        compare(name, rounds, partial(store_s, theirs.set), partial(store_s, ours.set))
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--rounds", type=int, default=7)
+    parser.add_argument("--writes", type=int, default=10_000, help="0 leaves a row out")
+    parser.add_argument("--entries", type=int, default=1_000_000, help="stored before a crash")
+    parser.add_argument("--files", type=int, default=10_000, help="stored before a crash")
+    parser.add_argument("--directory", default="/var/tmp")
+    chosen = parser.parse_args()
+    compileall.compile_dir(Path(tiercluster.__file__).parent, quiet=2)
+    entries, files, kill = chosen.entries, chosen.files, signal.SIGKILL
+    rows = {
+        "A script with one hit, beside a running node": (1, VALUE, None),
+        "The same, when it must start the node": (1, VALUE, signal.SIGTERM),
+        f"The same after `kill -9`, with {entries:,} entries": (entries, VALUE, kill),
+        f"The same after `kill -9`, with {files:,} files": (files, bytes(FILE_BYTES), kill),
+    }
+    print("| seconds (ratio) | diskcache | `local()` |\n| --- | --- | --- |")
+    with tempfile.TemporaryDirectory(dir=chosen.directory) as root:
+        for number, (name, (count, value, end)) in enumerate(rows.items()):
+            if count:
+                hits(name, Path(root, str(number)), chosen.rounds, count, value, end)
+        if chosen.writes:
+            writes(Path(root, "writes"), chosen.rounds, chosen.writes)
+
+
+if __name__ == "__main__":
+    main()
