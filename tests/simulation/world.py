@@ -229,13 +229,14 @@ class World:
     @contextmanager
     def _caps(self) -> Iterator[None]:
         with ExitStack() as stack:
+            stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
+            stack.enter_context(patch.object(store, "SHRUNK_S", OVERRUN_S))
             if self.plan.has_users or self.plan.has_transactions:
                 stack.enter_context(small_caps(self.checkers.reached))
             if self.plan.has_locks:
                 stack.enter_context(short_leases(self.loop))
             if self.plan.has_large_values:
                 stack.enter_context(scaled_down(self.loop))
-                stack.enter_context(patch.object(recovery, "SHRINK_QUIET_S", OVERRUN_S))
                 stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))
             if self.plan.has_surges and not self.plan.is_spacious:
                 stack.enter_context(patch.object(store, "NO_ROOM_S", OVERRUN_S))

@@ -52,6 +52,7 @@ NOBODYS = 1 << 40  # minimum epoch of a slot that is not kept: it hides all entr
 VERSION_SHIFT = 40
 
 NO_ROOM_S = 30.0  # until a slot is backfilled again if no tier took one of its entries
+SHRUNK_S = 30.0  # the same, if a disk has evicted them because its file system was full
 
 
 class Found(NamedTuple):
@@ -432,7 +433,7 @@ class EntryStore:
             self.left["evicted"] += count
         elif count:
             self.left["tier_lost"] += count
-            self.completeness.postpone(self.directory.kept, now + NO_ROOM_S)
+            self.completeness.postpone(self.directory.kept, now + SHRUNK_S)
 
     def drop(self, slot: int, now: float) -> None:
         """No tier took an entry of this slot. A backfill would only bring it here to be dropped."""
