@@ -639,7 +639,8 @@ def test_living_clients_get_a_new_node_whatever_became_of_the_old_one(place: Pat
         assert cache.set("b", 2)
         assert loop.run_until_complete(other.get_many("ab")) == {"b": 2}
         with LocalDirectory(place).running.open() as running:
-            shutil.rmtree(LocalDirectory(place).path)
+            path = LocalDirectory(place).path  # in which the new node may still be creating files
+            wait_until(lambda: shutil.rmtree(path, ignore_errors=True) or not path.exists())
             fcntl.flock(running, fcntl.LOCK_SH)  # until the node has ended
         assert cache.set("c", 3)
         assert loop.run_until_complete(other.get_many("abc")) == {"c": 3}
