@@ -42,7 +42,7 @@ from tiercluster.node.failover.recovery import FailedOperation, Recovery
 from tiercluster.node.failover.recovery_table import TRIM_AFTER_S, shrunk_capacity
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.map_view import MapView
-from tiercluster.node.tiers.entry import COLD, HOT
+from tiercluster.node.tiers.entry import COLD, GONE, HOT
 from tiercluster.node.wall_clock import WallClock
 from tiercluster.tiermap import TierMap
 from tiercluster.values.serialization import PERSISTENT
@@ -277,6 +277,8 @@ class LedgerWriter:
             return
         if table.displaced and table.is_open and not self._is_fetching and now >= self._fetch_at:
             self._fetch_displaced(now)
+        elif table.displaced and not self._is_fetching and now >= self._fetch_at:
+            self._prune_displaced(now)
         if self._held or self._syncs:
             self._release(now)
             self._release_syncs(now)
@@ -456,6 +458,14 @@ class LedgerWriter:
         keys = [(key, slot_of(key)) for key in islice(table.displaced, PORTION)]
         self._is_fetching, act = True, partial(self._bring_home, keys)
         self._lookup.run(Query(keys, act, None, now + TIMEOUT_S, max_bytes=PORTION_BYTES), now)
+
+    def _prune_displaced(self, now: float) -> None:
+        """Forget some keys whose entries have gone: in a long outage they would crowd out hot."""
+        displaced, self._fetch_at = self._table.displaced, now + PAUSE_S
+        for key in [*islice(displaced, PORTION)]:
+            del displaced[key]
+            if self._store.place_of(key, slot_of(key), now) != GONE:
+                displaced[key] = None
 
     def _bring_home(self, keys: Keys, outcomes: list[Outcome], now: float) -> None:
         store, table, self._is_fetching = self._store, self._table, False

@@ -169,3 +169,17 @@ def test_a_ledger_that_has_used_all_numbers_is_replaced(monkeypatch: pytest.Monk
     assert node.count("tier_lost") == 4
     node.start()
     assert (node.get(0), node.get("last")) == (None, b"1")
+
+
+def test_keys_that_have_gone_do_not_wait_for_a_disk_that_is_out() -> None:
+    node = filled(1)
+    node.fail(Tier.COLD)
+    node.set("stays", b"1")
+    for number in range(1, 50):
+        node.set(number, b"1", ttl=0.5)
+    node.wait(2)
+    assert node.count("persistent_entries_waiting") == 1
+    node.recover(Tier.COLD)
+    node.wait(1)
+    node.start()
+    assert node.get("stays") == b"1"
