@@ -119,14 +119,20 @@ class LedgerTables:
         query = f"""
             SELECT word, (hash << {ROW_BITS}) | (id & {ROW_MASK}),
                 CASE WHEN {_IS_UNCHECKED} THEN -9e999 ELSE expires END, size
-            FROM entries WHERE {_IN_SLOT} ORDER BY word"""
+            FROM entries WHERE {_IN_SLOT} ORDER BY word, id"""
         large = f"SELECT id, version FROM entries WHERE {_IN_SLOT} AND version"
         loaded, count = [], 0
         for slot in slots:
-            rows = self._run(query, {"slot": slot}).fetchall()
+            found = self._run(query, {"slot": slot}).fetchall()
+            # A key may have two rows, of which a change would end only one:
+            # 1. A namespace is cleared. Its rows leave the index at once, and the disk by degrees.
+            # 2. One of its keys is stored again, and the process ends before the old row is gone.
+            rows = {(row[0], row[1] >> ROW_BITS): row for row in found}.values()
+            older = set(found).difference(rows) if len(rows) < len(found) else ()
+            replaced = [slot << ROW_BITS | row[1] & ROW_MASK for row in older]
             columns = [array(*one).tobytes() for one in zip("qqdB", zip(*rows))]  # noqa: B905
             versions = dict(self._run(large, {"slot": slot})) if rows else {}
-            loaded.append(SlotRows(slot, columns, versions))
+            loaded.append(SlotRows(slot, columns, versions, replaced))
             if (count := count + len(rows)) >= LOADED_ROWS:
                 break
         return loaded

@@ -83,11 +83,13 @@ class Committed(NamedTuple):
 
 class SlotRows(NamedTuple):
     """The index of one slot. ``columns``: the bytes of the arrays of a `packed_index.Part`.
-    ``versions``: of the large rows, by id."""
+    ``versions``: of the large rows, by id. ``replaced``: the ids of the rows that are left out,
+    because their keys have newer ones."""
 
     slot: int
     columns: Sequence[bytes]
     versions: Mapping[int, int]
+    replaced: Sequence[int]
 
 
 class FoundLedger(NamedTuple):

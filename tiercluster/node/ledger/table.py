@@ -373,6 +373,8 @@ class LedgerTable:
         self.wanted.discard(slot)
         self.index.load(slot, rows.columns)
         self.versions.update(rows.versions)
+        for id in rows.replaced:
+            self._release(id)
         if slot in self.gaps:
             self.index.doubt(slot)
         for key, expires in self.deferred.pop(slot, {}).items():

@@ -130,3 +130,22 @@ def test_scans_and_prefix_deletes_count_each_entry_once(prefix: bytes) -> None:
     node.wait(0.5)
     node.start()
     assert (count, node.count("entries"), node.count("prefix_marks")) == (6, 0, 0)
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_key_that_is_stored_right_after_a_clear_has_one_value(
+    node: Node, is_deleted: bool
+) -> None:
+    node.call(DeletePrefix(key("k")[:1], 0))
+    node.set("k", b"6")
+    node.set("other", b"6")
+    node.call(DeletePrefix(key("other"), 0))  # commits the new row before the purge has had a turn
+    node.start(hangs=(ColdLoad,))
+    node.resume()
+    if is_deleted:
+        node.call(Delete((key("k"),)))
+    for _ in range(2):
+        assert node.get("k") == (None if is_deleted else b"6")
+        node.wait(1)
+        node.start()
+    assert node.count("persistent_entries") == (not is_deleted)
