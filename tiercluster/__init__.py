@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
     from tiercluster.client.local.async_client import async_local
     from tiercluster.client.local.client import local
+    from tiercluster.memoize.switches import cached_off, cached_refresh
     from tiercluster.tiermap import Event
     from tiercluster.values.serialization import DEFAULT, Serializer
 
@@ -41,6 +42,8 @@ __all__ = [
     "TierStatus",
     "__version__",
     "async_local",
+    "cached_off",
+    "cached_refresh",
     "errors",
     "local",
 ]
@@ -66,6 +69,8 @@ _HOMES = {
     "Stats": "calls.results",
     "TierStatus": "calls.results",
     "async_local": "client.local.async_client",
+    "cached_off": "memoize.switches",
+    "cached_refresh": "memoize.switches",
     "local": "client.local.client",
 }
 

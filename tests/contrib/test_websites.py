@@ -217,7 +217,7 @@ def test_cached_endpoints_tell_users_apart_in_every_lifespan(nodes: str, namespa
             for path, user in itertools.product(("/async", "/sync"), ("ada", "bob")):
                 page = b'{"user":"%s","year":2026}' % user.encode()
                 assert await _get(app, path, user=user) == (200, page)
-            with pytest.raises(SerializationError, match="give cached"):
+            with pytest.raises(SerializationError, match="hash_by="):
                 await _get(app, "/request", user="ada")
             assert (await cache.client.stats()).connections > 0
         assert (await cache.client.stats()).connections == 0

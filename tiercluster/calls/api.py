@@ -7,6 +7,7 @@ import logging
 import os
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from copy import copy
 from datetime import timedelta
 from math import inf
 from typing import Any, NamedTuple, TypeVar, cast
@@ -64,6 +65,7 @@ from tiercluster.values.serialization import (
     Envelope,
     Large,
     Metadata,
+    Serializer,
     Tokens,
     checked_persist,
     seal,
@@ -134,6 +136,13 @@ class Api:
     @property
     def is_closed(self) -> bool:
         return self.unconfirmed.is_closed
+
+    def with_serializer(self, serializer: str | Serializer) -> Api:
+        """The same calls for other values. They bypass the near cache, which decodes by itself."""
+        other = copy(self)
+        other.values, other.near = self.values.with_serializer(serializer), None
+        other.values.max_entry_bytes = self.values.max_entry_bytes
+        return other
 
     def ttl_of(self, ttl: TTL | Default) -> float | None:
         return self.options.default_ttl if ttl is DEFAULT else seconds(ttl)
@@ -814,14 +823,14 @@ class Api:
             return None
 
     def best_effort(
-        self, procedure: Procedure[T], fallback: T, consequence: str = NOT_CACHED
+        self, procedure: Procedure[T], fallback: T, consequence: str = NOT_CACHED, subject: str = ""
     ) -> Procedure[T]:
         """For work without which the caller gets a value anyway: whatever ``on_error`` is, return
         ``fallback`` if it fails."""
         try:
             return (yield from procedure)
         except TierclusterError as error:
-            self.swallowed.note(error, consequence)
+            self.swallowed.note(error, consequence, subject)
             return fallback
 
     def swallows(self, error: TierclusterError) -> bool:
@@ -973,20 +982,24 @@ class Swallowed:
     def __init__(self, unconfirmed: Unconfirmed | None = None) -> None:
         self.unconfirmed = unconfirmed or Unconfirmed()
         self._counts: Counter[str] = Counter()
-        self._last: dict[str, float] = {}  # by the error's name
+        self._last: dict[str, float] = {}  # by the subject and the error's name
 
-    def note(self, error: TierclusterError, consequence: str = "returned as a miss") -> None:
-        """``consequence``: the fallback used instead of raising, for the log."""
+    def note(
+        self, error: TierclusterError, consequence: str = "returned as a miss", subject: str = ""
+    ) -> None:
+        """``consequence``: the fallback used instead of raising, for the log. ``subject``: the
+        cached function that is affected; each has bursts of its own."""
         now, name = monotonic(), public_name(error)
+        what = f"{subject}: {name}" if subject else name
         with fork_lock():
             self._counts[name] += 1
-            is_first = now - self._last.get(name, -QUIET_S) >= QUIET_S
-            self._last[name] = now
+            is_first = now - self._last.get(what, -QUIET_S) >= QUIET_S
+            self._last[what] = now
         if is_first:
             _log.warning(
                 "%s: %s (%s; further errors are only counted in client.stats() until none has "
                 "occurred for %g s)",
-                name,
+                what,
                 error,
                 consequence,
                 QUIET_S,

@@ -9,8 +9,8 @@ from copy import copy
 from itertools import filterfalse
 
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
-from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router, slot_of
-from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, NodeOp, ScanOp
+from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router, slot_of, slots_with
+from tiercluster.cluster.session.operations import DeleteOp, DeletePrefixOp, NodeOp, PeekOp, ScanOp
 from tiercluster.cluster.session.steps import Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, InvalidKey, TierclusterError, Unavailable
@@ -41,7 +41,8 @@ class KeyScan:
         if self._pattern is not None:  # use the longer of the two prefixes
             encoded_key = max(encoded_key, api.space.starting_with(self._pattern.prefix), key=len)
         self._encoded_key, self._needed = encoded_key, api.space.starting_with(prefix)
-        self._cursors = {slot: slot << POSITION_BITS for slot in range(SLOTS)}  # unfinished ones
+        # Those of the unfinished slots.
+        self._cursors = {slot: slot << POSITION_BITS for slot in slots_with(encoded_key)}
         self._router: Router | None = None
 
     def branch(self) -> KeyScan:
@@ -63,7 +64,7 @@ class KeyScan:
 
     def encoded_keys(self, *, to_delete: bool = False) -> Procedure[list[bytes]]:
         """Like `page`, as encoded keys. ``to_delete``: also those that only a replica still has."""
-        router = self._router or (yield from fetch_map())
+        router = self._router or (yield from self._first_map())
         first, cursor = next(iter(self._cursors.items()))
         node = router.owner(first)
         if node is None:
@@ -81,6 +82,13 @@ class KeyScan:
         found = found if len(found) <= self._left else found[: int(self._left)]
         self._left -= len(found)
         return found
+
+    def _first_map(self) -> Procedure[Router]:
+        """A scan of one slot needs no other member than its owner, whom any request finds."""
+        if len(self._cursors) > 1:
+            return (yield from fetch_map())
+        yield (peek := PeekOp((self._encoded_key,)))
+        return peek.router or (yield from fetch_map())
 
     def _wants(self, encoded_key: bytes) -> bool:
         return encoded_key.startswith(self._needed) and (
@@ -212,6 +220,27 @@ def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Procedur
         return (yield from delete())
     except TierclusterError as error:
         api.unconfirmed.add_pending_sweep(error, (start, pattern), Sweep(covers, delete, began))
+        raise
+
+
+def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[int]:
+    """Delete the keys with a prefix that ends with their ``{tag}``, apart from ``kept``. Only their
+    slot is scanned. This is no prefix delete, of which a node allows only a few at a time."""
+    start = api.space.starting_with(group)
+
+    def delete(spared: bytes = b"") -> Procedure[int]:
+        deleted, scan = 0, KeyScan(api, group, None, None)
+        while not scan.is_done:
+            if found := {*(yield from scan.encoded_keys(to_delete=True))} - {spared}:
+                yield (operation := DeleteOp(tuple(found)))
+                deleted += sum(operation.found)
+        return deleted
+
+    try:
+        return (yield from with_deadline(api.end_of_call(), delete(api.space.starting_with(kept))))
+    except TierclusterError as error:
+        sweep = Sweep(lambda key: key.startswith(start), delete)
+        api.unconfirmed.add_pending_group(error, start, sweep)
         raise
 
 

@@ -15,7 +15,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import compress
 from math import inf
-from typing import NamedTuple, TypeVar
+from typing import Any, NamedTuple, TypeVar
 
 from tiercluster.cluster.near_cache.near_cache import NearCache
 from tiercluster.cluster.protocol.messages import MAX_REQUEST_KEYS, Hello, Kind
@@ -81,6 +81,7 @@ class Unconfirmed:
         self.pending: dict[Hashable, _PendingInvalidation] = {}
         self.is_closed = False
         self._sweeps: dict[Hashable, Sweep] = {}
+        self._groups: dict[Any, Sweep] = {}  # found by a lookup, so they count as keys
         self._near, self._remembers = near, remembers
 
     def retry_soon(self) -> None:
@@ -123,6 +124,18 @@ class Unconfirmed:
             self._note(name, None)
         self._hide_near(None)
 
+    def add_pending_group(self, error: TierclusterError, prefix: bytes, sweep: Sweep) -> None:
+        """Like `add_pending_sweep`, for a prefix that ends with the ``{tag}`` of its keys."""
+        if not self._remembers or isinstance(error, NEVER_A_MISS):
+            return
+        with fork_lock():
+            name = _group_of(prefix)
+            count = len(self.pending) - len(self._sweeps) + (name not in self.pending)
+            self._check_room(error, count, MAX_KEYS, "keys")
+            self._groups[name] = sweep
+            self._note(name, None)
+        self._hide_near(None)
+
     def _check_room(self, error: TierclusterError, count: int, most: int, what: str) -> None:
         if self.is_closed or count > most:
             why = (
@@ -151,7 +164,9 @@ class Unconfirmed:
 
     def hides(self, key: bytes) -> bool:
         """Whether the key reads as a miss."""
-        return key in self.pending or any(one.covers(key) for one in list(self._sweeps.values()))
+        if key in self.pending or _group_of(key) in self._groups:
+            return True
+        return any(one.covers(key) for one in list(self._sweeps.values()))
 
     def guarded(self, operation: Operation, timeout: float) -> Procedure[None]:
         """Carry out an operation, within ``timeout`` seconds, as if the deletes had been done."""
@@ -186,6 +201,8 @@ class Unconfirmed:
             for name, sweep in list(self._sweeps.items()):
                 if any(map(sweep.covers, keys)):
                     yield from self._sweep(name, until)
+            for name in filter(self._groups.__contains__, map(_group_of, keys)):
+                yield from self._sweep(name, until)
             if not any(map(self.hides, keys)):
                 return
             if monotonic() >= until:
@@ -208,6 +225,11 @@ class Unconfirmed:
                 for at in range(0, len(indices), MAX_REQUEST_KEYS):
                     some = [keys[index] for index in indices[at : at + MAX_REQUEST_KEYS]]
                     yield from self._delete(some, monotonic() + timeout)
+        prefixes = [prefix for (prefix,) in list(self._groups)]
+        for indices in newest.router.by_owner(prefixes, range(len(prefixes))).values():
+            with suppress(TierclusterError):
+                for index in indices:
+                    yield from self._sweep(_group_of(prefixes[index]), monotonic() + timeout)
         for name in list(self._sweeps):
             with suppress(TierclusterError):
                 yield from self._sweep(name, monotonic() + timeout)
@@ -225,7 +247,7 @@ class Unconfirmed:
 
     def _sweep(self, name: Hashable, until: float) -> Procedure[None]:
         with self._claimed((name,), until) as claims:
-            if claims and (sweep := self._sweeps.get(name)) is not None:
+            if claims and (sweep := self._sweeps.get(name) or self._groups.get(name)) is not None:
                 yield from with_deadline(until, sweep.procedure())
                 self._confirm(claims)
 
@@ -261,7 +283,13 @@ class Unconfirmed:
             for name, noted in claims.items():
                 if name in self.pending and self.pending[name].noted == noted:
                     self._sweeps.pop(name, None)
+                    self._groups.pop(name, None)
                     del self.pending[name]
+
+
+def _group_of(key: bytes) -> tuple[bytes]:
+    """The name of the pending delete of this key's group: the key up to its first closing brace."""
+    return (key[: key.find(b"}", 1 + key[0]) + 1] if key else b"",)
 
 
 def _unclaim(pending: Iterable[_PendingInvalidation], until: float) -> None:

@@ -37,11 +37,13 @@ from tiercluster.cluster.session.operations import Operation
 from tiercluster.cluster.session.steps import Compute, FileWork, Pause, Procedure, Step, run_async
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
+from tiercluster.memoize.fingerprints import HashBy
 from tiercluster.memoize.function_keys import KeyMaker, Version
+from tiercluster.memoize.outside import Dependency
 from tiercluster.memoize.single_flight import get_or_set
 from tiercluster.tiermap import Event
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import DEFAULT, TTL, Default
+from tiercluster.values.serialization import DEFAULT, TTL, Default, Serializer
 
 from .background import EVENTS_AGAIN_S, EVENTS_POLL_S
 from .files import AsyncFile
@@ -297,7 +299,12 @@ class AsyncClient(Handle[Loops]):
         ttl: TTL | Default = DEFAULT,
         key: KeyMaker = None,
         *,
+        ignore: Sequence[str] = (),
+        hash_by: HashBy | None = None,
+        depends_on: Sequence[Dependency] = (),
+        untracked: Sequence[str] = (),
         version: Version = None,
+        serializer: str | Serializer | None = None,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -314,7 +321,12 @@ class AsyncClient(Handle[Loops]):
         key: KeyMaker = None,
         *,
         ttl: TTL | Default = DEFAULT,
+        ignore: Sequence[str] = (),
+        hash_by: HashBy | None = None,
+        depends_on: Sequence[Dependency] = (),
+        untracked: Sequence[str] = (),
         version: Version = None,
+        serializer: str | Serializer | None = None,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -329,7 +341,22 @@ class AsyncClient(Handle[Loops]):
         See `Client.cached`."""
         bare, ttl = function_and_ttl(first, ttl)
         fresh = Freshness(jitter, stale, early)
-        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version, persist)
+        caching = Caching(
+            ttl,
+            key,
+            cache_none,
+            unless,
+            fresh,
+            tags,
+            lock,
+            version,
+            persist,
+            ignore,
+            hash_by,
+            depends_on,
+            untracked,
+            serializer,
+        )
 
         def decorate(function: Callable[P, Awaitable[T]]) -> AsyncCachedFunction[P, T]:
             return AsyncCachedFunction(self, function, caching)

@@ -26,11 +26,13 @@ from tiercluster.cluster.session.session import Pool
 from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
+from tiercluster.memoize.fingerprints import HashBy
 from tiercluster.memoize.function_keys import KeyMaker, Version
+from tiercluster.memoize.outside import Dependency
 from tiercluster.memoize.single_flight import get_or_set
 from tiercluster.tiermap import Event
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default
+from tiercluster.values.serialization import DEFAULT, ENVELOPE, TTL, Default, Serializer
 
 from .background import EventWatcher
 from .files import as_file
@@ -576,7 +578,12 @@ class Client(Handle[Pool]):
         ttl: TTL | Default = DEFAULT,
         key: KeyMaker = None,
         *,
+        ignore: Sequence[str] = (),
+        hash_by: HashBy | None = None,
+        depends_on: Sequence[Dependency] = (),
+        untracked: Sequence[str] = (),
         version: Version = None,
+        serializer: str | Serializer | None = None,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -593,7 +600,12 @@ class Client(Handle[Pool]):
         key: KeyMaker = None,
         *,
         ttl: TTL | Default = DEFAULT,
+        ignore: Sequence[str] = (),
+        hash_by: HashBy | None = None,
+        depends_on: Sequence[Dependency] = (),
+        untracked: Sequence[str] = (),
         version: Version = None,
+        serializer: str | Serializer | None = None,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -613,9 +625,19 @@ class Client(Handle[Pool]):
             ttl: Time to live of each result, as for `set`.
             key: A template such as ``"user:{id}"`` or ``"cart:{self.id}"``, or a function that
                 builds the cache key from the arguments. By default the key is derived from the
-                function's code, its closure and its arguments.
-            version: Part of every key. Change it when something outside the function changes its
-                results.
+                arguments, and from all of your own code and variables that the function reads.
+                A custom key covers none of that.
+            ignore: Names of arguments that the result does not depend on.
+            hash_by: For each class, a function that returns what identifies one of its objects. A
+                class can also say that itself, with a ``__cache_key__()`` method.
+            depends_on: What else the result depends on: paths and glob patterns, ``"env:NAME"``,
+                ``"package:NAME"``, HTTP URLs, and functions whose results go into the key.
+            untracked: Names of globals, helpers and closure variables to leave out of the key, and
+                of files not to warn about. ``"utils.*"`` is a whole module, and ``"*"`` is all
+                globals and helpers.
+            version: Part of every key. Change it when something that the key cannot see changes
+                the results.
+            serializer: Replaces the client's serializer for this function's results.
             cache_none: Whether to cache a result of None.
             unless: A function of the result. If it returns true, the result is not cached.
             tags: Tag templates, such as ``"user:{id}"``. Pass the formatted tag to
@@ -638,7 +660,22 @@ class Client(Handle[Pool]):
 
         bare, ttl = function_and_ttl(first, ttl)
         fresh = Freshness(jitter, stale, early)
-        caching = Caching(ttl, key, cache_none, unless, fresh, tags, lock, version, persist)
+        caching = Caching(
+            ttl,
+            key,
+            cache_none,
+            unless,
+            fresh,
+            tags,
+            lock,
+            version,
+            persist,
+            ignore,
+            hash_by,
+            depends_on,
+            untracked,
+            serializer,
+        )
 
         def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
             return CachedFunction(self, function, caching)

@@ -10,15 +10,17 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
+from dataclasses import replace
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from tiercluster.memoize.cached_calls import CachedCalls, Caching
-from tiercluster.memoize.fingerprints import (
-    StandsFor,
+from tiercluster.memoize.origins import (
+    adopt_package,
+    home_of,
     label_script_class,
     label_script_classes,
-    own_attributes,
 )
+from tiercluster.memoize.reach import Tracked, Tracking
 from tiercluster.values.classes import SCRIPT, module_of
 from tiercluster.values.keys import Key
 
@@ -29,7 +31,7 @@ P = ParamSpec("P")
 Q = ParamSpec("Q")
 
 
-class _Cached(StandsFor):
+class _Cached(Tracked):
     """The base of both kinds of cached function: wrapping, method binding and pickling.
 
     Attributes:
@@ -49,6 +51,9 @@ class _Cached(StandsFor):
     def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
         # This comes first: if ``function`` is itself cached, its attributes would overwrite ours.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
+        adopt_package(function)
+        _support_autoreload()
+        caching = replace(caching, home=caching.home or home_of(function))
         self._run, self._calls = runner_of(client), CachedCalls(api_of(client), function, caching)
         self._bound_args: tuple[Any, ...] = ()
         self.__made_of__ = lambda: (client, function, caching)
@@ -86,8 +91,10 @@ class _Cached(StandsFor):
         takes it as an argument: the original function, the bound instance, and the options that
         affect its keys."""
         caching = self.__made_of__()[2]
-        own = own_attributes(self, getattr(self, "__qualname__", ""))
-        return self.__wrapped__, self._bound_args, caching.key, caching.version, own
+        return self.__wrapped__, self._bound_args, caching.key, caching.version
+
+    def _tracking(self) -> Tracking:
+        return self._calls.tracking
 
     def __getstate__(self) -> tuple[Any, tuple[Any, ...]]:
         """Pickle a reference to ``__made_of__`` if it can be found by name, and otherwise the
@@ -112,12 +119,29 @@ class _Cached(StandsFor):
             self.__made_of__ = origin
 
 
+def _support_autoreload() -> None:
+    """IPython's ``%autoreload`` updates old functions in place, so that ``from module import f``
+    follows an edit. Give it a rule for cached ones."""
+    rules = getattr(sys.modules.get("IPython.extensions.autoreload"), "UPDATE_RULES", None)
+    if isinstance(rules, list) and (_are_alike, _update) not in rules:
+        rules.append((_are_alike, _update))
+
+
+def _are_alike(old: object, new: object) -> bool:
+    return type(old) is type(new) and issubclass(type(old), _Cached)
+
+
+def _update(old: _Cached, new: _Cached) -> None:
+    vars(old).update(vars(new))
+    old._run, old._calls = new._run, new._calls
+
+
 class CachedFunction(_Cached, Generic[P, T]):
     """A function decorated with `Client.cached`.
 
     Call it like the original function, which is available as ``__wrapped__``. It works as a method,
     and can be pickled. If no exact cache key can be derived from the arguments, a call raises
-    `SerializationError`; pass ``key`` to the decorator in that case."""
+    `SerializationError`; pass ``hash_by`` or ``ignore`` to the decorator in that case."""
 
     def __init__(self, client: Handle[Any], function: Callable[P, T], caching: Caching) -> None:
         if inspect.iscoroutinefunction(function) or isinstance(function, AsyncCachedFunction):
@@ -150,6 +174,8 @@ class CachedFunction(_Cached, Generic[P, T]):
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, even if it is still being computed.
 
+        This includes the results of other versions of the code, its globals and its files.
+
         Returns:
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
@@ -157,9 +183,8 @@ class CachedFunction(_Cached, Generic[P, T]):
         return bool(self._run(self._calls.invalidate(self._bound_args + args, kwargs)))
 
     def clear(self) -> None:
-        """Invalidate the results for all arguments.
+        """Invalidate the results for all arguments, and of all versions of the code.
 
-        With the default key, results stored before the function was edited are not removed.
         Cluster failures are raised even with ``on_error="miss"``."""
         self._run(self._calls.clear())
 
@@ -199,6 +224,8 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         """Delete the cached result for these arguments, even if it is still being computed.
 
+        This includes the results of other versions of the code, its globals and its files.
+
         Returns:
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
@@ -206,9 +233,8 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
         return bool(await self._run(self._calls.invalidate(self._bound_args + args, kwargs)))
 
     async def clear(self) -> None:
-        """Invalidate the results for all arguments.
+        """Invalidate the results for all arguments, and of all versions of the code.
 
-        With the default key, results stored before the function was edited are not removed.
         Cluster failures are raised even with ``on_error="miss"``."""
         await self._run(self._calls.clear())
 

@@ -22,7 +22,7 @@ from joblib._store_backends import CacheWarning, StoreBackendBase
 from tiercluster import Client
 from tiercluster.client.setup import api_of
 from tiercluster.errors import TierclusterError
-from tiercluster.memoize.fingerprints import fingerprint
+from tiercluster.memoize.reach import fingerprint
 from tiercluster.memoize.single_flight import single_flight_lock
 
 from .settings import client_for_bytes

@@ -64,6 +64,9 @@ class SignedCodec(ValueCodec):
             "create it in each process"
         )
 
+    def with_serializer(self, serializer: str | Serializer) -> ValueCodec:
+        return SignedCodec(self._secrets, serializer)
+
     def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
         return as_entry(*self.encode_buffers(value, encoded_key), self.max_entry_bytes)
 

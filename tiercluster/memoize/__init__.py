@@ -2,7 +2,13 @@
 
     cached_calls    what a call of a decorated function does; start here
     function_keys   the key and the tags of a call
-    fingerprints    the hashes of code and arguments from which default keys are built
+    default_keys    the key that covers all that a call is seen to depend on, which is built from:
+      arguments       the arguments by parameter, without the ignored ones
+      fingerprints    exact hashes of values
+      reach           the user's code and variables that a function can get to, by way of
+                      `bytecode` (what code uses), `origins` (whose it is) and `variables`
+      files, outside  the contents of paths, and the ``depends_on`` option
+    switches        turning cached functions off
     single_flight   computing a missing value once while other callers wait; also `get_or_set`
 
 The objects that the decorator returns are in `client/functions.py`.

@@ -14,17 +14,18 @@ import inspect
 import math
 import os
 import random
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from tiercluster.calls import scans
-from tiercluster.calls.api import NOT_CACHED, Api
+from tiercluster.calls.api import Api
 from tiercluster.cluster.near_cache.copies import FOREVER
 from tiercluster.cluster.protocol.messages import UNSTORED, Mode
 from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, PeekOp
-from tiercluster.cluster.session.steps import Compute, Procedure, with_one_timeout
+from tiercluster.cluster.session.steps import Compute, FileWork, Procedure, with_one_timeout
 from tiercluster.errors import SerializationError, TierclusterError
 from tiercluster.values.keys import Key
 from tiercluster.values.limits import MAX_TTL_S
@@ -37,12 +38,18 @@ from tiercluster.values.serialization import (
     TTL,
     Default,
     Metadata,
+    Serializer,
     checked_persist,
     claim_placeholder,
     is_claim,
 )
 
+from . import switches
+from .default_keys import Call, tracking_of
+from .files import Opened, note_inputs
+from .fingerprints import HashBy
 from .function_keys import FunctionKeys, KeyMaker, Version
+from .outside import Dependency, NoValidator
 from .single_flight import (
     MAX_SINGLE_FLIGHT_LOCK_S,
     RENEWED_LOCK,
@@ -85,6 +92,12 @@ class Caching:
     lock: bool | float | None
     version: Version = None
     persist: bool | None = None
+    ignore: Sequence[str] = ()
+    hash_by: HashBy | None = None
+    depends_on: Sequence[Dependency] = ()
+    untracked: Sequence[str] = ()
+    serializer: str | Serializer | None = None
+    home: str = ""  # `home_of` the function where it was decorated; a worker's directory may differ
 
     def allows(self, value: Any) -> bool:
         """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""
@@ -156,11 +169,24 @@ class CachedCalls:
 
     def __init__(self, api: Api, function: Callable[..., Any], caching: Caching) -> None:
         """Check the options, so that a mistake raises at decoration and not in the first call."""
+        api = api if caching.serializer is None else api.with_serializer(caching.serializer)
         self._api, self._function, self._caching = api, function, caching
         self._ttl_s = api.ttl_of(caching.ttl)
         self._lock = single_flight_lock(caching.lock)
         checked_persist(caching.persist)
-        self._keys = FunctionKeys(function, caching.key, caching.tags, caching.version)
+        self.tracking = tracking_of(
+            function, caching.ignore, caching.hash_by, caching.depends_on, caching.untracked
+        )
+        serializer = "" if caching.serializer is None else api.values.name
+        self._keys = FunctionKeys(
+            function,
+            caching.key,
+            caching.tags,
+            caching.version,
+            self.tracking,
+            caching.home,
+            serializer,
+        )
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
 
@@ -170,8 +196,26 @@ class CachedCalls:
     def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
         """Return the cached result for these arguments, renewing it if it is due. On a miss, call
         the function and cache its result."""
-        api, fresh, key = self._api, self._caching.fresh, self.key_for(args, kwargs)
-        encoded_key, deadline = api.space.encode_key(key), first_read_deadline(api)
+        if (mode := switches.mode()) != switches.OFF:
+            call = self._keys.call(args, kwargs)
+            if call.key or (yield from self._can_complete(call)):
+                is_read = mode == switches.ON
+                return (yield from self._cached(call) if is_read else self._recompute(call))
+        return (yield Compute(partial(self._function, *args, **kwargs)))
+
+    def _can_complete(self, call: Call) -> Procedure[bool]:
+        """Add the files and URLs to the key; False if a URL cannot be checked."""
+        try:
+            yield from _completed(self._keys, call)
+        except NoValidator as error:
+            self._api.swallowed.note(error, "it ran without the cache", self._keys.name)
+            return False
+        note_inputs(call.files)
+        return True
+
+    def _cached(self, call: Call) -> Procedure[Any]:
+        api, fresh = self._api, self._caching.fresh
+        encoded_key, deadline = api.space.encode_key(call.key), first_read_deadline(api)
         if not fresh.renews:
             found = yield from api.cached(encoded_key)
             if found is not None:
@@ -179,10 +223,10 @@ class CachedCalls:
         else:
             aged = yield from api.or_recompute(self._read_with_age(encoded_key))
             if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - random.random()):
-                return (yield from self._renew(aged, self._loader(key, args, kwargs)))
+                return (yield from self._renew(aged, self._loader(call)))
             if aged is not None:
                 return aged.value
-        return (yield from load_missing(self._loader(key, args, kwargs), self._lock, deadline))
+        return (yield from load_missing(self._loader(call), self._lock, deadline))
 
     def _read_with_age(self, encoded_key: bytes) -> Procedure[AgedResult | None]:
         """Read a result with the remaining TTL and the cost that decide about its renewal; None on
@@ -227,59 +271,35 @@ class CachedCalls:
             hold.give_up()
             raise
 
-    def _loader(self, key: Key, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Loader:
-        """Build the loader that calls the function with these arguments, and stores the result
-        under ``key``."""
-        caching, is_key_unchanged = self._caching, False
+    def _loader(self, call: Call) -> CallLoader:
+        ttl_s = self._caching.fresh.lifetime_s(self._ttl_s, random.random())
+        return CallLoader(self._api, self._function, self._caching, self._keys, call, ttl_s)
 
-        def compute() -> Any:
-            nonlocal is_key_unchanged
-            # Another thread or task may have mutated an argument since the key was derived,
-            # especially during a wait for the lock. The result must not go under the old key then.
-            is_key_unchanged = self._keys.matches_arguments(key, args, kwargs)
-            return self._function(*args, **kwargs)
-
-        return ClaimedLoader(
-            self._api,
-            key,
-            compute,
-            caching.fresh.lifetime_s(self._ttl_s, random.random()),
-            self._keys.tags(args, kwargs),
-            lambda value: self._may_store(key, value, is_key_unchanged=is_key_unchanged),
-            caching.fresh.early > 0,
-            caching.persist,
-        )
-
-    def _may_store(self, key: Key, value: Any, *, is_key_unchanged: bool) -> bool:
-        """Whether a computed result may be stored under ``key``: the options must allow it, and the
-        key must still describe the arguments and the function's closure. Otherwise later calls
-        would get a result that was computed from other inputs.
-
-        SerializationError if the result is a coroutine, which the blocking client cannot await."""
-        if inspect.iscoroutine(value):
-            value.close()
-            raise SerializationError(
-                f"{self._keys.name} returns a coroutine: use AsyncClient.cached"
-            )
-        if not self._keys.is_current(key):
-            why = self._keys.refusal("a variable in its closure changed while it was running")
-            self._api.swallowed.note(why, NOT_CACHED)
-            return False
-        return is_key_unchanged and self._caching.allows(value)
-
-    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+    def _recompute(self, call: Call) -> Procedure[Any]:
         """Call the function and cache its result. If the result is not stored, delete the key: what
         it holds may come from a call that began before this one, and so be older."""
-        key = self.key_for(args, kwargs)  # only once: the function may mutate its arguments
-        loader = self._loader(key, args, kwargs)
+        loader = self._loader(call)
         value = yield from loader.value()
         if not loader.is_stored:
-            yield from self._delete(key)
+            yield from self._delete(call.key)
         return value
 
+    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        """Replace the result for these arguments, and delete those of other versions."""
+        call = self._keys.call(args, kwargs)  # only once: the function may mutate its arguments
+        if switches.mode() == switches.OFF or not (yield from self._can_complete(call)):
+            yield from self.invalidate(args, kwargs)
+            return (yield Compute(partial(self._function, *args, **kwargs)))
+        if call.group:
+            yield from self._api.or_miss(scans.delete_group(self._api, call.group, call.key), 0)
+        return (yield from self._recompute(call))
+
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
-        """Delete the cached result for these arguments; True if there was one."""
-        return (yield from self._delete(self.key_for(args, kwargs)))
+        """Delete the results of all versions for these arguments; True if there was one."""
+        if (default := self._keys.default) is None:
+            return (yield from self._delete(self.key_for(args, kwargs)))
+        delete = scans.delete_group(self._api, default.group(args, kwargs))
+        return bool((yield from self._api.or_miss(delete, 0)))
 
     def _delete(self, key: Key) -> Procedure[bool]:
         return self._api.or_miss(self._api.delete(key, None), False)
@@ -292,7 +312,7 @@ class CachedCalls:
             return api.tags.invalidate(keys.own_tag)
         if keys.template is not None:
             return scans.delete_matching(api, keys.template.head, keys.pattern(keys.template))
-        return scans.delete_prefix(api, keys.prefix)
+        return scans.delete_prefix(api, keys.prefix + "{")
 
 
 class ClaimedLoader(Loader):
@@ -328,7 +348,7 @@ class ClaimedLoader(Loader):
     def _unclaimed_value(self) -> Procedure[Any]:
         """Compute the result without caching it, because the key could not be claimed."""
         self.is_unprepared = True
-        return (yield Compute(self._compute, self._tracking_hold))
+        return (yield from self._computed())
 
     def _claiming(self, then: Procedure[T], otherwise: Procedure[T]) -> Procedure[T]:
         """Claim the key and run ``then``; if the key cannot be claimed, run ``otherwise``.
@@ -433,6 +453,87 @@ class ClaimedLoader(Loader):
                 self._version, self._owns_claim = found.version, True
         if self._owns_claim:
             yield DeleteOp((self.encoded_key,), self._version)
+
+
+class CallLoader(ClaimedLoader):
+    """Runs the function for one call, and stores the result if the key still describes what the
+    function has read. Otherwise later calls would get a result of other inputs."""
+
+    def __init__(
+        self,
+        api: Api,
+        function: Callable[..., Any],
+        caching: Caching,
+        keys: FunctionKeys,
+        call: Call,
+        ttl_s: float | None,
+    ) -> None:
+        tags, records_cost = keys.tags(call.args, call.kwargs), caching.fresh.early > 0
+        super().__init__(api, call.key, function, ttl_s, tags, records_cost, caching.persist)
+        self._caching, self._keys, self._call, self.subject = caching, keys, call, keys.name
+        self._opened, self._has_same_arguments = Opened(call.strings()), False
+
+    def value(self) -> Procedure[Any]:
+        """After a wait for the lock, look at the files again: if its holder has written any, the
+        result is under another key."""
+        if self.hold is not None and self._call.looks_outside:
+            with suppress(NoValidator):
+                call = self._keys.call(self._call.args, self._call.kwargs)
+                if (yield from _completed(self._keys, call)).key != self._key:
+                    self._move_to(call)
+                    if (found := (yield from self.api.cached(self.encoded_key))) is not None:
+                        self.is_superseded = True
+                        return found.value
+        return (yield from super().value())
+
+    def _computed(self) -> Procedure[Any]:
+        # Another thread or task may have mutated an argument since the key was derived, especially
+        # during a wait for the lock.
+        self._has_same_arguments = self._keys.is_unchanged(call := self._call)
+        return (yield Compute(partial(self._compute, *call.args, **call.kwargs), self._watching))
+
+    @contextmanager
+    def _watching(self) -> Iterator[None]:
+        with self._tracking_hold(), self._opened.watching() if self._call.group else nullcontext():
+            yield
+
+    def _allows(self, value: Any) -> bool:
+        """SerializationError for a coroutine, which the blocking client cannot await."""
+        if inspect.iscoroutine(value):
+            value.close()
+            raise SerializationError(f"{self.subject} returns a coroutine: use AsyncClient.cached")
+        return self._has_same_arguments and self._caching.allows(value)
+
+    def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
+        if (default := self._keys.default) is not None:
+            after = yield from _completed(self._keys, default.after(self._call))
+            default.check_files(self._call, after, self._opened)
+            if after.key != self._key and not (yield from self._move_claim(after)):
+                return False
+        return (yield from super()._store_with_retries(value, metadata, cost_s))
+
+    def _move_claim(self, after: Call) -> Procedure[bool]:
+        """The function has written files that are in its key. Its result goes under the key that
+        they give now, so that it hits for as long as they stay as it has left them.
+
+        The new claim is made before the old one is checked, so no invalidation falls between."""
+        old = DeleteOp((self.encoded_key,), self._version)
+        self._move_to(after)
+        self._version, self._owns_claim = 0, False
+        is_claimed = yield from self._claim(claim_placeholder(os.urandom(TOKEN_BYTES)), ENVELOPE)
+        yield old
+        return is_claimed and old.found[0]
+
+    def _move_to(self, call: Call) -> None:
+        self._call, self._key = call, call.key
+        self.encoded_key = self.api.space.encode_key(call.key)
+
+
+def _completed(keys: FunctionKeys, call: Call) -> Procedure[Call]:
+    """Read the files and URLs of a call that has no key yet, without blocking an event loop."""
+    if not call.key and keys.default is not None:
+        yield FileWork(partial(keys.default.complete, call))
+    return call
 
 
 def _false() -> Procedure[bool]:

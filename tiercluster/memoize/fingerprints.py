@@ -1,4 +1,4 @@
-"""Fingerprints: hashes of values and functions, from which the keys of cached functions are built.
+"""Fingerprints: hashes of values, from which the keys of cached functions are built.
 
 Two values have the same fingerprint only if code could not tell them apart; otherwise a call could
 get the result of another. A value has the same fingerprint in every process; otherwise processes
@@ -6,72 +6,69 @@ would miss each other's results and invalidations. A value for which this cannot
 refused with TypeError.
 
 A fingerprint covers types, the order of a dict, time zones and every attribute. It ignores object
-identity (``is``, ``id``) and the order of a set, which Python does not keep stable. Classes and
-modules are identified by name. Arrays and tables are described by the parts that they are
-serialized as, not by their layout in memory.
+identity (``is``, ``id``) and the order of a set, which Python does not keep stable. Arrays and
+tables are described by the parts that they are serialized as, not by their layout in memory.
 
-A *script* here is the program's main module. See docs/decisions/0030-cached-functions.md.
+Code and files appear only by name here. A `Description` collects them, so that `reach` and `files`
+can add their contents. See docs/decisions/0030-cached-functions.md.
 """
 
 from __future__ import annotations
 
-import dis
-import marshal
-import os
+import io
+import logging
 import re
 import sys
 from array import array
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import cache, lru_cache, partial
-from hashlib import sha256
+from functools import WRAPPER_ASSIGNMENTS, partial
 from pathlib import Path, PurePath
 from types import (
     BuiltinFunctionType,
-    CellType,
+    ClassMethodDescriptorType,
     CodeType,
     EllipsisType,
     FunctionType,
+    MappingProxyType,
+    MethodDescriptorType,
     MethodType,
     ModuleType,
     NoneType,
     SimpleNamespace,
+    WrapperDescriptorType,
 )
-from typing import Any, Final, NamedTuple, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 from zoneinfo import ZoneInfo
 
 from tiercluster.values.classes import (
     ALIAS,
-    SCRIPT,
-    SCRIPTS,
     attributes,
     calendar_of,
     class_named,
     module_of,
-    name_of,
     native_base,
 )
 from tiercluster.values.sections import Section
 from tiercluster.values.shapes import has_true_key, library_name, library_shape
 
+from .bytecode import analyze, digest_of
+from .origins import class_identity, is_users, module_name, portable
+
+HashBy = Mapping[type, Callable[[Any], Any]]
+
 MAX_DEPTH: Final = 100
-MAX_CODES: Final = 4096  # code objects whose analysis is cached
-_LEAVES = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
+LEAVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
 # These get a shortcut, as tables hold millions. Their constructor's arguments are all their state.
-_SCALARS = frozenset((date, datetime, time, timedelta, Decimal))
-# The types of a script's globals that count as constants, and so as part of its functions.
-_CONSTANTS = (
-    *_LEAVES,
-    *(tuple, frozenset, Enum, Decimal, PurePath, date, time, timedelta, re.Pattern),
-    *(type, ModuleType, BuiltinFunctionType),
-)
-_LABEL = "__tiercluster_class__"  # the attribute that `label_script_class` sets
-_LRU_CACHE = type(cache(len))
+SCALARS: Final = frozenset((date, datetime, time, timedelta, Decimal))
+_BUILT_IN = LEAVES | {tuple, list, dict, set, frozenset}
+_DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
+_WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object keeps the function
+_PICKLE = re.compile(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")  # its start, in MessagePack
 # Holds the `pattern` or `max_digits` of a `Field`. It is a local class, without `==`.
 _PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
 _TYPING = ("typing", "typing_extensions")
@@ -97,236 +94,255 @@ class StandsFor:
         raise NotImplementedError
 
 
-def fingerprint(value: Any, *, is_called: bool = False) -> str:
-    """Hash a value to 32 hexadecimal digits. TypeError says which part of it has no fingerprint.
+class Labels:
+    """Gives each thing a label of its own: its name, with a number if another thing has that."""
 
-    ``is_called``: the value is the cached function itself. Its defaults are then allowed to have no
-    fingerprint (FastAPI's ``Query()`` has none), because a default that a call uses is
-    fingerprinted with that call's arguments."""
-    try:
-        described = _Description(called=value if is_called else None).of(value, MAX_DEPTH)
-    except TypeError:
-        raise
-    except Exception as error:  # raised by the value's own methods
-        raise TypeError(f"{type(error).__name__}: {error}") from error
-    # Not xxhash: arguments may be untrusted input, and an attacker could find two that collide.
-    return sha256(_packed(described)).hexdigest()[:32]
+    def __init__(self) -> None:
+        self._labels: dict[tuple[int, str], tuple[str, object]] = {}  # holding it keeps its id
+        self._counts: dict[str, int] = {}
+
+    def of(self, thing: object, name: str) -> str:
+        if (id(thing), name) not in self._labels:
+            count = self._counts[name] = self._counts.get(name, 0) + 1
+            self._labels[id(thing), name] = name if count == 1 else f"{name} #{count}", thing
+        return self._labels[id(thing), name][0]
 
 
-def _packed(described: Any) -> bytes:
-    """Serialize a description, so that equal descriptions give equal bytes."""
-    return marshal.dumps(described, 2)  # later versions also encode object identity
+class Description:
+    """Converts values to nested lists of primitive values, and hashes those. Each list begins with
+    the kind of thing that it describes, so different types never look alike.
 
+    Attributes:
+        definitions: The functions, classes and modules in the values whose names do not say
+            everything about them, by label.
+        paths: The paths in the values.
+    """
 
-class _Description:
-    """Converts a value to nested lists of primitive values, which `fingerprint` hashes. Each list
-    begins with the kind of thing that it describes, so different types never look alike.
+    _leaves = LEAVES
+    _is_in_estimator = False
 
-    ``called``: the function whose defaults may lack a fingerprint. ``is_lenient``: among the
-    defaults and closure variables of functions, describe only constants and other functions, and
-    skip the rest instead of refusing it (see `_global`)."""
+    def __init__(self, labels: Labels, hash_by: HashBy, checkout: str = "") -> None:
+        self._labels, self._hash_by, self._checkout = labels, hash_by, checkout
+        self.definitions: dict[str, Any] = {}
+        self.paths: list[str] = []
 
-    def __init__(
-        self,
-        functions: Sequence[FunctionType] = (),
-        called: object = None,
-        is_lenient: bool = False,
-    ) -> None:
-        self._called, self._is_lenient = called, is_lenient
-        self._functions = list(functions)  # visited so far; they may refer to each other
+    def digest(self, value: Any) -> bytes:
+        """The fingerprint of a value. TypeError says which part of it has none."""
+        try:
+            return digest_of(self.of(value, MAX_DEPTH))
+        except TypeError:
+            raise
+        except Exception as error:  # raised by the value's own methods
+            raise TypeError(f"{type(error).__name__}: {error}") from error
+
+    def argument_digest(self, value: Any) -> bytes:
+        """Like `digest`, but ``hash_by`` also applies to a built-in type. It must not do so further
+        down, where such types make up the state of all other objects."""
+        if type(value) in self._hash_by and type(value) in _BUILT_IN:
+            identity = self._hash_by[type(value)](value)
+            return digest_of(["identified", type(value).__name__, self.digest(identity)])
+        return self.digest(value)
 
     def of(self, value: Any, levels: int) -> Any:
         """Describe a value, descending at most ``levels`` deep. TypeError if it is refused."""
-        kind = type(value)
-        if kind in _LEAVES:
+        kind: type = type(value)
+        if kind in LEAVES:
             return value
         if not levels:
             raise TypeError(f"it is nested more than {MAX_DEPTH} levels deep, or contains itself")
         levels -= 1
         if kind is tuple or kind is list:
             return [kind.__name__, *self._each(value, levels)]
-        if kind in _SCALARS:
-            return [kind.__name__, *self._each(value.__reduce_ex__(4)[1], levels)]
         if kind is dict:
             return ["dict", self._each(value, levels), self._each(value.values(), levels)]
         if kind is set or kind is frozenset:
-            members = (_Description(self._functions).of(member, levels) for member in value)
-            return [kind.__name__, *sorted(map(_packed, members))]
-        if kind is FunctionType:
-            return self._function(value, levels)
+            return [kind.__name__, *sorted(map(digest_of, self._each(value, levels)))]
+        if self._hash_by and (listed := self._listed_class(value)):
+            others = {one: how for one, how in self._hash_by.items() if one is not listed}
+            return self._identified(value, self._hash_by[listed](value), others, levels)
+        if kind in SCALARS:
+            return [kind.__name__, *self._each(value.__reduce_ex__(4)[1], levels)]
+        if name := library_name(kind):
+            return self._table(name, value, levels)
+        if hasattr(kind, "__cache_key__"):
+            return self._identified(value, value.__cache_key__(), self._hash_by, levels)
+        return self._code(value, levels) or self._object(value, levels)
+
+    def _each(self, items: Collection[Any], levels: int) -> list[Any]:
+        """Describe each item, with a fast path for collections of primitive values."""
+        if self._leaves.issuperset(map(type, items)):
+            return list(items)
+        return [self.of(item, levels) for item in items]
+
+    def _exact(self, hash_by: HashBy) -> Description:
+        """A plain description that adds what it finds to this one."""
+        other = Description(self._labels, hash_by, self._checkout)
+        other.definitions, other.paths = self.definitions, self.paths
+        other._is_in_estimator = self._is_in_estimator
+        return other
+
+    def _listed_class(self, value: Any) -> type | None:
+        """The most specific class in ``hash_by`` that the value is an instance of."""
+        listed = [one for one in self._hash_by if isinstance(value, one)]
+        return max(listed, key=lambda one: len(one.__mro__), default=None)
+
+    def _identified(self, value: Any, identity: Any, hash_by: HashBy, levels: int) -> list[Any]:
+        """Describe an object by what its class, or ``hash_by``, says identifies it."""
+        kind = self.any_class(value.__class__)
+        return ["identified", kind, self._exact(hash_by).of(identity, levels)]
+
+    def _table(self, name: str, value: Any, levels: int) -> list[Any]:
+        """Describe a value of numpy, pandas, pyarrow or polars."""
+        if name == "pandas.DataFrame" and "name" in vars(value):  # a group in ``groupby().apply``
+            bare = object.__new__(type(value))
+            vars(bare).update(vars(value))
+            return ["group", *self._exact({})._each((vars(bare).pop("name"), bare), levels)]
+        return [name, *self._exact({})._each(library_shape(type(value)).parts(value), levels)]
+
+    def _code(self, value: Any, levels: int) -> list[Any] | None:
+        """Describe a function, class or module; None for anything else."""
+        kind = type(value)  # `isinstance` would ask a proxy
+        if issubclass(kind, type):
+            return ["class", *self._class(value)]
+        if issubclass(kind, ModuleType):
+            name = f"module {module_name(vars(value))}"
+            return ["module", self._defined(value, name) if is_users(value) else name]
         if kind is CodeType:
-            return ["code", _analyze(value).fingerprint]
-        if kind is partial and self._is_lenient:
-            return [
-                "partial",
-                *self._constants_among((value.func, *value.args), value.keywords, levels),
-            ]
+            return ["code", analyze(value).digest]
+        if not callable(value):
+            return None
+        if issubclass(kind, StandsFor):
+            name = f"{module_of(value)}.{getattr(value, '__qualname__', '')}"
+            return ["cached", self._defined(value, f"the options of {name}")]
+        if kind in _DESCRIPTORS:
+            return ["method", self._class(value.__objclass__), value.__name__]
+        if imported := _imported_name(value):
+            return ["imported", imported]
+        if kind is FunctionType:
+            return ["function", self._defined(value, _function_name(value))]
+        if kind not in (MethodType, partial) and (wrapped := _wrapped_by_library(value)):
+            return self._wrapper(value, wrapped, levels)
+        return None
+
+    def _wrapper(self, value: Any, wrapped: Any, levels: int) -> list[Any]:
+        """Describe what a library's decorator has made of a function, by that function and the
+        options. Its private attributes are caches and compiled code."""
+        held = getattr(value, "__dict__", {}).items()
+        options = {name: one for name, one in held if name[0] != "_" and _is_option(one)}
+        around = getattr(value, "_self_wrapper", None)  # a decorator that was written with wrapt
+        return ["wrapper", type(value).__name__, *self._each((wrapped, around, options), levels)]
+
+    def _defined(self, definition: Any, name: str) -> str:
+        label = self._labels.of(definition, name)
+        self.definitions[label] = definition
+        return label
+
+    def _class(self, kind: type) -> list[Any]:
+        return [*class_identity(kind), *self.any_class(kind)]
+
+    def any_class(self, kind: type) -> list[Any]:
+        """Describe a class, even one that cannot be looked up by its name."""
+        # Not ``__qualname__``, which the copy in a worker has lost.
+        name = f"class {module_of(kind)}.{kind.__name__}"
+        if is_users(kind):
+            return [self._defined(kind, name)]
+        is_made = class_named(f"{module_of(kind)}:{kind.__qualname__}") is not kind
+        if is_made and (is_dataclass(kind) or module_of(kind) in ("abc", "types")):
+            return [self._defined(kind, name)]  # the standard library has made it for the user
+        return [name, kind.__qualname__]
+
+    def _object(self, value: Any, levels: int) -> Any:
+        kind = type(value)
+        if module_of(kind) in (*_TYPING, "types") and (parts := type_parts(value)) is not value:
+            return ["hint", self.of(parts, levels)]
         if value.__class__ is not kind:  # Flask's ``current_user`` looks alike for all users
             raise TypeError(f"a {kind.__qualname__} is only a proxy for another object")
-        if isinstance(value, type):
-            return ["class", *_class(value)]
-        if name := library_name(kind):
-            return [name, *self._each(library_shape(kind).parts(value), levels)]
         if isinstance(value, Section):
             return ["section", self.of(value.content(), levels)]
         if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
             return self.of(value.view(kind.__base__), levels)  # what joblib makes of a large array
-        return ["object", _class(kind), *self._each(_state(value), levels)]
-
-    def _each(self, items: Collection[Any], levels: int) -> list[Any]:
-        """Describe each item, with a fast path for collections of primitive values."""
-        if _LEAVES.issuperset(map(type, items)):
-            return list(items)
-        return [self.of(item, levels) for item in items]
-
-    def _function(self, function: FunctionType, levels: int) -> list[Any]:
-        """Describe a function by its module, code, defaults, closure and own attributes. A function
-        that was already visited is described by its number, which ends recursion."""
-        if function in self._functions:
-            return ["again", self._functions.index(function)]
-        self._functions.append(function)
-        code = _analyze(function.__code__)
-        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
-        held = {name: _cell_content(cell, code.write_only.get(name)) for name, cell in cells}
-        # Not ``__module__``, which `functools.wraps` overwrites with the wrapped function's.
-        home = function.__globals__.get("__name__")
-        where = self._script(function, levels) if home is None or home in SCRIPTS else home
-        head = ["function", where, code.fingerprint]
-        if self._is_lenient:
-            named = {
-                name: part[0]
-                for name, part in held.items()
-                if part and name not in code.assigned_cells
-            }
-            named |= function.__kwdefaults__ or {}
-            return [*head, *self._constants_among(function.__defaults__ or (), named, levels)]
-        defaults = None
-        with suppress(TypeError) if function is self._called else nullcontext():
-            defaults = self.of((function.__defaults__, function.__kwdefaults__), levels)
-        own = own_attributes(function, function.__code__.co_qualname)
-        return [*head, defaults, *self._each([*held.values(), own], levels)]
-
-    def _script(self, function: FunctionType, levels: int) -> list[Any]:
-        """Describe where a script's function comes from. Every script is called ``__main__``, so
-        its name would let different programs share keys. Use its path instead, and the global
-        constants and functions that this function reads."""
-        known = function.__globals__
-        named = {name: known[name] for name in _analyze(function.__code__).globals if name in known}
-        return [_file_of(known), *self._constants_among((), named, levels)]
-
-    def _constants_among(
-        self, values: Sequence[Any], named: Mapping[str, Any], levels: int
-    ) -> list[Any]:
-        """Describe the constants and functions among these values, each with its position or name,
-        so that editing one changes the key. Other values, such as a connection or a mutable list,
-        are skipped instead of refused."""
-        described = []
-        for name, value in (*enumerate(values), *named.items()):
-            if isinstance(value, _CONSTANTS) or _is_function(value):
-                with suppress(TypeError):  # then it is like any other global: not in the key
-                    described.append([name, self._global(value, levels)])
-        return described
-
-    def _global(self, value: Any, levels: int) -> Any:
-        """Describe a constant or function for `_constants_among`, leniently if it cannot be
-        described exactly. So editing a script's helper function changes the key even if the
-        helper's decorator holds something without a fingerprint, such as a lock or a logger."""
-        met = list(self._functions)
+        if isinstance(value, PurePath):
+            return self._path(value, levels)
+        was_in_estimator = self._is_in_estimator
+        self._is_in_estimator = was_in_estimator or _is_estimator(kind)
         try:
-            return self.of(value, levels)
-        except TypeError:
-            if self._is_lenient:
-                raise
-            self._functions = met
-            return _Description(met, is_lenient=True).of(value, levels)
+            state = _state(value, self._counts_by_state(kind))
+            return ["object", self._class(kind), *self._each(state, levels)]
+        finally:
+            self._is_in_estimator = was_in_estimator
+
+    def _path(self, path: PurePath, levels: int) -> list[Any]:
+        name = str(path)
+        if isinstance(path, Path):
+            self.paths.append(name)
+            name = portable(name, self._checkout)
+        # pathlib's own slots are caches.
+        added = {name: one for name, one in attributes(path).items() if not hasattr(Path, name)}
+        return ["path", self._class(type(path)), name, self.of(added, levels)]
+
+    def _counts_by_state(self, kind: type) -> bool:
+        """Whether to accept an object of this class even if it is compared by identity."""
+        return self._is_in_estimator
 
 
-def own_attributes(function: Any, qualname: str) -> dict[str, Any]:
-    """The attributes that a factory has set on a function that it created, which may be all that
-    distinguishes two such functions. Those copied by `functools.wraps` are left out.
-
-    A function that is not defined inside another has none: its attributes are treated like
-    globals."""
-    if "<locals>" not in qualname:
-        return {}
-    copied = getattr(getattr(function, "__wrapped__", None), "__dict__", {})
-    return {
-        name: value
-        for name, value in vars(function).items()
-        if not name.startswith("__") and not (name in copied and copied[name] is value)
-    }
+# --- functions ----------------------------------------------------------------------------------
 
 
-def _is_function(value: object) -> bool:
-    """Whether a value is a plain, partial or cached function. `_constants_among` includes these, so
-    that editing a script's helper function changes the keys of its callers. The `callable` test
-    excludes clients, which derive from `StandsFor` as cached functions do."""
-    return callable(value) and isinstance(value, (FunctionType, partial, _LRU_CACHE, StandsFor))
+def _function_name(function: FunctionType) -> str:
+    code = function.__code__
+    name = f"function {module_name(function.__globals__)}.{code.co_qualname}"
+    return f"{name} {analyze(code).digest.hex()[:8]}" if code.co_name == "<lambda>" else name
 
 
-def _cell_content(cell: CellType, write_only_type: type | None) -> tuple[Any, ...]:
-    """What a closure variable contributes to its function's fingerprint: its value as a 1-tuple, or
-    nothing if the variable is unassigned or only written to (see `_write_only_type`)."""
-    try:
-        content = cell.cell_contents
-    except ValueError:  # not assigned yet
-        return ()
-    return () if type(content) is write_only_type else (content,)
+def _imported_name(value: Any) -> str | None:
+    """The name under which an installed library offers this callable, if one does."""
+    kind = type(value)
+    if kind is MethodType or is_users(value if kind is FunctionType else kind):
+        return None
+    name = getattr(value, "__qualname__", getattr(value, "__name__", None))
+    homes = ("numpy", "scipy.special") if kind.__name__ == "ufunc" else (module_of(value),)
+    for home in homes if isinstance(name, str) else ():
+        found: Any = (module := sys.modules.get(home))
+        for part in str(name).split("."):
+            found = getattr(found, "__dict__", {}).get(part)
+        found = found.__func__ if type(found) in (classmethod, staticmethod) else found
+        if found is value and module is not None and not is_users(module):
+            return f"{home}.{name}"
+    return None
 
 
-def _file_of(script: Mapping[str, Any]) -> str | None:
-    """The path of the script with these globals, or None. It falls back to the loader's path,
-    because Python deletes ``__file__`` after the script's last line, while threads and exit
-    handlers still run."""
-    file: str | None = script.get("__file__") or getattr(script.get("__loader__"), "path", None)
-    return file and os.path.normpath(file)
+def _wrapped_by_library(value: Any) -> Any:
+    """The function inside an object such as `numpy.vectorize` or `functools.cache` makes."""
+    if is_users(type(value)) or value.__class__ not in (type(value), FunctionType, MethodType):
+        return None
+    # Not by `__getattr__`, with which the client of a remote service has any name.
+    held = getattr(value, "__dict__", ())
+    names = [name for name in _WRAPPED if name in held or hasattr(type(value), name)]
+    return next(filter(callable, (getattr(value, name) for name in names)), None)
 
 
-def _class(kind: type) -> list[str | None]:
-    """Identify a class by its module and name, and a script's class also by the script's path. For
-    a copy in a worker process, both come from its label (`label_script_classes`)."""
-    if native_base(kind) is kind:
-        return [kind.__module__, kind.__qualname__]
-    if module_of(kind) != SCRIPT:
-        return [name_of(kind)]
-    here = _script_path()
-    name, path = vars(kind).get(_LABEL, (None, here))
-    return [name_of(kind) if path == here else name, path]
-
-
-def _script_path() -> str | None:
-    return _file_of(vars(sys.modules[SCRIPT]))
-
-
-def label_script_classes(within: Any = None, outer: str = "") -> None:
-    """Let worker processes derive the same keys as the script for instances of its classes. Each
-    class at the script's top level, or nested in such a class, gets a *label*: an attribute with
-    the class's name and the script's path.
-
-    joblib's workers get pickled copies of these classes, which cannot be looked up by name and have
-    lost even the ``<locals>`` in their names. The label travels with a copy, so that workers derive
-    the same keys as the script."""
-    for name, kind in list(vars(sys.modules[SCRIPT] if within is None else within).items()):
-        is_class = issubclass(type(kind), type)  # `isinstance` would run the code of a proxy
-        if is_class and module_of(kind) == SCRIPT and kind.__qualname__ == outer + name:
-            label_script_class(kind)
-            label_script_classes(kind, f"{kind.__qualname__}.")
-
-
-def label_script_class(kind: type) -> None:
-    """Label one class, which the script must define, now or in a moment, under the class's own
-    name. See `label_script_classes`."""
-    if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
-        with suppress(TypeError):  # not written in Python
-            type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", _script_path()))
+def _is_option(value: Any) -> bool:
+    if type(value) in (tuple, list, set, frozenset, dict):
+        items = [*value, *value.values()] if type(value) is dict else value
+        return bool(value) and all(map(_is_option, items))
+    is_code = type(value) is type or (type(value) is FunctionType and is_users(value))
+    return is_code or type(value) in LEAVES or module_of(type(value)) == "numpy.dtypes"
 
 
 # --- objects ------------------------------------------------------------------------------------
 
 
-def _state(value: Any) -> tuple[Any, ...]:
+def _is_estimator(kind: type) -> bool:
+    """Whether this is a class of scikit-learn, or follows its protocol. Such an object has no
+    ``==``, but is nothing more than its parameters and what it has learned."""
+    is_theirs = any(module_of(base).startswith("sklearn.") for base in kind.__mro__)
+    return is_theirs or (hasattr(kind, "get_params") and hasattr(kind, "fit"))
+
+
+def _state(value: Any, counts_by_state: bool) -> tuple[Any, ...]:
     """Everything that distinguishes an object from other instances of its class. TypeError for an
-    object that is compared by identity: it represents something external, such as a socket."""
+    object that is compared by identity, unless it ``counts_by_state``: it may represent something
+    external, such as a socket."""
     match value:
         case StandsFor():
             return (value._stands_for(),)
@@ -336,32 +352,69 @@ def _state(value: Any) -> tuple[Any, ...]:
                 value._name_,
                 value._value_ if isinstance(value, Flag) or not is_named else None,
             )
-        case PurePath():  # pathlib's own slots are caches
-            added = {
-                name: one for name, one in attributes(value).items() if not hasattr(Path, name)
-            }
-            return (str(value), added)
-        case ModuleType():
-            return (value.__name__,)
         case MethodType():
             return (value.__func__, value.__self__)
         case BuiltinFunctionType():
             return (value.__module__, value.__qualname__, value.__self__)
         case partial():
-            return (value.func, value.args, value.keywords, attributes(value))
+            return (value.func, value.args, value.keywords, _without_notes(attributes(value)))
         case ZoneInfo() if has_true_key(value):
             return (value.key, attributes(value))
-        case _ if type(value) is _LRU_CACHE:
-            return (value.__wrapped__,)
+        case io.BytesIO():
+            return (io.BytesIO.getvalue(value), value.tell(), attributes(value))
+        case io.StringIO():
+            return (io.StringIO.__getstate__(value)[:3], attributes(value))  # type: ignore[index]
+        case logging.Logger():
+            return (value.name,)
     kind: Any = type(value)
-    if kind.__eq__ is object.__eq__ and not is_dataclass(kind):
+    if (state := _library_state(value)) is not None:
+        return state
+    if kind.__eq__ is object.__eq__ and not is_dataclass(kind) and not counts_by_state:
         raise TypeError(f"{kind.__qualname__} objects are compared by identity")
     alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
-    state = (_native_state(native_base(kind), value), attributes(value))
-    return state if alias is None else (*state, _type_parts(alias))
+    state = (_native_state(native_base(kind), value), _without_notes(attributes(value)))
+    return state if alias is None else (*state, type_parts(alias))
 
 
-def _type_parts(hint: Any, within: tuple[int, ...] = ()) -> Any:
+def _without_notes(held: dict[str, Any]) -> dict[str, Any]:
+    held.pop("_stop_words_id", None)  # an address, in the vectorizers of scikit-learn
+    if "__wrapped__" in held:  # `functools.wraps` has copied the docstring and so on
+        return {name: one for name, one in held.items() if name not in WRAPPER_ASSIGNMENTS}
+    return held
+
+
+def _library_state(value: Any) -> tuple[Any, ...] | None:
+    """The state of an expression, a schema or a type, in its library's own serialization."""
+    kind = type(value)
+    names = {base.__name__ for base in kind.__mro__}
+    match module_of(kind).partition(".")[0]:
+        case "operator":
+            return tuple(value.__reduce__())
+        case "numpy" if kind.__name__ == "MaskedArray":  # its pickle changes its other attributes
+            mask = sys.modules["numpy.ma"].getmaskarray(value)
+            return (value.data, mask, value.view().fill_value, value.hardmask)
+        case "polars" if "Expr" in names:
+            if _PICKLE.search(data := value.meta.serialize()):
+                raise TypeError("the Python function in a polars expression cannot be inspected")
+            return (data,)
+        case "polars" if "LazyFrame" in names:
+            raise TypeError("the sources of a LazyFrame cannot be inspected; collect() it")
+        case "polars" if "Categories" in names:
+            return (value.name(), value.namespace(), value.physical())
+        case "pandas" if "ExtensionDtype" in names:  # its other attributes are caches
+            return (repr(value), *(getattr(value, name) for name in value._metadata))
+        case "pyarrow" if "Schema" in names:
+            return (value.serialize().to_pybytes(),)
+        case "pyarrow" if names & {"Field", "DataType"}:
+            return (sys.modules["pyarrow"].schema([value if "Field" in names else ("", value)]),)
+        case "pyarrow" if "Scalar" in names:
+            return (sys.modules["pyarrow"].repeat(value, 1),)
+        case "pyarrow" if "Expression" in names:
+            return (value.__reduce__()[1][0].to_pybytes(),)
+    return None
+
+
+def type_parts(hint: Any, within: tuple[int, ...] = ()) -> Any:
     """Decompose a type hint such as ``Box[int | None]`` into values that have fingerprints, so that
     instances of ``Box[int]`` and ``Box[str]`` get different keys. ``within``: the ids of the
     enclosing definitions, to which a recursive alias refers.
@@ -372,18 +425,18 @@ def _type_parts(hint: Any, within: tuple[int, ...] = ()) -> Any:
     form = type(hint).__name__  # all that tells ``Tuple`` from ``Tuple[()]``
     if (origin := get_origin(hint)) is not None and origin is not hint:
         kind = "unpacked" if getattr(hint, "__unpacked__", False) else "generic"  # ``*tuple[int]``
-        return (kind, form, _type_parts([origin, *get_args(hint)], within))
+        return (kind, form, type_parts([origin, *get_args(hint)], within))
     if type(hint) in (list, tuple):  # the parameters of a `Callable`
-        return (form, *(_type_parts(one, within) for one in hint))
+        return (form, *(type_parts(one, within) for one in hint))
     if not isinstance(hint, type) and _is_typing_constant(hint):
         return ("constant", repr(hint))
     if module_of(type(hint)) in (*_TYPING, "annotationlib") and form in _DEFINITIONS:
         held = [(name, getattr(hint, name)) for name in _DEFINITIONS[form] if hasattr(hint, name)]
-        return (form, module_of(hint), repr(hint), _type_parts(held, (*within, id(hint))))
+        return (form, module_of(hint), repr(hint), type_parts(held, (*within, id(hint))))
     if module_of(type(hint)) == "pydantic.fields":  # a `Field(...)` in `Annotated`; it has no `==`
         unset = sys.modules["pydantic_core"].PydanticUndefined
         given = {name: one for name, one in attributes(hint).items() if one is not unset}
-        return ("field", given | {"metadata": _type_parts(given.get("metadata"))})
+        return ("field", given | {"metadata": type_parts(given.get("metadata"))})
     if (module_of(type(hint)), type(hint).__name__) == _PYDANTIC_CONSTRAINTS:
         return ("constraints", attributes(hint))
     return hint
@@ -407,6 +460,10 @@ def _native_state(base: Any, value: Any) -> Any:
         return _CONTENTS[base](value)
     if _FULLY_PICKLED.fullmatch(f"{base.__module__}.{base.__qualname__}"):
         return base.__reduce__(value)
+    if base.__module__.startswith(("sklearn.", "numpy.random.", "_loss")):
+        return value.__reduce__()[1:]  # saved models consist of these pickles
+    if base.__module__ == "_random":
+        return base.getstate(value)
     if base.__module__ == "pandas._libs.tslibs.offsets":
         return (base.__reduce__(value), calendar_of(value))
     if base.__module__ == "pydantic_core._pydantic_core" and base.__name__.endswith("Url"):
@@ -437,6 +494,7 @@ _CONTENTS: dict[type, Callable[[Any], Any]] = {
     deque: lambda value: (value.maxlen, list(deque.__iter__(value))),
     tuple: lambda value: list(tuple.__iter__(value)),
     list: list.copy,
+    MappingProxyType: lambda value: list(value.items()),
     dict: lambda value: list(dict.items(value)),
     OrderedDict: lambda value: list(OrderedDict.items(value)),
     defaultdict: lambda value: (value.default_factory, list(dict.items(value))),
@@ -444,78 +502,3 @@ _CONTENTS: dict[type, Callable[[Any], Any]] = {
     frozenset: lambda value: set(frozenset.__iter__(value)),
     re.Pattern: lambda value: (value.pattern, value.flags),
 }
-
-# --- code ---------------------------------------------------------------------------------------
-
-
-class _Code(NamedTuple):
-    """What `_analyze` has found out about a code object, including the code nested in it.
-
-    Attributes:
-        fingerprint: The hash of the bytecode, its constants, its names and its signature.
-        globals: The global names that the code reads and never assigns.
-        write_only: The closure variables that the code only appends to or increments, each with the
-            type (list or int) for which that means that it never reads them.
-        assigned_cells: The closure variables that the code assigns.
-    """
-
-    fingerprint: str
-    globals: tuple[str, ...]
-    write_only: dict[str, type]
-    assigned_cells: frozenset[str]
-
-
-@lru_cache(MAX_CODES)
-def _analyze(code: CodeType) -> _Code:
-    """Fingerprint a code object, and find out how it uses globals and closure variables. File names
-    and line numbers are ignored, so moving a function within its file keeps its keys."""
-    arguments = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount, code.co_flags
-    names = code.co_name, code.co_names, code.co_varnames, code.co_freevars, code.co_cellvars
-    body = code.co_code, code.co_consts, code.co_exceptiontable
-    steps = list(_instructions(code))
-    assigned = {step.argval for step in steps if step.opname == "STORE_GLOBAL"}
-    read = {step.argval for step in steps if step.opname in ("LOAD_GLOBAL", "LOAD_NAME")}
-    read -= {"__name__", "__file__"}  # these vary among processes; the script's path covers both
-    write_only = {
-        name: kind for name in code.co_freevars if (kind := _write_only_type(name, steps))
-    }
-    assigned_cells = frozenset(step.argval for step in steps if step.opname == "STORE_DEREF")
-    described = fingerprint((arguments, names, body))
-    return _Code(described, tuple(sorted(read - assigned)), write_only, assigned_cells)
-
-
-def _instructions(code: CodeType) -> Iterator[dis.Instruction]:
-    """The instructions of a code object, then those of the code objects nested in it."""
-    yield from dis.get_instructions(code)
-    for constant in code.co_consts:
-        if isinstance(constant, CodeType):
-            yield from _instructions(constant)
-
-
-def _write_only_type(name: str, steps: Sequence[dis.Instruction]) -> type | None:
-    """Detect a closure variable that only records calls. Returns `list` if its only use is like
-    ``calls.append(x)``, `int` if like ``calls += 1``, and otherwise None.
-
-    Such a variable cannot affect the result, so it is left out of the key. Otherwise each call
-    would change the function's own key, and never hit."""
-    reads = [
-        steps[at + 1 : at + 4]
-        for at, step in enumerate(steps)
-        if step.argval == name and step.opname.startswith("LOAD") and "DEREF" in step.opname
-    ]
-    if reads and all(_appends(after) for after in reads):
-        return list
-    return int if reads and all(_increments(name, after) for after in reads) else None
-
-
-def _appends(after: Sequence[dis.Instruction]) -> bool:
-    """Whether the instructions after the load of a variable look up its ``append``."""
-    return after[0].opname in ("LOAD_METHOD", "LOAD_ATTR") and after[0].argval == "append"
-
-
-def _increments(name: str, after: Sequence[dis.Instruction]) -> bool:
-    """Whether the instructions after the load of a variable complete ``name += constant``."""
-    match [(step.opname, step.argrepr) for step in after]:
-        case [("LOAD_CONST" | "LOAD_SMALL_INT", _), ("BINARY_OP", "+="), ("STORE_DEREF", stored)]:
-            return stored == name
-    return False

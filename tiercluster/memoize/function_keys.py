@@ -2,7 +2,7 @@
 
 The ``key`` option of the decorator selects one of three kinds of key:
 
-    None         the function's name, its fingerprint, and the fingerprint of the arguments
+    None         the arguments, and the code, variables and files that it reads (`default_keys`)
     a template   "user:{id}" or "cart:{self.id}", formatted with the arguments (`KeyTemplate`)
     a function   whatever it returns for the arguments
 
@@ -15,9 +15,8 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from functools import partial
 from string import Formatter
-from types import CodeType, FunctionType
+from types import FunctionType
 from typing import Any, NamedTuple
 
 from tiercluster.errors import SerializationError
@@ -26,14 +25,20 @@ from tiercluster.values.keys import Key, decode_text, encode_key, encode_text
 from tiercluster.values.limits import MAX_KEY_BYTES
 from tiercluster.values.serialization import checked_tags
 
-from .fingerprints import fingerprint
+from .arguments import signature_of
+from .bytecode import analyze, digest_of
+from .default_keys import Call, DefaultKeys
+from .origins import innermost
+from .reach import Tracking, fingerprint
 
 KeyMaker = str | Callable[..., Key] | None
 Version = int | str | None
 
 _ATTRIBUTE_OR_ITEM = re.compile(r"[.\[]")
+_DEFAULTS = Tracking()
 _PRINTED = (int, float, bool, type(None))
 _AS_PRINTED = re.compile(r"None|True|False|nan|-?(inf|[0-9]+(\.[0-9]+)?(e[-+][0-9]+)?)")
+_NUMPY_SCALAR = re.compile(r"u?int\d+|u?longlong|float(16|32|64)|bool_?|str_")
 _PUNCTUATION = re.compile(r"[^\w%]|_")
 
 
@@ -42,28 +47,45 @@ class FunctionKeys:
 
     Attributes:
         name: The function's module and qualified name.
-        prefix: The start of all its default keys, whatever its closure holds. `clear` deletes by
-            it.
+        prefix: The start of all its default keys, in all versions. `clear` deletes by it.
+        default: Derives those keys; None if there is a ``key``.
         template: The key template, if ``key`` is one.
         own_tag: A tag added to every result if `clear` could not recognize the results by their
             keys; otherwise None.
     """
 
     def __init__(
-        self, function: Callable[..., Any], key: KeyMaker, tags: Sequence[str], version: Version
+        self,
+        function: Callable[..., Any],
+        key: KeyMaker,
+        tags: Sequence[str],
+        version: Version,
+        tracking: Tracking = _DEFAULTS,
+        home: str = "",
+        serializer: str = "",
     ) -> None:
-        """ValueError or TypeError for an invalid template, tag or version."""
+        """ValueError or TypeError for an invalid template, tag or version. ``home``: see
+        `home_of`. ``serializer``: its name, if the function has one of its own."""
         if not (key is None or isinstance(key, str) or callable(key)):
             raise TypeError(f"key must be a template, a function or None, not {key!r}")
         if not (version is None or type(version) in (int, str)):
             raise TypeError(f"version must be an integer or a string, not {version!r}")
-        named = function if hasattr(function, "__qualname__") else type(function)
+        if key is not None and any(tracking):
+            raise ValueError(
+                "key= replaces the default key, so it cannot be combined with ignore=, hash_by=, "
+                "depends_on= or untracked="
+            )
+        named = function if hasattr(function, "__qualname__") else innermost(function)
+        named = named if hasattr(named, "__qualname__") else type(named)
         self.name = f"{module_of(named)}.{named.__qualname__}"
-        self.prefix = f"{self.name}:{_code_digest(function)}"
-        # Default keys use the outermost signature: a decorator's wrapper may have other defaults
-        # than the function inside it, and can tell a positional argument from a keyword.
-        self._signature = _signature(function, follow_wrapped=False)
-        self._inner_signature = _signature(function, follow_wrapped=True)
+        self.prefix = _prefix(self.name, function, home)
+        options = {"option version": digest_of(version), "option serializer": digest_of(serializer)}
+        self.default = (
+            DefaultKeys(function, self.name, self.prefix, tracking, options)
+            if key is None
+            else None
+        )
+        self._inner_signature = signature_of(function, follow_wrapped=True)
         self._function, self._key, self._tags = function, key, checked_tags(tags)
         self._suffix = "" if version is None else f"%v{version}"
         self._for_key = self._arguments_for([key] if isinstance(key, str) else [])
@@ -94,68 +116,45 @@ class FunctionKeys:
                 )
             yield name
 
-    def key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
-        """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``. TypeError if they do
+    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        """The call with its key, unless that takes I/O (see `Call`). TypeError if the arguments do
         not fit the signature, SerializationError if no exact key can be derived."""
+        if self.default is not None:
+            return self.default.call(args, kwargs)
+        return Call(args, kwargs, self._custom_key(args, kwargs))
+
+    def key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
+        """The key for these arguments, the same for ``f(1)`` and ``f(x=1)``."""
+        call = self.call(args, kwargs)
+        return call.key if call.key or self.default is None else self.default.complete(call).key
+
+    def _custom_key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Key:
         if callable(self._key):
             key = self._key(*args, **kwargs)
             return decode_text(encode_key(key)) + self._suffix if self._suffix else key
-        bound = self._for_key.bound(args, kwargs) if self.template else self._bound(args, kwargs)
+        assert self.template is not None
+        bound = self._for_key.bound(args, kwargs)
         try:
-            if self.template is not None:
-                return self.template.filled(bound.args, bound.arguments, self._suffix)
-            arguments = fingerprint(list(bound.arguments.values()))
+            return self.template.filled(bound.args, bound.arguments, self._suffix)
         except (TypeError, ValueError, LookupError, AttributeError) as error:
-            raise self.refusal(
-                f"cannot derive a key from its arguments ({error})", bound.arguments
+            raise SerializationError(
+                f"{self.name} cannot be cached: its arguments do not fit the key {self._key!r} "
+                f"({error})"
             ) from error
-        return self.head() + arguments + self._suffix
 
-    def _bound(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> inspect.BoundArguments:
-        """Match the arguments to parameters and fill in defaults, so that equivalent calls get the
-        same default key."""
-        bound = self._signature.bind(*args, **kwargs)
-        bound.apply_defaults()
-        return bound
-
-    def head(self) -> str:
-        """The part of a default key that identifies the function. It is derived anew for each call,
-        because the variables in the function's closure can change."""
+    def is_unchanged(self, call: Call) -> bool:
+        """Whether the arguments are still as they were when the key was derived. Always True for a
+        key function, which is called only once for each call."""
         try:
-            return f"{self.prefix}{fingerprint(self._function, is_called=True)}:"
-        except TypeError as error:
-            raise self.refusal(f"cannot derive a key from its closure ({error})") from error
-
-    def matches_arguments(self, key: Key, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bool:
-        """Whether the arguments still give this key, that is, have not been mutated since it was
-        derived. Always True for a key function, which is called only once for each call."""
-        try:
-            return callable(self._key) or self.key(args, kwargs) == key
-        except SerializationError:
-            return False
-
-    def is_current(self, key: Key) -> bool:
-        """Whether the function's closure is still as it was when this key was derived. Always True
-        unless default keys are used, since no others depend on the closure."""
-        try:
-            return self._key is not None or str(key).startswith(self.head())
+            if self.default is not None:
+                return self.default.group(call.args, call.kwargs) == call.group
+            return callable(self._key) or self._custom_key(call.args, call.kwargs) == call.key
         except SerializationError:
             return False
 
     def pattern(self, template: KeyTemplate) -> re.Pattern[str]:
         """Matches every key that the template can produce for this ``version``, for `clear`."""
         return re.compile(template.pattern() + re.escape(self._suffix))
-
-    def refusal(self, why: str, arguments: Mapping[str, Any] | None = None) -> SerializationError:
-        """Build the error for a call that cannot be cached. Its message suggests a key template
-        that suits these ``arguments``."""
-        names = self._inner_signature.parameters
-        fields = [_suggested_field(name, (arguments or {}).get(name)) for name in names]
-        example = ":".join((self.name.rpartition(".")[2], *fields))
-        return SerializationError(
-            f"{self.name} cannot be cached: {why}; give cached() a key that includes everything "
-            f'the result depends on, such as "{example}"'
-        )
 
     def tags(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> tuple[Key, ...]:
         """The tags of a call's result. Unlike keys, tag templates are formatted without escaping,
@@ -171,36 +170,12 @@ class FunctionKeys:
         return tuple(tags) if self.own_tag is None else (*tags, self.own_tag)
 
 
-def _suggested_field(name: str, value: Any) -> str:
-    """The template field to suggest for an argument: the argument itself if it has a fingerprint,
-    otherwise one of its attributes."""
-    if _has_fingerprint(value):
-        return f"{{{name}}}"
-    return f"{{{name}.id}}" if "id" in dir(value) else f"{{{name}.<attribute>}}"
-
-
-def _has_fingerprint(value: Any) -> bool:
-    try:
-        return bool(fingerprint(value))
-    except TypeError:
-        return False
-
-
-def _code_digest(function: Callable[..., Any]) -> str:
-    """Eight hexadecimal digits for the function's code, without its closure. They keep `clear` from
-    deleting the results of another function with the same name, such as another lambda."""
-    while isinstance(function, partial):
-        function = function.func
-    code = getattr(inspect.unwrap(function), "__code__", None)
-    return fingerprint(code if isinstance(code, CodeType) else None)[:8]
-
-
-def _signature(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
-    """The function's signature, or ``(*args, **kwargs)`` if it has none that can be inspected."""
-    try:
-        return inspect.signature(function, follow_wrapped=follow_wrapped)
-    except ValueError:  # not written in Python
-        return inspect.signature(lambda *args, **kwargs: None)
+def _prefix(name: str, function: Callable[..., Any], home: str) -> str:
+    """The name, and a hash if others have that name too: those of other scripts, or lambdas."""
+    code = getattr(innermost(function), "__code__", None)
+    body = analyze(code).digest if code and name.endswith("<lambda>") else None
+    name = name.replace("{", "(").replace("}", ")").replace(":", ".")
+    return f"{name}@{digest_of([home, body]).hex()[:16]}:" if home or body else f"{name}:"
 
 
 class _TemplateArguments:
@@ -214,7 +189,7 @@ class _TemplateArguments:
     def __init__(self, function: Any, inner: inspect.Signature, names: set[str]) -> None:
         self._signature, self._defaults = inner, dict[str, Any]()
         while isinstance(function, FunctionType) and hasattr(function, "__wrapped__"):
-            own = _signature(function, follow_wrapped=False)
+            own = signature_of(function, follow_wrapped=False)
             listed = own.parameters.values()
             defaults = {one.name: one.default for one in listed if one.default is not one.empty}
             self._defaults = defaults | self._defaults
@@ -250,6 +225,7 @@ class KeyTemplate(Formatter):
     | --- | --- |
     | an int, a float, a bool, None | as Python prints it |
     | text | as it is, but ``%3A`` for a colon and so for the template's other punctuation |
+    | such a scalar of numpy | like the Python value |
     | text that reads like the first row | ``%s`` before it: ``"12"`` is ``%s12`` |
     | with a format (``{id!s}``, ``{day:%Y}``) | that text, with punctuation as above |
     | anything else | ``%h`` and its fingerprint |
@@ -300,6 +276,8 @@ class KeyTemplate(Formatter):
         """The text of one field, as in the table above."""
         if type(value) is _Converted:
             return self._escaped(format(value.text, format_spec))
+        if module_of(type(value)) == "numpy" and _NUMPY_SCALAR.fullmatch(type(value).__name__):
+            value = "".join(value) if isinstance(value, str) else value.item()
         if format_spec or type(value) in _PRINTED:
             return self._escaped(format(value, format_spec))
         if type(value) is not str:

@@ -19,7 +19,7 @@ would take the lock one after another, and the last would wait for all the other
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -137,12 +137,14 @@ class Loader:
             reading the tags' tokens, or claiming the key.
         hold: The latest attempt to get the single-flight lock, if any.
         holds_lock: We hold the single-flight lock, and a second read under it still missed.
+        subject: The name of the cached function, for the log.
         relies_on: The encoded keys of the tokens and the claim without which the value cannot be
             cached. A `RollingHold` keeps reading them, in case their node has not pinned them.
     """
 
     is_superseded = is_unprepared = holds_lock = False
     hold: Hold | None = None
+    subject = ""
 
     def __init__(
         self,
@@ -151,16 +153,13 @@ class Loader:
         compute: Any,
         ttl: TTL | Default,
         tags: Sequence[Key] = (),
-        allows: Callable[[Any], bool] = lambda _: True,
         records_cost: bool = False,
         persist: bool | None = None,
     ) -> None:
-        """``compute``: a function without arguments, or the value itself. ``allows``: decides
-        whether a value is cached. ``records_cost``: store the duration of the computation with the
-        value, for early renewal."""
+        """``compute``: a function without arguments, or the value itself. ``records_cost``:
+        store the duration of the computation with the value, for early renewal."""
         self.api, self.encoded_key, self.is_stored = api, api.space.encode_key(key), False
         self._key, self._compute, self._ttl, self._tags = key, compute, ttl, tags
-        self._allows = allows
         self._given = Metadata(keeps_cost=records_cost, is_optional=True, persist=persist)
         self.relies_on: list[bytes] = []
 
@@ -175,18 +174,23 @@ class Loader:
         if metadata is not None:
             self.relies_on += self.api.tags.encode_keys(tag for tag, _ in metadata.tokens)
         began = monotonic()
-        value = (
-            (yield Compute(self._compute, self._tracking_hold))
-            if callable(self._compute)
-            else self._compute
-        )
+        value = yield from self._computed()
         cost_s = monotonic() - began
         if metadata is not None and self._allows(value):
             metadata = metadata._replace(cost_s=cost_s)
             self.is_stored = yield from self.api.best_effort(
-                self._store_with_retries(value, metadata, cost_s), False
+                self._store_with_retries(value, metadata, cost_s), False, subject=self.subject
             )
         return value
+
+    def _computed(self) -> Procedure[Any]:
+        if not callable(self._compute):
+            return self._compute
+        return (yield Compute(self._compute, self._tracking_hold))
+
+    def _allows(self, value: Any) -> bool:
+        """Whether this value is to be cached."""
+        return True
 
     def can_prepare(self) -> Procedure[bool]:
         """Repeat the preparation that failed (see ``is_unprepared``), to find out whether it would

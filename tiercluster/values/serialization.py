@@ -336,6 +336,10 @@ class ValueCodec:
         limited.max_entry_bytes = max_entry_bytes
         return limited
 
+    def with_serializer(self, serializer: str | Serializer) -> ValueCodec:
+        """A codec of the same kind for another serializer."""
+        return ValueCodec(serializer)
+
     def encode(self, value: Any, encoded_key: bytes = b"") -> tuple[bytes | Large, int]:
         """Return (bytes, flags), as `as_entry` does. SerializationError if that fails."""
         kind = type(value)

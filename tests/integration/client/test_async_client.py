@@ -234,7 +234,7 @@ def test_arguments_that_make_no_key_are_an_error(triple: ServedCluster) -> None:
         async def load(thing: object) -> int:
             return 1
 
-        with pytest.raises(errors.SerializationError, match="give cached"):
+        with pytest.raises(errors.SerializationError, match="hash_by="):
             await load(object())
 
     run(triple, test)

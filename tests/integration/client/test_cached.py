@@ -30,7 +30,7 @@ def cache(cluster_address: str, namespace: str) -> Any:
 
 @pytest.mark.parametrize("key", KEYS)
 def test_clear_deletes_all_results_of_a_function_and_nothing_else(cache: Client, key: Any) -> None:
-    @cache.cached(key=key, version=2)
+    @cache.cached(key=key, version=2, untracked=[] if key else ["PRICES"])
     def price(item: str) -> int:
         found = PRICES[item]
         if item == "late" and found == 1:
@@ -50,8 +50,8 @@ def test_clear_deletes_results_from_before_a_closure_changed(
     cache: Client,
 ) -> None:
     rate = PRICES["tea"] = 1
-    gross = cache.cached()(lambda: PRICES["tea"] * rate)
-    net = cache.cached()(lambda: PRICES["tea"])
+    gross = cache.cached(untracked=["PRICES"])(lambda: PRICES["tea"] * rate)
+    net = cache.cached(untracked=["PRICES"])(lambda: PRICES["tea"])
     assert [gross(), net()] == [1, 1]
     rate = PRICES["tea"] = 2
     gross.clear()

@@ -202,21 +202,6 @@ def test_a_template_takes_the_arguments_by_name_place_and_attribute(memory: Memo
         keys(memory, find, tags="user")
 
 
-def test_the_error_for_a_method_of_an_object_without_a_fingerprint_gives_advice(
-    memory: Memory,
-) -> None:
-    def find(self: object, user: int) -> None: ...
-
-    class Shop:
-        def __init__(self) -> None:
-            self.id, self.connection = 7, object()
-
-    with pytest.raises(SerializationError, match=r'such as "find:\{self\.id\}:\{user\}"'):
-        keys(memory, find).key_for((Shop(), 1), {})
-    with pytest.raises(SerializationError, match=r'such as "find:\{self\.<attribute>\}:\{user\}"'):
-        keys(memory, find).key_for((object(), 1), {})
-
-
 def test_a_template_whose_fields_run_together_is_refused(memory: Memory) -> None:
     for template in ("{a}{b}", "{a}x{b}", "{a}%{b}"):
         with pytest.raises(ValueError, match="between its fields"):

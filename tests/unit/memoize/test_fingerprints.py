@@ -32,8 +32,9 @@ import typing_extensions
 
 from tiercluster import Client
 from tiercluster.errors import SerializationError
-from tiercluster.memoize.fingerprints import MAX_DEPTH, fingerprint
+from tiercluster.memoize.fingerprints import MAX_DEPTH
 from tiercluster.memoize.function_keys import FunctionKeys
+from tiercluster.memoize.reach import fingerprint
 from tiercluster.values.serialization import ValueCodec
 
 
@@ -67,12 +68,12 @@ def with_rate(rate: int, decorate: Callable[[Any], Any] = lambda function: funct
 
 
 def locked(function: Callable[[], Any]) -> Callable[[], Any]:
-    lock, callers = threading.Lock(), [id(function)]
+    lock, callers = threading.Lock(), [function]
     return lambda: (lock, callers, function())
 
 
 def throttled(rate: int) -> Callable[[], Any]:
-    lock, last = threading.Lock(), time.monotonic_ns()
+    lock, last = threading.Lock(), 0
 
     def call() -> Any:
         nonlocal last
@@ -288,10 +289,10 @@ def test_dates_and_decimals_are_not_inspected_as_objects(monkeypatch: pytest.Mon
     assert fingerprint([date.min, datetime.min, time_of_day.min, timedelta.min, Decimal(1)])
 
 
-def test_lines_and_the_variables_of_a_script_do_not_count() -> None:
+def test_lines_counters_and_locks_do_not_count() -> None:
     source = "def f():\n global n\n n += 1\n with lock: return rows"
     one = defined(source, n=1, rows=[1], lock=threading.Lock())
-    other = defined("\n\n" + source, n=2, rows=[2], lock=threading.Lock())
+    other = defined("\n\n" + source, n=2, rows=[1], lock=threading.Lock())
     assert fingerprint(one) == fingerprint(other)
 
 
@@ -330,9 +331,20 @@ def endless() -> list[Any]:
     ids=range(6),
 )
 def test_a_value_without_a_fingerprint_is_refused_with_advice(value: Any, why: str) -> None:
-    for function, argument in ((times(1), value), (times(value), 1)):
-        with pytest.raises(SerializationError, match=rf"{why}.*give cached\(\) a key"):
-            FunctionKeys(function, None, (), None).key((argument,), {})
+    with pytest.raises(
+        SerializationError, match=rf"argument 'x'.*{why}.*hash_by=.*only if"
+    ) as told:
+        FunctionKeys(times(1), None, (), None).key((value,), {})
+    assert "key=" not in str(told.value), "that would stop noticing edits"
+
+
+@pytest.mark.parametrize("value", [object(), iter([1]), memoryview(b"")], ids=range(3))
+def test_a_closure_without_a_fingerprint_is_refused_as_it_tells_functions_apart(value: Any) -> None:
+    with pytest.raises(SerializationError, match=r"variable factor.*untracked=\['factor'\]"):
+        FunctionKeys(times(value), None, (), None).key((1,), {})
+    held = value, iter(())
+    with pytest.raises(SerializationError, match="argument 'held'"):
+        FunctionKeys(lambda held=held: held, None, (), None).key((), {})
 
 
 class TypeSpec(ctypes.Structure):
@@ -387,16 +399,6 @@ def test_a_zone_from_a_file_is_not_taken_for_the_zone_whose_name_it_has() -> Non
         fingerprint(zone)
     with pytest.raises(SerializationError, match="from a file"):
         ValueCodec("cbor").encode(zone)
-
-
-def test_the_key_that_a_refusal_suggests_names_all_arguments() -> None:
-    def price(self: object, item: str, *, size: int = 1) -> None: ...
-
-    suggested = '"price:{self.<attribute>}:{item}:{size}"'
-    with pytest.raises(SerializationError, match=re.escape(suggested)):
-        FunctionKeys(price, None, (), None).key((object(), "tea"), {})
-    with pytest.raises(SerializationError, match=re.escape(':{x}"')):
-        FunctionKeys(times(object()), None, (), None).key((1,), {})
 
 
 @pytest.mark.parametrize("key", [None, "page:{x}"])

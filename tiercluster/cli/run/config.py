@@ -41,6 +41,7 @@ MACHINE_NAME_CHARS = 64  # as in Linux
 OTHER_ENV = frozenset(
     ENV_PREFIX + name
     for name in (
+        "CACHED",
         "CLUSTER",
         "CONFIG",
         "DEBUG",

@@ -83,6 +83,13 @@ def slots_of(keys: Sequence[bytes]) -> list[int]:
     return [crc >> NEIGHBOURS & SLOT_MASK for crc in map(crc_hqx, keys, repeat(0))]
 
 
+def slots_with(prefix: bytes) -> range:
+    """The slots in which keys with this encoded prefix can be: one, if it includes a ``{tag}``."""
+    if _BRACE not in prefix or _tag_of(prefix) == prefix:
+        return range(SLOTS)
+    return range(slot := slot_of(prefix), slot + 1)
+
+
 def _tag_of(key: bytes) -> bytes:
     """The part of a key that is hashed: the text in its first pair of braces, if any, else all of
     it. Braces in the namespace do not count, or all of its keys would share a slot."""

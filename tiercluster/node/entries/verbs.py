@@ -43,7 +43,7 @@ from tiercluster.cluster.protocol.messages import (
     Touch,
     Values,
 )
-from tiercluster.cluster.protocol.routing import SLOTS
+from tiercluster.cluster.protocol.routing import SLOTS, slots_with
 from tiercluster.node.changes import NO_IDEMPOTENCY_KEY, Batch, Replication, idempotency_key_of
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.tiers.blocks import Record
@@ -628,8 +628,9 @@ class Verbs:
 
     # --- SCAN, DELETE_PREFIX: for the slots that this node owns -----------------------------------
 
-    def _owned(self) -> list[int]:
-        return list(compress(range(SLOTS), self._store.directory.owned))
+    def _owned(self, prefix: bytes) -> list[int]:
+        slots = slots_with(prefix)
+        return list(compress(slots, self._store.directory.owned[slots.start : slots.stop]))
 
     def scan(self, args: Scan, origin: Origin, now: float) -> Answer | None:
         """A page of keys; it may be longer than ``limit``, or empty. A cursor is a position without
@@ -654,7 +655,9 @@ class Verbs:
             self._outbox.answer(origin, (OK, Page(tuple(keys), LAST if end == END else after), b""))
 
         first = slot << WORD_BITS | words_of(args.prefix)[tag]
-        listing = Listing(args.prefix, self._owned(), first, enough=min(max(args.limit, 1), PAGE))
+        listing = Listing(
+            args.prefix, self._owned(args.prefix), first, enough=min(max(args.limit, 1), PAGE)
+        )
         # A replica may still have what was evicted, here or by an earlier process or owner, and
         # would serve it after a failover.
         self._walk.keys(listing, listed, now, everywhere=args.to_delete)
@@ -665,7 +668,7 @@ class Verbs:
         returns, count them, a page at a time. Entries that cannot be read are not counted."""
         if args.cursor:
             return self._count(args.cursor, origin, now) if args.cursor > 0 else _NO_CURSOR
-        store, slots = self._store, self._owned()
+        store, slots = self._store, self._owned(args.prefix)
         if store.clears.count >= MAX_MARKS or self._replication.pressure(slots) & Pressure.MARKS:
             return _MANY_MARKS
         version = store.directory.next_version()

@@ -1,0 +1,291 @@
+"""Whatever a function reads from the user's code is in its key, or is named in a warning."""
+
+from __future__ import annotations
+
+import os
+import weakref
+from typing import Any
+
+import numpy
+import pyarrow
+import pytest
+
+from tests.harness.cluster import wait_until
+from tests.harness.program_parts import HEAD, LIBRARY_PARTS, PARTS, filled
+from tests.harness.projects import Project
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import Client
+from tiercluster.calls import unconfirmed
+from tiercluster.calls.scans import KeyScan
+from tiercluster.cluster.protocol.messages import Kind
+from tiercluster.common.recent import Recent
+from tiercluster.errors import NotRemembered, Unavailable
+from tiercluster.memoize import origins
+from tiercluster.memoize.variables import MIN_TRUSTED_BYTES
+
+Log = pytest.LogCaptureFixture
+
+
+def program(above: str, body: str, options: str = "") -> str:
+    return (
+        f"{HEAD}{above}\nRUNS = []\n@cache.cached({options})\ndef f(x=0):\n RUNS.append(x)\n {body}"
+    )
+
+
+@pytest.mark.parametrize("kind", PARTS | LIBRARY_PARTS)
+def test_an_edit_counts_and_a_docstring_does_not(project: Project, caplog: Log, kind: str) -> None:
+    part = (PARTS | LIBRARY_PARTS)[kind]
+    source = program(part.definition, f"NOTE\n return repr({part.read})")
+    first = project.load(filled(source, "thing", 1)).f()
+    app = project.load("\n" + filled(source, "thing", 1, note="'Why.'  # and how"))
+    assert (app.f(), app.RUNS) == (first, [])
+    app = project.load(filled(source, "thing", 2))
+    assert app.f() == app.f() != first
+    assert len(app.RUNS) == 1
+    exec(filled(part.change or part.definition, "thing", 4), vars(app))  # noqa: S102
+    assert app.f() == app.f.__wrapped__()
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("above", "body"),
+    [
+        ("import kit.rates", "return kit.rates.N"),
+        ("from kit import rates as r", "return r.get()"),
+        ("", "import kit.rates\n return kit.rates.N"),
+        ("", "import kit.rates as r\n return [r.N for _ in 'a'][0]"),
+        ("", "from kit import rates\n return rates.get()"),
+        ("", "from kit.rates import N as n, get\n return n"),
+        ("import kit", "return kit.late()"),
+    ],
+)
+def test_of_another_module_only_what_is_used_counts(
+    project: Project, above: str, body: str
+) -> None:
+    def load(n: int, unused: int) -> Any:
+        rates = f"N, UNUSED = {n}, {unused}\ndef get(): return N"
+        late = "def late():\n from .rates import get\n return get()"
+        return project.load(program(above, body), {"kit/__init__.py": late, "kit/rates.py": rates})
+
+    assert [load(1, 1).f(), load(2, 1).f()] == [1, 2]
+    assert ((app := load(2, 2)).f(), app.RUNS) == (2, [])
+
+
+def test_a_module_that_is_used_as_a_whole_counts_as_a_whole(project: Project) -> None:
+    source = program("import rates", "return getattr(rates, x)")
+    assert [project.load(source, {"rates.py": f"N = {n}"}).f("N") for n in (1, 2)] == [1, 2]
+
+
+def test_an_object_that_others_replace_meanwhile_is_no_change_of_its_own(project: Project) -> None:
+    above = "WORD = string.Template('old')"
+    source = program(above, "meanwhile()\n return WORD.substitute()", "untracked=['meanwhile']")
+    app = project.load(source.replace("def f(", "def g("))
+    old, app.meanwhile = app.WORD, lambda: setattr(app, "WORD", app.string.Template("new"))
+    assert app.g() == "new"
+    app.WORD, app.meanwhile = old, lambda: None
+    assert app.g() == "old"
+
+
+def test_sentinels_are_told_apart(project: Project) -> None:
+    app = project.load(program("A, B = object(), object()\nMODE = A", "return MODE is A"))
+    assert app.f()
+    app.MODE = app.B
+    assert not app.f()
+
+
+def test_an_installed_package_counts_by_name_unless_it_caches_its_own_functions(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(origins, "_adopted", set())
+    source = program("import rates\nN = 1", "return N + rates.N")
+    keys = [
+        project.load(text, {"rates.py": f"N = {n}"}, "site-packages").f.key_for()
+        for text, n in ((source, 1), (source, 2), (source.replace("N = 1", "N = 2"), 2))
+    ]
+    assert keys[0] == keys[1] != keys[2]
+
+
+@pytest.mark.parametrize(
+    ("above", "count"),
+    [
+        ("n = 0", "global n; n += 1"),
+        ("n = 0", "global n; n = n + len(str(x))"),
+        ("n = [0]", "n[0] += 1"),
+        ("n = collections.Counter()", "n[f'{x}', str(x)] += 1"),
+        ("n = {'f': []}", "n['f'].append(x)"),
+        ("n = set()", "n.add(x)"),
+        ("n = types.SimpleNamespace(calls=0)", "n.calls += 1"),
+        ("class N:\n calls = 0\n def __init__(self): N.calls += 1", "N()"),
+        ("n, lock = 0, threading.Lock()\ndef count():\n global n\n with lock: n += 1", "count()"),
+    ],
+)
+def test_a_function_may_count_its_calls_in_a_global(
+    project: Project, caplog: Log, above: str, count: str
+) -> None:
+    for runs in ([1, 2], []):
+        app = project.load(program(above, f"{count}\n return x"))
+        assert ([app.f(1), app.f(2), app.f(1)], app.RUNS) == ([1, 2, 1], runs)
+    assert not caplog.messages
+
+
+@pytest.mark.parametrize(
+    ("above", "change"),
+    [
+        ("n = 0", "global n; n += 1; log.debug(n)"),
+        ("n = {}", "n[x] = n.get(x, 0) + 1"),
+        ("n = None\nclass Model: ...", "global n; n = n or Model()"),
+        ("import random\nn = random.Random(1)", "n.random()"),
+        ("import numpy\nn = numpy.random.default_rng(1)", "n.random()"),
+        ("import random\nn = random.Random(1)", "(lambda rng: rng.random())(n)"),
+        ("import itertools\nn = itertools.count()", "next(n)"),
+        ("class N:\n @functools.cached_property\n def late(self): return 1\nn = N()", "n.late"),
+    ],
+)
+def test_its_own_changes_of_what_it_reads_do_not_count_and_are_named(
+    project: Project, caplog: Log, above: str, change: str
+) -> None:
+    for runs in ([1, 2], []):
+        app = project.load(program(above, f"{change}\n return x"))
+        assert ([app.f(1), app.f(2), app.f(1)], app.RUNS) == ([1, 2, 1], runs)
+    assert "global app.n" in caplog.messages[0]
+
+
+def test_a_change_by_others_counts_even_after_its_own(project: Project) -> None:
+    reader = "MEMO = {}\n@cache.cached\ndef size(): return len(MEMO)"
+    app = project.load(program(reader, "return MEMO.setdefault(x, 'own')"))
+    assert [app.size(), app.f(1), app.size()] == [0, "own", 1]
+    app.MEMO[1] = "other"
+    assert app.f(1) == "other"
+
+
+def test_a_result_is_not_stored_if_others_changed_a_global_meanwhile(
+    project: Project, caplog: Log
+) -> None:
+    app = project.load(
+        program("RATES = [1]", "meanwhile()\n return RATES[-1]", "untracked=['meanwhile']")
+    )
+    app.meanwhile = lambda: app.RATES.append(2)
+    assert app.f() == 2
+    app.meanwhile, app.RATES = lambda: None, [1]
+    assert app.f() == 1
+    assert "global app.RATES changed while" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("above", "read", "name"),
+    [
+        ("import queue\nPOOL = [queue.Queue(), 1]", "POOL[1]", "POOL"),
+        ("N = 1", "globals()['N']", "globals"),
+        ("import importlib", "importlib.import_module('math').e", "importlib"),
+        ("class C: rows = iter([])", "bool(C())", "rows"),
+    ],
+)
+def test_what_cannot_be_seen_is_named_once_with_a_way_to_accept_it(
+    project: Project, caplog: Log, above: str, read: str, name: str
+) -> None:
+    app = project.load(program(above, f"return {read}"))
+    assert app.f(1) == app.f(2)
+    (warning,) = caplog.messages
+    assert warning.startswith("app.f will not notice")
+    advice = f"untracked=[{name!r}]"
+    assert warning.endswith(advice)
+    caller = "\n@cache.cached\ndef g(): return f()"
+    project.load(program(above, f"return {read}", advice) + caller).g()
+    assert caplog.messages == [warning]
+
+
+@pytest.mark.parametrize("pattern", ["get", "N", "rates.*", "*"])
+def test_untracked_names_do_not_count(project: Project, pattern: str) -> None:
+    source = program("from rates import get", "return get()", f"untracked=[{pattern!r}]")
+    rates = [{"rates.py": f"N = {n}\ndef get(): return N"} for n in (1, 2)]
+    assert [project.load(source, one).f() for one in rates] == [1, 1]
+    assert project.load(source + " + 1", rates[1]).f() == 3
+
+
+def test_a_large_global_is_hashed_once_if_it_cannot_change_unseen(
+    project: Project, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app, array = project.load(program("", "return len(BIG)")), numpy.zeros(MIN_TRUSTED_BYTES, "u1")
+    app.BIG = array.view()
+    app.BIG.flags.writeable = False
+    key, array[0] = app.f.key_for(), 1
+    assert app.f.key_for() != key, "the memory under the view was writable"
+    array.flags.writeable = False
+    app.BIG = [array, pyarrow.array(array), {"words": ["a", "b"]}]
+    key = app.f.key_for()
+    with monkeypatch.context() as patch:
+        patch.delattr("tiercluster.memoize.reach.Reading.of")
+        patch.delattr("tiercluster.values.sections.sha256")
+        assert app.f.key_for() == key
+    array.flags.writeable, array[0] = True, 2
+    assert app.f.key_for() != key
+
+
+def test_a_deleted_array_is_not_kept_alive(project: Project) -> None:
+    app = project.load(program("import numpy\nBIG = numpy.zeros(9)", "return len(BIG)"))
+    app.f()
+    array = weakref.ref(app.BIG)
+    del app.BIG
+    assert array() is None
+
+
+def test_what_is_remembered_is_limited() -> None:
+    recent = Recent[str, int](2)
+    for at, key in enumerate("abac"):
+        recent.put(key, at)
+    assert list(map(recent.get, "abc")) == [2, None, 3]
+
+
+@pytest.mark.parametrize("how", ["invalidate", "refresh", "clear"])
+def test_an_invalidation_reaches_all_versions(project: Project, cache: Client, how: str) -> None:
+    old = project.load(program("N = 1", "return x + N"))
+    new = project.load(program("N = 2", "return x * N", "version=2").replace("x=0", "x=0, y=1"))
+    for old.N in (1, 3):
+        old.f(5), old.f(6)
+    getattr(new.f, how)(*[] if how == "clear" else [5])
+    assert len(list(cache.scan())) == {"invalidate": 2, "refresh": 3, "clear": 0}[how]
+    old.RUNS.clear()
+    old.f(5), old.f(6)
+    assert ([5, 6] if how == "clear" else [5]) == old.RUNS
+
+
+def test_an_invalidation_reaches_a_running_call_of_another_version(project: Project) -> None:
+    old = project.load(program("", "return meanwhile(x)", "untracked=['meanwhile']"))
+    old.meanwhile = project.load(program("", "return 0")).f.invalidate
+    assert [old.f(1), old.f(1), old.RUNS] == [True, True, [1, 1]]
+
+
+def test_failed_invalidations_are_remembered_like_keys_not_like_prefixes(
+    served: ServedCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def away(*_: object, **options: object) -> None:
+        raise Unavailable("away")
+
+    monkeypatch.setattr(unconfirmed, "MAX_SWEEPS", 0)
+    monkeypatch.setattr(unconfirmed, "MAX_KEYS", 2)
+    with Client(served.address, namespace="away", timeout=30, on_error="miss") as client:
+        drawn = client.cached(lambda x: os.urandom(8))
+        old = [drawn(x) for x in range(3)]
+        with monkeypatch.context() as patch:
+            patch.setattr(KeyScan, "encoded_keys", away)
+            assert [drawn.invalidate(x) for x in (0, 1, 1)] == [False] * 3
+            with pytest.raises(NotRemembered, match="at most 2 keys"):
+                drawn.invalidate(2)
+            assert [drawn(x) == old[x] for x in range(3)] == [False, False, True]
+        wait_until(lambda: not client.stats().unconfirmed, "the retries")
+        assert list(client.scan()) == [drawn.key_for(2)]
+
+
+def test_an_invalidation_asks_one_node(served: ServedCluster, cache: Client) -> None:
+    (one := cache.cached(lambda: 1))()
+    for node in ("n1", "n2"):
+        served[node].seen.clear()
+    assert [one.invalidate(), one.invalidate()] == [True, False]
+    assert sum(any(r.kind is Kind.SCAN for r in served[node].seen) for node in ("n1", "n2")) == 1
+
+
+def test_a_hit_takes_one_round_trip(project: Project, cache: Client) -> None:
+    app = project.load(program("N = [1]", "return N"))
+    app.f()
+    before = cache.stats().calls
+    assert (app.f(), cache.stats().calls) == ([1], before + 1)

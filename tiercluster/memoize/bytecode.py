@@ -1,0 +1,267 @@
+"""What a code object does, and which variables it uses, read from its bytecode.
+
+The source is not consulted: it may have been edited since it was imported, or not exist.
+"""
+
+from __future__ import annotations
+
+import dis
+import inspect
+import marshal
+import re
+from bisect import bisect_left
+from collections.abc import Iterator, Sequence
+from enum import Enum, auto
+from functools import lru_cache
+from hashlib import sha256
+from itertools import pairwise
+from types import CodeType
+from typing import Any, Final, NamedTuple
+
+MAX_CODES: Final = 4096  # code objects whose analysis is cached
+ITEM: Final = "[]"  # a subscript in the path of a `Use`
+
+_FLAGS = (
+    inspect.CO_VARARGS
+    | inspect.CO_VARKEYWORDS
+    | inspect.CO_GENERATOR
+    | inspect.CO_COROUTINE
+    | inspect.CO_ASYNC_GENERATOR
+)
+_JUMPS = frozenset((*dis.hasjrel, *dis.hasjabs))
+_NAMED = frozenset((*dis.hasname, *dis.haslocal, *dis.hasfree))
+# The compiler chooses these by the layout of the lines, and by what else the file or cell imports.
+_FILLERS = frozenset(("NOP", "EXTENDED_ARG", "PUSH_NULL", "NOT_TAKEN"))
+_SYNONYMS = {"LOAD_METHOD": "LOAD_ATTR", "LOAD_SMALL_INT": "LOAD_CONST"}
+_FAST = re.compile(r"(?:LOAD|STORE)_FAST(?!_AND)")
+_GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
+_LOADS = (*_GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
+_STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_NAME")
+_APPEND_MODES = ("a", "ab", "at")
+_QUERY_VARIABLE = re.compile(r"@(\w+)")
+
+
+class Access(Enum):
+    """What code does with the value at the end of a `Use`."""
+
+    READ = auto()
+    WRITE = auto()  # ``x.a = 1``, ``x[k] += 1``, ``x += 1``: the old value goes nowhere else
+    LOG = auto()  # ``open(x, "a")``, ``x.open("a")``
+
+
+class Use(NamedTuple):
+    """One use of a variable, such as ``config.DATA / "sales.csv"``.
+
+    Attributes:
+        path: The attributes and subscripts (`ITEM`) that follow the name.
+        joined: The literal strings that are then appended with ``/``.
+    """
+
+    name: str
+    is_global: bool
+    path: tuple[str, ...] = ()
+    access: Access = Access.READ
+    joined: tuple[str, ...] = ()
+
+
+class Import(NamedTuple):
+    """An import inside a function. ``variable`` gets what ``path`` leads to: from the module if
+    ``is_from``, otherwise from its top-level package."""
+
+    module: str
+    level: int
+    is_from: bool
+    path: tuple[str, ...]
+    variable: str
+
+
+class Code(NamedTuple):
+    """What `analyze` has found out about a code object, including the code nested in it.
+
+    Attributes:
+        digest: The hash of its instructions and signature, without docstrings and positions.
+        assigned: The globals, closure variables and attributes that it assigns.
+        incremented: The attributes that it changes with an operator such as ``+=``.
+        mentioned: The attributes that it reads, and its literal strings.
+    """
+
+    digest: bytes
+    uses: tuple[Use, ...]
+    imports: tuple[Import, ...]
+    assigned: frozenset[str]
+    incremented: frozenset[str]
+    mentioned: frozenset[str]
+
+
+class _Step(NamedTuple):
+    """An instruction. ``effect``: on the depth of the stack; None for a jump."""
+
+    name: str
+    argument: Any
+    effect: int | None
+    offset: int
+
+
+def digest_of(described: Any) -> bytes:
+    """Hash nested lists and tuples of primitive values to 16 bytes."""
+    # Not xxhash: arguments may be untrusted input, and an attacker could find two that collide.
+    # Later versions of marshal also encode object identity.
+    return sha256(marshal.dumps(described, 2)).digest()[:16]
+
+
+@lru_cache(MAX_CODES)
+def analyze(code: CodeType) -> Code:
+    steps = _without_class_notes(list(_steps(code)))
+    uses = [_use(steps, at) for at, step in enumerate(steps) if step.name in _LOADS]
+    imports = list(_imports(steps))
+    stores = ("STORE_GLOBAL", "STORE_DEREF", "STORE_ATTR")
+    assigned = {step.argument for step in steps if step.name in stores}
+    incremented = {step.argument for before, step in pairwise(steps) if _is_target(before, step)}
+    mentioned = set(_mentioned(steps))
+    if mentioned & {"query", "eval"}:  # pandas looks up "@LIMIT" in its caller's frame
+        uses += [Use(name, True) for name in _QUERY_VARIABLE.findall(" ".join(sorted(mentioned)))]
+    for inner in (analyze(step.argument) for step in steps if type(step.argument) is CodeType):
+        uses += inner.uses
+        imports += inner.imports
+        assigned |= inner.assigned
+        incremented |= inner.incremented
+        mentioned |= inner.mentioned
+    names = map(frozenset, (assigned, incremented, mentioned))
+    return Code(_digest(code, steps), tuple(dict.fromkeys(uses)), tuple(imports), *names)
+
+
+def _steps(code: CodeType) -> Iterator[_Step]:
+    """The instructions, with values in place of indexes: a docstring shifts those."""
+    extra = 0  # the effect of the fillers since the last step
+    for one in dis.get_instructions(code):
+        effect, extra = dis.stack_effect(one.opcode, one.arg) + extra, 0
+        name = _SYNONYMS.get(one.opname, one.opname)
+        if name in _FILLERS:
+            extra = effect
+        elif parts := _FAST.findall(name):  # Python 3.13 merges two that are on one line
+            variables = one.argval if len(parts) > 1 else (one.argval,)
+            effect -= dis.stack_effect(one.opcode, one.arg)
+            for part, variable in zip(parts, variables, strict=True):
+                yield _Step(part, variable, effect + (1 if part == "LOAD_FAST" else -1), one.offset)
+                effect = 0
+        elif one.opcode in _JUMPS:
+            yield _Step(name, one.argval, None, one.offset)
+        elif one.opcode in dis.hasconst:
+            yield _Step(name, code.co_consts[one.arg or 0], effect, one.offset)
+        elif name in ("BINARY_OP", "BINARY_SUBSCR"):
+            yield _Step("BINARY_OP", one.argrepr or ITEM, effect, one.offset)
+        else:
+            yield _Step(name, one.argval if one.opcode in _NAMED else one.arg, effect, one.offset)
+
+
+def _without_class_notes(steps: list[_Step]) -> list[_Step]:
+    """The body of a class assigns its docstring and its line number."""
+    notes = (("STORE_NAME", "__doc__"), ("STORE_NAME", "__firstlineno__"))
+    stores = {at for at, step in enumerate(steps) if step[:2] in notes}
+    return [step for at, step in enumerate(steps) if at not in stores and at + 1 not in stores]
+
+
+def _digest(code: CodeType, steps: Sequence[_Step]) -> bytes:
+    offsets = [step.offset for step in steps]
+    body = [
+        (name, bisect_left(offsets, argument) if effect is None else _constant(argument))
+        for name, argument, effect, _ in steps
+    ]
+    handlers = {
+        at: (bisect_left(offsets, entry.target), entry.lasti)
+        for entry in dis.Bytecode(code).exception_entries  # type: ignore[attr-defined]
+        for at in range(bisect_left(offsets, entry.start), bisect_left(offsets, entry.end))
+    }
+    counts = code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount
+    names = code.co_name, code.co_varnames, code.co_freevars
+    return digest_of((counts, code.co_flags & _FLAGS, names, body, handlers))
+
+
+def _constant(value: Any) -> Any:
+    match value:
+        case CodeType():
+            return ["code", analyze(value).digest]
+        case tuple():
+            return tuple(map(_constant, value))
+        case frozenset():
+            return ["set", *sorted(digest_of(_constant(one)) for one in value)]
+        case slice():
+            return ["slice", _constant((value.start, value.stop, value.step))]
+    return value
+
+
+def _mentioned(steps: Sequence[_Step]) -> Iterator[str]:
+    for at, step in enumerate(steps):
+        if step.name == "LOAD_CONST":
+            values = step.argument if type(step.argument) is tuple else (step.argument,)
+            yield from (one for one in values if type(one) is str)
+        elif step.name in ("LOAD_ATTR", "LOAD_SUPER_ATTR") and not _is_target(steps[at - 1], step):
+            yield step.argument
+
+
+def _is_target(before: _Step, step: _Step) -> bool:
+    """Whether these begin ``x.a += ...``."""
+    return before[:2] == ("COPY", 1) and step.name == "LOAD_ATTR"
+
+
+def _use(steps: Sequence[_Step], start: int) -> Use:
+    """Follow the value that is loaded at ``start`` to the instruction that consumes it. Whatever is
+    not recognized is a read."""
+    load, access = steps[start], Access.READ
+    path: list[str] = []
+    joined: list[str] = []
+    above = 0  # values on the stack above ours
+    for at in range(start + 1, len(steps) - 1):
+        before, step, after = steps[at - 1 : at + 2]
+        match above, step.name, step.argument:
+            case 0, "LOAD_ATTR", attribute:
+                path += [] if joined else [attribute]
+            case 0, "LOAD_CONST", str(mode) if mode in _APPEND_MODES and (
+                "open" in (before.argument, steps[start - 1].argument) and after.name != "BINARY_OP"
+            ):
+                access = Access.LOG
+                break
+            case 1, "BINARY_OP", "[]":
+                path, above = [*path, ITEM], 0
+            case 1, "BINARY_OP", "/" if (
+                before.name == "LOAD_CONST" and type(before.argument) is str
+            ):
+                joined, above = [*joined, before.argument], 0
+            case _ if _is_write(load, above, step, after):
+                access = Access.WRITE
+                break
+            case _:
+                is_push = step.name == "LOAD_CONST" or step.name in _LOADS
+                if step.effect is None or step.name in ("COPY", "SWAP") or not (above or is_push):
+                    break
+                if (above := above + step.effect) < 1:
+                    break
+    return Use(load.argument, load.name in _GLOBAL_LOADS, tuple(path), access, tuple(joined))
+
+
+def _is_write(load: _Step, above: int, step: _Step, after: _Step) -> bool:
+    match above, step.name:
+        case (0, "STORE_ATTR") | (1, "STORE_SUBSCR"):
+            return True
+        case 0, "COPY":
+            return _is_target(step, after)
+        case 1, "COPY":  # x[k] += ...
+            return step[:2] == after[:2] == ("COPY", 2)
+        case 1, "BINARY_OP":  # x += ...
+            is_stored = after[:2] == (load.name.replace("LOAD", "STORE"), load.argument)
+            return is_stored and load.name in ("LOAD_GLOBAL", "LOAD_DEREF")
+    return False
+
+
+def _imports(steps: Sequence[_Step]) -> Iterator[Import]:
+    for at in (at for at, step in enumerate(steps) if step.name == "IMPORT_NAME"):
+        level, names, module = (step.argument for step in steps[at - 2 : at + 1])
+        path: tuple[str, ...] = ()
+        for step in steps[at + 1 :]:
+            if step.name == "IMPORT_FROM":
+                path += (step.argument,)
+            elif step.name in _STORES:
+                yield Import(module, level, bool(names), path, step.argument)
+                path = ()
+            elif step.name not in ("SWAP", "POP_TOP"):
+                break

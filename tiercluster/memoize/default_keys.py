@@ -1,0 +1,356 @@
+"""The default key of a call, which covers everything that its result is seen to depend on.
+
+    shop.price:{arguments}:version:inputs
+    '-prefix--'
+    '------group---------'
+
+``arguments`` hashes the arguments, with code and files only by name. ``version`` hashes the
+function's `reach`, and ``inputs`` everything. So the results that differ only in code, globals and
+files form a *group*, which the braces put into one slot: one request can delete it.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from copy import copy
+from fnmatch import fnmatchcase
+from inspect import Parameter
+from itertools import chain
+from types import MappingProxyType
+from typing import Any, Final
+
+from tiercluster.common.recent import Recent
+from tiercluster.errors import SerializationError
+from tiercluster.values.classes import module_of
+from tiercluster.values.keys import Key
+
+from . import files
+from .arguments import Argument, ClassOf, Parameters
+from .bytecode import digest_of
+from .fingerprints import Description, HashBy, Labels
+from .origins import checkout_of, innermost, is_users, portable
+from .outside import Dependency, Outside
+from .reach import Reach, Tracking, UnknownVariable, log_parameters, reach_of
+
+MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
+MAX_WARNINGS: Final = 4096  # remembered, so that they are not repeated
+MAX_NAMED: Final = 3  # files or variables in one message
+
+_log = logging.getLogger("tiercluster")
+_warned: Recent[tuple[int, str], object] = Recent(MAX_WARNINGS)
+
+
+class Call:
+    """One call of a cached function, and what its key is made of. With a custom key, only the first
+    three attributes are set.
+
+    Attributes:
+        key: Empty until `DefaultKeys.complete` has read the files and URLs, if there are any.
+        reaches: That of the function, then those of the code in the arguments.
+        inputs: The fingerprints of the arguments and of what is outside the program, by label.
+        paths: Those in the arguments.
+        files: The hash of each file in the key, by path.
+        absent: The paths in the key at which there is nothing.
+    """
+
+    group = version = ""
+    arguments: Sequence[Argument] = ()
+    reaches: Sequence[Reach] = ()
+    paths: Sequence[str] = ()
+    absent: Sequence[str] = ()
+    inputs: Mapping[str, bytes] = MappingProxyType({})
+    files: Mapping[str, bytes] = MappingProxyType({})
+
+    def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any], key: Key = "") -> None:
+        self.args, self.kwargs, self.key = args, kwargs, key
+
+    def strings(self) -> Iterable[str]:
+        """Those among its arguments, and in the code and globals that it reaches."""
+        given = [one.value for one in self.arguments if type(one.value) is str]
+        return chain(given, *(reach.mentioned for reach in self.reaches))
+
+    @property
+    def looks_outside(self) -> bool:
+        return bool(self.paths or [one for one in self.reaches if one.paths or one.outsides])
+
+
+def tracking_of(
+    function: Callable[..., Any],
+    ignore: Sequence[str],
+    hash_by: HashBy | None,
+    depends_on: Sequence[Dependency],
+    untracked: Sequence[str],
+) -> Tracking:
+    """Check these options of the decorator. TypeError or ValueError."""
+    for option, names in (("ignore", ignore), ("untracked", untracked)):
+        if not isinstance(names, list | tuple | set) or any(type(one) is not str for one in names):
+            raise TypeError(f"{option} must be a list of names, not {names!r}")
+    hash_by = {} if hash_by is None else hash_by
+    if not isinstance(hash_by, Mapping) or not all(
+        isinstance(kind, type) and callable(how) for kind, how in hash_by.items()
+    ):
+        raise TypeError(f"hash_by must map classes to functions, not {hash_by!r}")
+    outside = Outside(depends_on, Parameters(function, ()).names) if depends_on else None
+    return Tracking(frozenset(untracked), dict(hash_by), frozenset(ignore), outside)
+
+
+def listed(names: Sequence[str]) -> str:
+    """The first few names, for a message."""
+    more = f" and {len(names) - MAX_NAMED} more" if len(names) > MAX_NAMED else ""
+    return ", ".join(names[:MAX_NAMED]) + more
+
+
+class DefaultKeys:
+    """Derives the default keys of one function. ``options``: the fingerprints of those options of
+    the decorator that belong to its version."""
+
+    def __init__(
+        self,
+        function: Callable[..., Any],
+        name: str,
+        prefix: str,
+        tracking: Tracking,
+        options: Mapping[str, bytes],
+    ) -> None:
+        self._function, self._name, self._prefix = function, name, prefix
+        self._tracking, self.options = tracking, options
+        self._parameters = Parameters(function, tracking.ignored)
+        self._checkout, inner = checkout_of(function), innermost(function)
+        self._code, self._logs = getattr(inner, "__code__", inner), log_parameters(inner)
+        self._current: tuple[Reach, str] | None = None
+        self._reaches: Recent[int, Reach] = Recent(MAX_REACHES)
+
+    def current(self) -> tuple[Reach, str]:
+        """The function's reach as it is now, and the version that follows from it."""
+        current = self._current
+        if current is None or not current[0].is_current():
+            reach = self._walk(self._function, is_argument=False)
+            self._parameters = Parameters(self._function, self._tracking.ignored)
+            self._current = current = reach, digest_of([reach.digest, self.options]).hex()[:16]
+        return current
+
+    def group(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+        """The start of all keys for these arguments."""
+        call = Call(args, kwargs)
+        self._add_arguments(call, None)
+        return call.group
+
+    def call(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Call:
+        """Derive all of the key that takes no I/O. TypeError if the arguments do not fit the
+        signature, SerializationError if no exact key can be derived."""
+        call = Call(args, kwargs)
+        reach, call.version = self.current()
+        call.reaches = reaches = [reach]
+        inputs, definitions = self._add_arguments(call, reach)
+        for label in sorted(definitions):
+            reaches.append(self._reach_in_argument(definitions[label]))
+            inputs[f"code of {label}"] = reaches[-1].digest
+        if not call.looks_outside:
+            return self._with_key(call)
+        inputs |= self._probed(call)
+        return call
+
+    def complete(self, call: Call) -> Call:
+        """Add the files and URLs to the key. This blocks. `NoValidator` if a URL cannot be
+        checked."""
+        inputs, found, labels = dict(call.inputs), dict[str, bytes](), Labels()
+        # A directory in a global is mostly a project's root, or the place of its output.
+        paths = {path: False for reach in call.reaches for path in reach.paths}
+        paths |= dict.fromkeys(call.paths, True)
+        for outside in _outsides(call):
+            for path in outside.paths():
+                paths[path] = True
+                if not os.path.exists(path):
+                    self.warn(f"depends on the file {path}, which does not exist")
+            for label, validator in outside.validators():
+                inputs[labels.of(object(), label)] = digest_of(validator)
+        for path, with_directories in paths.items():
+            held = files.contents(path, with_directories=with_directories)
+            below = sorted((name[len(path) :], digest) for name, digest in held.items())
+            inputs[f"file {portable(path, self._checkout)}"] = digest_of(below)
+            found |= held
+        call.inputs, call.files = inputs, found
+        call.absent = [path for path in paths if path not in found and not os.path.isdir(path)]
+        return self._with_key(call)
+
+    def _with_key(self, call: Call) -> Call:
+        everything = digest_of([call.reaches[0].digest, sorted(call.inputs.items())])
+        call.key = f"{call.group}:{call.version}:{everything.hex()}"
+        return call
+
+    # --- arguments ------------------------------------------------------------------------------
+
+    def _add_arguments(
+        self, call: Call, reach: Reach | None
+    ) -> tuple[dict[str, bytes], Mapping[str, Any]]:
+        """Returns the call's ``inputs``, and the definitions in its arguments."""
+        description = Description(Labels(), self._tracking.hash_by, self._checkout)
+        call.arguments = self._parameters.arguments(call.args, call.kwargs)
+        inputs, given = dict[str, bytes](), []
+        for one in call.arguments:
+            digest = inputs[f"argument {one.name}"] = self._digest(one, description, reach)
+            # Without its defaults, a call stays in its group when one is edited or added.
+            if one.default is Parameter.empty or not self._is_default(one, digest):
+                given.append((one.slot, digest))
+        call.group = f"{self._prefix}{{{digest_of(given).hex()}}}"
+        call.inputs, call.paths = inputs, description.paths
+        return inputs, description.definitions
+
+    def _digest(self, argument: Argument, description: Description, reach: Reach | None) -> bytes:
+        value, known = argument.value, len(description.paths)
+        if type(value) is ClassOf:
+            return digest_of(description.any_class(value.kind))
+        try:
+            return description.argument_digest(value)
+        except TypeError as error:
+            if value is not argument.default:
+                raise self._refusal(argument, error) from error
+            # The reach has the defaults, as far as they can be seen.
+            if reach is not None and argument.name in reach.unseen_defaults:
+                if "<" in self._name:  # this may be all that tells a factory's functions apart
+                    raise self._refusal(argument, error) from error
+                self.warn(reach.unseen_defaults[argument.name])
+            return b""
+        finally:
+            if argument.name in self._logs:
+                del description.paths[known:]
+
+    def _is_default(self, argument: Argument, digest: bytes) -> bool:
+        value, default = argument.value, argument.default
+        if value is default or type(value) is not type(default):
+            return value is default
+        with suppress(TypeError):
+            description = Description(Labels(), self._tracking.hash_by, self._checkout)
+            return description.argument_digest(default) == digest
+        return False
+
+    def _refusal(self, argument: Argument, why: object) -> SerializationError:
+        kind = type(argument.value)
+        is_container = module_of(kind) == "builtins"
+        method = " or a __cache_key__ method" if is_users(kind) else ""
+        return SerializationError(
+            f"{self._name} cannot be cached: its argument {argument.name!r} has no exact key "
+            f"({why}); say what identifies it with hash_by="
+            f"{{{'its class' if is_container else kind.__name__}: a function}}{method}, or, only "
+            f"if the result does not depend on it, pass ignore=[{argument.name!r}] to cached()"
+        )
+
+    # --- code, and the outside ------------------------------------------------------------------
+
+    def _walk(self, root: Any, *, is_argument: bool) -> Reach:
+        tracking = self._tracking._replace(outside=None) if is_argument else self._tracking
+        try:
+            reach = reach_of(root, tracking, self._checkout, is_argument=is_argument)
+        except UnknownVariable as error:
+            way_out = f", or, only if the result does not depend on it, untracked=[{error.name!r}]"
+            raise SerializationError(
+                f"{self._name} cannot be cached: there is no exact key for {error}; give cached() "
+                f"hash_by= to say what identifies it{way_out if error.name else ''}"
+            ) from error
+        for warning in reach.warnings:
+            self.warn(warning)
+        return reach
+
+    def _reach_in_argument(self, definition: Any) -> Reach:
+        reach = self._reaches.get(id(definition))  # a reach keeps its root, and so that id, alive
+        if reach is None or not reach.is_current():
+            reach = self._walk(definition, is_argument=True)
+            if "<" not in getattr(definition, "__qualname__", ""):  # a closure may hold much
+                self._reaches.put(id(definition), reach)
+        return reach
+
+    def _probed(self, call: Call) -> dict[str, bytes]:
+        """The fingerprints of the variables, packages and functions in ``depends_on``."""
+        found, labels = {}, Labels()
+        for outside in _outsides(call):
+            arguments = None
+            if outside.needs_arguments and outside is self._tracking.outside:
+                arguments = self._parameters.by_name(call.args, call.kwargs)
+            elif outside.needs_arguments:
+                self.warn(
+                    "calls a cached function whose depends_on= takes arguments, and will not "
+                    "notice what that does. Give it a depends_on= of its own"
+                )
+            for label, value in outside.values(arguments):
+                description = Description(labels, self._tracking.hash_by, self._checkout)
+                try:
+                    found[labels.of(object(), label)] = description.digest(value)
+                except TypeError as error:
+                    text = f"{self._name} cannot be cached: the {label} has no exact key ({error})"
+                    raise SerializationError(text) from error
+                call.paths = [*call.paths, *description.paths]
+        return found
+
+    # --- after the function has run -------------------------------------------------------------
+
+    def after(self, call: Call) -> Call:
+        """The call with the outside as it is now, to be completed like a new one. Its arguments
+        count as they were: the function may have changed them. SerializationError if something
+        else has changed the code or the variables."""
+        try:
+            changed = [label for reach in call.reaches for label in reach.adopt_changes()]
+        except UnknownVariable as error:
+            changed = [f"variable {error.name}"]
+        if changed:
+            raise SerializationError(
+                f"the {listed(changed)} changed while it was running; if that cannot change the "
+                "result, list the name in untracked="
+            )
+        self.current()  # warns about what the function has changed
+        now = copy(call)
+        if call.looks_outside:
+            now.key, now.inputs = "", {**call.inputs, **self._probed(now)}
+        return now
+
+    def check_files(self, before: Call, after: Call, opened: files.Opened) -> None:
+        """Warn about files that were read and are not in the key. SerializationError if anything
+        has changed during the call but the files that the function has made."""
+        patterns = self._tracking.untracked
+        unseen = [
+            path
+            for path in opened.inputs_beside(before.files)
+            if not any(fnmatchcase(path, one) or fnmatchcase(path, f"*/{one}") for one in patterns)
+        ]
+        if unseen:
+            self.warn(
+                f"reads {listed(unseen)}, and will not notice when that changes. Pass it as a "
+                "pathlib.Path, list it in depends_on=, or accept this by listing it in untracked=",
+                topic="files",
+            )
+        changed = [
+            label
+            for label, digest in before.inputs.items()
+            if after.inputs.get(label) != digest and not label.startswith("file ")
+        ] + [
+            f"file {path}"
+            for path in sorted({path for path, _ in before.files.items() ^ after.files.items()})
+            if not _is_output(path, before, after, opened)
+        ]
+        if changed:
+            raise SerializationError(f"the {listed(changed)} changed while it was running")
+
+    def warn(self, text: str, topic: str = "") -> None:
+        """Log this once for the function, however often a factory decorates it."""
+        if _warned.get(said := (id(self._code), topic or text)) is None:
+            _warned.put(said, self._code)
+            _log.warning("%s %s", self._name, text)
+
+
+def _outsides(call: Call) -> Iterable[Outside]:
+    return dict.fromkeys(one for reach in call.reaches for one in reach.outsides)
+
+
+def _is_output(path: str, before: Call, after: Call, opened: files.Opened) -> bool:
+    """Whether the function has made this file or directory, which differs after the call."""
+    real = os.path.realpath(path)
+    if real in opened.written:
+        return path in after.files
+    # Native code writes unseen, so a new file is taken for the function's own if it was given that
+    # very path. In a directory that was there, it may be an input that has arrived meanwhile.
+    if path in before.files or real in opened.read:
+        return False
+    is_named = any(f"{path}/".startswith(f"{one}/") for one in before.absent)
+    return is_named or (after.files[path] == files.DIRECTORY and bool(opened.written))

@@ -1,0 +1,178 @@
+"""Files as inputs of cached functions: the hashes of their contents, and which a function opens.
+
+See docs/decisions/0064-files-as-inputs.md.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import re
+import stat
+import sys
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from functools import cache
+from types import FrameType
+from typing import Any, Final
+
+from tiercluster.common.recent import Recent
+from tiercluster.errors import SerializationError
+
+from .origins import STANDARD_LIBRARY, THIS_LIBRARY, is_installed
+
+MAX_FILES: Final = 100_000  # in one directory and those below it
+MAX_DIGESTS: Final = 2 * MAX_FILES  # files whose hash is remembered
+MAX_OPENED: Final = MAX_FILES  # files whose use by one call is noted
+TICK_NS: Final = 20_000_000  # two writes within this time may get the same timestamp
+COARSE_TICK_NS: Final = 2_000_000_000  # the same where timestamps are whole seconds
+DIRECTORY: Final = b"directory"  # in place of a hash
+
+_NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
+_SYSTEM = ("/proc/", "/sys/", "/etc/", "/usr/share/", "/usr/lib/", "/System/", "/Library/")
+_CODE = re.compile(r"\.(py|pyc|so)$|\.(egg|dist)-info/")
+_TABLES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".ipc", ".ndjson", ".jsonl", ".h5")
+_NATIVE_READERS = ("polars", "pyarrow", "duckdb", "h5py")
+_EVENTS = frozenset(("open", "os.rename", "sqlite3.connect"))
+
+_digests: Recent[tuple[int, ...], bytes] = Recent(MAX_DIGESTS)
+_watching: ContextVar[tuple[Opened, ...]] = ContextVar("tiercluster_opened", default=())
+
+
+def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
+    """The hash of the file at this path, or of each file below it, by path. Empty if there is none.
+    SerializationError for a directory with more than `MAX_FILES`."""
+    found: dict[str, bytes] = {}
+    waiting, entered = [path], set[tuple[int, int]]()
+    while waiting:
+        one = waiting.pop()
+        try:
+            status = os.stat(one)
+            if stat.S_ISREG(status.st_mode):
+                found[one] = _digest(one, status)
+            elif stat.S_ISDIR(status.st_mode) and with_directories:
+                found[one] = DIRECTORY
+                if (status.st_dev, status.st_ino) not in entered:  # links can form a loop
+                    entered.add((status.st_dev, status.st_ino))
+                    names = sorted(name for name in os.listdir(one) if not _NO_DATA.fullmatch(name))
+                    waiting += [os.path.join(one, name) for name in names]
+        except (FileNotFoundError, NotADirectoryError, ValueError):
+            continue
+        except OSError as error:
+            found[one] = b"error %d" % (error.errno or 0)
+        if len(found) + len(waiting) > MAX_FILES:
+            raise SerializationError(
+                f"{path} holds more than {MAX_FILES} files; pass it as a str, and give depends_on= "
+                "a file that changes with them"
+            )
+    return found
+
+
+def _digest(path: str, status: os.stat_result) -> bytes:
+    # Programs can set the time of modification back, but not the time of change.
+    stamp = status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+    if known := _digests.get(stamp):
+        return known
+    age_ns = abs(time.time_ns() - status.st_ctime_ns)
+    with open(path, "rb") as file:
+        digest = hashlib.file_digest(file, "sha256").digest()[:16]
+    # A file that was written just now can change again and keep its stamp: Git's "racily clean"
+    # entries. The files of /proc never change theirs, and have no size.
+    if status.st_size and age_ns > (TICK_NS if status.st_ctime_ns % 10**9 else COARSE_TICK_NS):
+        _digests.put(stamp, digest)
+    return digest
+
+
+class Opened:
+    """The files that one call of a function opens, by real path and by what it did to them first.
+    Only what Python itself opens in the same thread or task is seen. Native code opens files
+    unseen, so a table that one of the function's ``strings`` names is taken as read, unless it
+    changes."""
+
+    def __init__(self, strings: Iterable[str] = ()) -> None:
+        self.read: set[str] = set()
+        self.written: set[str] = set()
+        self._appended: set[str] = set()
+        self._named = {one: _changed_ns(one) for one in strings if one.endswith(_TABLES)}
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        _install_hook()
+        token = _watching.set((*_watching.get(), self))
+        try:
+            yield
+        finally:
+            with suppress(ValueError):  # an abandoned task is closed in another context
+                _watching.reset(token)
+
+    def note(self, path: str, flags: int) -> None:
+        if path in self.read or len(self.read) + len(self.written) >= MAX_OPENED:
+            return
+        if flags & (os.O_TRUNC | os.O_EXCL):
+            self.written.add(path)
+        elif flags & os.O_WRONLY:
+            self._appended.update({path} - self.written)
+            self.written.add(path)
+        elif path not in self.written or path in self._appended:
+            self.written.discard(path)
+            self.read.add(path)
+
+    def inputs_beside(self, known: Iterable[str]) -> list[str]:
+        """The data files that were read, apart from the ``known`` ones."""
+        read = set(self.read)
+        if any(name in sys.modules for name in _NATIVE_READERS):
+            named = (one for one, at in self._named.items() if at and at == _changed_ns(one))
+            read |= set(map(os.path.realpath, named)) - self.written
+        if read:
+            read -= set(map(os.path.realpath, known))
+        return sorted(filter(_is_data, read))
+
+
+def _changed_ns(path: str) -> int:
+    try:
+        return os.stat(path).st_ctime_ns
+    except (OSError, ValueError):
+        return 0
+
+
+def note_inputs(paths: Iterable[str]) -> None:
+    """Tell the enclosing cached calls about the files of an inner one, as a hit opens none."""
+    for opened in _watching.get():
+        for path in paths:
+            opened.note(os.path.realpath(path), os.O_RDONLY)
+
+
+def _is_data(path: str) -> bool:
+    is_setting = path.startswith((*_SYSTEM, os.path.expanduser("~/."), f"{sys.prefix}/share/"))
+    return not (is_setting or _CODE.search(path)) and os.path.isfile(path)
+
+
+@cache
+def _install_hook() -> None:
+    sys.addaudithook(_audit)
+
+
+def _audit(event: str, details: tuple[Any, ...]) -> None:
+    if event not in _EVENTS or not (watching := _watching.get()):
+        return
+    # An error here would fail the user's own call. The path may be a descriptor, or invalid.
+    with suppress(TypeError, ValueError, OSError):
+        is_rename = event == "os.rename"
+        flags = details[2] if event == "open" else os.O_TRUNC if is_rename else os.O_RDONLY
+        path = os.fsdecode(details[1 if is_rename else 0])
+        if not is_installed(path) and _is_for_function(sys._getframe(1)):
+            for opened in watching:
+                opened.note(os.path.realpath(path), flags)
+
+
+def _is_for_function(frame: FrameType | None) -> bool:
+    """Whether this frame works for the cached function, and not for an import or for the cache."""
+    is_outside = False
+    while frame is not None and not (file := frame.f_code.co_filename).startswith(THIS_LIBRARY):
+        if file.startswith("<frozen importlib"):
+            return False
+        is_standard = file.startswith((STANDARD_LIBRARY, "<frozen")) and "-packages/" not in file
+        is_outside, frame = is_outside or not is_standard, frame.f_back
+    return is_outside

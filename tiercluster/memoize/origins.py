@@ -1,0 +1,183 @@
+"""Where code comes from: the user's modules, a script or notebook, or an installed library.
+
+A *script* is the program's main module. A *notebook* is a script without a file.
+"""
+
+from __future__ import annotations
+
+import inspect
+import os
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from functools import lru_cache, partial
+from importlib.util import find_spec
+from types import FunctionType, ModuleType
+from typing import Any, Final
+
+from tiercluster.values.classes import SCRIPT, SCRIPTS, module_of, name_of, native_base
+
+MAX_MODULES: Final = 4096  # whose origin is remembered
+STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__) + os.sep
+THIS_LIBRARY: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
+_INSTALLED = ("/site-packages/", "/dist-packages/")
+_PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
+_LABEL = "__tiercluster_class__"  # the attribute that `label_script_class` sets
+_adopted: set[str] = set()  # see `adopt_package`
+
+
+def is_installed(path: str) -> bool:
+    """Whether this file belongs to Python or to a library. An editable install does not."""
+    return path.startswith((STANDARD_LIBRARY, THIS_LIBRARY)) or any(p in path for p in _INSTALLED)
+
+
+def is_users(thing: FunctionType | type | ModuleType) -> bool:
+    """Whether this is the user's own code, which counts by its contents and not by its name."""
+    if isinstance(thing, FunctionType):
+        # Not ``__module__``, which `functools.wraps` overwrites with the wrapped function's.
+        return _is_users_module(thing.__globals__)
+    if not isinstance(thing, type):
+        return _is_users_module(vars(thing))
+    if module_of(native_base(thing)) == module_of(thing):  # of an extension
+        return False
+    if not isinstance(name := module_of(thing), str):  # a property, in the proxies of wrapt
+        return False
+    return _is_users_module(getattr(sys.modules.get(name), "__dict__", {"__name__": name}))
+
+
+def _is_users_module(known: Mapping[str, Any]) -> bool:
+    package = _package_of(known)
+    if package in SCRIPTS or package in _adopted:
+        return True
+    # A submodule of an extension has no file of its own.
+    for one in (known, getattr(sys.modules.get(package), "__dict__", {})):
+        if path := one.get("__file__") or next(iter(one.get("__path__", ())), None):
+            return not is_installed(str(path)) and not str(path).endswith(".so")
+    return package not in sys.stdlib_module_names
+
+
+def _package_of(known: Mapping[str, Any]) -> str:
+    return str(known.get("__name__")).partition(".")[0]
+
+
+def is_users_package(name: str) -> bool:
+    """`is_users` for a top-level package, without importing it."""
+    if (module := sys.modules.get(name)) is not None:
+        return _is_users_module(vars(module))
+    if (spec := find_spec(name)) is None:
+        return False
+    file, path = spec.has_location and spec.origin, spec.submodule_search_locations or ()
+    return _is_users_module({"__name__": name, "__file__": file, "__path__": path})
+
+
+def innermost(function: Any) -> Any:
+    """The function inside all decorators, partials and bound methods."""
+    while isinstance(function := inspect.unwrap(function), partial):
+        function = function.func
+    return getattr(function, "__func__", function)
+
+
+def _globals_of(function: Any) -> Mapping[str, Any]:
+    inner = innermost(function)
+    known: Mapping[str, Any] = getattr(sys.modules.get(module_of(inner)), "__dict__", {})
+    return getattr(inner, "__globals__", known)
+
+
+def adopt_package(function: Any) -> None:
+    """Count an installed package as the user's if it is decorating its own function right now. An
+    application is often installed on its workers, and must have the same keys as its checkout."""
+    known, frame = _globals_of(function), inspect.currentframe()
+    while frame is not None and frame.f_globals is not known:
+        frame = frame.f_back
+    is_standard = _package_of(known) in (*sys.stdlib_module_names, "tiercluster")
+    if frame is not None and not is_standard and not _is_users_module(known):
+        _adopted.add(_package_of(known))
+
+
+def module_name(known: Mapping[str, Any]) -> str:
+    """The name of the module with these globals, the same in every process."""
+    name = known.get("__name__") or SCRIPT
+    return SCRIPT if name in SCRIPTS else str(name)
+
+
+def home_of(function: Any) -> str:
+    """The path of the function's script or the working directory of its notebook, which tell apart
+    programs that are all called ``__main__``. Empty for a function of a module."""
+    known = _globals_of(function)
+    return (file_of(known) or os.getcwd()) if known and module_name(known) == SCRIPT else ""
+
+
+def checkout_of(function: Any) -> str:
+    """The directory of the project whose module defines this function, with a final slash. Empty
+    for a script."""
+    known = _globals_of(function)
+    name, file = module_name(known), known.get("__file__")
+    return _checkout(name, str(file)) if file and name != SCRIPT else ""
+
+
+@lru_cache(MAX_MODULES)
+def _checkout(module: str, file: str) -> str:
+    root = os.path.abspath(file).removesuffix("/__init__.py")
+    for _ in module.split("."):
+        root = os.path.dirname(root)
+    above = os.path.dirname(root)
+    if not _is_project(root) and (root.endswith("/src") or _is_project(above)):
+        root = above
+    return "" if root == os.sep else root + os.sep
+
+
+def _is_project(directory: str) -> bool:
+    return any(os.path.exists(os.path.join(directory, name)) for name in _PROJECT_FILES)
+
+
+def portable(path: str, checkout: str) -> str:
+    """A path without the location of the checkout, if it is inside. No real path has a NUL."""
+    is_inside = checkout and (path + os.sep).startswith(checkout)
+    return "\0" + path[len(checkout) - 1 :] if is_inside else path
+
+
+def file_of(script: Mapping[str, Any]) -> str | None:
+    """The path of the script with these globals, or None. It falls back to the loader's path,
+    because Python deletes ``__file__`` after the script's last line, while threads and exit
+    handlers still run."""
+    file: str | None = script.get("__file__") or getattr(script.get("__loader__"), "path", None)
+    return file and (None if file == "<stdin>" else os.path.normpath(file))
+
+
+def class_identity(kind: type) -> list[str | None]:
+    """Identify a class by its module and name, and a script's class also by the script's path. For
+    a copy in a worker process, both come from its label (`label_script_classes`)."""
+    if native_base(kind) is kind:
+        return [kind.__module__, kind.__qualname__]
+    if module_of(kind) != SCRIPT:
+        return [name_of(kind)]
+    here = _script_path()
+    name, path = vars(kind).get(_LABEL, (None, here))
+    return [name_of(kind) if path == here else name, path]
+
+
+def _script_path() -> str | None:
+    return file_of(vars(sys.modules[SCRIPT]))
+
+
+def label_script_classes(within: Any = None, outer: str = "") -> None:
+    """Let worker processes derive the same keys as the script for instances of its classes. Each
+    class at the script's top level, or nested in such a class, gets a *label*: an attribute with
+    the class's name and the script's path.
+
+    joblib's workers get pickled copies of these classes, which cannot be looked up by name and have
+    lost even the ``<locals>`` in their names. The label travels with a copy, so that workers derive
+    the same keys as the script."""
+    for name, kind in list(vars(sys.modules[SCRIPT] if within is None else within).items()):
+        is_class = issubclass(type(kind), type)  # `isinstance` would run the code of a proxy
+        if is_class and module_of(kind) == SCRIPT and kind.__qualname__ == outer + name:
+            label_script_class(kind)
+            label_script_classes(kind, f"{kind.__qualname__}.")
+
+
+def label_script_class(kind: type) -> None:
+    """Label one class, which the script must define, now or in a moment, under the class's own
+    name. See `label_script_classes`."""
+    if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
+        with suppress(TypeError):  # not written in Python
+            type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", _script_path()))

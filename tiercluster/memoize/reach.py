@@ -1,0 +1,655 @@
+"""The reach of a function: all of the user's code and variables that it can get to by name.
+
+    function --> its globals, closure variables, defaults and imports --> their values
+        ^------- the functions, classes and modules in those values <-------'
+
+Each becomes a *part*: a label such as ``global shop.RATES``, and a fingerprint. The walk ends at
+installed libraries. It is repeated only when one of its guards fails.
+See docs/decisions/0063-what-a-function-reads.md.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import inspect
+import os
+import sys
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from enum import Enum, auto
+from fnmatch import fnmatchcase
+from functools import cached_property, partial, partialmethod, singledispatchmethod
+from importlib import import_module
+from importlib.util import resolve_name
+from pathlib import Path
+from types import (
+    CellType,
+    DynamicClassAttribute,
+    FunctionType,
+    GetSetDescriptorType,
+    MemberDescriptorType,
+    ModuleType,
+)
+from typing import Any, Final, NamedTuple
+
+from tiercluster.common.recent import Recent
+from tiercluster.values.classes import SCRIPT, attributes, module_of
+
+from .bytecode import ITEM, Access, Code, Import, Use, analyze, digest_of
+from .fingerprints import Description, HashBy, Labels, StandsFor, type_parts
+from .origins import file_of, innermost, is_users, is_users_package, module_name
+from .outside import Outside
+from .variables import CONTAINERS, MISSING, Guards, Reading
+
+MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
+
+_RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
+_READERS = ("get", "items", "keys", "values", "copy", "index", "count")
+_LOOKUPS = ("globals", "eval", "exec", "__import__", "import_module")
+_MODULE_NOTES = ("__name__", "__file__", "__doc__", "__package__", "__spec__", "__builtins__")
+# What Python derives from the other members of a class, and what tells nothing of its behavior.
+_CLASS_NOTES = frozenset(
+    (
+        *("__module__", "__doc__", "__firstlineno__", "__static_attributes__", "__slotnames__"),
+        *("__annotate__", "__annotate_func__", "__tiercluster_class__", "__slots__", "_abc_impl"),
+        "__qualname__",
+    )
+)
+
+
+class Unknown(Enum):
+    """What to do about a variable that has no exact fingerprint."""
+
+    REFUSE = auto()  # it may be all that tells two functions of one factory apart
+    WARN = auto()
+    PASS = auto()  # it is a library's own business
+
+
+class Tracking(NamedTuple):
+    """The options of a cached function that say what its reach includes. ``ignored``: parameters,
+    whose defaults do not count."""
+
+    untracked: frozenset[str] = frozenset()
+    hash_by: HashBy = {}
+    ignored: frozenset[str] = frozenset()
+    outside: Outside | None = None
+
+
+class Tracked(StandsFor):
+    """The base class of cached functions, whose options also apply in the reach of a caller."""
+
+    def _tracking(self) -> Tracking:
+        raise NotImplementedError
+
+
+class UnknownVariable(TypeError):
+    """A variable that must be in the key has no fingerprint."""
+
+    def __init__(self, name: str, label: str, why: object) -> None:
+        super().__init__(f"{label}: {why}")
+        self.name = name
+
+
+class _Variable(NamedTuple):
+    """``place``: the id of its owner, and its name. The rest describes its value."""
+
+    place: tuple[int, str]
+    address: int
+    digest: bytes
+    definitions: Mapping[str, Any]
+    paths: Sequence[str]
+
+
+class _Context(NamedTuple):
+    unknown: Unknown
+    tracking: Tracking
+
+    def but(self, unknown: Unknown) -> _Context:
+        return _Context(unknown, self.tracking)
+
+
+# By place: the fingerprint that a cached function has left a variable with, and what it was before.
+_own_changes: Recent[tuple[int, str], tuple[bytes, _Variable]] = Recent(MAX_OWN_CHANGES)
+
+
+def reach_of(root: Any, tracking: Tracking, checkout: str, *, is_argument: bool = False) -> Reach:
+    """The reach of a cached function, or of a definition in an argument. `UnknownVariable` if a
+    variable in its closure has no fingerprint."""
+    reach = Reach(root, tracking, checkout, is_argument, frozenset())
+    if reach.revertible & reach.written:  # which is known only after a whole walk
+        return Reach(root, tracking, checkout, is_argument, frozenset(reach.written))
+    return reach
+
+
+def fingerprint(value: Any) -> str:
+    """Hash a value to 32 hexadecimal digits, with the reach of the functions in it. Classes and
+    paths count by name. TypeError says which part of it has no fingerprint."""
+    description = Description(Labels(), {})
+    digest = description.digest(value)
+    reaches = [
+        (label, reach_of(one, Tracking(), "", is_argument=True).digest)
+        for label, one in description.definitions.items()
+        if not isinstance(one, type | ModuleType)
+    ]
+    return digest_of([digest, sorted(reaches)]).hex()
+
+
+class Reach:
+    """One walk. Variables named in ``reverted`` count as they were before a cached function changed
+    them; see `adopt_changes`.
+
+    Attributes:
+        parts: The fingerprint of each definition and variable, by label.
+        digest: The hash of all parts.
+        paths: The paths in the variables.
+        outsides: The ``depends_on`` of the cached functions that were reached.
+        warnings: What the code reads that is not in ``parts``.
+        unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
+        mentioned: The attributes that the code reads, and its strings.
+        written: The names of the variables that the code may change.
+        revertible: The names of those that are as some cached function has left them.
+    """
+
+    def __init__(
+        self,
+        root: Any,
+        tracking: Tracking,
+        checkout: str,
+        is_argument: bool,
+        reverted: frozenset[str],
+    ) -> None:
+        self.parts: dict[str, bytes] = {}
+        self.paths: set[str] = set()
+        self.outsides: list[Outside] = []
+        self.warnings: list[str] = []
+        self.unseen_defaults: dict[str, str] = {}
+        self.mentioned: set[str] = set()
+        self.written: set[str] = set()
+        self.revertible: set[str] = set()
+        self._origin = root, tracking, checkout, is_argument
+        self._called = None if is_argument else innermost(root)
+        self._checkout, self._is_argument, self._reverted = checkout, is_argument, reverted
+        self._labels, self._guards = Labels(), Guards()
+        self._variables: dict[str, _Variable] = {}
+        self._queue: deque[tuple[str, Any, _Context]] = deque()
+        self._visited: set[tuple[str, frozenset[str]]] = set()
+        self._assigned, self._incremented = set[str](), set[str]()
+        self._doubtful: list[tuple[str, bool, Callable[[], object]]] = []
+        context = _Context(Unknown.REFUSE, tracking)
+        self._variable(None, "", "the callable", lambda: root, context)
+        self._options(None, "the decorator", context)
+        self._walk()
+        self.digest = digest_of(sorted(self.parts.items()))
+
+    def is_current(self) -> bool:
+        return self._guards.hold()
+
+    def adopt_changes(self) -> list[str]:
+        """Call this when the function has run. Returns the labels of the parts that something else
+        must have changed meanwhile; the result then belongs to neither state.
+
+        A variable that the code itself changes (a memo, a model that is loaded on first use) goes
+        on counting as it was before, until something else changes it. Otherwise each call would
+        change its own key, and a new process would never be in the state that a result is for."""
+        if self.is_current():
+            return []
+        now = Reach(*self._origin, frozenset())
+        changed = [label for label, one in self.parts.items() if now.parts.get(label, one) != one]
+        own = [label for label in changed if self._may_have_changed(label, now)]
+        for label in own:
+            before = self._variables[label]
+            _own_changes.put(before.place, (now.parts[label], before))
+        return [label for label in changed if label not in own]
+
+    def _may_have_changed(self, label: str, now: Reach) -> bool:
+        """A method can change its object, but only an assignment puts another in its place."""
+        if (before := self._variables.get(label)) is None:
+            return False
+        is_replaced = before.address != now._variables[label].address
+        return before.place[1] in (self._assigned if is_replaced else self.written)
+
+    def _walk(self) -> None:
+        while self._queue:
+            label, definition, context = self._queue.popleft()
+            if (label, context.tracking.untracked) not in self._visited:
+                self._visited.add((label, context.tracking.untracked))
+                described = self._definition(label, definition, context)
+                self.parts[label] = digest_of([self.parts.get(label), described])
+            if not self._queue:
+                self._settle_doubts()
+
+    def _if_read(self, name: str, add: Callable[[], object], *, is_number: bool = False) -> None:
+        """Add an attribute only if the code turns out to read one of that name. A number is left
+        out only if the code increments it without reading it: it counts calls."""
+        self._doubtful.append((name, is_number, add))
+
+    def _settle_doubts(self) -> None:
+        waiting, self._doubtful = self._doubtful, []
+        for name, is_number, add in waiting:
+            # The code that reads an argument is not in that argument's reach.
+            is_read = name in self.mentioned or (self._is_argument and not name.endswith("_"))
+            if is_read or (is_number and name not in self._incremented):
+                add()
+            else:
+                self._doubtful.append((name, is_number, add))
+
+    def _definition(self, label: str, definition: Any, context: _Context) -> Any:
+        if isinstance(definition, Tracked):
+            return self._cached(label, definition, context)
+        if isinstance(definition, FunctionType):
+            return self._function(label, definition, context)
+        if isinstance(definition, type):
+            return self._class(label, definition, context.but(Unknown.WARN))
+        # A module that is passed around, or given to `getattr`: any of its names may be used.
+        self._guards.contents(known := vars(definition))
+        names = sorted(name for name in known if not _is_dunder(name))
+        return [self._global(known, Use(name, True), context) for name in names]
+
+    # --- variables ------------------------------------------------------------------------------
+
+    def _variable(
+        self,
+        owner: object,
+        name: str,
+        label: str,
+        getter: Callable[[], Any],
+        context: _Context,
+        *,
+        is_log: bool = False,
+    ) -> str:
+        """Add a variable as a part, and queue the definitions in its value. Returns its label.
+        ``is_log``: if it is a path, this use only appends to the file."""
+        label = self._labels.of(owner, label)
+        if label not in self._variables:
+            variable = self._read((id(owner), name), label, getter, context)
+            self._variables[label] = variable = self._before_own_change(label, variable)
+            self.parts[label] = variable.digest
+        variable = self._variables[label]
+        self.paths.update(() if is_log else variable.paths)
+        self._queue += [(*one, context) for one in sorted(variable.definitions.items())]
+        return label
+
+    def _read(
+        self, place: tuple[int, str], label: str, getter: Callable[[], Any], context: _Context
+    ) -> _Variable:
+        is_strict, name = context.unknown is Unknown.REFUSE, place[1]
+        new = partial(Reading, self._labels, context.tracking.hash_by, self._checkout, is_strict)
+        reading, value = new(), getter()
+        try:
+            digest = b"" if value is MISSING else reading.digest(value)
+        except TypeError as error:
+            raise UnknownVariable(name, label, error) from error
+        if reading.is_volatile:
+            self._guards.expect(partial(_has_digest, new, getter, digest), True)
+        else:
+            self._guards.expect(getter, value)
+            self._guards.add(reading.guards)
+        if type(value) is str:
+            self.mentioned.add(value)
+        if reading.unseen:
+            warning = (
+                f"will not notice all changes of the {label} ({reading.unseen}). Say what "
+                f"identifies it with hash_by=, or accept this with untracked=[{name!r}]"
+            )
+            if place[0] == id(self._called):
+                self.unseen_defaults[name] = warning
+            elif context.unknown is Unknown.WARN:
+                self.warnings.append(warning)
+        return _Variable(place, id(value), digest, reading.definitions, reading.paths)
+
+    def _before_own_change(self, label: str, variable: _Variable) -> _Variable:
+        change, name = _own_changes.get(variable.place), variable.place[1]
+        if change is None or change[0] != variable.digest:
+            return variable
+        self.revertible.add(name)
+        if name not in self._reverted:
+            return variable
+        self.warnings.append(
+            f"changes the {label}, which it also reads. Its own changes are not in the key, and a "
+            f"hit does not repeat them. Accept this with untracked=[{name!r}]"
+        )
+        return change[1]._replace(address=variable.address)
+
+    def _used(
+        self, owner: object, label: str, getter: Callable[[], Any], use: Use, context: _Context
+    ) -> str | None:
+        """Add a variable as far as this use reads it."""
+        value = getter()
+        if _is_users_module(value) and use.path:
+            self._guards.expect(getter, value)
+            return self._within(value, use, context)
+        if _may_change(value, use):
+            self.written.add(use.name)
+        if _only_records(value, use):
+            return None
+        is_log = use.access is Access.LOG
+        if use.joined and not is_log and issubclass(type(base := _at(value, use.path)), Path):
+            self.paths.add(os.path.join(base, *use.joined))
+        return self._variable(owner, use.name, label, getter, context, is_log=is_log)
+
+    def _global(self, known: dict[str, Any], use: Use, context: _Context) -> str | None:
+        name = f"{module_name(known)}.{use.name}"
+        getter = partial(known.get, use.name, MISSING)
+        if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
+            return None
+        if _is_lookup(getter(), use):
+            self.warnings.append(
+                f"will not notice changes of what {module_name(known)} finds with "
+                f"{'.'.join((use.name, *use.path[:1]))}. List that in depends_on=, and accept "
+                f"this with untracked=[{use.name!r}]"
+            )
+        if use.name not in known and use.name not in self._assigned:  # mostly a built-in
+            self._guards.expect(getter, MISSING)
+            return None
+        return self._used(known, f"global {name}", getter, use, context.but(Unknown.WARN))
+
+    def _within(self, module: ModuleType, use: Use, context: _Context) -> str | None:
+        """Add what the path of a use leads to in one of the user's modules."""
+        known = vars(module)
+        if not use.path or use.path[0] == "__dict__":
+            label = f"import of {module_name(known)}"
+            return self._variable(module, use.name, label, lambda: module, context)
+        if use.path[0] not in known and "__getattr__" in known:
+            with suppress(Exception):  # a lazy import; if it fails, the function will find out
+                getattr(module, use.path[0])
+            self._global(known, Use("__getattr__", True), context)
+        return self._global(known, use._replace(name=use.path[0], path=use.path[1:]), context)
+
+    # --- functions ------------------------------------------------------------------------------
+
+    def _function(self, label: str, function: FunctionType, context: _Context) -> Any:
+        code, known = analyze(self._guards.attribute(function, "__code__")), function.__globals__
+        if not is_users(function):
+            return self._library_function(label, function, code, context)
+        context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
+        self.mentioned |= code.mentioned
+        self.written |= code.assigned
+        self._assigned |= code.assigned
+        self._incremented |= code.incremented
+        for use in code.uses:  # such as ``self.memo[key] = ...``, or a default that is a memo
+            if use.access is Access.WRITE or {*use.path[-1:]} & {*_RECORDERS, "setdefault"}:
+                self.written.update((use.name, *use.path))
+        self._defaults(label, function, context)
+        self._attributes(label, function, context)
+        return [
+            code.digest,
+            file_of(known) if module_name(known) == SCRIPT else None,
+            list(self._closure(label, function, code.uses, context)),
+            [self._global(known, use, context) for use in code.uses if use.is_global],
+            [list(self._imported(known, one, code, context)) for one in code.imports],
+        ]
+
+    def _library_function(
+        self, label: str, function: FunctionType, code: Code, context: _Context
+    ) -> Any:
+        """A function that a library has made, mostly the wrapper of a decorator. It holds the
+        user's function and options; the variables that it changes are the library's own."""
+        is_exact = self._is_argument and context.unknown is Unknown.REFUSE
+        if wrapped := vars(function).get("__wrapped__"):
+            self._variable(function, "", f"what {label} wraps", lambda: wrapped, context)
+        changed = code.assigned | {use.name for use in code.uses if _may_change({}, use)}
+        uses = [use for use in code.uses if use.name not in changed or (is_exact and not wrapped)]
+        context = context if is_exact and not wrapped else context.but(Unknown.PASS)
+        self._defaults(label, function, context)
+        return list(self._closure(label, function, uses, context))
+
+    def _closure(
+        self, label: str, function: FunctionType, uses: Sequence[Use], context: _Context
+    ) -> Iterator[str | None]:
+        cells = zip(function.__code__.co_freevars, function.__closure__ or (), strict=True)
+        for name, cell in cells:
+            for use in uses if name not in context.tracking.untracked else ():
+                if use.name == name and not use.is_global:
+                    getter = partial(_content, cell)
+                    yield self._used(cell, f"variable {name} of {label}", getter, use, context)
+
+    def _defaults(self, label: str, function: FunctionType, context: _Context) -> None:
+        code, left_out = function.__code__, context.tracking.untracked
+        values = self._guards.attribute(function, "__defaults__") or () if code.co_argcount else ()
+        names = code.co_varnames[: code.co_argcount]
+        defaults = dict(zip(reversed(names), reversed(values), strict=False))
+        if code.co_kwonlyargcount and (named := self._guards.attribute(function, "__kwdefaults__")):
+            self._guards.contents(named.values())
+            defaults |= named
+        if function is self._called:
+            left_out |= self._origin[1].ignored
+        is_shared = function is self._called or "<" not in code.co_qualname  # not of a factory
+        if is_shared and context.unknown is Unknown.REFUSE:
+            context = context.but(Unknown.WARN)
+        for name in sorted(defaults.keys() - left_out):
+            getter, is_log = partial(defaults.get, name), name in log_parameters(function)
+            self._variable(
+                function, name, f"default {name} of {label}", getter, context, is_log=is_log
+            )
+
+    def _attributes(self, label: str, function: Any, context: _Context) -> None:
+        """The attributes of a function count if the code reads any of that name. Others are the
+        notes of decorators, or count its calls."""
+        self._guards.contents(held := vars(function))
+        for name in sorted(held.keys() - context.tracking.untracked):
+            getter = partial(held.get, name, MISSING)
+            add = partial(
+                self._variable, held, name, f"attribute {name} of {label}", getter, context
+            )
+            if not _is_dunder(name):
+                self._if_read(name, add)
+
+    def _imported(
+        self, known: dict[str, Any], one: Import, code: Code, context: _Context
+    ) -> Iterator[str | None]:
+        """Carry out an import of the user's code ahead of the function, and follow its uses."""
+        try:
+            name = resolve_name("." * one.level + one.module, known.get("__package__"))
+            package = name.partition(".")[0]
+            is_left_out = _is_untracked(context, f"{name}.{one.variable}", None)
+            if is_left_out or not is_users_package(package):
+                return
+            module = __import__(name, fromlist=one.path if one.is_from else ())
+        except Exception as error:  # noqa: BLE001 - the user's module may raise anything
+            self.warnings.append(f"will not notice changes of {one.module or '.'}: {error!r}")
+            return
+        self._guards.expect(partial(sys.modules.get, name), import_module(name))
+        for use in code.uses:
+            if use.name == one.variable:
+                yield self._within(module, use._replace(path=one.path + use.path), context)
+
+    def _cached(self, label: str, function: Tracked, context: _Context) -> Any:
+        self._guards.attribute(function, "__wrapped__")
+        own, outer, held = function._tracking(), context.tracking, function._stands_for()
+        untracked, hash_by = own.untracked | outer.untracked, {**own.hash_by, **outer.hash_by}
+        context = _Context(context.unknown, own._replace(untracked=untracked, hash_by=hash_by))
+        self._options(function, label, context)
+        self._attributes(label, function, context)
+        return self._variable(function, "", f"the version in {label}", lambda: held, context)
+
+    def _options(self, owner: object, label: str, context: _Context) -> None:
+        """Add the code in ``hash_by`` and ``depends_on``. Of a function that is called for each
+        key, only its own instructions count: its result stands for whatever it reads."""
+        outside, called = context.tracking.outside, list(context.tracking.hash_by.values())
+        if outside is not None and outside not in self.outsides:
+            self.outsides.append(outside)
+        held = [getattr(one, "__code__", one) for one in called], outside and outside.code
+        if any(held):
+            quiet = context.but(Unknown.PASS)
+            self._variable(owner, "", f"the functions in {label}", lambda: held, quiet)
+
+    # --- classes --------------------------------------------------------------------------------
+
+    def _class(self, label: str, kind: type, context: _Context) -> Any:
+        """All members count, as there is no telling which of them a library will call."""
+        outline = type(kind), self._guards.attribute(kind, "__bases__"), _fields(kind)
+        self._guards.contents(vars(kind))
+        has_framework = any(not is_users(base) for base in kind.__mro__[:-1])
+        for name, member in sorted(vars(kind).items()):
+            qualified = f"{label.removeprefix('class ')}.{name}"
+            if _is_derived(kind, name, member) or _is_untracked(context, qualified, None):
+                continue
+            self._guards.expect(partial(vars(kind).get, name), member)
+            content = _member_content(member)
+            is_managed = name.startswith("_") or hasattr(type(member), "__get__")
+            how = context.but(Unknown.PASS) if has_framework and is_managed else context
+            add = partial(
+                self._variable, kind, name, f"attribute {qualified}", _constant(content), how
+            )
+            if type(member) in (int, float) or _is_special_data(name, member):
+                self._if_read(name, add, is_number=type(member) in (int, float))
+            else:
+                add()
+        quiet = context.but(Unknown.PASS)
+        return self._variable(kind, "", f"the definition of {label}", lambda: outline, quiet)
+
+
+def log_parameters(function: Any) -> frozenset[str]:
+    """The function's variables that it only opens for appending."""
+    if not isinstance(function, FunctionType):
+        return frozenset()
+    uses = [use for use in analyze(function.__code__).uses if not use.is_global]
+    others = {use.name for use in uses if use.access is not Access.LOG}
+    return frozenset(use.name for use in uses) - others
+
+
+def _has_digest(new: Callable[[], Reading], getter: Callable[[], Any], digest: bytes) -> bool:
+    try:
+        return new().digest(getter()) == digest
+    except TypeError:
+        return False
+
+
+def _constant(value: Any) -> Callable[[], Any]:
+    return lambda: value
+
+
+def _content(cell: CellType) -> Any:
+    try:
+        return cell.cell_contents
+    except ValueError:
+        return MISSING
+
+
+def _is_dunder(name: str) -> bool:
+    return name.startswith("__") and name.endswith("__")
+
+
+def _is_users_module(value: Any) -> bool:
+    return issubclass(type(value), ModuleType) and is_users(value)
+
+
+def _is_untracked(context: _Context, qualified: str, value: Any) -> bool:
+    """Whether a pattern matches a variable's name, with or without its module, or the full name of
+    the function or class that it holds."""
+    names = [qualified, qualified.rpartition(".")[2]]
+    if issubclass(type(value), FunctionType | type | Tracked):
+        names.append(f"{value.__module__}.{getattr(value, '__name__', '')}")
+    return any(fnmatchcase(name, one) for one in context.tracking.untracked for name in names)
+
+
+def _is_lookup(value: Any, use: Use) -> bool:
+    """Whether this use finds code or variables by a computed name."""
+    if value is sys or value is sys.modules["importlib"]:
+        return use.path[:2] in (("modules", ITEM), ("import_module",))
+    return use.name in _LOOKUPS and (value is MISSING or value is import_module)
+
+
+def _at(value: Any, path: Sequence[str]) -> Any:
+    """What these attributes lead to, without running any code; `MISSING` if that is unknown."""
+    for name in path:
+        value = inspect.getattr_static(value, name, MISSING)
+    return value
+
+
+def _only_records(value: Any, use: Use) -> bool:
+    """Whether this use cannot affect the result, like ``calls += 1`` or ``calls.append(x)``."""
+    if use.access is Access.WRITE:
+        return True
+    if not use.path or use.path[-1] not in _RECORDERS:
+        return False
+    if use.path[:-1] == (ITEM,) and type(value) in (dict, defaultdict):
+        return CONTAINERS.issuperset(map(type, list(value.values())))
+    return type(_at(value, use.path[:-1])) in CONTAINERS
+
+
+def _may_change(value: Any, use: Use) -> bool:
+    """Whether this use writes to the value, or runs a method of it that might."""
+    if use.access is Access.WRITE or type(value) is defaultdict:
+        return True
+    kind = type(value)
+    if not use.path:  # it is called or passed on; a model or a frame is often changed that way
+        is_stateful = module_of(kind) not in ("builtins", "types", "argparse") and not is_users(
+            kind
+        )
+        return (is_stateful or callable(value)) and not issubclass(kind, FunctionType | type)
+    if use.path[-1] in (ITEM, *_READERS) and kind in CONTAINERS:
+        return False
+    members = [_at(type(_at(value, use.path[:at])), (name,)) for at, name in enumerate(use.path)]
+    is_nested = ITEM in use.path[:-1] and use.path[-1] != ITEM
+    return is_nested or any(
+        hasattr(type(one), "__get__") and type(one) is not MemberDescriptorType for one in members
+    )
+
+
+def _is_derived(kind: type, name: str, member: Any) -> bool:
+    """Whether Python or a library has generated this member of a class from what `_fields` and the
+    other members already say. Such members differ among processes, or are filled in lazily."""
+    if name in _CLASS_NOTES or type(member) in (MemberDescriptorType, GetSetDescriptorType):
+        return True
+    if issubclass(kind, Enum) and name in kind.__members__:
+        return True
+    if not (name.startswith("_") and name.endswith("_")):
+        return issubclass(kind, tuple) and name in ("_make", "_replace", "_asdict")
+    function = member.fget if type(member) is property else member
+    if type(function) in (FunctionType, classmethod, staticmethod):
+        function = innermost(function)
+    if type(function) is not FunctionType:
+        return name.startswith(("__pydantic", "__dataclass", "__attrs"))
+    code = function.__code__
+    is_generated = code.co_qualname.startswith("__create_fn__") or "<attrs " in code.co_filename
+    is_of_tuple = module_name(function.__globals__).startswith("namedtuple_")
+    return is_generated or is_of_tuple or not is_users(function)
+
+
+def _is_special_data(name: str, member: Any) -> bool:
+    """Whether this is like ``__signature__`` or ``_member_map_``, which libraries fill in."""
+    if not (name.startswith("_") and name.endswith("_")) or type(member) is str:
+        return False
+    kinds = (FunctionType, property, classmethod, staticmethod, partialmethod, singledispatchmethod)
+    return type(member) not in kinds and "__wrapped__" not in getattr(member, "__dict__", ())
+
+
+def _member_content(member: Any) -> Any:
+    """The functions inside a descriptor of the standard library; any other member as it is."""
+    kind = type(member)
+    if issubclass(kind, staticmethod | classmethod):
+        return kind, _member_content(member.__func__)
+    if issubclass(kind, property | DynamicClassAttribute):
+        return kind, member.fget, member.fset, member.fdel
+    if kind.__name__ == cached_property.__name__ and not is_users(kind):  # also that of Django
+        return kind, member.func
+    if kind is partialmethod:
+        return kind, member.func, member.args, member.keywords
+    if kind is singledispatchmethod:
+        return kind, {of: _member_content(one) for of, one in member.dispatcher.registry.items()}
+    return member
+
+
+def _fields(kind: type) -> list[Any]:
+    """What a class declares to `enum`, `dataclasses`, pydantic or attrs."""
+    held, found = vars(kind), list[Any]()
+    with suppress(NameError):  # since Python 3.14 they are evaluated only now
+        found += [(name, type_parts(one)) for name, one in inspect.get_annotations(kind).items()]
+    if issubclass(kind, Enum):
+        for name, member in kind.__members__.items():
+            own = {name: one for name, one in vars(member).items() if not name.endswith("_")}
+            found.append((name, member._value_, own))
+    if "__dataclass_params__" in held:
+        found.append(repr(held["__dataclass_params__"]))
+        for field in dataclasses.fields(kind):
+            options = attributes(field).items()
+            unset = type(dataclasses.MISSING)  # a worker has a copy of it
+            found.append({n: one for n, one in options if n[0] != "_" and type(one) is not unset})
+    found += [(name, type_parts(one)) for name, one in held.get("__pydantic_fields__", {}).items()]
+    found += [attributes(one) for one in held.get("__private_attributes__", {}).values()]
+    if "__pydantic_decorators__" in held:
+        groups = attributes(held["__pydantic_decorators__"]).values()
+        found += [(name, one.info) for group in groups for name, one in group.items()]
+    return [*found, *map(attributes, held.get("__attrs_attrs__", ()))]

@@ -1,0 +1,49 @@
+"""Switches that turn all cached functions off, or make them recompute."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from contextvars import ContextVar
+from typing import Final
+
+VARIABLE: Final = "TIERCLUSTER_CACHED"
+ON: Final = "on"
+OFF: Final = "off"
+REFRESH: Final = "refresh"
+
+_mode = ContextVar("tiercluster_cached", default="")
+
+
+def mode() -> str:
+    """`ON`, `OFF` or `REFRESH`. ValueError if the environment variable holds anything else."""
+    found = _mode.get() or os.environ.get(VARIABLE, "").lower() or ON
+    if found not in (ON, OFF, REFRESH):
+        raise ValueError(f"{VARIABLE} must be on, off or refresh, not {found!r}")
+    return found
+
+
+def cached_off() -> AbstractContextManager[None]:
+    """Return a context manager in which cached functions run without the cache.
+
+    It applies to the current thread or task. ``TIERCLUSTER_CACHED=off`` does the same for a whole
+    process and its children. Invalidations still take effect."""
+    return _switched(OFF)
+
+
+def cached_refresh() -> AbstractContextManager[None]:
+    """Return a context manager in which cached functions always run, and replace their results.
+
+    It applies to the current thread or task. ``TIERCLUSTER_CACHED=refresh`` does the same for a
+    whole process and its children."""
+    return _switched(REFRESH)
+
+
+@contextmanager
+def _switched(to: str) -> Iterator[None]:
+    token = _mode.set(to)
+    try:
+        yield
+    finally:
+        _mode.reset(token)
