@@ -17,6 +17,8 @@ from tiercluster import Client, async_local
 from tiercluster.large import upload
 from tiercluster.large.channels import Channel
 from tiercluster.large.part_files import PartFile
+from tiercluster.large.parts import read_part
+from tiercluster.large.transfer import Transfer
 
 from .test_local import local, slow, wait_until
 from .test_local_files import files
@@ -110,3 +112,20 @@ def test_an_async_call_works_if_no_thread_can_be_had(
 
     submit = ThreadPoolExecutor.submit
     asyncio.run(main())
+
+
+def test_a_file_stays_writable_until_its_node_counts_it_as_stored(
+    cache: Client, home: Path
+) -> None:
+    """This looks at the modes, because root could repeat a write in spite of them."""
+    modes, move = {}, Transfer.move
+
+    def noted_move(transfer: Transfer, node: str, fields: Any, body: bytes) -> Any:
+        if fields.end:
+            path = LocalDirectory(home).path / PARTS / read_part(fields.part).name
+            modes[path] = path.stat().st_mode & 0o777
+        return move(transfer, node, fields, body)
+
+    with patch.object(Transfer, "move", noted_move):
+        assert cache.set("protected", VALUE)
+    assert [(mode, path.stat().st_mode & 0o777) for path, mode in modes.items()] == [(0o600, 0o400)]

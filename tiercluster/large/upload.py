@@ -135,8 +135,6 @@ class _Outgoing:
 
     def write(self, start: int, end: int, file: PartFile) -> None:
         file.write(start, self.views(start, end))
-        if end == self.part.size_bytes:
-            file.seal()
 
 
 class Upload:
@@ -302,6 +300,9 @@ class Upload:
         answer, _ = yield from self._transfer.move(node, fields, body)
         if answer.state == PartState.READY and via is Via.CHANNEL:
             return self._transfer.job(node, answer.ticket, outgoing.send)
+        if answer.state == PartState.STORED and via is Via.FILE:
+            # Not earlier: the node could not repeat the write, and would call its disk read-only.
+            yield from self._transfer.use_file(part, os.O_RDONLY, PartFile.seal)
         self._note_answer(node, outgoing, answer.state, answer.written)
         return None
 

@@ -196,7 +196,8 @@ class PartService:
             state = self._state_for_writer(args, state, held, now)
         if state not in ((PartState.ABSENT, PartState.ARRIVING) if args.is_write else _STORED):
             return _moved(state, held)
-        if not self._has_place(now):
+        needs_disk = held is None or args.via != Via.FILE
+        if needs_disk and not self._has_place(now):
             self._table.counts["transfers_deferred"] += 1
             return _moved(PartState.BUSY)
         if held is None:

@@ -256,6 +256,14 @@ def test_transfers_and_tickets_share_a_limit_and_give_their_places_back() -> Non
     assert counter(shard, "transfers_deferred") == 4
 
 
+def test_a_local_client_needs_no_place_to_report_what_it_has_written() -> None:
+    shard = Shard(shares_files=True)
+    for _ in range(MAX_TRANSFERS):
+        shard.ticket()
+    assert shard.ask(MovePart(ABSENT.pack(), 0, 0, Via.FILE, True)).state == PartState.BUSY
+    assert shard.ask(*write(ARRIVING, PIECE, Via.FILE)).state == PartState.STORED
+
+
 # --- hostile requests -----------------------------------------------------------------------------
 
 INVALID = [
