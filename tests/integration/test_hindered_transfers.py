@@ -129,3 +129,16 @@ def test_a_file_stays_writable_until_its_node_counts_it_as_stored(
     with patch.object(Transfer, "move", noted_move):
         assert cache.set("protected", VALUE)
     assert [(mode, path.stat().st_mode & 0o777) for path, mode in modes.items()] == [(0o600, 0o400)]
+
+
+def test_a_file_that_is_deleted_while_it_is_written_does_not_trip_the_disk(
+    cache: Client, home: Path
+) -> None:
+    def delete(directory: LocalDirectory, name: str, flags: int) -> None:
+        (directory.path / PARTS / name).unlink()
+        raise FileNotFoundError
+
+    with patch.object(LocalDirectory, "open_part", delete):
+        assert cache.set("again", VALUE)
+    assert cache.get("again") == VALUE
+    assert "tier_tripped" not in LocalDirectory(home).log.read_text()

@@ -188,8 +188,7 @@ class PartsModel:
         """Returns the last piece that was read."""
         name, data = read_part(order.part).name, order.data
         if (file := self._disk.files.get(name)) is None:
-            kind = FailureKind.GONE if order.is_write else FailureKind.CORRUPT
-            raise _DiskError(Failure(kind, f"there is no {name}"))
+            raise _DiskError(Failure(FailureKind.CORRUPT, f"there is no {name}"))
         for start in pieces(order.start, order.end):
             size_bytes = min(bytes_of(1), order.end - start)
             while end and order.is_write and len(data) < size_bytes:

@@ -161,10 +161,10 @@ class PartWorkers:
             time.sleep(min(seconds, WATCH_S))
             seconds -= WATCH_S
 
-    def failure_of(self, error: OSError) -> Failure:
-        """A missing file or a bad sector costs only its part, if the disk as a whole is there."""
-        is_of_file = error.errno in (errno.ENOENT, errno.EIO) and self._is_disk_readable()
-        is_damage = is_of_file or isinstance(error, DamagedFile)
+    def failure_of(self, error: OSError, is_write: bool) -> Failure:
+        """A missing file or an unreadable sector costs only its part, if the disk is there."""
+        is_of_file = error.errno == errno.ENOENT or (error.errno == errno.EIO and not is_write)
+        is_damage = (is_of_file and self._is_disk_readable()) or isinstance(error, DamagedFile)
         return Failure(FailureKind.CORRUPT, str(error)) if is_damage else from_oserror(error)
 
     def _is_disk_readable(self) -> bool:
@@ -303,9 +303,7 @@ class _Transfer:
         try:
             yield
         except OSError as error:
-            is_write = self._order.is_write
-            failure = from_oserror(error) if is_write else self._workers.failure_of(error)
-            raise _DiskError(failure) from error
+            raise _DiskError(self._workers.failure_of(error, self._order.is_write)) from error
         finally:
             self._is_at_disk, self._waited_s = False, 0.0
 

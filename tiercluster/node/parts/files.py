@@ -158,7 +158,7 @@ class PartFiles:
         if not held.is_stored or failure.kind is FailureKind.CORRUPT:
             self._table.counts["parts_lost"] += held.is_stored
             self._table.remove(held)
-        # We read a shared file only after a client has failed to, so the breaker would see no
+        # We use a shared file only after a client has failed to, so the breaker would see no
         # successes. A few files that the user has deleted would trip it, and empty the whole disk.
         if not (self._are_shared and failure.kind is FailureKind.CORRUPT):
             self._recovery.failed(COLD, failure, now, operation)
