@@ -14,7 +14,9 @@ from unittest.mock import patch
 import pytest
 
 from tiercluster import Client, async_local
-from tiercluster.large import upload
+from tiercluster.cluster.local_directory import PARTS, LocalDirectory
+from tiercluster.cluster.session import event_loop
+from tiercluster.large import transfer, upload
 from tiercluster.large.channels import Channel
 from tiercluster.large.part_files import PartFile
 from tiercluster.large.parts import read_part
@@ -120,11 +122,11 @@ def test_a_file_stays_writable_until_its_node_counts_it_as_stored(
     """This looks at the modes, because root could repeat a write in spite of them."""
     modes, move = {}, Transfer.move
 
-    def noted_move(transfer: Transfer, node: str, fields: Any, body: bytes) -> Any:
+    def noted_move(self: Transfer, node: str, fields: Any, body: bytes) -> Any:
         if fields.end:
             path = LocalDirectory(home).path / PARTS / read_part(fields.part).name
             modes[path] = path.stat().st_mode & 0o777
-        return move(transfer, node, fields, body)
+        return move(self, node, fields, body)
 
     with patch.object(Transfer, "move", noted_move):
         assert cache.set("protected", VALUE)
@@ -142,3 +144,25 @@ def test_a_file_that_is_deleted_while_it_is_written_does_not_trip_the_disk(
         assert cache.set("again", VALUE)
     assert cache.get("again") == VALUE
     assert "tier_tripped" not in LocalDirectory(home).log.read_text()
+
+
+def test_a_ticket_does_not_wait_for_the_channels_of_other_async_calls(
+    cache: Client, home: Path
+) -> None:
+    all_open, send = threading.Barrier(3, timeout=WAIT_S), upload._Outgoing.send
+
+    def slow_send(outgoing: Any, channel: Channel) -> None:
+        all_open.wait()
+        send(outgoing, channel)
+
+    async def main() -> None:
+        async with async_local(home) as client:
+            assert all(await asyncio.gather(*(client.set(key, VALUE) for key in "abc")))
+
+    with (
+        patch.object(PartFile, "write", side_effect=OSError),  # so a channel is used
+        patch.object(event_loop, "MAX_FILE_THREADS", 1),
+        patch.object(transfer, "SLICE_S", 2 * WAIT_S),
+        patch.object(upload._Outgoing, "send", slow_send),
+    ):
+        asyncio.run(main())

@@ -16,7 +16,7 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from concurrent.futures import Executor, Future
+from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, overload
@@ -34,7 +34,15 @@ from tiercluster.cluster.options import Options
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.event_loop import Loops
 from tiercluster.cluster.session.operations import Operation
-from tiercluster.cluster.session.steps import Compute, FileWork, Pause, Procedure, Step, run_async
+from tiercluster.cluster.session.steps import (
+    ChannelWork,
+    Compute,
+    FileWork,
+    Pause,
+    Procedure,
+    Step,
+    run_async,
+)
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
 from tiercluster.memoize.fingerprints import HashBy
@@ -438,6 +446,8 @@ class AsyncClient(Handle[Loops]):
             case Pause(seconds):
                 await asyncio.sleep(seconds)
                 return None
+            case ChannelWork(function):
+                return await _in_own_thread(function)
             case FileWork(function):
                 return await _in_thread(self._connection.file_threads(), function)
             case Compute(function, context):
@@ -469,6 +479,14 @@ async def _in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
     finally:
         is_accepted.set_result(work is not None)
     return await asyncio.wrap_future(work)
+
+
+async def _in_own_thread(function: Callable[[], T]) -> T | None:
+    own = ThreadPoolExecutor(1, "tiercluster-channels")
+    try:
+        return await _in_thread(own, function)
+    finally:
+        own.shutdown(wait=False)
 
 
 async def _awaited(value: Any) -> Any:

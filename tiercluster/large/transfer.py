@@ -35,7 +35,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check
-from tiercluster.cluster.session.steps import FileWork, Just, Pause, Procedure
+from tiercluster.cluster.session.steps import ChannelWork, FileWork, Just, Pause, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.tiermap import TierMap
@@ -256,10 +256,10 @@ class Transfer:
     def run(self, jobs: Sequence[Job], keep: Callable[[], Procedure[None]]) -> Procedure[None]:
         """Run the jobs at the same time, and note their failures. On a slow link that takes
         minutes, so ``keep`` is run now and then to keep the nodes from removing the value."""
-        running = (yield FileWork(partial(_run_together, jobs))) if jobs else None
+        running = (yield ChannelWork(partial(_run_together, jobs))) if jobs else None
         while running:
             yield from keep()
-            running = yield FileWork(partial(_wait_for, running))
+            running = yield ChannelWork(partial(_wait_for, running))
         for job in jobs:
             was_opened = not isinstance(job.error, NotOpened)
             self._access.detours.note(job.node, monotonic(), was_opened=was_opened)

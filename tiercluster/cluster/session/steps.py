@@ -43,6 +43,12 @@ class FileWork(Compute):
 
 
 @dataclass(frozen=True, slots=True)
+class ChannelWork(FileWork):
+    """Work on channels, which gets a thread at once: in a queue its tickets would expire. The nodes
+    limit the number of such threads, because each gives out only `MAX_TRANSFERS` tickets."""
+
+
+@dataclass(frozen=True, slots=True)
 class Just:
     """Wraps a value that was found, because it may be None."""
 
