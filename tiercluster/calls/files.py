@@ -12,6 +12,7 @@ from typing import Any
 from tiercluster.cluster.protocol.messages import Use
 from tiercluster.cluster.session.operations import GetOp
 from tiercluster.cluster.session.steps import Procedure
+from tiercluster.common.threads import process
 from tiercluster.errors import SerializationError, Unavailable
 from tiercluster.large.download import Download, PartGone
 from tiercluster.large.parts import bytes_of, read_manifest
@@ -34,6 +35,7 @@ from .api import NO_ROOM, Api
 BUFFERED_PIECES = 16
 MAX_PAUSE_S = 3600.0  # between two writes to a file; a dead writer's parts stay this long
 SPOILED = "an earlier write to this file failed: open it again"
+INHERITED = "this file was opened before a fork: only the parent can write or store it"
 ADRIFT = "an earlier read of this file failed, and bytes may have been skipped: seek first"
 
 
@@ -156,7 +158,7 @@ class Writing:
         self, api: Api, encoded_key: bytes, ttl_s: float | None, metadata: Metadata, upload: Upload
     ) -> None:
         self._api, self._store = api, partial(api.put_entry, encoded_key, ttl_s)
-        self._metadata = metadata
+        self._metadata, self._process = metadata, process()
         self._upload: Upload | None = upload  # None once it has failed or ended
         self._unsent = bytearray()
         self.position = 0
@@ -189,10 +191,13 @@ class Writing:
             raise Unavailable(NO_ROOM)
 
     def discard(self) -> Procedure[None]:
-        if self._upload is not None:
+        if self._upload is not None and self._process == process():
             yield from self._take().abandon()
 
     def _take(self) -> Upload:
+        # A child has the same value id, so nodes would keep its parts in place of the parent's.
+        if self._process != process():
+            raise Unavailable(INHERITED)
         upload, self._upload = self._upload, None
         if upload is None:
             raise Unavailable(SPOILED)

@@ -6,6 +6,7 @@ import os
 from asyncio import CancelledError
 from collections.abc import Callable
 from contextlib import nullcontext
+from copy import copy
 from dataclasses import replace
 from typing import Any
 
@@ -107,6 +108,21 @@ def test_a_slow_writer_keeps_its_parts_and_one_that_stalls_is_told(three: Nodes)
     three.once_before(lambda step: step.kind is Kind.FIND_PARTS, lambda: three.wait(5.1))
     assert three.set("k", value(2)) is False
     assert three.get("k") is None
+
+
+def test_the_child_of_a_fork_can_neither_change_nor_end_its_parents_file(make: Make) -> None:
+    one = make(nodes=1, replicas=1)
+    file = one.run(files.open_file(one.api, "k", "wb", None, (), 0))
+    one.run(file.write(value(1)))
+    with pytest.MonkeyPatch.context() as in_child:
+        in_child.setattr(os, "getpid", lambda: 0)
+        one.run(copy(file).discard())
+        for use in (copy(file).write(value(2)), copy(file).commit()):
+            with pytest.raises(Unavailable, match="before a fork"):
+                one.run(use)
+    one.run(file.write(value(3)))
+    one.run(file.commit())
+    assert one.get("k") == value(1) + value(3)
 
 
 @pytest.mark.parametrize(("pause_s", "is_kept"), [(7, True), (10, False)])
