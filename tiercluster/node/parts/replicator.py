@@ -76,6 +76,7 @@ class Replicator:
         self._deferred: dict[HeldPart, None] = {}  # their targets were busy in this round
         self._full: dict[HeldPart, set[str]] = {}  # the members that have had no room for it
         self._stranded: set[HeldPart] = set()  # last copies that no member takes
+        self._awaited: Sequence[tuple[str, ...]] = ()  # the holders for which copies were put off
         self._detours = Detours()
         self._version, self._ticked_at = 0, 0.0
 
@@ -129,15 +130,17 @@ class Replicator:
     # --- what sets it to work ---------------------------------------------------------------------
 
     def use_map(self) -> None:
-        """Any change of the map may have cost a copy, or moved a slot. The parts that are still
-        unverified stay ahead, or frequent changes would keep the last ones from their turn."""
+        """Any change of the map may have cost a copy, or moved a slot."""
         if self._version != self._view.version:
-            self._version, self._unmarked = (
-                self._view.version,
-                [*reversed(self._table.held.values())],
-            )
-            self._mark_some()
-            self._to_copy, self._full, self._stranded, self._round_at = {}, {}, set(), 0.0
+            self._version = self._view.version
+            self._start_over()
+
+    def _start_over(self) -> None:
+        """Verify all parts again. Those that are still unverified stay ahead, or frequent changes
+        would keep the last ones from their turn."""
+        self._awaited, self._unmarked = (), [*reversed(self._table.held.values())]
+        self._mark_some()
+        self._to_copy, self._full, self._stranded, self._round_at = {}, {}, set(), 0.0
 
     def _mark_some(self) -> None:
         for _ in range(min(len(self._unmarked), MARKED_PARTS)):
@@ -155,6 +158,8 @@ class Replicator:
 
     def tick(self, now: float) -> None:
         self._ticked_at = now
+        if self._awaited and self._awaited != self._usual_holders(now):
+            self._start_over()
         self._mark_some()
         self._start_copies(now)
         is_copying = not all(copier.is_idle for copier in self._copiers)
@@ -280,6 +285,7 @@ class Replicator:
     def _is_put_off(self, node: str, part: Part) -> bool:
         """Whether the member holds the part's slot only until another is back from a restart."""
         usual = self._usual_holders(self._task.now)
+        self._awaited = self._awaited or usual
         return bool(usual) and node not in usual[slot_of_part(part)]
 
     # --- copying ----------------------------------------------------------------------------------

@@ -14,7 +14,7 @@ from tests.harness.memory_parts import PARTS, PIECE, SOON_S, Make, Nodes, is_wri
 from tiercluster.cluster.protocol.messages import Kind
 from tiercluster.large.placement import Placement
 from tiercluster.node.failures import FailureKind
-from tiercluster.node.parts import replicator
+from tiercluster.node.parts import collector, replicator
 from tiercluster.node.parts.files import ABANDONED_S
 from tiercluster.node.parts.service import ChannelOffer
 from tiercluster.node.settings import MiB
@@ -162,7 +162,10 @@ def test_a_disk_that_returns_with_its_files_is_sent_nothing(make: Make, replicas
 
 
 @pytest.mark.slow
-def test_nothing_is_copied_for_a_node_that_is_expected_back(three: Nodes) -> None:
+def test_parts_are_copied_as_soon_as_their_node_is_no_longer_expected_back(
+    three: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(collector, "ROUND_VALUES", 0)  # among many values, a turn comes late
     three.set("k", WIDE)
     three.cluster["n2"].is_running = False
     three.cluster.down("n2")
