@@ -1,0 +1,1 @@
+"""Writers with a model, crashes of all processes, and a check of what has survived."""
