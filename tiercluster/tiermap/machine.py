@@ -1448,7 +1448,8 @@ def _at_resumption(member: Member) -> Member:
 def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) -> tuple[Member, ...]:
     """If only one host or zone has crashed, the others have saved copies of all its entries, not
     only of the persistent ones. Its members then backfill, like any that crash alone."""
-    present = (m for m in members if m.state is not NodeState.LEFT)
+    placed = {node for node, *_ in tier_map.ring}  # a new member has had nothing to lose
+    present = (m for m in members if m.state is not NodeState.LEFT and m.id in placed)
     lacking = [m for m in present if m.has_crashed or m.backfilling or not m.disk_of]
     if tier_map.copies == 1 or not is_one_fault(tier_map, lacking):
         return members

@@ -51,3 +51,13 @@ def test_ledgers_count_unless_clean_disks_have_all(crashed: int, backfills: list
     after = log.commit(ResumeCluster, since=log.map.stop.since)
     assert [member.id for member in after.members if member.backfilling] == backfills
     assert [node for node in INCARNATIONS if after.voids_ledger(node, before)] == backfills
+
+
+def test_a_new_member_without_a_disk_is_no_second_fault() -> None:
+    log = Committed()
+    log.commit(AwaitDisks, known=log.map.version)
+    log.join("n4", "new", "")
+    for node in INCARNATIONS:
+        restart(log, node, has_crashed=node == "n1")
+    after = log.commit(ResumeCluster, since=log.map.stop.since)
+    assert [member.id for member in after.members if member.backfilling] == ["n1", "n4"]
