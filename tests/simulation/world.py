@@ -21,6 +21,8 @@ from tiercluster.cluster.session.operations import GetOp, StoreOp
 from tiercluster.node.control.quorum import ALONE_S
 from tiercluster.node.entries import store
 from tiercluster.node.failover import recovery
+from tiercluster.node.ledger import writer
+from tiercluster.node.ledger.writer import MAX_HELD
 from tiercluster.tiermap import NodeState, TierState
 
 from .busy_host import HELD_UP_S
@@ -387,7 +389,9 @@ class World:
         judge_settled(nodes)
 
     def _call_all(self, rounds: tuple[int, ...] = (0, 1)) -> None:
-        if failed := self._try_all(rounds):
+        with patch.object(writer, "MAX_HELD", MAX_HELD):  # these calls exceed the small cap
+            failed = self._try_all(rounds)
+        if failed:
             raise Violation("gets well", f"but calls fail: {failed}")
 
     def _try_all(self, rounds: tuple[int, ...]) -> list[str]:
