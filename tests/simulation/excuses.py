@@ -316,9 +316,10 @@ class Excuses:
 
     def _look_at_parts(self, out: set[str], clears: bool) -> None:
         """Parts are copied apart from their slots, and may be complete later. Planned work passes
-        on only one copy of each."""
-        parts = self._parts
-        if clears and parts.out and not self.faulty and self.is_complete():
+        on only one copy of each. A disk that was full has its copies back only when no node reports
+        any for which it had no room."""
+        parts, lack_room = self._parts, any(map(internals.has_parts_without_room, self.nodes))
+        if clears and parts.out and not (self.faulty or lack_room) and self.is_complete():
             parts.out = set()
         parts.out |= self.faulty | {m.id for m in self.map.members if m.id in out and m.has_tier}
         if self.faulty and len(parts.out) >= self.map.copies:

@@ -42,6 +42,10 @@ def parts(node: SimNode) -> Collection[Part]:
     return held
 
 
+def has_parts_without_room(node: SimNode) -> bool:
+    return node.core is not None and node.core.engine.parts.replicator.without_room > 0
+
+
 def is_copying_parts(node: SimNode) -> bool:
     """Whether its status says that some of its parts may lack a copy."""
     return bool(node.core and parts(node) and dict(_engine(node).parts.counters())["parts_to_copy"])
