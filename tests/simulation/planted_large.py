@@ -111,8 +111,8 @@ LARGE_BUGS = {
         set_to(Api, "_read_again", _never_again), 2, KEPT
     )._replace(changes=NO_EXCUSES),
     "a transfer takes stopped members for lost": _bug(
-        set_to(Transfer, "knows_all_members", property(_even_if_stopped)), 69, KEPT
-    ),
+        set_to(Transfer, "knows_all_members", property(_even_if_stopped)), 61, KEPT
+    )._replace(changes=NO_EXCUSES | {"work": ("stop_all",)}),
     "a surplus copy stays": _bug(
         set_to(Replicator, "_is_surplus", lambda self, part, placement: False), 3, LEFT
     ),
