@@ -101,7 +101,7 @@ def _lock(fd: int, path: str) -> None:
             return
         except BlockingIOError:
             if awake_time() > until:
-                raise OSError(errno.EBUSY, f"another process still uses {path}") from None
+                raise OSError(errno.ETIMEDOUT, f"another process still uses {path}") from None
         time.sleep(0.01)
 
 

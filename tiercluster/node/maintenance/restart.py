@@ -38,6 +38,7 @@ import cbor2
 from tiercluster.cluster.protocol.routing import SLOTS, holders
 from tiercluster.node.cold_messages import (
     ColdClose,
+    ColdDied,
     ColdFailed,
     ColdOpen,
     ColdOpened,
@@ -80,8 +81,12 @@ from .drain import Evacuation, HotEvacuation, WarmEvacuation
 SWEEP_A_TICK = 128  # slots swept for expired entries per tick
 STOP_STEP_BYTES = 4 * 2**20  # per tick
 OPEN_S = 60.0  # time for a store with a marker to check its files, on top of reading the marker
-REOPEN_S = 0.5  # between two attempts to open a store on a full file system
+REOPEN_S = 0.5  # between two attempts to open a store
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
+
+# A later attempt to open may succeed: space may come back, and the cold process of a killed node
+# releases its lock when its last sync returns.
+_TRANSIENT = FailureKind.NO_SPACE, FailureKind.TIMEOUT
 
 Unreplicated = tuple[list[Change], frozenset[str]]  # see `ReplicationSender.unreplicated`
 Unpacked = dict[str, Any]  # a decoded index, ready for `restore`
@@ -372,7 +377,7 @@ class Startup:
         self._wall = wall
         self._outbox = outbox
         self._replica_state, self._sender, self._receiver = replication
-        self.is_opening = self.has_crashed = False
+        self.is_opening = self.has_crashed = self._has_died = False
         self._reads_until, self._reopen_at = 0.0, inf
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
@@ -412,16 +417,28 @@ class Startup:
         entries."""
         return self.is_opening and now < self._reads_until
 
+    def process_died(self, died: ColdDied, now: float) -> None:
+        """The cold process will never answer `begin`. Unless the node has gone on without its disk,
+        one more process gets to try."""
+        if self._has_died or self._replica_state.incarnation:
+            self.store_opened(
+                ColdFailed(OPEN_TOKEN, Failure(FailureKind.DEAD, died.reason), 0), now
+            )
+            self._queue.receive(died, now)
+        else:
+            self._has_died = True
+            self.begin()
+
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
         """Handle the answer to `begin`, and tell the control worker that the node can join.
 
         Saved locks are restored at once, even if the entries are discarded later.
         """
-        is_full = isinstance(answer, ColdFailed) and answer.failure.kind is FailureKind.NO_SPACE
-        if is_full and self.is_reading(now + 2 * REOPEN_S):  # the space may come back
+        is_transient = isinstance(answer, ColdFailed) and answer.failure.kind in _TRANSIENT
+        if is_transient and self.is_reading(now + 2 * REOPEN_S):
             self._reopen_at = now + REOPEN_S
             return
-        self.is_opening = False
+        self.is_opening, self._reopen_at = False, inf
         if isinstance(answer, ColdFailed):
             self._outbox.control(ColdReady(False, "", 0, answer.failure))
             self._store.tier_health.trip(COLD, answer.failure, now)

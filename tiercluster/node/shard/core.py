@@ -32,6 +32,7 @@ from tiercluster.cluster.protocol.messages import (
 from tiercluster.node.cold_messages import (
     ColdAnswer,
     ColdCommand,
+    ColdDied,
     ColdFailed,
     ColdOpened,
     ColdOpening,
@@ -322,6 +323,8 @@ class ShardCore:
             case ColdOpened(token=token) | ColdFailed(token=token) if token == OPEN_TOKEN:
                 self.engine.startup.store_opened(event, now)
                 self.engine.startup.adopt_or_wipe(self._ownership, now)
+            case ColdDied() if self.engine.startup.is_opening:
+                self.engine.startup.process_died(event, now)
             case _ if isinstance(event, ColdAnswer):
                 self.engine.cold_answer(event, now)
             case events.ChannelArrived(number, descriptor):

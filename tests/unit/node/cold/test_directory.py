@@ -21,7 +21,7 @@ def test_a_store_is_used_by_one_process_at_a_time(
     monkeypatch.setattr("tiercluster.node.cold.directory.LOCK_TIMEOUT_S", 0)
     late = ColdStore(str(tmp_path / "cold"), Faults(lambda _: None))
     put(store, 1)
-    assert kind_of(late.open(wipe=True)) is FailureKind.IO_ERROR
+    assert kind_of(late.open(wipe=True)) is FailureKind.TIMEOUT
     assert get(store, 1) is not None
     store.close()
     assert late.open(wipe=False) == Opened()

@@ -6,7 +6,8 @@ import pytest
 
 from tests.unit.node.shard_world import key, noise
 from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Scan, Status, Sync
-from tiercluster.node.cold_messages import ColdCommit, ColdDied, ColdLoad
+from tiercluster.node.cold_messages import ColdAnswer, ColdCommit, ColdDied, ColdFailed, ColdLoad
+from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import RunProbe, StoreClosed
 from tiercluster.tiermap import Tier
 
@@ -149,3 +150,23 @@ def test_a_key_that_is_stored_right_after_a_clear_has_one_value(
         node.wait(1)
         node.start()
     assert node.count("persistent_entries") == (not is_deleted)
+
+
+@pytest.mark.parametrize(
+    "mishaps",
+    [[ColdDied("killed")], [ColdFailed(0, Failure(FailureKind.TIMEOUT), 2.0)] * 3],
+    ids=["killed", "locked"],
+)
+def test_a_store_that_opens_at_a_later_attempt_keeps_its_entries(
+    node: Node, mishaps: list[ColdAnswer]
+) -> None:
+    node.start(mishaps=mishaps)
+    assert node.get("k") == b"5"
+
+
+def test_a_node_whose_store_never_opened_keeps_a_ledger_once_its_disk_works(node: Node) -> None:
+    node.start(mishaps=[ColdDied("killed")] * 2)
+    node.set("new", b"1")
+    node.wait(0.5)
+    node.start()
+    assert (node.get("k"), node.get("new")) == (None, b"1")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import count
 from typing import Any
@@ -10,7 +11,8 @@ from tests.unit.node.core_world import CoreWorld
 from tests.unit.node.fake_cold import FakeCold
 from tests.unit.node.shard_world import CLIENT, KINDS, key, settings
 from tiercluster.cluster.protocol.messages import Fields, Get, Mode, Reply, Request, Status, Store
-from tiercluster.node.cold_messages import ColdCommand, ColdOpen
+from tiercluster.node.cold_messages import ColdAnswer, ColdCommand, ColdOpen, ColdOpening
+from tiercluster.node.maintenance.restart import REOPEN_S
 from tiercluster.node.messages import ColdReady, ShardTurn, StopServing, Withhold
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Requested, Started, TurnBegan
@@ -42,14 +44,21 @@ class Node(CoreWorld):
         self.has_quorum = True
         self.start()
 
-    def start(self, hangs: tuple[type, ...] = ()) -> None:
-        """A new process. If the last one still ran, it has crashed."""
+    def start(self, hangs: tuple[type, ...] = (), mishaps: Sequence[ColdAnswer] = ()) -> None:
+        """A new process. If the last one still ran, it has crashed. ``mishaps``: how its first
+        attempts to open the store end."""
         self.replies, self.reports, self.hanging, self.hangs = {}, [], list[ColdCommand](), hangs
         token, before = f"p{next(self._ids)}", self.state.map.member("n1")
         self.core = ShardCore(self._settings, token, self.now)
         self.step(TurnBegan(self.now + self.wall_offset_s))
         self.step(Started(self.boot_id))
         self.step(Withhold(frozenset(), True))
+        for mishap in mishaps:
+            self.hanging.clear()
+            self.step(ColdOpening(0))
+            self.step(mishap)
+            self.now += REOPEN_S
+            self.tick()
         self._run_disk()
         (ready,) = (one for one in self.reports if isinstance(one, ColdReady))
         if before:
