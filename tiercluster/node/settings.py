@@ -133,6 +133,8 @@ class NodeSettings:
     allow_faults: bool = False
     # Clients write the files of parts themselves; only for the node of `tiercluster.local`.
     shares_files: bool = field(default=False, metadata=NOT_CONFIGURABLE)
+    # Changes of persistent keys wait for a failing disk, instead of voiding the ledger; likewise.
+    waits_for_ledger: bool = field(default=False, metadata=NOT_CONFIGURABLE)
     # Entries in the Raft log above which a snapshot replaces them; None: as in `RaftSettings`.
     compact_entries: int | None = field(default=None, metadata=NOT_CONFIGURABLE)
     scripts: bool = True  # run the Lua scripts of Redis clients

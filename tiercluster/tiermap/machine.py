@@ -605,6 +605,9 @@ def _rejoined(tier_map: TierMap, member: Member, command: NodeJoined) -> Member:
     keeps_cold = command.disk_of == _valid_disk(tier_map, member) != ""
     keeps_cold &= tier_map.is_stopped or not command.has_crashed
     keeps_all = keeps_cold and process_of(command.disk_of) == process_of(command.incarnation)
+    if keeps_cold and command.has_crashed and len(tier_map.present) == 1:
+        # It has just synced its ledger, and has no replica to serve while probes confirm that.
+        member = replace(member, tiers=tuple(map(_healthy, member.tiers)))
     return replace(
         member,
         address=command.address,
@@ -647,16 +650,13 @@ def _after_restart(record: TierRecord, keeps_cold: bool) -> TierRecord:
     return replace(record, generation=generation, suspect=False)
 
 
+def _healthy(record: TierRecord) -> TierRecord:
+    return replace(record, health=Health.UP, reason="its node restarted", evidence=())
+
+
 def _emptied(record: TierRecord) -> TierRecord:
     """The tier as healthy and empty: the new generation hides all earlier entries."""
-    return replace(
-        record,
-        health=Health.UP,
-        generation=record.generation + 1,
-        suspect=False,
-        reason="its node restarted",
-        evidence=(),
-    )
+    return replace(_healthy(record), generation=record.generation + 1, suspect=False)
 
 
 def node_stopped(tier_map: TierMap, command: NodeStopped) -> Verdict:

@@ -112,6 +112,7 @@ class EntryStore:
         self.parts = PartTable(self.packed.disk)
         # Clients then map a part without asking, so the read of its manifest counts as the hit.
         self.shares_files = settings.shares_files
+        self.waits_for_ledger = settings.waits_for_ledger
         self.clears = Clears()
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))

@@ -658,6 +658,7 @@ class Verbs:
         listing = Listing(
             args.prefix, self._owned(args.prefix), first, enough=min(max(args.limit, 1), PAGE)
         )
+        listing.gives_up = not (args.to_delete and self._store.waits_for_ledger)
         # A replica may still have what was evicted, here or by an earlier process or owner, and
         # would serve it after a failover.
         self._walk.keys(listing, listed, now, everywhere=args.to_delete)

@@ -158,7 +158,7 @@ class LedgerWriter:
         """That of the map in the header, if `VoidLedger` must be proposed; otherwise 0."""
         if self._claim is None or not self._is_failing or self._is_void:
             return 0
-        is_awaited = any(held.is_needed for held in self._held)
+        is_awaited = not self._store.waits_for_ledger and any(held.is_needed for held in self._held)
         return self._claim.version if is_awaited or self._table.former else 0
 
     @property

@@ -131,6 +131,7 @@ def _settings(directory: LocalDirectory, given: Mapping[str, int], port: int) ->
         raft=f"{HOST}:{port + 1}",
         data=directory.data,
         shares_files=True,
+        waits_for_ledger=True,  # it stops with its program, and a void ledger would cost everything
         compact_entries=COMPACT_ENTRIES,
         credentials=directory.keys,
         stop_grace_s=STOP_GRACE_S,

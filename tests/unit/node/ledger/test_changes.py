@@ -154,3 +154,28 @@ def test_changes_share_a_commit() -> None:
     node.resume()
     assert {*map(node.status, waiting)} == {Status.OK}
     assert node.count("ledger_commits") == before + 2
+
+
+@pytest.mark.parametrize(
+    "change",
+    [store("k", b"6"), (Scan(prefix=K, cursor=0, limit=9, to_delete=True),)],
+    ids=["set", "scan"],
+)
+@pytest.mark.parametrize("recovers", [False, True])
+def test_a_local_node_fails_a_change_rather_than_lose_its_other_entries(
+    change: tuple, recovers: bool
+) -> None:
+    node = Node(waits_for_ledger=True)
+    node.set("k", b"5")
+    node.set("other", b"5")
+    node.wait(0.5)
+    node.start()
+    node.fail(Tier.COLD)
+    rid = node.send(*change)
+    node.wait(6)
+    assert node.status(rid) in (Status.UNKNOWN_OUTCOME, Status.RETRY)
+    if recovers:
+        node.recover(Tier.COLD)
+    node.stop()
+    node.start()
+    assert node.get("other") == b"5"
