@@ -115,7 +115,9 @@ class FakeCold:
                     return ColdBlocks(token, (None,) * len(numbers), 0.001, damaged)
                 parts = Packer().cut(map(self.block, numbers), ordinals, heads)
                 return ColdBlocks(token, parts, 0.001)
-            case ColdProbe(token):
+            case ColdProbe(token, _, commits):
+                if self.closed and self.ledger and self.ledger.last_commit not in range(*commits):
+                    self.ledger = None
                 self.closed = False
                 return ColdDone(token, 0.001, not self.blocks, self.ledger is not None)
             case ColdCommit(token, data):

@@ -105,6 +105,7 @@ class LedgerWriter:
             xxh32_intdigest(token.encode()) << 30 | 1
         )  # unlike those of any other ledger
         self._durable = 0  # the number of the last commit that is known to be
+        self._found_commits = 0, 0
         self._lifetime = -1  # of the table, when the disk last took a commit
         self._claim: TierMap | None = None  # of the newest header that the disk may have
         self._result = Committed((), (), (), inf, 0)
@@ -116,9 +117,14 @@ class LedgerWriter:
         self._sent_at = self._pause_until = self._fetch_at = self._shrunk_until = -inf
         self._full_since, self._shrunk_bytes, self._offset_s = inf, 0, 0.0
 
+    def note_found(self, found: FoundLedger) -> None:
+        """Until `adopt`, a cold process that replaces a dead one must keep this ledger."""
+        self._found_commits = found.commit, found.commit + 1
+
     def adopt(self, found: FoundLedger, claim: TierMap | None, count: int, shift_s: float) -> None:
         """Continue an earlier process's ledger. ``claim``: the map in its header."""
         self._table.adopt(found, count, shift_s)
+        self._found_commits = 0, 0
         self._claim, self._durable, self._lifetime = claim, found.commit, self._table.lifetime
         self._store.parts.begin_records(found.parts)
 
@@ -138,7 +144,7 @@ class LedgerWriter:
     @property
     def commits_on_disk(self) -> tuple[int, int]:
         """The range in which the last commit of our ledger lies; empty if there is no ledger."""
-        return (self._durable, self._table.commit) if self._exists else (0, 0)
+        return (self._durable, self._table.commit) if self._exists else self._found_commits
 
     @property
     def _exists(self) -> bool:

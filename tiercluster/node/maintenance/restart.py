@@ -449,6 +449,7 @@ class Startup:
             answer, self.has_crashed = replace(answer, index=ledger.header), True
             self.entries, then = _leading_item(ledger.header, "rows"), holding_in(ledger.header).map
             ready = replace(ready, ledger_map=then, processes=tuple(ledger.processes))
+            self._ledger.note_found(ledger)
         self.undecided = answer
         if locks := locks_in(answer.index):
             self._locks.restore(locks, now, self._wall)

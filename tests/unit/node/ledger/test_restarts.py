@@ -170,3 +170,17 @@ def test_a_node_whose_store_never_opened_keeps_a_ledger_once_its_disk_works(node
     node.wait(0.5)
     node.start()
     assert (node.get("k"), node.get("new")) == (None, b"1")
+
+
+def test_a_ledger_outlasts_its_cold_process_while_the_cluster_awaits_members(node: Node) -> None:
+    node.join()
+    node.disk.closed = True
+    node.step(ColdDied("killed"))
+    node.fail(Tier.COLD)
+    node.wait(2)
+    node.step(RunProbe(Tier.COLD))
+    node.wait(0.1)
+    assert not node.disk.closed
+    node.recover(Tier.COLD)
+    node.serve()
+    assert node.get("k") == b"5"

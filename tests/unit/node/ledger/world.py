@@ -47,6 +47,10 @@ class Node(CoreWorld):
     def start(self, hangs: tuple[type, ...] = (), mishaps: Sequence[ColdAnswer] = ()) -> None:
         """A new process. If the last one still ran, it has crashed. ``mishaps``: how its first
         attempts to open the store end."""
+        self.join(hangs, mishaps)
+        self.serve()
+
+    def join(self, hangs: tuple[type, ...] = (), mishaps: Sequence[ColdAnswer] = ()) -> None:
         self.replies, self.reports, self.hanging, self.hangs = {}, [], list[ColdCommand](), hangs
         token, before = f"p{next(self._ids)}", self.state.map.member("n1")
         self.core = ShardCore(self._settings, token, self.now)
@@ -74,6 +78,8 @@ class Node(CoreWorld):
             disk_of=last if ready.keepable or ready.ledger_map else "",
             has_crashed=not ready.keepable,
         )
+
+    def serve(self) -> None:
         self.commit(ResumeCluster, since=self.map.stop.since)
         self.wait(0.3)
 
