@@ -187,7 +187,8 @@ def check_state(state: MapState) -> None:
         assert set(member.lost_by) <= reporters
         # A member that is still backfilling, or is drained, also counts as out.
         is_full = sum(not m.serves for m in present if m is not member) >= allowed_out
-        counting = member.lost_by if is_full else member.unreachable_by
+        is_saving = state.map.is_stopped and member.stopping  # docs/protocol.md
+        counting = member.lost_by if is_full or is_saving else member.unreachable_by
         assert 2 * len(counting) < len(grantors) or not counting
         for record in member.tiers:
             if record.admin is AdminState.DRAINING:
