@@ -101,9 +101,8 @@ class LedgerWriter:
         self._lookup, self._wall, self._outbox, self._token = lookup, wall, outbox, token
         self._table, self._disk = store.ledger, store.packed.disk
         self._deadline_s, self._header, self._is_starting = deadline_s + SYNC_S, header, is_starting
-        self._table.commit = (
-            xxh32_intdigest(token.encode()) << 30 | 1
-        )  # unlike those of any other ledger
+        # A new ledger numbers its commits unlike any other, so that the number identifies it.
+        self._table.commit = xxh32_intdigest(token.encode()) << 30 | 1
         self._durable = 0  # the number of the last commit that is known to be
         self._found_commits = 0, 0
         self._lifetime = -1  # of the table, when the disk last took a commit
