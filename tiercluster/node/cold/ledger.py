@@ -72,6 +72,7 @@ class LedgerTables:
         self._connection, self._run = connection, connection.execute
         self._packer = Packer()
         self._rows_left = self._bytes_left = 0  # that the current commit may still remove
+        self._last: tuple[int, Removed, Removed] = 0, (), ()  # a commit, and what it reported
 
     def create(self) -> None:
         self._connection.executescript(_SCHEMA)
@@ -154,6 +155,9 @@ class LedgerTables:
             self._add(puts, blocks, commit)
             self._record_parts(commit)
             self._advance(commit, puts)
+        if self._last[0] > commit.answered:  # the shard had given that one up
+            evicted, swept = [*self._last[1], *evicted], [*self._last[2], *swept]
+        self._last = commit.number, evicted, swept
         gaps = [slot for (slot,) in self._run("SELECT slot FROM gaps")]
         ((first,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
         return Committed(evicted, swept, gaps, inf if first is None else first, self.size_bytes)

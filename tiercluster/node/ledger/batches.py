@@ -49,6 +49,7 @@ class Commit(NamedTuple):
         spared: Slots whose unchecked rows must stay.
         expired_before: Rows that expired by then may be removed.
         max_bytes: Rows are evicted to stay within this size.
+        answered: The last commit whose result has reached the shard.
     """
 
     number: int
@@ -63,6 +64,7 @@ class Commit(NamedTuple):
     spared: Sequence[int]
     expired_before: float
     max_bytes: int
+    answered: int = 0
 
 
 class Committed(NamedTuple):

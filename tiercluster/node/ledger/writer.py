@@ -360,6 +360,7 @@ class LedgerWriter:
             spared=[*self._store.packed.unchecked],
             expired_before=now - GRACE_S - table.index.shift_s,
             max_bytes=self._max_bytes(now),
+            answered=self._durable,
         )
         table.commit, table.last_sent, table.read = table.commit + 1, table.last_row, set()
         table.is_evicting = self._disk.ledger_bytes + table.pending_bytes > commit.max_bytes

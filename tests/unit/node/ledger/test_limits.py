@@ -152,6 +152,16 @@ def test_many_expired_rows_leave_in_several_commits(
     assert (node.count("persistent_entries"), node.count("ledger_commits")) == (0, before + 3)
 
 
+def test_rows_that_a_late_commit_has_removed_leave_the_index() -> None:
+    node = Node()
+    node.set("k", b"1", ttl=5.0)
+    node.wait(0.5)
+    node.hangs, node.now = (ColdCommit,), node.now + 60
+    node.wait(3.0)
+    node.resume()
+    assert node.count("persistent_entries") == 0
+
+
 def test_only_so_many_reads_are_remembered(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "MAX_READ", 2)
     node = filled(4)
