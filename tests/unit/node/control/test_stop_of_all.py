@@ -39,6 +39,10 @@ from tiercluster.tiermap import (
     ResumeCluster,
     StopCluster,
     Tier,
+    TierFailed,
+    TierRecovered,
+    TierRef,
+    UseLedgers,
     apply,
 )
 
@@ -339,3 +343,30 @@ def test_a_sleep_does_not_end_the_wait_for_a_late_member() -> None:
     world.now += 8 * 3600.0
     world.run(1.0)
     assert world.state.map.awaited == ("n3",)
+
+
+# --- after a crash --------------------------------------------------------------------------------
+
+
+def restarted_with_ledger() -> World:
+    state = after(running(), command(UseLedgers))
+    cold = ColdReady(False, "", 0, None, state.map, ("n1-t",))
+    return World(state=state, cold=cold)
+
+
+@pytest.mark.parametrize("others", [[], ["n2"]], ids=["all", "two-of-three"])
+def test_a_crashed_node_offers_its_ledger_only_if_nobody_serves(others: list[str]) -> None:
+    world = restarted_with_ledger()
+    world.others = others
+    world.run(3.0)
+    me = member(world.state, "n1")
+    assert me.incarnation == "t#1"
+    assert world.state.map.is_stopped == me.has_crashed == (not others)
+
+
+def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_crash() -> None:
+    world = restarted_with_ledger()
+    world.commit(command(TierFailed, ref=TierRef("n1", Tier.COLD), generation=1, reason="full"))
+    world.answer_probes(10)
+    assert [one.keep for one in world.of(TierRecovered)] == [True]
+    assert member(world.state, "n1").disk_of == "n1-t#1"
