@@ -57,6 +57,7 @@ READS_FASTER = 8  # than writes, on a slow disk
 APPLIED_ANYWAY = 0.2  # of the commits that fail
 
 _PACKER = Packer()
+_DOUBTFUL = Failure(FailureKind.IO_ERROR, "after the commit")
 _MISSING = Failure(FailureKind.CORRUPT, "the ledger is missing")
 _KINDS = {"eio": FailureKind.IO_ERROR, "enospc": FailureKind.NO_SPACE}
 
@@ -75,6 +76,7 @@ class Disk:
     bytes_per_s: float = math.inf  # written
     sync_s: float = 0.0  # only the probe of a tier that is out waits for that
     commit_s: float = 0.0  # added to each commit of the ledger
+    doubtful_commits: float = 0.0  # the share that take effect, and are reported as failed
     room_bytes: float = math.inf  # that other programs leave
     is_mounted: bool = True
     evicted: Callable[[list[bytes]], None] = lambda keys: None
@@ -97,6 +99,9 @@ class Disk:
         """Of the log, or with a negative number of the ledger."""
         return self.ledger.block(-number) if number < 0 and self.ledger else self.blocks.get(number)
 
+    def heal(self) -> None:
+        self.plan, self.room_bytes, self.commit_s, self.doubtful_commits = None, math.inf, 0.0, 0.0
+
     def wipe(self) -> None:
         self.ledger = self.marker = None
         self.empty_log()
@@ -116,7 +121,8 @@ class Disk:
 
     @property
     def is_sick(self) -> bool:
-        return bool(self.plan or self.commit_s) or not self.is_mounted or self.room_bytes < math.inf
+        has_fault = bool(self.plan or self.commit_s or self.doubtful_commits)
+        return has_fault or not self.is_mounted or self.room_bytes < math.inf
 
 
 class ColdModel:
@@ -388,7 +394,8 @@ class ColdModel:
         elif result is None or (disk.is_mounted and loop.chance(APPLIED_ANYWAY)):
             yield disk.commit_s + len(command.data) / disk.bytes_per_s
             committed = self._commit(Commit(*cbor2.loads(command.data)))
-            result = result or committed
+            is_doubtful = disk.doubtful_commits and loop.chance(disk.doubtful_commits)
+            result = result or (_DOUBTFUL if is_doubtful else committed)
             yield loop.uniform(0.0, sync_s)
         self._ledger_work = None
         if isinstance(result, Failure):

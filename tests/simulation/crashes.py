@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from math import inf
 from random import Random
 from typing import TYPE_CHECKING
 
@@ -178,6 +177,11 @@ class Crashes:
         yield node.disk.commit_s
         yield from self._with_bad_disk(node)
 
+    def _doubtful_commits(self, node: SimNode) -> Work:
+        node.disk.doubtful_commits = 0.3
+        yield 1.0
+        yield from self._with_bad_disk(node)
+
     def _full_disk(self, node: SimNode) -> Work:
         node.disk.room_bytes = node.disk.used_bytes
         return self._with_bad_disk(node)
@@ -197,7 +201,7 @@ class Crashes:
         def heal() -> None:
             self._excuses.look()
             self._loop.note(node.name, f"has a disk that heals from {node.disk.plan}")
-            node.disk.plan, node.disk.room_bytes, node.disk.commit_s = None, inf, 0.0
+            node.disk.heal()
 
         self._excuses.look()
         yield self._a_while()
@@ -239,7 +243,7 @@ class Crashes:
         yield 0.3
         self._random.choice((other.stop, other.crash))()
         yield from self._until(lambda: not other.is_stable_member, 1.5)
-        yield from self._nothing(node, lambda: setattr(node.disk, "commit_s", 0.0))
+        yield from self._nothing(node, node.disk.heal)
 
     def _late(self, node: SimNode) -> Work:
         yield from self._crash_all()

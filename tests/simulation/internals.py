@@ -65,6 +65,11 @@ def uses_disk(node: SimNode) -> bool:
     return COLD in _engine(node).tier_health.writable
 
 
+def has_decided_on_disk(node: SimNode) -> bool:
+    """Whether it has adopted or wiped what the last process left."""
+    return not _engine(node).startup.is_undecided
+
+
 def has_slots(node: SimNode) -> bool:
     return node.core is not None and bool(_engine(node).replica_state.incarnation)
 

@@ -73,7 +73,7 @@ class Nemesis:
         self._network.heal_all()
         self._consensus.lags = min(self._consensus.lags, USUAL_LAGS)
         for node in self._nodes:
-            node.disk.plan, node.disk.room_bytes = None, inf
+            node.disk.heal()
             node.thaw()
             if not node.is_up:
                 node.start()

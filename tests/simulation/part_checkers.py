@@ -66,6 +66,7 @@ def watch_size(loop: Loop, node: SimNode, looks: int = 0) -> None:
     """From now on. Only the time counts in which the node can remove files."""
     used_bytes, max_bytes = node.disk.used_bytes, node.settings.cold.capacity_bytes
     is_able = node.is_running and not node.disk.is_sick and internals.uses_all_tiers(node)
+    is_able = is_able and internals.has_decided_on_disk(node)
     looks = looks + 1 if is_able and used_bytes > max_bytes else 0
     if looks > OVER_LOOKS:
         raise Violation(FITS, f"{node.name} has {used_bytes} bytes on a disk of {max_bytes}")

@@ -97,7 +97,7 @@ IN_A_TRANSFER = ("in_a_transfer", 40)
 BEFORE_A_CRASH = (
     *("nothing", "nothing", "stop", "start", "restart", "drain", "late", "wiped", "alone"),
     *("sick_memory", "sick_disk", "sick_disk", "full_disk", "cold_dies"),
-    *("slow_commits", "blind_scan", "slots_return"),
+    *("slow_commits", "doubtful_commits", "blind_scan", "slots_return"),
 )
 # Nodes and voters (0: all), with their weights.
 CRASHING = {
