@@ -56,11 +56,12 @@ CREATE TABLE entries (
 CREATE INDEX by_priority ON entries (priority);
 CREATE INDEX by_expiry ON entries (expires) WHERE expires < 9e999;
 CREATE TABLE blocks (number INTEGER PRIMARY KEY, block);
+CREATE TABLE removed (id INTEGER PRIMARY KEY, word, is_evicted);
 CREATE TABLE gaps (slot INTEGER PRIMARY KEY, began_in);
 CREATE TABLE parts (name PRIMARY KEY, part, cost, hits, worth, is_synced) WITHOUT ROWID;
 COMMIT;
 """
-_EMPTY_PAGES = 9  # the roots of those tables and indexes, the schema, and a pointer map
+_EMPTY_PAGES = 10  # the roots of those tables and indexes, the schema, and a pointer map
 _IN_SLOT = f"id BETWEEN :slot << {ROW_BITS} AND (:slot << {ROW_BITS}) + {ROW_MASK}"
 _IS_UNCHECKED = "checked_in < (SELECT began_in FROM gaps WHERE slot = :slot)"
 
@@ -148,15 +149,28 @@ class LedgerTables:
         self._rows_left, self._bytes_left = REMOVED_ROWS + len(puts), REMOVED_BYTES + new_bytes
         with self._connection:
             self._run("BEGIN")
+            if not commit.is_retry:
+                self._run("DELETE FROM removed WHERE true")  # writes nothing if it is empty
             self._change(commit)
-            swept = self._sweep(commit)
-            evicted = self._evict(commit.max_bytes - new_bytes)
+            self._sweep(commit)
+            self._evict(commit.max_bytes - new_bytes)
             self._add(puts, blocks, commit)
             self._record_parts(commit)
             self._advance(commit, puts)
         gaps = [slot for (slot,) in self._run("SELECT slot FROM gaps")]
         ((first,),) = self._run("SELECT min(expires) FROM entries WHERE expires < 9e999")
+        evicted, swept = self._removed(is_evicted=True), self._removed(is_evicted=False)
         return Committed(evicted, swept, gaps, inf if first is None else first, self.size_bytes)
+
+    def _removed(self, *, is_evicted: bool) -> Removed:
+        """The rows that the ledger has removed by itself since the last answer that arrived."""
+        # A row that is here again must stay in the shard's index:
+        # 1. A commit stores x, but takes too long. The next one evicts x, and stores it again.
+        # 2. If the shard forgot the row, a delete of x would leave it for the next process to find.
+        query = """
+            SELECT id, word FROM removed
+            WHERE is_evicted = ? AND NOT EXISTS (SELECT 1 FROM entries WHERE id = removed.id)"""
+        return self._run(query, (is_evicted,)).fetchall()
 
     def _change(self, commit: Commit) -> None:
         many, number, expiries = self._connection.executemany, commit.number, commit.expiries
@@ -197,39 +211,38 @@ class LedgerTables:
         if commit.header:
             self._run("UPDATE state SET header = ?, processes = ?", (commit.header, commit.process))
 
-    def _sweep(self, commit: Commit) -> Removed:
+    def _sweep(self, commit: Commit) -> None:
         """Remove rows that can never be read again."""
         expired = "WHERE expires < 9e999 AND expires <= :before"
-        swept, spared = self._remove(expired, before=commit.expired_before), set(commit.spared)
+        self._remove(expired, before=commit.expired_before)
+        spared = set(commit.spared)
         for (slot,) in self._run("SELECT slot FROM gaps").fetchall():
             if slot not in spared and self._may_remove:
-                swept += self._remove(f"WHERE {_IN_SLOT} AND {_IS_UNCHECKED}", slot=slot)
+                self._remove(f"WHERE {_IN_SLOT} AND {_IS_UNCHECKED}", slot=slot)
                 if self._may_remove:
                     self._run("DELETE FROM gaps WHERE slot = ?", (slot,))
-        return swept
 
-    def _evict(self, max_bytes: int) -> Removed:
-        evicted = []
+    def _evict(self, max_bytes: int) -> None:
         while (excess := self.size_bytes - max(0, max_bytes)) > 0:
-            if not (rows := self._remove("ORDER BY priority", excess)):
+            if not self._remove("ORDER BY priority", excess):
                 break
-            evicted += rows
-        return evicted
 
     @property
     def _may_remove(self) -> bool:
         return min(self._rows_left, self._bytes_left) > 0
 
-    def _remove(self, which: str, most: float = inf, **values: float) -> list[tuple[int, int]]:
-        """Remove the first of these rows, until they have ``most`` bytes or the commit is long."""
+    def _remove(self, which: str, most: float = inf, **values: float) -> bool:
+        """Remove the first of these rows, until the commit is long; False if none has gone. An
+        eviction also ends when they have ``most`` bytes."""
         removed = []
         with closing(self._run(f"SELECT id, word, bytes FROM entries {which}", values)) as rows:
             while most > 0 and self._may_remove and (row := rows.fetchone()):
-                removed.append(row[:2])
+                removed.append((*row[:2], most < inf))
                 most, self._bytes_left = most - row[2], self._bytes_left - row[2]
                 self._rows_left -= 1
-        self._delete([id for id, _ in removed])
-        return removed
+        self._delete([row[0] for row in removed])
+        self._connection.executemany("INSERT OR REPLACE INTO removed VALUES (?, ?, ?)", removed)
+        return bool(removed)
 
     def _delete(self, ids: Sequence[int]) -> None:
         many = self._connection.executemany

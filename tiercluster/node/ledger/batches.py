@@ -49,6 +49,7 @@ class Commit(NamedTuple):
         spared: Slots whose unchecked rows must stay.
         expired_before: Rows that expired by then may be removed.
         max_bytes: Rows are evicted to stay within this size.
+        is_retry: The last commit was not answered, so the result must name its removals, too.
     """
 
     number: int
@@ -63,6 +64,7 @@ class Commit(NamedTuple):
     spared: Sequence[int]
     expired_before: float
     max_bytes: int
+    is_retry: bool = False
 
 
 class Committed(NamedTuple):

@@ -361,6 +361,7 @@ class LedgerWriter:
             spared=[*self._store.packed.unchecked],
             expired_before=now - GRACE_S - table.index.shift_s,
             max_bytes=self._max_bytes(now),
+            is_retry=table.commit > self._durable + 1,
         )
         table.commit, table.last_sent, table.read = table.commit + 1, table.last_row, set()
         table.is_evicting = self._disk.ledger_bytes + table.pending_bytes > commit.max_bytes

@@ -40,6 +40,38 @@ def test_a_full_ledger_keeps_what_is_read_and_what_was_costly() -> None:
     assert [*map(node.get, ("read", "costly", 0, 145))] == [b"1", b"2", None, noise(145)]
 
 
+def lose_an_answer(node: Node) -> None:
+    """The next commit takes effect, but only after the shard has given it up."""
+    node.wait(0.3)
+    node.disk.do(node.hanging.pop())
+    node.resume()
+    node.wait(3.0)
+
+
+def test_the_shard_learns_what_a_commit_without_an_answer_has_evicted() -> None:
+    node = filled(100, cold=2 * MiB)
+    node.hangs = (ColdCommit,)
+    node.set("new", noise(100) + noise(101) + noise(102))
+    lose_an_answer(node)
+    count = node.count("persistent_entries")
+    node.start()
+    assert node.count("persistent_entries") == count
+
+
+def test_a_row_that_a_repeated_commit_evicts_and_stores_again_can_be_deleted() -> None:
+    node = Node(cold=2 * MiB)
+    for number in range(100):
+        node.set(number, noise(number), is_costly=True)
+        node.wait(0.1 * (number % 2))
+    node.wait(0.5)
+    node.hangs = (ColdCommit,)
+    node.set("new", noise(100) + noise(101) + noise(102))
+    lose_an_answer(node)
+    node.call(Delete((key("new"),)))
+    node.start()
+    assert node.get("new") is None
+
+
 def test_the_ledger_and_the_log_share_the_disk() -> None:
     node = filled(70, cold=2 * MiB)
     for number in range(70, 250):
