@@ -281,6 +281,8 @@ class LedgerTable:
             self.index.put(key, slot, id & ROW_MASK, expires)
             if self._write_expiry(id, expires):
                 self.dirty[key] = self.commit
+        elif id in self.expiries or (id and slot in self.gaps):  # hidden, but not yet on the disk
+            self.dirty[key] = self.commit
 
     def _write_expiry(self, id: int, expires: float) -> bool:
         """Return whether the disk may have the row."""

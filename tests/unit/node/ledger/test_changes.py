@@ -15,8 +15,10 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     Touch,
 )
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdCommit, ColdLoad
 from tiercluster.node.failures import FailureKind
+from tiercluster.node.ledger.table import address_of
 from tiercluster.tiermap import Tier
 
 from .world import Node, store
@@ -127,6 +129,17 @@ def test_an_entry_that_a_scan_for_a_delete_could_not_list_never_returns(unread: 
     if unread == "abandoned":
         node.core.engine.store.ledger.abandon()
     assert not node.call(Scan(K, 0, 10, to_delete=True)).fields.keys
+    assert after_crash(node) is None
+
+
+def test_a_touch_waits_for_the_removal_of_a_row_that_was_given_up() -> None:
+    node = Node()
+    node.set("k", b"5")
+    node.wait(0.5)
+    node.fail(Tier.COLD)
+    entries, slot = node.core.engine.store, slot_of(K)
+    entries.discard(slot, address_of(entries.ledger.find(K, slot)[0]))  # hot still has a copy
+    node.call(*CHANGES["touch"][0])
     assert after_crash(node) is None
 
 
