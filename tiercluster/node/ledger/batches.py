@@ -49,7 +49,7 @@ class Commit(NamedTuple):
         spared: Slots whose unchecked rows must stay.
         expired_before: Rows that expired by then may be removed.
         max_bytes: Rows are evicted to stay within this size.
-        answered: The last commit whose result has reached the shard.
+        is_retry: The last commit was not answered, so the result must name its removals, too.
     """
 
     number: int
@@ -64,7 +64,7 @@ class Commit(NamedTuple):
     spared: Sequence[int]
     expired_before: float
     max_bytes: int
-    answered: int = 0
+    is_retry: bool = False
 
 
 class Committed(NamedTuple):
