@@ -34,6 +34,7 @@ from tiercluster.node.cold_messages import (
     ColdCommand,
     ColdDied,
     ColdFailed,
+    ColdOpen,
     ColdOpened,
     ColdOpening,
 )
@@ -368,6 +369,8 @@ class ShardCore:
             case ToCold(command):
                 self.reports.count("cold_shed")
                 self.engine.cold_queue.not_sent(command, now)
+                if isinstance(command, ColdOpen) and command.token == OPEN_TOKEN:
+                    self.engine.startup.process_died(ColdDied("it could not be started"), now)
 
     def _handle_order(self, order: ShardOrder, now: float) -> None:
         match order:
