@@ -256,6 +256,11 @@ class ColdOpened:
 
 
 @dataclass(frozen=True, slots=True)
+class ColdStarted:
+    """The first message of a process: it has loaded its code, and not yet touched the disk."""
+
+
+@dataclass(frozen=True, slots=True)
 class ColdOpening:
     """Comes before the answer to a ColdOpen that has a ledger, or a marker of this size."""
 
@@ -306,6 +311,7 @@ ColdAnswer = (
     ColdDone
     | ColdWritten
     | ColdBlocks
+    | ColdStarted
     | ColdOpening
     | ColdOpened
     | ColdFailed

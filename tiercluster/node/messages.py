@@ -162,7 +162,7 @@ class DrainDone:
 
 @dataclass(frozen=True, slots=True)
 class ColdAwaited:
-    """The cold store is reading what a clean stop has left, and has time for that ``until``."""
+    """The cold process is starting, or opening its store, and has time for that ``until``."""
 
     until: float
 

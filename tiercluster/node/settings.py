@@ -17,6 +17,8 @@ from tiercluster.tiermap import (
 )
 
 MiB = 2**20
+COLD_TIMEOUT_S = 3.0  # how long a join waits for a cold store that has reported no marker
+COLD_DEADLINES = 12  # or this many times the cold store's deadline, if that is longer
 NOT_CONFIGURABLE = {"is_derived": True}  # `start --shards` or a local node fills it in
 
 
@@ -166,6 +168,11 @@ class NodeSettings:
     def key_name(self) -> str:
         """The node whose key this one uses: the shards of a machine share one."""
         return self.shard_of or self.id
+
+    @property
+    def cold_open_s(self) -> float:
+        """The time for the disk's first response, once the cold process runs."""
+        return max(COLD_TIMEOUT_S, COLD_DEADLINES * self.cold.deadline_s)
 
     @property
     def cold_directory(self) -> Path:

@@ -43,6 +43,7 @@ from tiercluster.node.cold_messages import (
     ColdPartCommand,
     ColdProbe,
     ColdRead,
+    ColdStarted,
     ColdStop,
     ColdTrim,
     ColdWrite,
@@ -93,6 +94,7 @@ class ColdWorker:
         """Run until ColdStop, or until the node is gone, in which case queued commands are dropped.
         After an unexpected error the last answer is ColdDied."""
         try:
+            self._send(ColdStarted())
             while self._turn():
                 pass
         except EOFError:

@@ -55,8 +55,6 @@ from .proposals import Proposal
 REJOIN_PAUSE_S = 1.0  # between two joins of one process
 FREE_LOSSES = 2  # a node may be lost this often within LATELY_S, and still rejoin at once
 LATELY_S = 300.0
-COLD_TIMEOUT_S = 3.0  # how long a join waits for a cold store that has reported no marker
-COLD_DEADLINES = 12  # or this many times the cold store's deadline, if that is longer
 READY_TIMEOUT_S = 2.0  # after joining, announce readiness by then even if the shard does not serve
 HAND_OVER_S = 60.0  # a handover times out if no other member completes a slot for this long
 LOG_EACH_S = 10.0  # between two log lines about a handover
@@ -100,7 +98,7 @@ class Lifecycle:
 
     Attributes:
         cold: The cold store's report from startup; None until it arrives.
-        awaits_cold_until: How long the join waits for a cold store that is reading its saved index.
+        awaits_cold_until: How long the join waits for a cold process that is starting or opening.
         stop_orders: The stop orders sent to the shard so far, kept in case one is lost.
         is_signalled: Whether this process itself was asked to stop, rather than through the map.
     """
@@ -116,6 +114,7 @@ class Lifecycle:
         self._counters = counters
         self.cold: ColdReady | None = None
         self.awaits_cold_until = now
+        self._has_given_up_cold = False
         self._started_at = self._behind_at = now
         self._turned_at: float | None = None  # the shard's last turn
         self._joined_at: float | None = None
@@ -270,7 +269,16 @@ class Lifecycle:
             actions += self._hold_down(state.events, now, wall)
             if now >= max(self._rejoin_at, self._held_down_until):
                 proposal = self._join_proposal(state.map)
+                actions += self._log_missing_disk(now)
         return [proposal] if proposal is not None else [], actions
+
+    def _log_missing_disk(self, now: float) -> list[Action]:
+        """Say once that the join no longer waits for the cold store."""
+        if self.cold is not None or self._has_given_up_cold:
+            return []
+        self._has_given_up_cold, after_s = True, round(now - self._started_at, 1)
+        because = "the disk did not open in time, so what it holds may be discarded"
+        return [log("error", "joins_without_disk", after_s=after_s, because=because)]
 
     def _hold_down(self, events: Iterable[Event], now: float, wall: float) -> list[Action]:
         """Delay the next join of a node that keeps failing (`hold_down_s`).
@@ -297,7 +305,7 @@ class Lifecycle:
         # closed, the cluster would resume without this disk.
         is_wanted = not self.is_stopping or (self._is_joining and self._stop_by is None)
         is_outside = self.stage is JoinStage.OUTSIDE and is_wanted
-        timeout_s = max(COLD_TIMEOUT_S, COLD_DEADLINES * self._settings.cold.deadline_s)
+        timeout_s = self._settings.cold_open_s
         if self._settings.id in self._map.awaited:
             timeout_s = max(timeout_s, self._settings.start_wait_s)
         # The timeout is measured by the shard's turns: a silent shard may be unpacking the index.

@@ -25,6 +25,7 @@ from tiercluster.node.cold_messages import (
     ColdFailed,
     ColdOpening,
     ColdRead,
+    ColdStarted,
     ColdWrite,
     ColdWritten,
 )
@@ -211,7 +212,7 @@ class ColdQueue:
                 self._tier_health.trip(COLD, failure, now)
             case ColdFailed(token, failure):
                 self._end(token, failure, now)
-            case ColdOpening():
+            case ColdStarted() | ColdOpening():
                 pass
             case _:
                 sent = self._in_flight.pop(answer.token, None)

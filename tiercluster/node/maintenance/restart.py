@@ -80,6 +80,7 @@ from .drain import Evacuation, HotEvacuation, WarmEvacuation
 
 SWEEP_A_TICK = 128  # slots swept for expired entries per tick
 STOP_STEP_BYTES = 4 * 2**20  # per tick
+PROCESS_START_S = 60.0  # time for the cold process to load its code
 OPEN_S = 60.0  # time for a store with a marker to check its files, on top of reading the marker
 REOPEN_S = 0.5  # between two attempts to open a store
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
@@ -399,6 +400,18 @@ class Startup:
         if now >= self._reopen_at:
             self.begin()
 
+    def await_process(self, now: float) -> None:
+        """Make the join wait while the cold process loads its code. On a busy host that takes many
+        seconds, which say nothing about the disk."""
+        self._reads_until = now + PROCESS_START_S
+        self._outbox.control(ColdAwaited(self._reads_until))
+
+    def process_started(self, timeout_s: float, now: float) -> None:
+        """From now on the disk has ``timeout_s`` to respond."""
+        if self.is_opening:
+            self._reads_until = 0.0
+            self._outbox.control(ColdAwaited(now + timeout_s))
+
     def marker_found(self, size_bytes: int, now: float) -> None:
         """Make the join wait while the store reads its saved index. The disk evidently works, and
         joining without it would lose its entries."""
@@ -412,9 +425,9 @@ class Startup:
         self._reads_until += seconds
 
     def is_reading(self, now: float) -> bool:
-        """Whether the cold store is still reading its saved index, within the time allowed. A
-        shutdown waits meanwhile, because closing the store without that index would lose the
-        entries."""
+        """Whether the cold process is still reading its code or the saved index, within the time
+        allowed. A shutdown waits meanwhile, because closing the store without that index would lose
+        the entries."""
         return self.is_opening and now < self._reads_until
 
     def process_died(self, died: ColdDied, now: float) -> None:

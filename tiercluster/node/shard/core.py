@@ -37,6 +37,7 @@ from tiercluster.node.cold_messages import (
     ColdOpen,
     ColdOpened,
     ColdOpening,
+    ColdStarted,
 )
 from tiercluster.node.effects import Effect, LinkPeers, Origin, ToClient, ToCold, ToControl, ToPeer
 from tiercluster.node.maintenance.restart import OPEN_TOKEN
@@ -319,6 +320,8 @@ class ShardCore:
         match event:
             case events.PeerReplied():
                 self._peer_replied(event.node, event.reply, now)
+            case ColdStarted():
+                self.engine.startup.process_started(self._settings.cold_open_s, now)
             case ColdOpening(size_bytes):
                 self.engine.startup.marker_found(size_bytes, now)
             case ColdOpened(token=token) | ColdFailed(token=token) if token == OPEN_TOKEN:
@@ -334,9 +337,11 @@ class ShardCore:
                 self._not_sent(effect, now)
             case events.Intercepted(identity, rid, kind, status, fields):
                 self._replies.send(Origin(identity, rid, kind), status, fields, b"", now)
-            case events.Started(boot_id):
+            case events.Started(boot_id, is_cold_starting):
                 self.engine.wall.boot_id = boot_id
                 self.engine.startup.begin()
+                if is_cold_starting:
+                    self.engine.startup.await_process(now)
             case _:
                 assert isinstance(event, ShardOrder)
                 self._handle_order(event, now)

@@ -15,9 +15,11 @@ from tiercluster.node.messages import ShardOrder
 
 @dataclass(slots=True)
 class Started:
-    """The process has started. ``boot_id``: see `WallClock`."""
+    """The process has started. ``boot_id``: see `WallClock`. ``is_cold_starting``: its cold
+    process has yet to send `ColdStarted`."""
 
     boot_id: str = ""
+    is_cold_starting: bool = False
 
 
 @dataclass(slots=True)

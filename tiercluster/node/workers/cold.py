@@ -37,6 +37,7 @@ from tiercluster.node.cold_messages import (
     ColdOpening,
     ColdPartCommand,
     ColdProbe,
+    ColdStarted,
     ColdStop,
 )
 from tiercluster.node.tiers.blocks import Buffer
@@ -110,7 +111,7 @@ class ColdProcess:
                         getattr(log, level)(event, **dict(fields))
                     case ColdDied(reason):
                         child.cause_of_death = reason  # reported together with the exit code
-                    case ColdOpening() as news:
+                    case ColdStarted() | ColdOpening() as news:
                         answers.append(news)
                     case answer:
                         child.count_answer(answer)

@@ -152,7 +152,7 @@ class ShardWorker:
         orders, links = self.orders.fileno(), self._peers.receivers.keys()
         router, monitor = self._clients.socket, self._clients.connections.monitor
         memory = MemoryWatch(core.engine.store, resident_bytes, return_holes, monotonic)
-        loop.start(boot_id())
+        loop.start(boot_id(), is_cold_starting=True)
         while not core.is_stopped:
             due = self._redis_due = redis.due if redis is not None else math.inf
             if direct.due < due:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import replace
 
-from tiercluster.node.control.actions import Finish
+from tiercluster.node.control.actions import Finish, Log
 from tiercluster.node.control.lifecycle import Lifecycle
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import ON_ETCD, MapState, Member, NodeState, TierMap
@@ -86,3 +86,10 @@ def test_a_node_that_is_restored_while_it_stops_still_says_that_it_was_removed()
     assert process.is_stopped_by(7, NodeState.LEFT, is_caught_up=True)
     assert process.is_stopped_by(8, NodeState.DOWN, is_caught_up=True)
     assert "n4 was permanently removed" in process.finish().refusal
+
+
+def test_a_join_without_the_disk_is_logged_once() -> None:
+    lifecycle = Lifecycle(SETTINGS, "t", Counter(), 0.0)
+    turns = [lifecycle.proposals(MapState(), True, now, 0)[1] for now in (1.0, 4.0, 5.0)]
+    logged = [[one.event for one in turn if isinstance(one, Log)] for turn in turns]
+    assert logged == [[], ["joins_without_disk"], []]

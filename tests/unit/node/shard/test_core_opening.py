@@ -5,7 +5,11 @@ from __future__ import annotations
 from unittest.mock import patch
 
 from tests.unit.node.replicas_world import World
-from tiercluster.node.shard.events import Started
+from tiercluster.node.cold_messages import ColdOpening, ColdStarted
+from tiercluster.node.maintenance.restart import OPEN_S, PROCESS_START_S
+from tiercluster.node.messages import ColdAwaited
+from tiercluster.node.settings import COLD_TIMEOUT_S
+from tiercluster.node.shard.events import Event, Started
 
 
 def test_the_opening_of_the_store_ends_if_no_process_can_be_started() -> None:
@@ -14,3 +18,18 @@ def test_the_opening_of_the_store_ends_if_no_process_can_be_started() -> None:
     with patch.object(world, "tell_cold", return_value=False):
         world.step(Started())
     assert not world.core.engine.startup.is_undecided
+
+
+def test_the_time_of_the_disk_begins_when_its_process_has_started() -> None:
+    def awaited_after(event: Event) -> list[float]:
+        with patch.object(world, "tell_control") as tell:
+            world.step(event)
+        reports = [call.args[0] for call in tell.call_args_list]
+        return [round(one.until - world.now) for one in reports if isinstance(one, ColdAwaited)]
+
+    world = World()
+    assert awaited_after(Started(is_cold_starting=True)) == [PROCESS_START_S]
+    world.now += 20
+    assert world.core.engine.startup.is_reading(world.now)
+    assert awaited_after(ColdStarted()) == [COLD_TIMEOUT_S]
+    assert awaited_after(ColdOpening(0)) == [OPEN_S]

@@ -28,6 +28,7 @@ from tiercluster.node.cold_messages import (
     ColdOpening,
     ColdProbe,
     ColdRead,
+    ColdStarted,
     ColdTrim,
     ColdWrite,
     ColdWritten,
@@ -125,6 +126,7 @@ def test_a_marked_close_is_found_by_the_next_open_and_by_the_next_process(shard:
     assert isinstance(shard.ask(ColdClose(3, ("n1#1", 4), b"index" * 10_000)), ColdDone)
     shard.cold.close(WAIT_TIMEOUT_S)
     shard.tell(ColdOpen(4, wipe=False))
+    assert shard.next() == ColdStarted()
     opening, opened = shard.next(), shard.next()
     assert isinstance(opening, ColdOpening)
     assert opening.size_bytes > 50_000
@@ -275,6 +277,7 @@ def test_signals_do_not_end_a_process_that_is_still_starting(tmp_path: Path) -> 
     shard.tell(ColdOpen(1, wipe=False))
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         kill(shard, number)
+    assert shard.next() == ColdStarted()
     assert isinstance(shard.next(), ColdOpened)
     shard.cold.close(WAIT_TIMEOUT_S)
 
