@@ -37,6 +37,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.operations import KeyIndices, MapOp, NodeOp, check
 from tiercluster.cluster.session.steps import ChannelWork, FileWork, Just, Pause, Procedure
 from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import process
 from tiercluster.errors import DeadlineExceeded, TierclusterError, Unavailable
 from tiercluster.tiermap import TierMap
 
@@ -50,6 +51,8 @@ if TYPE_CHECKING:
     from tiercluster.cluster.local_directory import LocalDirectory
 
 MAX_CHANNELS = 4  # of one call, at a time
+MAX_UPLOADS = 4  # of one client, at a time
+PLACE_PAUSE_S, MAX_PLACE_PAUSE_S = 0.002, 0.25  # of a waiting upload: for each one ahead, in all
 # A silent member is given this share of the timeout, so that time is left for another.
 PATIENCE_SHARE, MAX_PATIENCE_S = 3, 2.0
 MIN_PAUSE_S, MAX_PAUSE_S = 0.001, 0.05  # after a round without progress
@@ -73,6 +76,32 @@ class DiskSizes:
         return last[1]
 
 
+class UploadQueue:
+    """Lets a client's uploads take turns. All at once, they would slow each other down until most
+    timed out. Threads and event loops may share it: each change is one atomic call."""
+
+    def __init__(self) -> None:
+        self._lines: dict[tuple[int, int], list[object]] = {}  # by process
+        self._progress_at = 0.0
+
+    def note_progress(self) -> None:
+        self._progress_at = monotonic()
+
+    def in_turn(self, upload: Procedure[int], timeout: float) -> Procedure[int]:
+        """Run the upload when its turn has come, or when the others have stopped making progress.
+        Otherwise an outage would make the last one wait for the timeouts of all before it."""
+        line, since = self._lines.setdefault(process(), []), monotonic()
+        try:
+            line.append(upload)
+            while (ahead := line.index(upload) + 1 - MAX_UPLOADS) > 0:
+                if monotonic() > max(since, self._progress_at) + timeout + SLICE_S:
+                    break
+                yield Pause(min(ahead * PLACE_PAUSE_S, MAX_PLACE_PAUSE_S))
+            return (yield from upload)
+        finally:
+            line.remove(upload)
+
+
 @dataclass(frozen=True, slots=True)
 class Access:
     """How a client reaches parts. ``local``: the directory of its node, if that is a local one."""
@@ -81,6 +110,7 @@ class Access:
     local: LocalDirectory | None = None
     detours: Detours = field(default_factory=Detours)
     disk_sizes: DiskSizes = field(default_factory=DiskSizes)
+    uploads: UploadQueue = field(default_factory=UploadQueue)
 
 
 class PartOp(NodeOp):

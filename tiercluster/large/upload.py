@@ -77,6 +77,11 @@ class NotKept(Unavailable):
 
 def store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
     """Send the value, and return what ``commit`` does. Raises as the methods of `Upload`."""
+    storing = _store(access, encoded_key, value, commit)
+    return storing if access.local else access.uploads.in_turn(storing, access.timeout)
+
+
+def _store(access: Access, encoded_key: bytes, value: Large, commit: Commit) -> Procedure[int]:
     upload = Upload(access, encoded_key, value.metadata)
     try:
         yield from upload.send(value.buffers, is_all=True)
@@ -273,11 +278,15 @@ class Upload:
             for node in self._lacking(outgoing)[: MAX_CHANNELS - len(jobs)]:
                 if job := (yield from self._step(node, outgoing)):
                     jobs.append((job, outgoing))
-        yield from self._transfer.run([job for job, _ in jobs], self.renew_if_due)
+        yield from self._transfer.run([job for job, _ in jobs], self._while_sending)
         for job, outgoing in jobs:
             self._note_moved(job.node, outgoing, job.moved_bytes)
             if job.error is None:
                 outgoing.written[job.node] = outgoing.part.size_bytes
+
+    def _while_sending(self) -> Procedure[None]:
+        self._access.uploads.note_progress()  # an idle channel times out
+        return self.renew_if_due()
 
     def _step(self, node: str, outgoing: _Outgoing) -> Procedure[Job | None]:
         """Get the job that sends the part to this member, or else move its next bytes. The first
@@ -311,7 +320,7 @@ class Upload:
             check(outgoing.part.has_range(0, written), "bytes written")
             is_first = node not in outgoing.written and not self._transfer.has_failed(node)
             if is_first or written > outgoing.written.get(node, 0):
-                self._transfer.note_progress()
+                self._note_progress()
             outgoing.written[node] = written
         elif state == PartState.ABSENT:  # its reservation has ended
             outgoing.written.pop(node, None)
@@ -327,7 +336,11 @@ class Upload:
     def _note_moved(self, node: str, outgoing: _Outgoing, moved_bytes: int) -> None:
         if moved_bytes > outgoing.farthest[node]:
             outgoing.farthest[node] = moved_bytes
-            self._transfer.note_progress()
+            self._note_progress()
+
+    def _note_progress(self) -> None:
+        self._transfer.note_progress()
+        self._access.uploads.note_progress()
 
 
 class _Disks:

@@ -25,11 +25,11 @@ from tiercluster.cluster.protocol.messages import (
     Via,
 )
 from tiercluster.cluster.session.operations import GetOp, Operation
-from tiercluster.cluster.session.steps import with_deadline
+from tiercluster.cluster.session.steps import Pause, with_deadline
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable, ValueTooLarge
 from tiercluster.large.parts import Manifest, Part, read_part
 from tiercluster.large.tickets import MAX_DETOURS, Detours
-from tiercluster.large.transfer import MAX_QUEUED_S
+from tiercluster.large.transfer import MAX_QUEUED_S, MAX_UPLOADS, SLICE_S
 from tiercluster.node.cold_messages import MAX_TRANSFERS
 from tiercluster.node.entries import store
 from tiercluster.node.failures import FailureKind
@@ -555,3 +555,17 @@ def test_a_manifest_that_lies_costs_little_and_spoils_no_other_value(three: Node
     with pytest.raises(SerializationError):
         three.run(three.api.get_many(["cut", "huge", "good"], found))
     assert found == {"good": value(1)}
+
+
+# --- many uploads of one client -------------------------------------------------------------------
+
+
+def test_uploads_beyond_the_limit_wait_in_order_while_others_make_progress(three: Nodes) -> None:
+    sets = [three.api.set("k", value(1), None, (), None) for _ in range(MAX_UPLOADS + 2)]
+    assert [isinstance(next(one), Pause) for one in sets] == [False] * MAX_UPLOADS + [True] * 2
+    began = three.now
+    assert three.set("k", value(2))  # those ahead of it are stuck
+    assert three.now - began == pytest.approx(three.api.access.timeout + SLICE_S, abs=0.2)
+    sets[0].close()
+    assert isinstance(next(sets[-1]), Pause)
+    assert isinstance(next(sets[-2]), Operation)
