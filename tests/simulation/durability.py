@@ -74,6 +74,7 @@ class Durability:
         self._slots = {number: _Slot() for number in slots}
         # By slot, and by its `durable_until` then: when it may last have lost the later values.
         self._losses = defaultdict[int, dict[float, float]](dict)
+        self._kept_until: dict[int, float] = {}  # the latest of those keys
         self._nodes = defaultdict[str, _Node](_Node)
         self._crashed: set[str] = set()  # the nodes whose last process has left no marker
         self._last_processes: set[str] = set()  # from a crash of all until the cluster resumes
@@ -105,7 +106,13 @@ class Durability:
 
     def may_lose(self, number: int) -> None:
         """The slot may lose all that is not durable."""
-        self._losses[number][self.durable_until(number)] = self._loop.now
+        self._kept_until[number] = until = self.durable_until(number)
+        self._losses[number][until] = self._loop.now
+
+    def depends_on_ledger(self, number: int) -> None:
+        """The slot's holders are back, but not complete. A ledger may be given up only now."""
+        if self.durable_until(number) < self._kept_until.get(number, -INF):
+            self.may_lose(number)
 
     def lose_disk(self, name: str) -> None:
         self._nodes[name].unwell_at = self._loop.now

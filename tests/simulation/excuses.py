@@ -349,8 +349,8 @@ class Excuses:
         """Only while a holder is out: what is written afterwards is on all that there are."""
         if not names or not out.isdisjoint(names):
             self._lose(slot)
-        elif self._plan.has_persistence:  # a ledger may be given up only when its node is back
-            self._durability.may_lose(slot.number)
+        elif self._plan.has_persistence:
+            self._durability.depends_on_ledger(slot.number)
 
     def _ask(self, nodes: list[SimNode]) -> set[str]:
         """Read the nodes' counters, and return those that say that they are complete. A process
