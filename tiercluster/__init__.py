@@ -15,6 +15,7 @@ if TYPE_CHECKING:
     from tiercluster.client.functions import AsyncCachedFunction, CachedFunction
     from tiercluster.client.local.async_client import async_local
     from tiercluster.client.local.client import local
+    from tiercluster.memoize.reports import CachedResult, Explanation, FunctionStats
     from tiercluster.memoize.switches import cached_off, cached_refresh
     from tiercluster.tiermap import Event
     from tiercluster.values.serialization import DEFAULT, Serializer
@@ -31,8 +32,11 @@ __all__ = [
     "AsyncLock",
     "AsyncPipeline",
     "CachedFunction",
+    "CachedResult",
     "Client",
     "Event",
+    "Explanation",
+    "FunctionStats",
     "Item",
     "Lock",
     "Pipeline",
@@ -58,9 +62,12 @@ _HOMES = {
     "AsyncLock": "client.async_client",
     "AsyncPipeline": "client.async_client",
     "CachedFunction": "client.functions",
+    "CachedResult": "memoize.reports",
     "Client": "client.client",
     "DEFAULT": "values.serialization",
     "Event": "tiermap",
+    "Explanation": "memoize.reports",
+    "FunctionStats": "memoize.reports",
     "Item": "calls.results",
     "Lock": "client.client",
     "Pipeline": "client.client",

@@ -259,6 +259,9 @@ class _Alone(MemberReports):
     def collect(self, tier_map: TierMap) -> dict[str, dict[str, Any]]:
         return {}
 
+    def functions(self, tier_map: TierMap) -> None:
+        return None
+
 
 _HTTP = make_handler(seeds.view, StatusPage(seeds.view, _Alone("n1", None)), Counter())
 _STATUS = (200, 400, 404, 408, 414, 431, 501, 505)  # of a node that is ready

@@ -149,12 +149,16 @@ def test_the_keys_of_entries_are_listed_only_for_the_operator_and_never_over_htt
     with cluster.client(keys=web, namespace="logins") as client:
         client.set("4f9a-session", "alice")
         client.get("4f9a-session")
+        client.cached(len)("4f9a-session")
     assert "4f9a-session" in cluster.cli("keys", "--big").out
     assert cluster.cli("keys", "--hot", "--credentials", str(web)).code == 6
     assert "logins" in cluster.cli("namespaces", "--credentials", str(web)).out
     wait_until(lambda: 'bytes{name="logins"}' in fetch("metrics"), "the namespace is shown")
     assert "logins" in fetch("usage.json")
-    assert "4f9a-session" not in "".join(map(fetch, ("metrics", "usage.json", "cluster.json")))
+    wait_until(lambda: "builtins.len" in fetch("functions.json"), "the catalog is read")
+    assert "4f9a-session" not in "".join(
+        map(fetch, ("metrics", "usage.json", "cluster.json", "functions.json"))
+    )
 
 
 def test_the_search_for_secrets_finds_each_form_of_a_secret(keys: Path) -> None:

@@ -140,8 +140,10 @@ class Api:
     def with_serializer(self, serializer: str | Serializer) -> Api:
         """The same calls for other values. They bypass the near cache, which decodes by itself."""
         other = copy(self)
-        other.values, other.near = self.values.with_serializer(serializer), None
-        other.values.max_entry_bytes = self.values.max_entry_bytes
+        other.values = self.values.with_serializer(serializer).with_limit(
+            self.values.max_entry_bytes
+        )
+        other.near = None
         return other
 
     def ttl_of(self, ttl: TTL | Default) -> float | None:

@@ -6,7 +6,7 @@ import math
 import re
 from contextlib import suppress
 from copy import copy
-from itertools import filterfalse
+from itertools import compress, filterfalse
 
 from tiercluster.cluster.protocol.messages import MAX_SCAN_PAGE
 from tiercluster.cluster.protocol.routing import POSITION_BITS, SLOTS, Router, slot_of, slots_with
@@ -135,17 +135,15 @@ def delete_prefix(api: Api, prefix: Key) -> Procedure[int]:
 
 def _delete_prefix(api: Api, encoded_key: bytes) -> Procedure[int]:
     try:
-        done = yield from _clear_at_owners(encoded_key)
+        done = yield from clear_at_owners(encoded_key)
     except TierclusterError as error:
-        sweep = Sweep(
-            lambda key: key.startswith(encoded_key), lambda: _clear_at_owners(encoded_key)
-        )
+        sweep = Sweep(lambda key: key.startswith(encoded_key), lambda: clear_at_owners(encoded_key))
         api.unconfirmed.add_pending_sweep(error, (encoded_key, None), sweep)
         raise
     return (yield from _count_deleted(done, encoded_key))
 
 
-def _clear_at_owners(encoded_key: bytes) -> Procedure[list[DeletePrefixOp]]:
+def clear_at_owners(encoded_key: bytes) -> Procedure[list[DeletePrefixOp]]:
     router = yield from fetch_map()
     done: list[DeletePrefixOp] = []
     left = _owners(router)
@@ -223,17 +221,18 @@ def delete_matching(api: Api, prefix: Key, pattern: re.Pattern[str]) -> Procedur
         raise
 
 
-def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[int]:
+def delete_group(api: Api, group: str, kept: Key = "") -> Procedure[list[str]]:
     """Delete the keys with a prefix that ends with their ``{tag}``, apart from ``kept``. Only their
-    slot is scanned. This is no prefix delete, of which a node allows only a few at a time."""
+    slot is scanned. This is no prefix delete, of which a node allows only a few at a time.
+    Returns the keys that were deleted."""
     start = api.space.starting_with(group)
 
-    def delete(spared: bytes = b"") -> Procedure[int]:
-        deleted, scan = 0, KeyScan(api, group, None, None)
+    def delete(spared: bytes = b"") -> Procedure[list[str]]:
+        deleted, scan = list[str](), KeyScan(api, group, None, None)
         while not scan.is_done:
             if found := {*(yield from scan.encoded_keys(to_delete=True))} - {spared}:
                 yield (operation := DeleteOp(tuple(found)))
-                deleted += sum(operation.found)
+                deleted += map(api.space.text, compress(operation.keys, operation.found))
         return deleted
 
     try:

@@ -71,6 +71,7 @@ COMMANDS: dict[str, LazyCommand] = {
             "admin.usage:namespaces",
             "Show entries, bytes, hits and misses per namespace.",
         ),
+        ("functions", "admin.functions:functions", "List cached functions and the time they save."),
         ("keys", "admin.usage:keys", "List the hottest or the largest keys."),
         ("tier", "admin.tier:tier", "List, drain, restore, probe and explain tiers."),
         ("node", "admin.node:node", "List, drain, restore and remove nodes."),

@@ -44,10 +44,12 @@ from tiercluster.cluster.session.steps import (
     run_async,
 )
 from tiercluster.errors import TierclusterError
+from tiercluster.memoize import catalog
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
 from tiercluster.memoize.fingerprints import HashBy
 from tiercluster.memoize.function_keys import KeyMaker, Version
 from tiercluster.memoize.outside import Dependency
+from tiercluster.memoize.reports import FunctionStats
 from tiercluster.memoize.single_flight import get_or_set
 from tiercluster.tiermap import Event
 from tiercluster.values.keys import Key
@@ -290,7 +292,7 @@ class AsyncClient(Handle[Loops]):
 
     async def clear(self) -> int:
         """Delete all keys of this client's namespace. See `Client.clear`."""
-        return await self.delete_prefix("")
+        return await self._run_or_miss(catalog.clear_namespace(self._api), 0)
 
     # --- locks and cached functions -------------------------------------------------------------
 
@@ -313,6 +315,7 @@ class AsyncClient(Handle[Loops]):
         untracked: Sequence[str] = (),
         version: Version = None,
         serializer: str | Serializer | None = None,
+        previews: bool = True,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -335,6 +338,7 @@ class AsyncClient(Handle[Loops]):
         untracked: Sequence[str] = (),
         version: Version = None,
         serializer: str | Serializer | None = None,
+        previews: bool = True,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -364,12 +368,19 @@ class AsyncClient(Handle[Loops]):
             depends_on,
             untracked,
             serializer,
+            previews,
         )
 
         def decorate(function: Callable[P, Awaitable[T]]) -> AsyncCachedFunction[P, T]:
             return AsyncCachedFunction(self, function, caching)
 
         return decorate if bare is None else decorate(bare)
+
+    async def functions(self) -> list[FunctionStats]:
+        """List the cached functions of this namespace with their size, hits and time saved.
+
+        The largest comes first, and the list prints as a table."""
+        return await self._run(self._functions())
 
     def pipeline(self) -> AsyncPipeline:
         """Return a pipeline, which queues calls and sends them together."""

@@ -1,10 +1,11 @@
-"""A client's background threads: for its locks, its unconfirmed invalidations, and its events."""
+"""A client's background threads: for its locks, unconfirmed invalidations, hits and events."""
 
 from __future__ import annotations
 
 import atexit
 import logging
 import math
+import os
 import threading
 import time
 import weakref
@@ -30,6 +31,7 @@ from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import OnDemand
 from tiercluster.errors import TierclusterError, Unavailable
+from tiercluster.memoize.hits import Hits
 from tiercluster.tiermap import Event
 
 AGAIN_S = 0.2  # between two rounds of invalidations
@@ -37,11 +39,14 @@ MIN_TIMEOUT_S = 1.0  # for a thousand deletes, however short the client's timeou
 LAST_S = 2.0  # of retries after the client was closed or dropped, or the program has ended
 POLL_S = 0.01  # between checks whether they are over
 YIELD_S = 0.001  # long enough for another thread to take the interpreter
+REPORT_S = 2.0  # between two reports of hits
+LAST_REPORT_S = 1.0  # for the report when a client is closed, or the program ends
 EVENTS_POLL_S = 0.25  # between checks whether to stop following events
 EVENTS_AGAIN_S = 1.0  # pause after a failure to fetch them
 
 _log = logging.getLogger("tiercluster")
 _with_pending: weakref.WeakSet[DeleteRetrier] = weakref.WeakSet()
+_with_hits: weakref.WeakSet[HitReporter] = weakref.WeakSet()
 
 
 class Connection(Protocol):
@@ -157,7 +162,7 @@ def _carry_out(pool: Pool, step: Step) -> None:
     try:
         pool.call(step, ROUND_S + MAX_SLACK_S)  # each step has its own deadline
     except (OSError, zmq.ZMQError) as error:  # also: out of file descriptors
-        _log.info("renewing or releasing locks: %s", error)
+        _log.info("a request in the background: %s", error)
         raise Unavailable(str(error)) from error
 
 
@@ -234,6 +239,80 @@ def _close_all() -> None:
         one.stop_soon()
     for one in with_pending:
         run(one.close(), lambda _: time.sleep(POLL_S))
+
+
+class HitReporter(Hits):
+    """The thread that adds a client's hits to the catalog, so that no hit waits for that. It and
+    its connections exist only while cached functions are being hit."""
+
+    def __init__(self, background: Background) -> None:
+        super().__init__()
+        self._background = background
+        self._thread = OnDemand("tiercluster-hits")
+        self._alarms = SimpleQueue[None]()
+        self._is_closed = self._is_reporting = False
+
+    def report_soon(self) -> None:
+        _with_hits.add(self)
+        self._background.learn()
+        with suppress(RuntimeError):  # no thread can be started; they are reported at the end
+            self._thread.start(lambda: bool(self.pending), self._run)
+
+    def report_all(self, timeout_s: float) -> Procedure[None]:
+        """`report`, and wait for the hits that the thread is reporting."""
+        until = monotonic() + timeout_s
+        yield from self.report(timeout_s)
+        while self._is_reporting and not self._thread.is_here and monotonic() < until:
+            yield Pause(POLL_S)
+
+    def stop_soon(self) -> None:
+        """Let the thread end after a last report. Does not wait, so a finalizer may call it."""
+        self._is_closed = True
+        self._alarms.put(None)
+
+    def close(self) -> None:
+        self.stop_soon()
+        self._thread.join(LAST_REPORT_S)
+
+    def report_at_exit(self) -> None:
+        if self.pending:
+            with self._background.pool() as pool:
+                run(self.report(LAST_REPORT_S), partial(_carry_out, pool))
+        if self._is_reporting:
+            self.close()
+
+    def forget(self) -> None:
+        """In the child of a fork: the parent reports these hits."""
+        self.pending.clear()
+        self._alarms, self._is_reporting = SimpleQueue(), False
+
+    def _run(self) -> None:
+        if not self._rest():
+            return
+        with self._background.pool() as pool:
+            while self.pending:
+                self._is_reporting = True
+                run(self.report(ROUND_S), partial(_carry_out, pool))
+                self._is_reporting = False
+                self._rest()
+
+    def _rest(self) -> bool:
+        """Wait for the next report; True if there is anything to report."""
+        with suppress(Empty):
+            self._alarms.get(timeout=0 if self._is_closed else REPORT_S)
+        return bool(self.pending)
+
+
+def _for_all_with_hits(action: Callable[[HitReporter], None]) -> None:
+    for one in list(_with_hits):
+        action(one)
+
+
+os.register_at_fork(after_in_child=partial(_for_all_with_hits, HitReporter.forget))
+# Unlike `atexit`, this runs before a local node is left, and in the workers of `multiprocessing`.
+with suppress(RuntimeError):  # the program is ending already
+    _at_exit = getattr(threading, "_register_atexit", atexit.register)
+    _at_exit(_for_all_with_hits, HitReporter.report_at_exit)
 
 
 class EventWatcher:

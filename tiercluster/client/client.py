@@ -25,10 +25,12 @@ from tiercluster.cluster.session.operations import GetOp, Operation
 from tiercluster.cluster.session.session import Pool
 from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.errors import TierclusterError
+from tiercluster.memoize import catalog
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
 from tiercluster.memoize.fingerprints import HashBy
 from tiercluster.memoize.function_keys import KeyMaker, Version
 from tiercluster.memoize.outside import Dependency
+from tiercluster.memoize.reports import FunctionStats
 from tiercluster.memoize.single_flight import get_or_set
 from tiercluster.tiermap import Event
 from tiercluster.values.keys import Key
@@ -550,7 +552,7 @@ class Client(Handle[Pool]):
         Returns:
             The number of keys deleted, as for `delete_prefix`.
         """
-        return self.delete_prefix("")
+        return self._run_or_miss(catalog.clear_namespace(self._api), 0)
 
     # --- locks and cached functions -------------------------------------------------------------
 
@@ -584,6 +586,7 @@ class Client(Handle[Pool]):
         untracked: Sequence[str] = (),
         version: Version = None,
         serializer: str | Serializer | None = None,
+        previews: bool = True,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -606,6 +609,7 @@ class Client(Handle[Pool]):
         untracked: Sequence[str] = (),
         version: Version = None,
         serializer: str | Serializer | None = None,
+        previews: bool = True,
         cache_none: bool = True,
         unless: Callable[[Any], bool] | None = None,
         tags: Sequence[str] = (),
@@ -638,6 +642,8 @@ class Client(Handle[Pool]):
             version: Part of every key. Change it when something that the key cannot see changes
                 the results.
             serializer: Replaces the client's serializer for this function's results.
+            previews: Whether to store a short form of each call's arguments, for
+                `CachedFunction.results`. Ignored arguments are never stored.
             cache_none: Whether to cache a result of None.
             unless: A function of the result. If it returns true, the result is not cached.
             tags: Tag templates, such as ``"user:{id}"``. Pass the formatted tag to
@@ -675,12 +681,19 @@ class Client(Handle[Pool]):
             depends_on,
             untracked,
             serializer,
+            previews,
         )
 
         def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
             return CachedFunction(self, function, caching)
 
         return decorate if bare is None else decorate(bare)
+
+    def functions(self) -> list[FunctionStats]:
+        """List the cached functions of this namespace with their size, hits and time saved.
+
+        The largest comes first, and the list prints as a table."""
+        return self._run(self._functions())
 
     def mapping(self, ttl: TTL | Default = None) -> MutableMapping[str, Any]:
         """Return a dict-like view of the namespace.

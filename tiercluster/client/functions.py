@@ -21,10 +21,11 @@ from tiercluster.memoize.origins import (
     label_script_classes,
 )
 from tiercluster.memoize.reach import Tracked, Tracking
+from tiercluster.memoize.reports import CachedResult, Explanation
 from tiercluster.values.classes import SCRIPT, module_of
 from tiercluster.values.keys import Key
 
-from .setup import Handle, api_of, runner_of
+from .setup import Handle, api_of, hits_of, runner_of
 
 T = TypeVar("T")
 P = ParamSpec("P")
@@ -54,7 +55,8 @@ class _Cached(Tracked):
         adopt_package(function)
         _support_autoreload()
         caching = replace(caching, home=caching.home or home_of(function))
-        self._run, self._calls = runner_of(client), CachedCalls(api_of(client), function, caching)
+        self._run = runner_of(client)
+        self._calls = CachedCalls(api_of(client), function, caching, hits_of(client))
         self._bound_args: tuple[Any, ...] = ()
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__
@@ -188,6 +190,25 @@ class CachedFunction(_Cached, Generic[P, T]):
         Cluster failures are raised even with ``on_error="miss"``."""
         self._run(self._calls.clear())
 
+    def prune(self) -> int:
+        """Delete the results of earlier code: all that were computed with other code, globals or
+        closure variables than the function has now. Results with a custom ``key`` stay.
+
+        Returns:
+            The number of results deleted.
+        """
+        return int(self._run(self._calls.prune()))
+
+    def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
+        """Tell whether this call would hit, and why not, without running the function."""
+        told: Explanation = self._run(self._calls.explain(self._bound_args + args, kwargs))
+        return told
+
+    def results(self) -> list[CachedResult]:
+        """List the stored results, newest first. The list prints as a table."""
+        found: list[CachedResult] = self._run(self._calls.results())
+        return found
+
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""
         return self._calls.key_for(self._bound_args + args, kwargs)
@@ -237,6 +258,25 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
         Cluster failures are raised even with ``on_error="miss"``."""
         await self._run(self._calls.clear())
+
+    async def prune(self) -> int:
+        """Delete the results of earlier code: all that were computed with other code, globals or
+        closure variables than the function has now. Results with a custom ``key`` stay.
+
+        Returns:
+            The number of results deleted.
+        """
+        return int(await self._run(self._calls.prune()))
+
+    async def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
+        """Tell whether this call would hit, and why not, without running the function."""
+        told: Explanation = await self._run(self._calls.explain(self._bound_args + args, kwargs))
+        return told
+
+    async def results(self) -> list[CachedResult]:
+        """List the stored results, newest first. The list prints as a table."""
+        found: list[CachedResult] = await self._run(self._calls.results())
+        return found
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""

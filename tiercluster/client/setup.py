@@ -29,11 +29,20 @@ from tiercluster.cluster.options import (
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.common.credentials import one_directory
 from tiercluster.large.transfer import Access
+from tiercluster.memoize import catalog
 from tiercluster.memoize.fingerprints import StandsFor
+from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table
 from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer
 
-from .background import Background, Connection, DeleteRetrier, LockKeeper
+from .background import (
+    LAST_REPORT_S,
+    Background,
+    Connection,
+    DeleteRetrier,
+    HitReporter,
+    LockKeeper,
+)
 
 C = TypeVar("C", bound=Connection)
 H = TypeVar("H", bound="Handle[Any]")
@@ -86,8 +95,9 @@ class Handle(StandsFor, Generic[C]):
         self._retrier = DeleteRetrier(options, self._background, near)
         swallowed = Swallowed(self._retrier)
         self._keeper = LockKeeper(self._background, swallowed)
-        for stop in (self._keeper.stop_soon, self._retrier.stop_soon):  # if it is never closed
-            weakref.finalize(self._connection, stop).atexit = False
+        self._hits = HitReporter(self._background)
+        for thread in (self._keeper, self._retrier, self._hits):  # if it is never closed
+            weakref.finalize(self._connection, thread.stop_soon).atexit = False
         self._access = self._access_to_parts(options)
         self._setup(options, swallowed, options.namespace, near)
         self._owns_connection = True
@@ -192,7 +202,7 @@ class Handle(StandsFor, Generic[C]):
         """
         other = object.__new__(type(self))
         other._background, other._keeper = self._background, self._keeper
-        other._access = self._access
+        other._access, other._hits = self._access, self._hits
         other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
         other._connection, other._retrier = self._connection, self._retrier
         return other
@@ -201,12 +211,22 @@ class Handle(StandsFor, Generic[C]):
         raise NotImplementedError
 
     def _close(self) -> Procedure[None]:
-        if self._owns_connection:
+        if not self._owns_connection:
+            return
+        try:
+            yield from self._hits.report_all(min(self._options.timeout, LAST_REPORT_S))
+        finally:
+            self._hits.close()
             self._keeper.close()
             if self._near is not None:
                 self._near.close()
             self._connection.close()
-            yield from self._retrier.close()
+        yield from self._retrier.close()
+
+    def _functions(self) -> Procedure[list[FunctionStats]]:
+        yield from self._hits.report_all(self._options.timeout)
+        found, _ = yield from catalog.functions(self._api)
+        return Table(FUNCTION_HEADINGS, (one.stats for one in found))
 
     def _stats(self) -> Stats:
         sessions = self._connection.sessions()
@@ -244,6 +264,10 @@ class Handle(StandsFor, Generic[C]):
 
 def api_of(client: Handle[Any]) -> Api:
     return client._api
+
+
+def hits_of(client: Handle[Any]) -> HitReporter:
+    return client._hits
 
 
 def runner_of(client: Handle[Any]) -> Callable[[Procedure[Any]], Any]:

@@ -11,9 +11,11 @@ With ``lock``, a miss first goes through `single_flight`, so that only one calle
 from __future__ import annotations
 
 import inspect
+import logging
 import math
 import os
 import random
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
@@ -37,6 +39,7 @@ from tiercluster.values.serialization import (
     TOKEN_BYTES,
     TTL,
     Default,
+    Large,
     Metadata,
     Serializer,
     checked_persist,
@@ -46,10 +49,13 @@ from tiercluster.values.serialization import (
 
 from . import switches
 from .default_keys import Call, tracking_of
+from .explanations import Explainer, Stored, preview
 from .files import Opened, note_inputs
 from .fingerprints import HashBy
 from .function_keys import FunctionKeys, KeyMaker, Version
+from .hits import Hits
 from .outside import Dependency, NoValidator
+from .reports import RESULT_HEADINGS, CachedResult, Explanation, Table
 from .single_flight import (
     MAX_SINGLE_FLIGHT_LOCK_S,
     RENEWED_LOCK,
@@ -66,6 +72,8 @@ T = TypeVar("T")
 MAX_EARLY = 100.0  # the largest value of the ``early`` option
 CLAIM_S = MAX_SINGLE_FLIGHT_LOCK_S  # a claim's TTL; a result that takes longer is not stored
 CLAIM_TRIES = 3  # to claim a key while others delete it
+
+_misses = logging.getLogger("tiercluster.misses")
 
 
 def function_and_ttl(first: Any, ttl: TTL | Default) -> tuple[Any, TTL | Default]:
@@ -97,6 +105,7 @@ class Caching:
     depends_on: Sequence[Dependency] = ()
     untracked: Sequence[str] = ()
     serializer: str | Serializer | None = None
+    previews: bool = True
     home: str = ""  # `home_of` the function where it was decorated; a worker's directory may differ
 
     def allows(self, value: Any) -> bool:
@@ -164,10 +173,12 @@ class AgedResult(NamedTuple):
 
 
 class CachedCalls:
-    """The operations of one decorated function: call, refresh, invalidate and clear.
+    """The operations of one decorated function: call, refresh, invalidate, explain and so on.
     `CachedFunction` and `AsyncCachedFunction` run the procedures that these return."""
 
-    def __init__(self, api: Api, function: Callable[..., Any], caching: Caching) -> None:
+    def __init__(
+        self, api: Api, function: Callable[..., Any], caching: Caching, hits: Hits | None = None
+    ) -> None:
         """Check the options, so that a mistake raises at decoration and not in the first call."""
         api = api if caching.serializer is None else api.with_serializer(caching.serializer)
         self._api, self._function, self._caching = api, function, caching
@@ -187,6 +198,8 @@ class CachedCalls:
             caching.home,
             serializer,
         )
+        self._explainer, self._hits = Explainer(api, self._keys), hits or Hits()
+        self._catalog = self._explainer.catalog
         if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
             raise TypeError(f"{self._keys.name} is a generator: return a list to make it cacheable")
 
@@ -219,14 +232,34 @@ class CachedCalls:
         if not fresh.renews:
             found = yield from api.cached(encoded_key)
             if found is not None:
+                self._hits.note(self._catalog.start, call.key)
                 return found.value
         else:
             aged = yield from api.or_recompute(self._read_with_age(encoded_key))
             if aged is not None and fresh.is_due(aged.left_s, aged.cost_s, 1 - random.random()):
-                return (yield from self._renew(aged, self._loader(call)))
+                loader = self._loader(call)
+                return (yield from self._recorded(loader, self._renew(aged, loader)))
             if aged is not None:
+                self._hits.note(self._catalog.start, call.key)
                 return aged.value
-        return (yield from load_missing(self._loader(call), self._lock, deadline))
+        if _misses.level and _misses.isEnabledFor(
+            logging.INFO
+        ):  # not by the root's level: it costs
+            with suppress(TierclusterError):
+                _misses.info("%s", (yield from with_one_timeout(self._explainer.miss(call))))
+        loader = self._loader(call)
+        return (yield from self._recorded(loader, load_missing(loader, self._lock, deadline)))
+
+    def _recorded(self, loader: CallLoader, load: Procedure[T]) -> Procedure[T]:
+        """Run ``load``, and tell the catalog about the result, or that another caller had one."""
+        hashed = tuple(self.tracking.hash_by)  # the preview comes first: the arguments may change
+        arguments = preview(loader.call, hashed) if self._caching.previews else ""
+        value = yield from load
+        if loader.stored is not None:
+            yield from self._explainer.record(loader.stored, arguments)
+        elif not loader.has_computed:
+            self._hits.note(self._catalog.start, loader.call.key)
+        return value
 
     def _read_with_age(self, encoded_key: bytes) -> Procedure[AgedResult | None]:
         """Read a result with the remaining TTL and the cost that decide about its renewal; None on
@@ -279,7 +312,7 @@ class CachedCalls:
         """Call the function and cache its result. If the result is not stored, delete the key: what
         it holds may come from a call that began before this one, and so be older."""
         loader = self._loader(call)
-        value = yield from loader.value()
+        value = yield from self._recorded(loader, loader.value())
         if not loader.is_stored:
             yield from self._delete(call.key)
         return value
@@ -291,20 +324,48 @@ class CachedCalls:
             yield from self.invalidate(args, kwargs)
             return (yield Compute(partial(self._function, *args, **kwargs)))
         if call.group:
-            yield from self._api.or_miss(scans.delete_group(self._api, call.group, call.key), 0)
+            yield from self._delete_group(call.group, call.key)
         return (yield from self._recompute(call))
 
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         """Delete the results of all versions for these arguments; True if there was one."""
         if (default := self._keys.default) is None:
             return (yield from self._delete(self.key_for(args, kwargs)))
-        delete = scans.delete_group(self._api, default.group(args, kwargs))
-        return bool((yield from self._api.or_miss(delete, 0)))
+        return (yield from self._delete_group(default.group(args, kwargs)))
+
+    def _delete_group(self, group: str, kept: Key = "") -> Procedure[bool]:
+        deleted = yield from self._api.or_miss(scans.delete_group(self._api, group, kept), [])
+        yield from self._catalog.invalidate(deleted)
+        return bool(deleted)
 
     def _delete(self, key: Key) -> Procedure[bool]:
-        return self._api.or_miss(self._api.delete(key, None), False)
+        if was_there := (yield from self._api.or_miss(self._api.delete(key, None), False)):
+            yield from self._catalog.invalidate([key])
+        return was_there
 
-    def clear(self) -> Procedure[int]:
+    def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
+        if (mode := switches.mode()) != switches.ON:
+            return self._explainer.said("bypassed", f"caching is switched to {mode}")
+        try:
+            call = yield from _completed(self._keys, self._keys.call(args, kwargs))
+        except NoValidator as error:
+            return self._explainer.said("bypassed", str(error))
+        return (yield from self._explainer.explain(call))
+
+    def results(self) -> Procedure[list[CachedResult]]:
+        return Table(RESULT_HEADINGS, (yield from self._catalog.results(self._version())))
+
+    def prune(self) -> Procedure[int]:
+        return self._catalog.prune(self._version())
+
+    def _version(self) -> str:
+        return "" if self._keys.default is None else self._keys.default.current()[1]
+
+    def clear(self) -> Procedure[None]:
+        yield from self._clear_results()
+        yield from self._catalog.clear()
+
+    def _clear_results(self) -> Procedure[int]:
         """Invalidate the results and claims for all arguments, and no other keys. They are found by
         a shared tag, by the pattern of the key template, or by the prefix of the default keys."""
         api, keys = self._api, self._keys
@@ -333,6 +394,7 @@ class ClaimedLoader(Loader):
     Nodes pin a placeholder against eviction, and also the entry that makes its ADD fail."""
 
     _version = 0  # of the claimed entry; 0: none yet
+    _entry = 0, 0  # the size of the result's value, and the flags of its entry
     _owns_claim = False  # that entry is a placeholder that we stored, so we must remove it
 
     def value(self) -> Procedure[Any]:
@@ -431,8 +493,13 @@ class ClaimedLoader(Loader):
     def _store(self, value: Any, metadata: Metadata, *, is_retry: bool) -> Procedure[bool]:
         """Store the result by compare-and-set on the claimed version. A retry needs no special
         care, because it cannot overwrite a newer value."""
-        store = self.api.store_once(Mode.CAS, self._key, value, self._ttl, self._version, metadata)
-        version = yield from store
+        data, flags = self.api.values.encode(value, self.encoded_key)
+        size_bytes = data.size_bytes if isinstance(data, Large) else len(data)
+        data, flags = yield from self.api.prepare(data, flags, metadata)
+        self._entry = size_bytes, flags
+        version = yield from self.api.store_encoded_once(
+            Mode.CAS, self.encoded_key, data, flags, self._ttl, self._version, metadata.is_costly
+        )
         self.is_superseded = version == 0
         return bool(version)
 
@@ -459,6 +526,9 @@ class CallLoader(ClaimedLoader):
     """Runs the function for one call, and stores the result if the key still describes what the
     function has read. Otherwise later calls would get a result of other inputs."""
 
+    has_computed = False
+    stored: Stored | None = None
+
     def __init__(
         self,
         api: Api,
@@ -470,15 +540,15 @@ class CallLoader(ClaimedLoader):
     ) -> None:
         tags, records_cost = keys.tags(call.args, call.kwargs), caching.fresh.early > 0
         super().__init__(api, call.key, function, ttl_s, tags, records_cost, caching.persist)
-        self._caching, self._keys, self._call, self.subject = caching, keys, call, keys.name
+        self._caching, self._keys, self.call, self.subject = caching, keys, call, keys.name
         self._opened, self._has_same_arguments = Opened(call.strings()), False
 
     def value(self) -> Procedure[Any]:
         """After a wait for the lock, look at the files again: if its holder has written any, the
         result is under another key."""
-        if self.hold is not None and self._call.looks_outside:
+        if self.hold is not None and self.call.looks_outside:
             with suppress(NoValidator):
-                call = self._keys.call(self._call.args, self._call.kwargs)
+                call = self._keys.call(self.call.args, self.call.kwargs)
                 if (yield from _completed(self._keys, call)).key != self._key:
                     self._move_to(call)
                     if (found := (yield from self.api.cached(self.encoded_key))) is not None:
@@ -487,14 +557,15 @@ class CallLoader(ClaimedLoader):
         return (yield from super().value())
 
     def _computed(self) -> Procedure[Any]:
+        self.has_computed = True
         # Another thread or task may have mutated an argument since the key was derived, especially
         # during a wait for the lock.
-        self._has_same_arguments = self._keys.is_unchanged(call := self._call)
+        self._has_same_arguments = self._keys.is_unchanged(call := self.call)
         return (yield Compute(partial(self._compute, *call.args, **call.kwargs), self._watching))
 
     @contextmanager
     def _watching(self) -> Iterator[None]:
-        with self._tracking_hold(), self._opened.watching() if self._call.group else nullcontext():
+        with self._tracking_hold(), self._opened.watching() if self.call.group else nullcontext():
             yield
 
     def _allows(self, value: Any) -> bool:
@@ -506,11 +577,16 @@ class CallLoader(ClaimedLoader):
 
     def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
         if (default := self._keys.default) is not None:
-            after = yield from _completed(self._keys, default.after(self._call))
-            default.check_files(self._call, after, self._opened)
+            after = yield from _completed(self._keys, default.after(self.call))
+            default.check_files(self.call, after, self._opened)
             if after.key != self._key and not (yield from self._move_claim(after)):
                 return False
-        return (yield from super()._store_with_retries(value, metadata, cost_s))
+        began_at = time.time()
+        if (yield from super()._store_with_retries(value, metadata, cost_s)):
+            self.stored = Stored(
+                self.call, *self._entry, metadata, self.api.ttl_of(self._ttl), began_at
+            )
+        return self.stored is not None
 
     def _move_claim(self, after: Call) -> Procedure[bool]:
         """The function has written files that are in its key. Its result goes under the key that
@@ -525,7 +601,7 @@ class CallLoader(ClaimedLoader):
         return is_claimed and old.found[0]
 
     def _move_to(self, call: Call) -> None:
-        self._call, self._key = call, call.key
+        self.call, self._key = call, call.key
         self.encoded_key = self.api.space.encode_key(call.key)
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import json
 import pickle
 import subprocess
 import sys
@@ -182,3 +183,43 @@ def test_other_processes_find_the_results_of_a_script(
     subprocess.run(
         command, env=environment(PYTHONHASHSEED="1"), check=True, timeout=4 * WAIT_TIMEOUT_S
     )
+
+
+REPORT = """
+import multiprocessing, sys
+from tiercluster import Client
+
+address, namespace, RATE = sys.argv[1:]
+
+@Client(address, namespace=namespace, timeout=30).cached
+def report(year):
+    return RATE
+
+report(2026), report(2026)
+(child := multiprocessing.get_context("fork").Process(target=report, args=(2026,))).start()
+child.join()
+"""
+
+
+@pytest.mark.slow
+def test_the_command_lists_and_prunes_what_processes_have_left(
+    cluster_address: str, namespace: str, tmp_path: Path
+) -> None:
+    def run(*args: str) -> str:
+        command = [sys.executable, *args]
+        return subprocess.check_output(
+            command, env=environment(), text=True, timeout=4 * WAIT_TIMEOUT_S
+        )
+
+    def functions(*args: str) -> str:
+        return run("-m", "tiercluster", "functions", "--cluster", cluster_address, *args)
+
+    (tmp_path / "report.py").write_text(REPORT)
+    for rate in ("old", "newer"):
+        run(str(tmp_path / "report.py"), cluster_address, namespace, rate)
+    listed = json.loads(functions("--json"))["functions"]
+    (one,) = [one for one in listed if one["namespace"] == namespace]
+    assert (one["results"], one["hits"], one["earlier_bytes"]) == (2, 4, 4)
+    assert json.loads(functions("--namespace", namespace, "--prune", "--json")) == {"deleted": 1}
+    _, row = functions("--namespace", namespace, "report").splitlines()
+    assert row.split()[1:4] == ["year=2026", "6", "B"]

@@ -37,7 +37,7 @@ from tiercluster.node.locks import LockTable
 from tiercluster.node.parts.table import LargeValue
 from tiercluster.node.tiers.blocks import Record
 from tiercluster.node.tiers.entry import COLD, GONE
-from tiercluster.values.keys import is_internal, namespace_of
+from tiercluster.values.keys import CATALOG, is_internal, namespace_of, namespaced_key
 
 SAMPLE_ROWS = 50_000  # of the index; a smaller one is counted row by row
 MAX_TALLIED = 2048  # namespaces; then the smaller half loses its names
@@ -56,7 +56,8 @@ PERIOD_S = 10.0  # at least, between two counts that nobody has asked for
 PERIOD_A_US_S = 200e-6  # and so that they take half a percent of the time
 STABLE_AFTER_S = 2.0  # from a change of the owned slots to the next count
 
-_LEASES = word_of(PREFIX) >> TAG_BITS
+# The leases of writers and the catalog of cached functions are nobody's entries.
+_UNCOUNTED = {word_of(one) >> TAG_BITS for one in (PREFIX, namespaced_key(CATALOG, b""))}
 
 Steps = Generator[float, None, None]  # yields its work; inf while it waits for the disk
 
@@ -253,7 +254,7 @@ class _Count:
     # --- sums -------------------------------------------------------------------------------------
 
     def _sum(self, hashed: int) -> _Sum:
-        if hashed == _LEASES:  # the lease of a writer, which is nobody's entry
+        if hashed in _UNCOUNTED:
             return _Sum()
         if hashed not in self._sums:
             if len(self._sums) >= MAX_TALLIED:
@@ -381,7 +382,10 @@ class _Count:
 
     def _address_of(self, index: PackedIndex, slot: int, part: Part, at: int) -> int:
         """0 unless the row's entry can be read; also for a writer's lease, or an entry in hot."""
-        if part.expiries[at] + index.shift_s <= self._now or part.words[at] >> TAG_BITS == _LEASES:
+        if (
+            part.expiries[at] + index.shift_s <= self._now
+            or part.words[at] >> TAG_BITS in _UNCOUNTED
+        ):
             return 0
         address = index.address(part.locations[at])
         if index is not self._packed.index:

@@ -190,6 +190,8 @@ def make_handler(
                 return 200, page.document(since_version(query)), "application/json"
             case "/usage.json":
                 return 200, page.usage(), "application/json"
+            case "/functions.json":
+                return 200, page.functions(), "application/json"
             case _ if path in page.files:
                 return 200, page.files[path].body, page.files[path].kind
             case _:
@@ -260,6 +262,7 @@ def handler_of(
 
 FRESH_S = 1.0  # a document is cached for this long
 USAGE_FRESH_S = 4.0  # and the figures by namespace for this long
+FUNCTIONS_FRESH_S = 15.0  # and those of cached functions
 IDLE_S = 30.0  # without a reader; then the connections to other members are closed
 ANSWER_S = 0.25  # for all members together
 CONNECT_S = 1.0  # the same for new connections
@@ -294,6 +297,8 @@ class StatusPage:
         self._snapshot = PageState()
         self._changes = Changes()
         self._usage = b""
+        self._functions_lock = threading.Lock()
+        self._functions, self._functions_at = b'{"functions": [], "partial": true}', -math.inf
         self._made_at = self._read_at = self._usage_at = -math.inf
         self.files = {
             f"/{file.name}": File(CONTENT_TYPES[file.name.rpartition(".")[2]], file.read_bytes())
@@ -321,6 +326,14 @@ class StatusPage:
                 self._usage = usage_document(view, turns.statuses, turns.unasked)
                 self._usage_at = monotonic()
             return self._usage
+
+    def functions(self) -> bytes:
+        """The cluster's cached functions as JSON; the last figures while they cannot be read."""
+        with self._functions_lock:
+            if monotonic() - self._functions_at >= FUNCTIONS_FRESH_S:
+                self._functions = self._members.functions(self._view().map) or self._functions
+                self._functions_at = monotonic()
+            return self._functions
 
     def _make(self) -> None:
         view = self._view()
@@ -388,6 +401,13 @@ class MemberReports:
     def usages(self, tier_map: TierMap) -> dict[str, NodeUsage]:
         """The same for their USAGE."""
         return self._ask(tier_map, Kind.USAGE, UsageQuery(), decode_usage, 2 * USAGE_FRESH_S)
+
+    def functions(self, tier_map: TierMap) -> bytes | None:
+        """See `functions_document`. It has connections of its own, so any thread may call it."""
+        from .functions_page import functions_document  # noqa: PLC0415 - it loads a whole client
+
+        own = [member.address for member in tier_map.members if member.id == self._node]
+        return functions_document(own, self._keys) if own else None
 
     def _ask(
         self,

@@ -1,0 +1,223 @@
+"""Cached functions explain their misses, and list their results, hits and time saved."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import logging
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy
+import pytest
+
+from tests.harness.cluster import wait_until
+from tests.harness.projects import Project
+from tests.harness.served_cluster import ServedCluster
+from tiercluster import AsyncClient, Client, cached_off
+from tiercluster.client import background
+from tiercluster.client.setup import api_of
+from tiercluster.memoize import catalog, hits, reports, single_flight
+from tiercluster.node.workers import functions_page
+from tiercluster.values.keys import CATALOG, Space
+
+Patch = pytest.MonkeyPatch
+APP = """
+from caches import cache
+RATES = [1]
+class Tax:
+    def of(self, x): return x * 2
+def net(x): return Tax().of(x) * RATES[0]
+@cache.cached(version=3, tags=["prices"], depends_on=["env:REGION"])
+def f(year, source=None): return net(year)
+"""
+
+
+@dataclass
+class Login:
+    word: str
+
+
+def raw_catalog(cache: Client) -> Client:
+    raw = cache.namespaced("")
+    api_of(raw).space = Space(CATALOG)
+    return raw
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "label"),
+    [
+        ("[1]", "[2]", "global app.RATES"),
+        ("x * 2", "x * 3", "function app.Tax.of"),
+        (" * RATES[0]", "", "function app.net"),
+        ("net(year)", "year", "function app.f"),
+        ("version=3", "version=4", "option version"),
+    ],
+)
+def test_an_edit_is_named(project: Project, old: str, new: str, label: str) -> None:
+    project.load(APP).f(2026)
+    told = project.load(APP.replace(old, new)).f.explain(2026)
+    assert (bool(told), told.changed) == (False, (label,))
+    assert str(told) == f"app.f: miss, changed: {label}"
+
+
+def test_arguments_files_and_variables_are_named(
+    project: Project, tmp_path: Path, monkeypatch: Patch
+) -> None:
+    f, file = project.load(APP).f, tmp_path / "in.csv"
+    assert str(f.explain(1)) == "app.f: miss, never computed"
+    f(1, file), f(2)
+    f = project.load(APP).f
+    assert f.explain(2)
+    assert (f.explain(3, file).reason, f.explain(3, file).changed) == (
+        "never computed",
+        ("argument year",),
+    )
+    file.touch()
+    monkeypatch.setenv("REGION", "north")
+    assert f.explain(1, file).changed == ("environment variable REGION", f"file {file}")
+    with cached_off():
+        assert f.explain(2).reason == "bypassed"
+
+
+@pytest.mark.parametrize("key", [None, "k:{x}", lambda x: f"{x}"])
+def test_it_tells_how_a_result_has_gone(cache: Client, key: Any) -> None:
+    f = cache.cached(key=key, tags=["t"])(lambda x: x)
+    for remove, reason in (
+        (lambda: f.invalidate(1), "invalidated"),
+        (f.clear, "invalidated"),
+        (lambda: cache.invalidate_tag("t"), "invalidated"),
+        (lambda: cache.delete(f.key_for(1)), "no longer stored"),
+    ):
+        assert (f(1), f.explain(1).reason, len(f.results())) == (1, "hit", 1)
+        remove()
+        assert (f.explain(1).reason, f.results()) == (reason, [])
+        assert f.explain(2).reason == "never computed"
+    (brief := cache.cached(0.001, key)(lambda x: -x))(1)
+    wait_until(lambda: not brief.explain(1), "it expires")
+    assert brief.explain(1).reason == "expired"
+
+
+def test_misses_are_logged_only_if_asked_for(
+    project: Project, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG)
+    (app := project.load(APP)).f(1)
+    caplog.set_level(logging.INFO, "tiercluster.misses")
+    app.RATES.append(0)
+    line = str(app.f.explain(1))
+    app.f(1), app.f(1)
+    assert [one.message for one in caplog.records if one.name == "tiercluster.misses"] == [line]
+
+
+def test_results_of_earlier_code_are_listed_and_pruned(project: Project, cache: Client) -> None:
+    (app := project.load(APP)).f(50)
+    cache.set("app.f:mine", 1)
+    app.RATES[0] = 10
+    app.f(50, [numpy.zeros((2, 3)), Path("/a/b.csv")])
+    assert [(one.arguments, one.size_bytes, one.is_current) for one in app.f.results()] == [
+        ("year=50, source=[<ndarray 2x3>, b.csv]", 4, True),
+        ("year=50, source=None", 3, False),
+    ]
+    assert str(cache.functions()).splitlines() == [
+        "function  results  size  earlier code  hits  time saved",
+        "app.f           2   7 B           3 B     0        0 ms",
+    ]
+    assert [app.f.prune(), app.f.prune()] == [1, 0]
+    (kept,) = app.f.results()
+    assert (kept.is_current, set(cache.scan())) == (True, {kept.key, "app.f:mine"})
+
+
+def test_hits_and_time_saved_add_up_over_clients(
+    served: ServedCluster, cache: Client, monkeypatch: Patch
+) -> None:
+    def same(x: int) -> int:
+        return x
+
+    def figures() -> list[tuple[int, float]]:
+        return [(one.hits, one.saved_s) for one in cache.functions()]
+
+    monkeypatch.setattr(hits, "MAX_PRICED", 2)
+    monkeypatch.setattr(single_flight, "monotonic", itertools.count(0.0, 0.5).__next__)
+    list(map(cache.cached(same), [1, 2, 3] * 2))
+    assert figures() == [(3, 1.5)]
+    with Client(served.address, namespace=cache.namespace, timeout=30) as closed:
+        closed.cached(same)(1)
+    assert figures() == [(4, 2.0)]
+    monkeypatch.setattr(background, "REPORT_S", 0.01)
+    with Client(served.address, namespace=cache.namespace, timeout=30) as idle:
+        idle.cached(same)(1)
+        wait_until(lambda: figures() == [(5, 2.5)], "its thread reports")
+
+
+def test_secrets_are_not_stored(cache: Client) -> None:
+    def stored() -> bytes:
+        return repr(raw.get_many(list(raw.scan()))).encode()
+
+    raw, word = raw_catalog(cache), "hunter2"
+    for options in ({"ignore": ["x"]}, {"previews": False}, {"key": "k"}, {"hash_by": {str: len}}):
+        cache.cached(**options)(lambda x: 0)(word)
+    hidden = cache.cached(lambda *args, api_key: 0)
+    hidden(Login(word), {"a": word}, f"db://me:{word}@host", f"/?t={word}", api_key=word)
+    assert b"hunter2" not in stored()
+    shown = cache.cached(lambda x: 1)
+    for remove in (lambda: shown.invalidate(word), shown.clear, cache.clear):
+        shown(word)
+        assert b"hunter2" in stored()
+        remove()
+        assert b"hunter2" not in stored()
+
+
+def test_tables_are_short_and_harmless(cache: Client, monkeypatch: Patch) -> None:
+    monkeypatch.setattr(reports, "MAX_PRINTED_ROWS", 1)
+    f = cache.cached(lambda **named: 0)
+    f(x=10**5000), f(**{"\x1b\ud800<b>" * 99: "x" * 999})
+    table: Any = f.results()
+    _, row, more = str(table).splitlines()
+    assert (row.isprintable(), len(row) < 160, more) == (True, True, "and 1 more")
+    assert "&lt;b&gt;" in table._repr_html_()
+
+
+def test_no_hit_depends_on_the_catalog(cache: Client) -> None:
+    runs, raw = list[int](), raw_catalog(cache)
+    (f := cache.cached(lambda: runs.append(1)))()
+    raw.set_many(dict.fromkeys(raw.scan(), b"\x81\x01"))
+    assert (f(), runs, f.explain().reason, cache.functions()) == (None, [1], "hit", [])
+
+
+def test_beyond_its_limits_an_explanation_is_less_exact(
+    project: Project, monkeypatch: Patch
+) -> None:
+    monkeypatch.setattr(catalog, "MAX_PARTS", 1)
+    monkeypatch.setattr(catalog, "MAX_MARKED", 1)
+    app = project.load(APP)
+    app.f(1), app.f(2)
+    app.RATES.append(0)
+    assert app.f.explain(1).changed == ("its code or globals",)
+    app.f.clear()
+    assert {app.f.explain(x).reason for x in (1, 2)} == {"invalidated", "never computed"}
+
+
+def test_the_dashboard_reads_a_limited_part(
+    served: ServedCluster, cache: Client, monkeypatch: Patch
+) -> None:
+    raw_catalog(cache).clear()
+    list(map(cache.cached(lambda x: x), range(9)))
+    monkeypatch.setattr(functions_page, "MAX_ENTRIES", 5)
+    monkeypatch.setattr(functions_page, "TIMEOUT_S", 30)
+    told = json.loads(functions_page.functions_document(served.address.split(","), None) or "")
+    assert (told["partial"], told["functions"][0]["results"] <= 5) == (True, True)
+
+
+def test_the_async_client_has_the_same(served: ServedCluster) -> None:
+    async def main() -> None:
+        async with AsyncClient(served.address, namespace="async", timeout=30) as client:
+            f = client.cached(lock=True)(asyncio.sleep)
+            await asyncio.gather(f(0.01), f(0.01))
+            assert await f.explain(0.01)
+            assert (len(await f.results()), await f.prune()) == (1, 0)
+            assert [one.hits for one in await client.functions()] == [1]
+
+    asyncio.run(main())

@@ -1,0 +1,179 @@
+"""Why a call misses: the records of a function's results, and their comparison with a call."""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Sequence
+from enum import Enum
+from pathlib import PurePath
+from types import FunctionType
+from typing import Any, Final, NamedTuple
+
+from tiercluster.calls.api import Api
+from tiercluster.cluster.session.steps import Procedure
+from tiercluster.common.units import short_time
+from tiercluster.values.classes import module_of
+from tiercluster.values.keys import decode_text, encode_key
+from tiercluster.values.serialization import RAW, Metadata, in_envelope
+from tiercluster.values.shapes import LIBRARIES
+
+from .arguments import ClassOf
+from .catalog import Catalog, Digests, Record, shortened
+from .default_keys import Call, listed
+from .fingerprints import SCALARS
+from .function_keys import FunctionKeys
+from .reports import Explanation, Reason, visible
+
+MAX_COMPARED: Final = 100  # records among which the most similar call is sought
+MAX_COMPARED_VERSIONS: Final = 8
+MAX_PREVIEW_CHARS: Final = 120
+MAX_VALUE_CHARS: Final = 32
+MAX_PREVIEW_ITEMS: Final = 4
+
+_SECRET_NAME = re.compile(r"pass(word|wd|phrase)|secret|token$|key$|credential|auth(?!or$)", re.I)
+_URL_SECRETS = re.compile(r"(?<=://)[^/]*@|\?\w+=.*")
+
+
+class Stored(NamedTuple):
+    """A result that has just been stored: the size of its value, and the flags of its entry.
+    ``began_at``: the Unix time before the write, so that it never seems to expire too early."""
+
+    call: Call
+    size_bytes: int
+    flags: int
+    metadata: Metadata
+    ttl_s: float | None
+    began_at: float
+
+
+class Explainer:
+    """Records the results of one function, and explains its calls by those records."""
+
+    def __init__(self, api: Api, keys: FunctionKeys) -> None:
+        self._api, self._keys = api, keys
+        self.catalog = Catalog(api, keys.prefix)
+        self._recent: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan at each miss
+
+    def record(self, stored: Stored, arguments: str) -> Procedure[None]:
+        call, metadata = stored.call, stored.metadata
+        record = Record(
+            namespace=self._api.space.name,
+            function=self._keys.prefix.removesuffix(":"),
+            key=encode_key(call.key),
+            version=call.version,
+            arguments=arguments,
+            size_bytes=stored.size_bytes,
+            stored_at=stored.began_at,
+            cost_s=metadata.cost_s,
+            ttl_s=stored.ttl_s,
+            tokens=in_envelope(b"", RAW, metadata),
+            inputs=shortened(call.inputs),
+        )
+        self._recent.append(record)
+        return self.catalog.add(record, self._parts(call), stored.flags)
+
+    def explain(self, call: Call) -> Procedure[Explanation]:
+        if not (yield from self._api.exists(call.key)):
+            return (yield from self.miss(call))
+        record = yield from self.catalog.record(call.key)
+        return self.said("hit", f"computed {short_time(record.age_s)} ago" if record else "")
+
+    def miss(self, call: Call) -> Procedure[Explanation]:
+        """Explain a call that has no result."""
+        records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
+        if is_invalidated:
+            return self.said("invalidated")
+        if own := [one for one in records if one.key == encode_key(call.key)]:
+            return (yield from self._gone(own[0]))
+        if records:
+            changed = (yield from self._differences(call, records)) or ["its inputs"]
+            return self.said("changed", listed(changed), changed)
+        if call.group and not self._recent:
+            self._recent += yield from self.catalog.records(MAX_COMPARED)
+        changed = yield from self._differences(call, list(self._recent))
+        detail = f"the most similar call differs in {listed(changed)}" if changed else ""
+        return self.said("never computed", detail, changed)
+
+    def said(self, reason: Reason, detail: str = "", changed: Sequence[str] = ()) -> Explanation:
+        return Explanation(self._keys.name, reason, detail, tuple(changed))
+
+    def _gone(self, record: Record) -> Procedure[Explanation]:
+        if not (yield from self._api.tags.valid({0: record.tokens}, self._api.end_of_call())):
+            return self.said("invalidated", "by one of its tags")
+        if record.ttl_s is not None and record.age_s >= record.ttl_s:
+            return self.said("expired", f"{short_time(record.age_s - record.ttl_s)} ago")
+        when = f"computed {short_time(record.age_s)} ago"
+        return self.said("no longer stored", f"{when}, then evicted, deleted or lost")
+
+    def _differences(self, call: Call, records: Sequence[Record]) -> Procedure[list[str]]:
+        """The labels in which the call differs from the most similar record, or else the newest."""
+        records = sorted(records, key=lambda one: -one.stored_at)
+        inputs, parts = shortened(call.inputs), shortened(self._parts(call))
+        in_code: dict[str, list[str]] = {call.version: []}
+        for version in (one.version for one in records):
+            if version not in in_code and len(in_code) <= MAX_COMPARED_VERSIONS:
+                then = yield from self.catalog.parts(version)
+                in_code[version] = _changed(then or parts, parts) or ["its code or globals"]
+        known = [one for one in records if one.version in in_code]
+        found = [_changed(one.inputs, inputs) + in_code[one.version] for one in known]
+        return min(found, key=len, default=[])
+
+    def _parts(self, call: Call) -> dict[str, bytes]:
+        default = self._keys.default
+        return {} if default is None else {**default.options, **call.reaches[0].parts}
+
+
+def _changed(then: Digests, now: Digests) -> list[str]:
+    """Labels that only one side has mostly follow from a change in one that both have."""
+    old, new = dict(then), dict(now)
+    differing = [label for label in new if old.get(label, new[label]) != new[label]]
+    return differing or sorted(old.keys() ^ new.keys())
+
+
+# --- previews -----------------------------------------------------------------------------------
+
+
+def preview(call: Call, hashed: tuple[type, ...]) -> str:
+    """The call's arguments in short. Of those whose classes are ``hashed`` by the user's functions,
+    or that a custom key leaves out, nothing is shown: they may be left out for being secret."""
+    if not call.group:
+        return _cut(visible(decode_text(encode_key(call.key))), MAX_PREVIEW_CHARS)
+    shown = [
+        f"{one.name}={'***' if _SECRET_NAME.search(one.name) else _short(one.value, hashed)}"
+        for one in call.arguments[:MAX_PREVIEW_CHARS]
+        if type(one.value) is not ClassOf
+    ]
+    return _cut(visible(", ".join(shown)), MAX_PREVIEW_CHARS)
+
+
+def _short(value: Any, hashed: tuple[type, ...]) -> str:
+    """Never an object's own `repr`, which may be slow, fail, or show a password."""
+    kind: Any = type(value)
+    if issubclass(kind, hashed) or hasattr(kind, "__cache_key__"):
+        return f"<{kind.__name__}>"
+    if kind is str:
+        return repr(_cut(_URL_SECRETS.sub("", value[: 32 * MAX_VALUE_CHARS]), MAX_VALUE_CHARS))
+    if value is None or kind in (bool, float, *SCALARS) or (kind is int and abs(value) < 10**32):
+        return _cut(str(value), MAX_VALUE_CHARS)
+    if issubclass(kind, PurePath | Enum):
+        return _cut(str(value.name), MAX_VALUE_CHARS)
+    if issubclass(kind, FunctionType | type):
+        return str(value.__name__)
+    if kind in (list, tuple) and len(value) <= MAX_PREVIEW_ITEMS:
+        items = ", ".join(_short(one, (*hashed, list, tuple)) for one in value)
+        return f"[{items}]" if kind is list else f"({items})"
+    if kind in (list, tuple, dict, set, frozenset, bytes):
+        return f"<{kind.__name__} of {len(value):,}>"
+    if (
+        module_of(kind).partition(".")[0] in LIBRARIES
+        and (shape := getattr(value, "shape", None)) is not None
+    ):
+        is_scalar = not shape and hasattr(value, "item")
+        size = "x".join(map(str, shape))
+        return _short(value.item(), (*hashed, kind)) if is_scalar else f"<{kind.__name__} {size}>"
+    return f"<{kind.__name__}>"
+
+
+def _cut(text: str, most: int) -> str:
+    return text if len(text) <= most else text[: most - 3] + "..."

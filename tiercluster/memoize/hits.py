@@ -1,0 +1,46 @@
+"""The hits of a client's cached functions, counted in memory until they go to the catalog."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from contextlib import suppress
+from typing import Final
+
+from tiercluster.cluster.session.steps import Procedure, with_deadline
+from tiercluster.common.clock import monotonic
+from tiercluster.common.threads import fork_lock
+from tiercluster.errors import TierclusterError
+from tiercluster.values.keys import Key
+
+from .catalog import add_hits
+
+MAX_PRICED: Final = 256  # keys of one function whose costs are looked up for one report
+_OTHERS = ""  # no key is empty
+
+
+class Hits:
+    """Shared by all threads of a client. ``pending``: by `Catalog.start`, then by key."""
+
+    def __init__(self) -> None:
+        self.pending = defaultdict[str, Counter[Key]](Counter)
+
+    def report_soon(self) -> None:
+        """Have `report` run in a while. `HitReporter` implements this."""
+
+    def note(self, start: str, key: Key) -> None:
+        with fork_lock():
+            is_first, counts = not self.pending, self.pending[start]
+            counts[key if len(counts) < MAX_PRICED or key in counts else _OTHERS] += 1
+        if is_first:
+            self.report_soon()
+
+    def report(self, timeout_s: float) -> Procedure[None]:
+        """Add the pending hits to the catalog. If that fails they are dropped, since a second try
+        could count them twice."""
+        with fork_lock():
+            pending, self.pending = self.pending, defaultdict(Counter)
+        until = monotonic() + timeout_s
+        for start, counts in pending.items():
+            more = counts.pop(_OTHERS, 0)
+            with suppress(TierclusterError):
+                yield from with_deadline(until, add_hits(start, counts, more))

@@ -1,0 +1,47 @@
+"""The dashboard's list of cached functions, which the node reads from the catalog as a client."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Sequence
+from contextlib import closing
+from dataclasses import asdict
+
+import zmq
+
+from tiercluster.calls.api import Api, Swallowed
+from tiercluster.cluster.net.curve_keys import CurveKeys
+from tiercluster.cluster.options import make_options
+from tiercluster.cluster.session.operations import Operation
+from tiercluster.cluster.session.session import Pool
+from tiercluster.cluster.session.steps import Step, run, with_deadline
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import TierclusterError
+from tiercluster.memoize import catalog
+from tiercluster.values.keys import Space
+
+MAX_ENTRIES = 5000  # of the catalog; decoding them takes time from the shard's thread
+MAX_FUNCTIONS = 20
+TIMEOUT_S = 2.5  # for all of it: the port of a machine waits 3 s for its shard
+
+
+def functions_document(seeds: Sequence[str], keys: CurveKeys | None) -> bytes | None:
+    """The largest functions as JSON, without keys or arguments. None if the cluster fails."""
+
+    def carry_out(step: Step) -> None:
+        assert isinstance(step, Operation)
+        pool.call(step, TIMEOUT_S)
+
+    api = Api(
+        make_options(seeds, "", None, "bytes", TIMEOUT_S, "raise", 0), Space(b""), Swallowed()
+    )
+    listing = catalog.functions(api, everywhere=True, most=MAX_ENTRIES)
+    try:
+        with closing(Pool(seeds, keys)) as pool:
+            found, is_partial = run(with_deadline(monotonic() + TIMEOUT_S, listing), carry_out)
+    except (TierclusterError, OSError, zmq.ZMQError):
+        return None
+    shown = [asdict(one.stats) for one in found[:MAX_FUNCTIONS]]
+    return json.dumps(
+        {"functions": shown, "partial": is_partial or len(found) > len(shown)}
+    ).encode()
