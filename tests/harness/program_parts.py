@@ -93,6 +93,8 @@ PARTS = {
     "cached_property": Part("class X:\n @functools.cached_property\n" + METHOD, "X().m"),
     "classmethod": Part("class X:\n @classmethod\n" + METHOD, "X.m()"),
     "operator": Part("class X:\n def __neg__(self): return VALUE, BELOW", "-X()"),
+    "subclass": Part("class X: ...\nclass X_(X):\n n = VALUE", "X.__subclasses__()[-1].n"),
+    "own logger": Part("class X_(logging.LoggerAdapter):\n n = VALUE\nX = X_(log)", "X.n"),
     "special attribute": Part("class X:\n __limit__ = [VALUE]", "X.__limit__"),
     "object": Part(f"class X_:\n{INIT}\nX = X_(VALUE)", "X.n", "X.n = VALUE"),
     "slots": Part(f"class X_:\n __slots__ = 'n'\n{INIT}\nX = X_(VALUE)", "X.n", "X.n = VALUE"),
@@ -153,6 +155,7 @@ LIBRARY_PARTS = {
     "attrs": Part(
         "import attrs\n@attrs.frozen\nclass X:\n n: int = attrs.Factory(lambda: VALUE)", "X().n"
     ),
+    "joblib": Part("import joblib\n@joblib.Memory().cache\n" + BODY, "X()"),
     "wrapt": Part("import wrapt\n@wrapt.decorator\ndef X_(f, *_): return f()\n@X_\n" + BODY, "X()"),
 }
 

@@ -13,12 +13,11 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
 from fnmatch import fnmatchcase
 from inspect import Parameter
-from itertools import chain
 from types import MappingProxyType
 from typing import Any, Final
 
@@ -67,10 +66,11 @@ class Call:
     def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any], key: Key = "") -> None:
         self.args, self.kwargs, self.key = args, kwargs, key
 
-    def strings(self) -> Iterable[str]:
-        """Those among its arguments, and in the code and globals that it reaches."""
+    def named_tables(self) -> Iterator[str]:
+        """The files that the strings in its arguments, code and globals may stand for."""
         given = [one.value for one in self.arguments if type(one.value) is str]
-        return chain(given, *(reach.mentioned for reach in self.reaches))
+        written = (text for reach in self.reaches for text in reach.mentioned)
+        return files.named_tables(given, written, [p for one in self.reaches for p in one.paths])
 
     @property
     def looks_outside(self) -> bool:

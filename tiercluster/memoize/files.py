@@ -5,6 +5,7 @@ See docs/decisions/0064-files-as-inputs.md.
 
 from __future__ import annotations
 
+import glob
 import hashlib
 import os
 import re
@@ -15,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
+from itertools import islice
 from types import FrameType
 from typing import Any, Final
 
@@ -88,14 +90,13 @@ def _digest(path: str, status: os.stat_result) -> bytes:
 class Opened:
     """The files that one call of a function opens, by real path and by what it did to them first.
     Only what Python itself opens in the same thread or task is seen. Native code opens files
-    unseen, so a table that one of the function's ``strings`` names is taken as read, unless it
-    changes."""
+    unseen, so the ``named`` ones are taken as read, unless they change."""
 
-    def __init__(self, strings: Iterable[str] = ()) -> None:
+    def __init__(self, named: Iterable[str] = ()) -> None:
         self.read: set[str] = set()
         self.written: set[str] = set()
         self._appended: set[str] = set()
-        self._named = {one: _changed_ns(one) for one in strings if one.endswith(_TABLES)}
+        self._named = {one: _changed_ns(one) for one in islice(named, MAX_OPENED)}
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -128,6 +129,15 @@ class Opened:
         if read:
             read -= set(map(os.path.realpath, known))
         return sorted(filter(_is_data, read))
+
+
+def named_tables(given: Iterable[str], written: Iterable[str], bases: list[str]) -> Iterator[str]:
+    """The paths of tables that these strings name, by themselves or below one of the ``bases``.
+    Only those ``written`` in the code may be patterns: visitors choose the ``given`` ones."""
+    for texts, has_patterns in ((given, False), (written, True)):
+        for text in (text for text in texts if text.endswith(_TABLES) and "\0" not in text):
+            for path in (os.path.join(base, text) for base in ("", *bases)):
+                yield from glob.iglob(path) if has_patterns else (path,)
 
 
 def _changed_ns(path: str) -> int:

@@ -315,6 +315,8 @@ def _wrapped_by_library(value: Any) -> Any:
     """The function inside an object such as `numpy.vectorize` or `functools.cache` makes."""
     if is_users(type(value)) or value.__class__ not in (type(value), FunctionType, MethodType):
         return None
+    if module_of(type(value)) == "joblib.memory":
+        return value.func
     # Not by `__getattr__`, with which the client of a remote service has any name.
     held = getattr(value, "__dict__", ())
     names = [name for name in _WRAPPED if name in held or hasattr(type(value), name)]

@@ -7,11 +7,13 @@ from __future__ import annotations
 
 import inspect
 import os
+import re
 import sys
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import lru_cache, partial
 from importlib.util import find_spec
+from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
@@ -52,8 +54,28 @@ def _is_users_module(known: Mapping[str, Any]) -> bool:
     # A submodule of an extension has no file of its own.
     for one in (known, getattr(sys.modules.get(package), "__dict__", {})):
         if path := one.get("__file__") or next(iter(one.get("__path__", ())), None):
-            return not is_installed(str(path)) and not str(path).endswith(".so")
+            return not _is_library(package, str(path))
     return package not in sys.stdlib_module_names
+
+
+@lru_cache(MAX_MODULES)
+def _is_library(package: str, path: str) -> bool:
+    if is_installed(path) or path.endswith(".so"):
+        return True
+    # ``pip install --target`` puts libraries anywhere, even beside the user's modules.
+    parts = path.removesuffix(".py").split(os.sep)
+    roots = (os.sep.join(parts[:at]) for at, part in enumerate(parts) if part == package)
+    return any(package in _installed_in(root) for root in roots)
+
+
+@lru_cache(MAX_MODULES)
+def _installed_in(directory: str) -> frozenset[str]:
+    """The top-level packages that an installer has put into this directory."""
+    found = set[str]()
+    with suppress(OSError, ValueError):
+        for record in Path(directory).glob("*.dist-info/RECORD"):
+            found.update(re.findall(r"(?m)^(\w+)(?:/|\.py,)", record.read_text("utf-8")))
+    return frozenset(found)
 
 
 def _package_of(known: Mapping[str, Any]) -> str:

@@ -42,6 +42,7 @@ from .origins import file_of, innermost, is_users, is_users_package, module_name
 from .outside import Outside
 from .variables import CONTAINERS, MISSING, Guards, Reading
 
+MAX_DEFINITIONS: Final = 5000  # functions and classes in one reach; the nearest come first
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 
 _RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
@@ -213,6 +214,12 @@ class Reach:
         while self._queue:
             label, definition, context = self._queue.popleft()
             if (label, context.tracking.untracked) not in self._visited:
+                if len(self._visited) >= MAX_DEFINITIONS:
+                    self.warnings.append(
+                        f"reaches more than {MAX_DEFINITIONS} functions and classes, and will not "
+                        f"notice changes from the {label} on. Leave modules out with untracked="
+                    )
+                    return
                 self._visited.add((label, context.tracking.untracked))
                 described = self._definition(label, definition, context)
                 self.parts[label] = digest_of([self.parts.get(label), described])
@@ -372,6 +379,7 @@ class Reach:
                 self.written.update((use.name, *use.path))
         self._defaults(label, function, context)
         self._attributes(label, function, context)
+        self._if_introspected(label, function, context)
         return [
             code.digest,
             file_of(known) if module_name(known) == SCRIPT else None,
@@ -480,17 +488,24 @@ class Reach:
         """All members count, as there is no telling which of them a library will call."""
         outline = type(kind), self._guards.attribute(kind, "__bases__"), _fields(kind)
         self._guards.contents(vars(kind))
-        has_framework = any(not is_users(base) for base in kind.__mro__[:-1])
+        self._if_introspected(label, kind, context)
+        subclasses = partial(type.__subclasses__, kind)
+        add = partial(self._variable, kind, "", f"subclasses of {label}", subclasses, context)
+        self._if_read("__subclasses__", add)
+        frameworks = _frameworks_of(kind)
         for name, member in sorted(vars(kind).items()):
             qualified = f"{label.removeprefix('class ')}.{name}"
             if _is_derived(kind, name, member) or _is_untracked(context, qualified, None):
                 continue
             self._guards.expect(partial(vars(kind).get, name), member)
             content = _member_content(member)
-            is_managed = name.startswith("_") or hasattr(type(member), "__get__")
-            how = context.but(Unknown.PASS) if has_framework and is_managed else context
+            package = _package_of(type(member))
+            if package in frameworks and content is member and not _wraps(member):
+                if not name.startswith("_"):
+                    self._warn_of_fields(package, context)
+                continue
             add = partial(
-                self._variable, kind, name, f"attribute {qualified}", _constant(content), how
+                self._variable, kind, name, f"attribute {qualified}", _constant(content), context
             )
             if type(member) in (int, float) or _is_special_data(name, member):
                 self._if_read(name, add, is_number=type(member) in (int, float))
@@ -498,6 +513,35 @@ class Reach:
                 add()
         quiet = context.but(Unknown.PASS)
         return self._variable(kind, "", f"the definition of {label}", lambda: outline, quiet)
+
+    def _warn_of_fields(self, framework: str, context: _Context) -> None:
+        if framework not in context.tracking.untracked:
+            self.warnings.append(
+                f"will not notice changes of the fields of its {framework} classes. Raise version= "
+                f"after one, and accept this with untracked=[{framework!r}]"
+            )
+
+    def _if_introspected(self, label: str, definition: Any, context: _Context) -> None:
+        """Docstrings and annotations count for code that reads them, as to build a prompt."""
+        for name in ("__doc__", "__annotations__"):
+            getter = partial(getattr, definition, name, None)
+            how = definition, name, f"{name} of {label}", getter, context.but(Unknown.WARN)
+            self._if_read(name, partial(self._variable, *how))
+
+
+def _frameworks_of(kind: type) -> set[str]:
+    """The libraries that a class derives from, and whose objects in it are too entangled to be
+    inspected: the columns of an ORM lead to all its state, which it fills in lazily."""
+    found = {_package_of(one) for one in (*kind.__mro__, type(kind)) if not is_users(one)}
+    return found - sys.stdlib_module_names - {"sklearn", "numpy", "pandas"}
+
+
+def _package_of(kind: type) -> str:
+    return str(module_of(kind)).partition(".")[0]
+
+
+def _wraps(member: Any) -> bool:
+    return callable(member) and "__wrapped__" in getattr(member, "__dict__", ())
 
 
 def log_parameters(function: Any) -> frozenset[str]:
@@ -593,6 +637,8 @@ def _is_derived(kind: type, name: str, member: Any) -> bool:
     other members already say. Such members differ among processes, or are filled in lazily."""
     if name in _CLASS_NOTES or type(member) in (MemberDescriptorType, GetSetDescriptorType):
         return True
+    if type(member).__name__ in ("_tuplegetter", "RequestMethod"):  # the second of scikit-learn
+        return True
     if issubclass(kind, Enum) and name in kind.__members__:
         return True
     if not (name.startswith("_") and name.endswith("_")):
@@ -613,7 +659,7 @@ def _is_special_data(name: str, member: Any) -> bool:
     if not (name.startswith("_") and name.endswith("_")) or type(member) is str:
         return False
     kinds = (FunctionType, property, classmethod, staticmethod, partialmethod, singledispatchmethod)
-    return type(member) not in kinds and "__wrapped__" not in getattr(member, "__dict__", ())
+    return type(member) not in kinds and not _wraps(member)
 
 
 def _member_content(member: Any) -> Any:
@@ -622,7 +668,13 @@ def _member_content(member: Any) -> Any:
     if issubclass(kind, staticmethod | classmethod):
         return kind, _member_content(member.__func__)
     if issubclass(kind, property | DynamicClassAttribute):
-        return kind, member.fget, member.fset, member.fdel
+        return (
+            kind,
+            member.fget,
+            member.fset,
+            member.fdel,
+            is_users(kind) and attributes(member) | {"__doc__": None},
+        )
     if kind.__name__ == cached_property.__name__ and not is_users(kind):  # also that of Django
         return kind, member.func
     if kind is partialmethod:

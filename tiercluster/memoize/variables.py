@@ -32,14 +32,25 @@ MIN_TRUSTED_BYTES: Final = 2**20  # a smaller read-only array is hashed at each 
 
 # Classes whose objects report on a computation or schedule it, and do not change its result.
 _INERT = re.compile(
-    r"(logging|structlog|loguru|tqdm|prometheus_client|opentelemetry|statsd)\..*"
+    r"logging\.(Logger|LoggerAdapter|Handler)"
+    r"|(structlog|loguru|tqdm|prometheus_client|opentelemetry|statsd)\..*"
     r"|rich\.(console|progress)\..*|(asyncio\.locks|multiprocessing\.synchronize)\..*"
     r"|_thread\.(lock|RLock)|threading\.(_RLock|Semaphore|Condition|Barrier|Event)"
     r"|concurrent\.futures\._base\.Executor|multiprocessing\.pool\.Pool|joblib\.parallel\.Parallel"
     r"|tiercluster\.contrib\..*"
 )
 # Libraries whose objects are nothing but their state, even without ``==``.
-_VALUE_LIBRARIES = ("numpy", "scipy", "pandas", "random", "string", "textwrap", "json", "pytz")
+_VALUE_LIBRARIES = (
+    "numpy",
+    "scipy",
+    "pandas",
+    "random",
+    "string",
+    "textwrap",
+    "json",
+    "pytz",
+    "configparser",
+)
 # Native classes with no state that can change, apart from the objects that they refer to.
 _FIXED = LEAVES | {
     *(object, SimpleNamespace, tuple, frozenset, range, slice, timezone, re.Pattern),
@@ -164,7 +175,7 @@ class Reading(Description):
     def _object(self, value: Any, levels: int) -> Any:
         kind: Any = type(value)
         if _is_inert(value) or (issubclass(kind, StandsFor) and not self._is_strict):
-            return ["inert"]
+            return ["inert", is_users(kind) and self.any_class(kind)]
         if name := _singleton_name(value):
             return ["imported", name]
         if kind is object and not self._is_strict:

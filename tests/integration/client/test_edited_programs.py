@@ -216,7 +216,7 @@ def test_a_notebook_counts_by_its_directory_and_follows_autoreload(
 def test_a_worker_that_gets_copies_of_a_script_derives_the_same_keys(
     caches: str, tmp_path: Path
 ) -> None:
-    unpicklable = ("beside a lock", "lru_cache", "singledispatch", "cached_property")
+    unpicklable = ("beside a lock", "lru_cache", "singledispatch", "cached_property", "subclass")
     parts = {kind: part for kind, part in PARTS.items() if kind not in unpicklable}
     lines = [HEAD, "import cloudpickle, subprocess, sys", "tasks = []"]
     for at, (kind, part) in enumerate(parts.items()):

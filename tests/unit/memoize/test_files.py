@@ -186,6 +186,15 @@ def test_a_file_that_is_not_in_the_key_is_named_once(
     assert f"reads {file}" in warning
 
 
+def test_native_reads_below_a_directory_that_counts_by_name_are_named(
+    cache: Client, file: Path, caplog: Log
+) -> None:
+    folder = file.parent
+    cache.cached(lambda name: polars.read_csv(folder / name).height)(file.name)
+    cache.cached(lambda: polars.read_csv(folder / "*.csv").height)()
+    assert [f"reads {file}" in line for line in caplog.messages] == [True, True]
+
+
 def test_the_files_that_are_noted_for_a_call_are_limited(monkeypatch: Patch) -> None:
     monkeypatch.setattr(files, "MAX_OPENED", 2)
     with (opened := files.Opened()).watching():
