@@ -13,6 +13,7 @@ the user decides what the result depends on. See docs/decisions/0030-cached-func
 from __future__ import annotations
 
 import inspect
+import os
 import re
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from string import Formatter
@@ -174,8 +175,10 @@ def _prefix(name: str, function: Callable[..., Any], home: str) -> str:
     """The name, and a hash if others have that name too: those of other scripts, or lambdas."""
     code = getattr(innermost(function), "__code__", None)
     body = analyze(code).digest if code and name.endswith("<lambda>") else None
-    name = name.replace("{", "(").replace("}", ")").replace(":", ".")
-    return f"{name}@{digest_of([home, body]).hex()[:16]}:" if home or body else f"{name}:"
+    if home or body:
+        place = re.sub(r"[^\w.-]", "_", os.path.basename(home))
+        name += f"@{place}{'-' if place else ''}{digest_of([home, body]).hex()[:12]}"
+    return re.sub(r"[{}:]", "_", name) + ":"
 
 
 class _TemplateArguments:

@@ -79,7 +79,7 @@ class FunctionStats:
 
     Attributes:
         namespace: The namespace of its results.
-        name: Its module and name. A hash after ``@`` tells scripts, notebooks and lambdas apart.
+        name: Its module and name. What follows ``@`` tells scripts, notebooks and lambdas apart.
         results: The number of its stored results.
         size_bytes: Their serialized size.
         earlier_bytes: How much of that is from other code or globals than its newest result.

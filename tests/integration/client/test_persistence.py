@@ -15,7 +15,7 @@ from tests.harness.small_parts import small_parts
 from tests.integration.both_clients import Make
 from tiercluster import Client
 from tiercluster.cluster.protocol.messages import Kind
-from tiercluster.values.keys import Space
+from tiercluster.values.keys import CATALOG, Space
 from tiercluster.values.serialization import PERSISTENT, is_claim
 
 LARGE = bytes(90_000)
@@ -99,7 +99,9 @@ def test_a_result_is_persistent_but_not_its_claim_lock_or_lease(
         client.cached(key="a", lock=True)(lambda: LARGE)()
         client.cached(key="b", persist=False)(lambda: LARGE)()
     caller.cached(key="c", persist=True)(lambda: 1)()
-    assert written(triple) == {(b"\0a", False), (b"\0c", False)}
+    records = {one for one in written(triple) if one[0].startswith(CATALOG, 1)}
+    assert written(triple) - records == {(b"\0a", False), (b"\0c", False)}
+    assert len(records) == 2, "a record survives with its result"
 
 
 def test_a_near_cache_keeps_persistent_values(triple: ServedCluster) -> None:

@@ -32,6 +32,7 @@ def program(above: str, body: str, options: str = "") -> str:
     )
 
 
+@pytest.mark.slow_after_first
 @pytest.mark.parametrize("kind", PARTS | LIBRARY_PARTS)
 def test_an_edit_counts_and_a_docstring_does_not(project: Project, caplog: Log, kind: str) -> None:
     part = (PARTS | LIBRARY_PARTS)[kind]
