@@ -59,7 +59,7 @@ _NO_REPLICA = Status.REFUSED, Refusal("this node is not a replica of these keys"
 
 class ReplicaReads:
     """The owner's side: fetches entries and lists of keys from the replicas of incomplete slots. A
-    replica that answers no ping for ``silent_s`` counts as failed."""
+    replica that answers no ping for ``silent_s * timeout_multiplier`` counts as failed."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class ReplicaReads:
         self._sender = sender
         self._tiering = tiering
         self._peers = peers
-        self._silent_s = silent_s
+        self._silent_s, self.timeout_multiplier = silent_s, 1.0
         self._state = state
         self.forget = sender.unwatch
         self.is_new = state.is_new
@@ -102,7 +102,8 @@ class ReplicaReads:
             nonlocal waiting
             if reply is None:
                 self._sender.contact.expect((node,), now)
-            is_silent = reply is None and node in self._sender.contact.silent(now, self._silent_s)
+            silent_s = self._silent_s * self.timeout_multiplier
+            is_silent = reply is None and node in self._sender.contact.silent(now, silent_s)
             unknown: list[Outcome] = [FAILED if is_silent else LATER] * len(asked)
             found = _found(reply, len(asked), sent_at) or unknown
             for key, one in zip(asked, found, strict=True):

@@ -197,6 +197,7 @@ class ShardCore:
         if now >= self._pulse.due:
             self._pulse.beat(now)
             self._heartbeats.ping_due(now, self._pulse.due, self._is_fully_synced(now))
+            self.engine.replica_reads.timeout_multiplier = self._lease.timeout_multiplier
             self._check_replication(now)
             if self._ownership.is_handoff_complete:
                 self.engine.locks.table.handoff_completed(now)

@@ -106,7 +106,7 @@ class ShardEngine:
         recovery.watch(self._sized, tiering.evict)
         self._reads = BlockReads(store, queue)
         self._second_chance = SecondChance(store, tiering, queue, writer)
-        replicas = ReplicaReads(
+        self.replica_reads = replicas = ReplicaReads(
             sender, self.replica_state, tiering, peers, settings.detector.down_after_s
         )
         lookup = Lookup(store, self._reads, replicas, outbox)

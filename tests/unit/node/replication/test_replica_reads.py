@@ -159,6 +159,19 @@ def test_a_silent_replica_does_not_make_a_key_absent(verb: str) -> None:
     assert cluster.answers[rid][0] is Status.RETRY
 
 
+@pytest.mark.parametrize(("multiplier", "status"), [(1, Status.OK), (8, Status.RETRY)])
+def test_a_read_gives_up_on_a_stalled_replica_later_on_a_busy_host(
+    multiplier: int, status: Status
+) -> None:
+    cluster, name = lost()
+    cluster.holds, shard = lambda message: True, cluster["n1"].shard
+    shard.sender.contact.silent = lambda now, after_s: {"n2"} if after_s < 1.0 else set()
+    shard.replica_reads.timeout_multiplier = multiplier
+    rid = cluster.send("n1", Get((name,)))
+    cluster.tick(0.25, 10)
+    assert cluster.answers[rid][0] is status
+
+
 @pytest.mark.slow_after_first
 @pytest.mark.parametrize("verb", ["replace", "cas", "incr", "touch", "delete"])
 def test_a_key_that_a_change_found_absent_is_gone_from_the_replicas_too(verb: str) -> None:
