@@ -31,6 +31,15 @@ NO_EXCUSES = {
     "evicts_large_values": False,
     "cold_bytes": 2**23,
 }
+# Some values lose a part, and keep their manifest.
+ONE_DISK_LOST = {
+    **NO_EXCUSES,
+    "has_large_values": True,
+    "has_users": False,
+    "nodes": 3,
+    "replicas": 1,
+    "crashes": ("wiped",),
+}
 
 
 def _named_after_its_key(original: Any) -> Any:
@@ -117,13 +126,13 @@ LARGE_BUGS = {
         set_to(Replicator, "_is_surplus", lambda self, part, placement: False), 3, LEFT
     ),
     "a collector looks only at the manifest": _bug(
-        set_to(collector, "_samples", lambda value, manifest: []), 42, LEFT
-    ),
+        set_to(collector, "_samples", lambda value, manifest: []), 1, LEFT
+    )._replace(has_crashes=True, changes=ONE_DISK_LOST),
     "a file that could not be unlinked stays": _bug(
         set_to(PartFiles, "_list", lambda self, now: None), 14, LEFT
     )._replace(changes={"faults": (("disk", 1),), "fault_every_s": 0.4}),
     "a node hands over without waiting for its parts": _bug(
-        set_to(PartService, "sole_parts", 0), 7, KEPT
+        set_to(PartService, "sole_parts", 0), 15, KEPT
     ),
     "a surplus copy is dropped unconfirmed": _bug(
         wrapped(Replicator, "_order_copies", _drops_at_once), 15, KEPT

@@ -106,7 +106,7 @@ LEDGER_BUGS = {
         set_to(writer, "BATCH_S", inf), 0, LOST, 1, call_every_s=2.0, user_every_s=2.0
     )._replace(mute=(COMPLETE,)),
     "the ledger records no parts": _bug(
-        set_to(PartTable, "records", lambda self, commit: {}), 6, KEPT, 1, has_large_values=True
+        set_to(PartTable, "records", lambda self, commit: {}), 7, KEPT, 1, has_large_values=True
     ),
     "a crashed node does not offer its ledger": _bug(
         set_to(Lifecycle, "_ledger_of", ""), 0, AWAITED, 3
