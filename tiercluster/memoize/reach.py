@@ -110,16 +110,24 @@ class _Context(NamedTuple):
         return _Context(unknown, self.tracking)
 
 
-# By place: the fingerprint that a cached function has left a variable with, and what it was before.
-_own_changes: Recent[tuple[int, str], tuple[bytes, _Variable]] = Recent(MAX_OWN_CHANGES)
+class _OwnChange(NamedTuple):
+    """``digest``: the fingerprint that a cached function has left a variable with. ``writers``: the
+    labels of the functions that may have made the change."""
+
+    digest: bytes
+    before: _Variable
+    writers: frozenset[str]
+
+
+_own_changes: Recent[tuple[int, str], _OwnChange] = Recent(MAX_OWN_CHANGES)
 
 
 def reach_of(root: Any, tracking: Tracking, checkout: str, *, is_argument: bool = False) -> Reach:
     """The reach of a cached function, or of a definition in an argument. `UnknownVariable` if a
     variable in its closure has no fingerprint."""
     reach = Reach(root, tracking, checkout, is_argument, frozenset())
-    if reach.revertible & reach.written:  # which is known only after a whole walk
-        return Reach(root, tracking, checkout, is_argument, frozenset(reach.written))
+    if places := reach.changed_by_itself():  # which is known only after a whole walk
+        return Reach(root, tracking, checkout, is_argument, places)
     return reach
 
 
@@ -137,8 +145,8 @@ def fingerprint(value: Any) -> str:
 
 
 class Reach:
-    """One walk. Variables named in ``reverted`` count as they were before a cached function changed
-    them; see `adopt_changes`.
+    """One walk. The variables at the ``reverted`` places count as they were before a cached
+    function changed them; see `adopt_changes`.
 
     Attributes:
         parts: The fingerprint of each definition and variable, by label.
@@ -148,8 +156,6 @@ class Reach:
         warnings: What the code reads that is not in ``parts``.
         unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
         mentioned: The attributes that the code reads, and its strings.
-        written: The names of the variables that the code may change.
-        revertible: The names of those that are as some cached function has left them.
     """
 
     def __init__(
@@ -158,7 +164,7 @@ class Reach:
         tracking: Tracking,
         checkout: str,
         is_argument: bool,
-        reverted: frozenset[str],
+        reverted: frozenset[tuple[int, str]],
     ) -> None:
         self.parts: dict[str, bytes] = {}
         self.paths: set[str] = set()
@@ -166,8 +172,11 @@ class Reach:
         self.warnings: list[str] = []
         self.unseen_defaults: dict[str, str] = {}
         self.mentioned: set[str] = set()
-        self.written: set[str] = set()
-        self.revertible: set[str] = set()
+        # By a variable's name, the labels of the functions that may change it, and that assign it.
+        self._written = defaultdict[str, set[str]](set)
+        self._assigned = defaultdict[str, set[str]](set)
+        self._visiting = ""
+        self._changes: list[_OwnChange] = []
         self._origin = root, tracking, checkout, is_argument
         self._called = None if is_argument else innermost(root)
         self._checkout, self._is_argument, self._reverted = checkout, is_argument, reverted
@@ -175,7 +184,7 @@ class Reach:
         self._variables: dict[str, _Variable] = {}
         self._queue: deque[tuple[str, Any, _Context]] = deque()
         self._visited: set[tuple[str, frozenset[str]]] = set()
-        self._assigned, self._incremented = set[str](), set[str]()
+        self._incremented = set[str]()
         self._doubtful: list[tuple[str, bool, Callable[[], object]]] = []
         context = _Context(Unknown.REFUSE, tracking)
         self._variable(None, "", "the callable", lambda: root, context)
@@ -185,6 +194,15 @@ class Reach:
 
     def is_current(self) -> bool:
         return self._guards.hold()
+
+    def changed_by_itself(self) -> frozenset[tuple[int, str]]:
+        """The places of the variables that are as this very code has left them. A change by other
+        code is an input: ``predict`` must see what a cached ``fit`` has done to a model."""
+        return frozenset(
+            one.before.place
+            for one in self._changes
+            if one.writers <= self._written[one.before.place[1]]
+        )
 
     def adopt_changes(self) -> list[str]:
         """Call this when the function has run. Returns the labels of the parts that something else
@@ -197,18 +215,18 @@ class Reach:
             return []
         now = Reach(*self._origin, frozenset())
         changed = [label for label, one in self.parts.items() if now.parts.get(label, one) != one]
-        own = [label for label in changed if self._may_have_changed(label, now)]
-        for label in own:
+        own = {label: writers for label in changed if (writers := self._writers(label, now))}
+        for label, writers in own.items():
             before = self._variables[label]
-            _own_changes.put(before.place, (now.parts[label], before))
+            _own_changes.put(before.place, _OwnChange(now.parts[label], before, writers))
         return [label for label in changed if label not in own]
 
-    def _may_have_changed(self, label: str, now: Reach) -> bool:
+    def _writers(self, label: str, now: Reach) -> frozenset[str]:
         """A method can change its object, but only an assignment puts another in its place."""
         if (before := self._variables.get(label)) is None:
-            return False
+            return frozenset()
         is_replaced = before.address != now._variables[label].address
-        return before.place[1] in (self._assigned if is_replaced else self.written)
+        return frozenset((self._assigned if is_replaced else self._written)[before.place[1]])
 
     def _walk(self) -> None:
         while self._queue:
@@ -221,6 +239,7 @@ class Reach:
                     )
                     return
                 self._visited.add((label, context.tracking.untracked))
+                self._visiting = label
                 described = self._definition(label, definition, context)
                 self.parts[label] = digest_of([self.parts.get(label), described])
             if not self._queue:
@@ -307,16 +326,16 @@ class Reach:
 
     def _before_own_change(self, label: str, variable: _Variable) -> _Variable:
         change, name = _own_changes.get(variable.place), variable.place[1]
-        if change is None or change[0] != variable.digest:
+        if change is None or change.digest != variable.digest:
             return variable
-        self.revertible.add(name)
-        if name not in self._reverted:
+        self._changes.append(change)
+        if variable.place not in self._reverted:
             return variable
         self.warnings.append(
             f"changes the {label}, which it also reads. Its own changes are not in the key, and a "
             f"hit does not repeat them. Accept this with untracked=[{name!r}]"
         )
-        return change[1]._replace(address=variable.address)
+        return change.before._replace(address=variable.address)
 
     def _used(
         self, owner: object, label: str, getter: Callable[[], Any], use: Use, context: _Context
@@ -327,7 +346,7 @@ class Reach:
             self._guards.expect(getter, value)
             return self._within(value, use, context)
         if _may_change(value, use):
-            self.written.add(use.name)
+            self._written[use.name].add(self._visiting)
         if _only_records(value, use):
             return None
         is_log = use.access is Access.LOG
@@ -371,12 +390,14 @@ class Reach:
             return self._library_function(label, function, code, context)
         context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
         self.mentioned |= code.mentioned
-        self.written |= code.assigned
-        self._assigned |= code.assigned
+        for name in code.assigned:
+            self._written[name].add(label)
+            self._assigned[name].add(label)
         self._incremented |= code.incremented
         for use in code.uses:  # such as ``self.memo[key] = ...``, or a default that is a memo
             if use.access is Access.WRITE or {*use.path[-1:]} & {*_RECORDERS, "setdefault"}:
-                self.written.update((use.name, *use.path))
+                for name in (use.name, *use.path):
+                    self._written[name].add(label)
         self._defaults(label, function, context)
         self._attributes(label, function, context)
         self._if_introspected(label, function, context)

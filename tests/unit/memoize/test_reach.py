@@ -313,3 +313,11 @@ def test_a_hit_takes_one_round_trip(project: Project, cache: Client) -> None:
     app.f()
     before = cache.stats().calls
     assert (app.f(), cache.stats().calls) == ([1], before + 1)
+
+
+def test_what_another_cached_function_has_changed_is_an_input(project: Project) -> None:
+    above = "import numpy\nMODEL = numpy.zeros(1)\n@cache.cached\ndef fit(n): MODEL.fill(n)"
+    app = project.load(program(above, "return MODEL.item()"))
+    for n in (1, 2):
+        app.fit(n)
+        assert app.f() == n
