@@ -38,7 +38,6 @@ _GLOBAL_LOADS = ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS")
 _LOADS = (*_GLOBAL_LOADS, "LOAD_FAST", "LOAD_DEREF", "LOAD_CLASSDEREF", "LOAD_FROM_DICT_OR_DEREF")
 _STORES = ("STORE_GLOBAL", "STORE_DEREF", "STORE_FAST", "STORE_NAME")
 _APPEND_MODES = ("a", "ab", "at")
-_QUERY_VARIABLE = re.compile(r"@(\w+)")
 
 
 class Access(Enum):
@@ -118,8 +117,6 @@ def analyze(code: CodeType) -> Code:
     assigned = {step.argument for step in steps if step.name in stores}
     incremented = {step.argument for before, step in pairwise(steps) if _is_target(before, step)}
     mentioned = set(_mentioned(steps))
-    if mentioned & {"query", "eval"}:  # pandas looks up "@LIMIT" in its caller's frame
-        uses += [Use(name, True) for name in _QUERY_VARIABLE.findall(" ".join(sorted(mentioned)))]
     for inner in (analyze(step.argument) for step in steps if type(step.argument) is CodeType):
         uses += inner.uses
         imports += inner.imports

@@ -32,7 +32,7 @@ from .bytecode import digest_of
 from .fingerprints import Description, HashBy, Labels
 from .origins import checkout_of, innermost, is_users, portable
 from .outside import Dependency, Outside
-from .reach import Reach, Tracking, UnknownVariable, log_parameters, reach_of
+from .reach import INTROSPECTED, Reach, Tracking, UnknownVariable, log_parameters, reach_of
 
 MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
 MAX_WARNINGS: Final = 4096  # remembered, so that they are not repeated
@@ -121,13 +121,13 @@ class DefaultKeys:
         self._checkout, inner = checkout_of(function), innermost(function)
         self._code, self._logs = getattr(inner, "__code__", inner), log_parameters(inner)
         self._current: tuple[Reach, str] | None = None
-        self._reaches: Recent[int, Reach] = Recent(MAX_REACHES)
+        self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
 
     def current(self) -> tuple[Reach, str]:
         """The function's reach as it is now, and the version that follows from it."""
         current = self._current
         if current is None or not current[0].is_current():
-            reach = self._walk(self._function, is_argument=False)
+            reach = self._walk(self._function, self._tracking, is_argument=False)
             self._parameters = Parameters(self._function, self._tracking.ignored)
             self._current = current = reach, digest_of([reach.digest, self.options]).hex()[:16]
         return current
@@ -146,7 +146,7 @@ class DefaultKeys:
         call.reaches = reaches = [reach]
         inputs, definitions = self._add_arguments(call, reach)
         for label in sorted(definitions):
-            reaches.append(self._reach_in_argument(definitions[label]))
+            reaches.append(self._reach_in_argument(definitions[label], reach))
             inputs[f"code of {label}"] = reaches[-1].digest
         if not call.looks_outside:
             return self._with_key(call)
@@ -240,8 +240,7 @@ class DefaultKeys:
 
     # --- code, and the outside ------------------------------------------------------------------
 
-    def _walk(self, root: Any, *, is_argument: bool) -> Reach:
-        tracking = self._tracking._replace(outside=None) if is_argument else self._tracking
+    def _walk(self, root: Any, tracking: Tracking, *, is_argument: bool) -> Reach:
         try:
             reach = reach_of(root, tracking, self._checkout, is_argument=is_argument)
         except UnknownVariable as error:
@@ -254,12 +253,15 @@ class DefaultKeys:
             self.warn(warning)
         return reach
 
-    def _reach_in_argument(self, definition: Any) -> Reach:
-        reach = self._reaches.get(id(definition))  # a reach keeps its root, and so that id, alive
+    def _reach_in_argument(self, definition: Any, reader: Reach) -> Reach:
+        introspected = frozenset(reader.mentioned.intersection(INTROSPECTED))
+        key = id(definition), introspected  # a reach keeps its root, and so that id, alive
+        reach = self._reaches.get(key)
         if reach is None or not reach.is_current():
-            reach = self._walk(definition, is_argument=True)
+            tracking = self._tracking._replace(outside=None, introspected=introspected)
+            reach = self._walk(definition, tracking, is_argument=True)
             if "<" not in getattr(definition, "__qualname__", ""):  # a closure may hold much
-                self._reaches.put(id(definition), reach)
+                self._reaches.put(key, reach)
         return reach
 
     def _probed(self, call: Call) -> dict[str, bytes]:

@@ -13,6 +13,7 @@ from __future__ import annotations
 import dataclasses
 import inspect
 import os
+import re
 import sys
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -47,7 +48,19 @@ MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is 
 
 _RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
 _READERS = ("get", "items", "keys", "values", "copy", "index", "count")
-_LOOKUPS = ("globals", "eval", "exec", "__import__", "import_module")
+_LOOKUPS = ("globals", "eval", "exec", "__import__")
+_LOADERS = frozenset(("import_module", "run_path", "run_module", "spec_from_file_location"))
+# pandas looks up "@LIMIT" in its caller's frame, and Polars and DuckDB the tables of a query.
+_QUERIES = (
+    ({"query", "eval"}, re.compile(r"@(\w+)")),
+    ({"sql", "duckdb"}, re.compile(r'(?i)\b(?:from|join)\s+"?(\w+)')),
+)
+# Attributes that count only if they are read, and the other names by which code reads them.
+INTROSPECTED: Final = {
+    "__doc__": ("getdoc", "model_json_schema"),
+    "__annotations__": ("get_type_hints", "get_annotations", "annotation"),
+    "__subclasses__": (),
+}
 _MODULE_NOTES = ("__name__", "__file__", "__doc__", "__package__", "__spec__", "__builtins__")
 # What Python derives from the other members of a class, and what tells nothing of its behavior.
 _CLASS_NOTES = frozenset(
@@ -69,12 +82,14 @@ class Unknown(Enum):
 
 class Tracking(NamedTuple):
     """The options of a cached function that say what its reach includes. ``ignored``: parameters,
-    whose defaults do not count."""
+    whose defaults do not count. ``introspected``: for the reach of an argument, those of
+    `INTROSPECTED` that the function reads."""
 
     untracked: frozenset[str] = frozenset()
     hash_by: HashBy = {}
     ignored: frozenset[str] = frozenset()
     outside: Outside | None = None
+    introspected: frozenset[str] = frozenset()
 
 
 class Tracked(StandsFor):
@@ -171,7 +186,7 @@ class Reach:
         self.outsides: list[Outside] = []
         self.warnings: list[str] = []
         self.unseen_defaults: dict[str, str] = {}
-        self.mentioned: set[str] = set()
+        self.mentioned = set(tracking.introspected)
         # By a variable's name, the labels of the functions that may change it, and that assign it.
         self._written = defaultdict[str, set[str]](set)
         self._assigned = defaultdict[str, set[str]](set)
@@ -342,7 +357,7 @@ class Reach:
     ) -> str | None:
         """Add a variable as far as this use reads it."""
         value = getter()
-        if _is_users_module(value) and use.path:
+        if (_is_users_module(value) and use.path) or (value is sys and use.path[:1] == ("argv",)):
             self._guards.expect(getter, value)
             return self._within(value, use, context)
         if _may_change(value, use):
@@ -389,7 +404,9 @@ class Reach:
         if not is_users(function):
             return self._library_function(label, function, code, context)
         context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
+        words = code.mentioned | {use.name for use in code.uses if use.is_global}
         self.mentioned |= code.mentioned
+        self.mentioned.update(name for name, by in INTROSPECTED.items() if words.intersection(by))
         for name in code.assigned:
             self._written[name].add(label)
             self._assigned[name].add(label)
@@ -406,6 +423,7 @@ class Reach:
             file_of(known) if module_name(known) == SCRIPT else None,
             list(self._closure(label, function, code.uses, context)),
             [self._global(known, use, context) for use in code.uses if use.is_global],
+            [self._global(known, use, context) for use in _in_queries(function, words)],
             [list(self._imported(known, one, code, context)) for one in code.imports],
         ]
 
@@ -417,6 +435,12 @@ class Reach:
         is_exact = self._is_argument and context.unknown is Unknown.REFUSE
         if wrapped := vars(function).get("__wrapped__"):
             self._variable(function, "", f"what {label} wraps", lambda: wrapped, context)
+            if module_name(function.__globals__).startswith("pydantic."):  # it converts arguments
+                hints, quiet = (
+                    partial(getattr, wrapped, "__annotations__", None),
+                    context.but(Unknown.PASS),
+                )
+                self._variable(function, "", f"the annotations of {label}", hints, quiet)
         changed = code.assigned | {use.name for use in code.uses if _may_change({}, use)}
         uses = [use for use in code.uses if use.name not in changed or (is_exact and not wrapped)]
         context = context if is_exact and not wrapped else context.but(Unknown.PASS)
@@ -473,6 +497,8 @@ class Reach:
             package = name.partition(".")[0]
             is_left_out = _is_untracked(context, f"{name}.{one.variable}", None)
             if is_left_out or not is_users_package(package):
+                # The function may yet find it, by adding to `sys.path`.
+                self._guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
                 return
             module = __import__(name, fromlist=one.path if one.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
@@ -550,6 +576,16 @@ class Reach:
             self._if_read(name, partial(self._variable, *how))
 
 
+def _in_queries(function: FunctionType, words: frozenset[str]) -> Iterator[Use]:
+    """The globals that the function names in queries. ``words``: its names and strings."""
+    own = *function.__code__.co_varnames, *function.__code__.co_cellvars
+    for signs, pattern in _QUERIES:
+        if signs & words:
+            held = (one for one in map(function.__globals__.get, words) if type(one) is str)
+            names = {name for text in (*words, *held) for name in pattern.findall(text)}
+            yield from (Use(name, True) for name in sorted(names.difference(own)))
+
+
 def _frameworks_of(kind: type) -> set[str]:
     """The libraries that a class derives from, and whose objects in it are too entangled to be
     inspected: the columns of an ORM lead to all its state, which it fills in lazily."""
@@ -611,9 +647,11 @@ def _is_untracked(context: _Context, qualified: str, value: Any) -> bool:
 
 def _is_lookup(value: Any, use: Use) -> bool:
     """Whether this use finds code or variables by a computed name."""
-    if value is sys or value is sys.modules["importlib"]:
-        return use.path[:2] in (("modules", ITEM), ("import_module",))
-    return use.name in _LOOKUPS and (value is MISSING or value is import_module)
+    if value is sys:
+        return use.path[:2] in (("modules", ITEM), ("modules", "get"))
+    if type(value) in (ModuleType, FunctionType):
+        return not _LOADERS.isdisjoint((value.__name__, *use.path)) and not is_users(value)
+    return value is MISSING and use.name in _LOOKUPS
 
 
 def _at(value: Any, path: Sequence[str]) -> Any:

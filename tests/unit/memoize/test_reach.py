@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import weakref
+from pathlib import Path
 from typing import Any
 
 import numpy
@@ -321,3 +322,50 @@ def test_what_another_cached_function_has_changed_is_an_input(project: Project) 
     for n in (1, 2):
         app.fit(n)
         assert app.f() == n
+
+
+@pytest.mark.parametrize(
+    ("above", "read"),
+    [
+        (
+            "import polars\nsales = polars.DataFrame({'a': [%d]})",
+            "polars.sql('select a from sales').collect().item()",
+        ),
+        ("import pandas\nN, Q = %d, 'a > @N'", "len(pandas.DataFrame({'a': [1]}).query(Q))"),
+        ("import pydantic\n@pydantic.validate_call\ndef g(n: (int, str)[%d]): return n", "g('1')"),
+        ("import sys\nsys.argv[:] = ['%d']", "sys.argv[0]"),
+        ("def given(): '%d'", "x.__doc__"),
+        ("from inspect import getdoc\ndef g(): '%d'", "getdoc(g)"),
+        ("class given: pass\nclass Sub(given): n = %d", "x.__subclasses__()[0].n"),
+    ],
+)
+def test_what_is_read_indirectly_counts(
+    project: Project, caplog: Log, monkeypatch: pytest.MonkeyPatch, above: str, read: str
+) -> None:
+    monkeypatch.setattr("sys.argv", [])
+    for n, runs in ((0, 1), (1, 1), (0, 0)):
+        app = project.load(program(above % n, f"return {read}"))
+        exec("f(globals().get('given'))", vars(app))  # noqa: S102 - Polars searches the stack
+        assert (len(app.RUNS), caplog.messages) == (runs, [])
+
+
+@pytest.mark.parametrize(
+    ("above", "lookup"),
+    [
+        ("import runpy", "runpy.run_path"),
+        ("import sys", "sys.modules.get"),
+        ("import importlib.util", "importlib.util.spec_from_file_location"),
+        ("from importlib import import_module as load", "load"),
+    ],
+)
+def test_loading_code_by_name_warns(project: Project, caplog: Log, above: str, lookup: str) -> None:
+    project.load(program(above, f"return x and {lookup}(x)")).f()
+    assert "finds with" in caplog.text
+
+
+def test_a_module_counts_that_only_the_function_can_find(project: Project, tmp_path: Path) -> None:
+    body = "sys.path.append(x)\n import aside\n sys.path.pop()\n return aside.N"
+    for n in (1, 22):
+        app = project.load(program("import sys", body), {"lib/aside.py": f"N = {n}"})
+        assert app.f(str(next(tmp_path.rglob("lib")))) == n
+        del app.sys.modules["aside"]
