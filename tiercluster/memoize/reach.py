@@ -198,7 +198,8 @@ class Reach:
         self._labels, self._guards = Labels(), Guards()
         self._variables: dict[str, _Variable] = {}
         self._queue: deque[tuple[str, Any, _Context]] = deque()
-        self._visited: set[tuple[str, frozenset[str]]] = set()
+        self._visited: set[tuple[str, frozenset[str], int]] = set()
+        self._rules: list[HashBy] = []
         self._incremented = set[str]()
         self._doubtful: list[tuple[str, bool, Callable[[], object]]] = []
         context = _Context(Unknown.REFUSE, tracking)
@@ -246,19 +247,27 @@ class Reach:
     def _walk(self) -> None:
         while self._queue:
             label, definition, context = self._queue.popleft()
-            if (label, context.tracking.untracked) not in self._visited:
+            visit = label, context.tracking.untracked, self._rules_number(context)
+            if visit not in self._visited:
                 if len(self._visited) >= MAX_DEFINITIONS:
                     self.warnings.append(
                         f"reaches more than {MAX_DEFINITIONS} functions and classes, and will not "
                         f"notice changes from the {label} on. Leave modules out with untracked="
                     )
                     return
-                self._visited.add((label, context.tracking.untracked))
+                self._visited.add(visit)
                 self._visiting = label
                 described = self._definition(label, definition, context)
                 self.parts[label] = digest_of([self.parts.get(label), described])
             if not self._queue:
                 self._settle_doubts()
+
+    def _rules_number(self, context: _Context) -> int:
+        """Which ``hash_by`` applies; 0 for the root's. A variable is read once under each, because
+        what identifies it for one cached function may not do so for that function's caller."""
+        if context.tracking.hash_by not in self._rules:
+            self._rules.append(context.tracking.hash_by)
+        return self._rules.index(context.tracking.hash_by)
 
     def _if_read(self, name: str, add: Callable[[], object], *, is_number: bool = False) -> None:
         """Add an attribute only if the code turns out to read one of that name. A number is left
@@ -301,7 +310,8 @@ class Reach:
     ) -> str:
         """Add a variable as a part, and queue the definitions in its value. Returns its label.
         ``is_log``: if it is a path, this use only appends to the file."""
-        label = self._labels.of(owner, label)
+        number = self._rules_number(context)
+        label = self._labels.of(owner, f"{label} (hash_by #{number})" if number else label)
         if label not in self._variables:
             variable = self._read((id(owner), name), label, getter, context)
             self._variables[label] = variable = self._before_own_change(label, variable)

@@ -369,3 +369,14 @@ def test_a_module_counts_that_only_the_function_can_find(project: Project, tmp_p
         app = project.load(program("import sys", body), {"lib/aside.py": f"N = {n}"})
         assert app.f(str(next(tmp_path.rglob("lib")))) == n
         del app.sys.modules["aside"]
+
+
+def test_hash_by_of_an_inner_function_hides_nothing_from_its_caller(project: Project) -> None:
+    above = (
+        "B = bytearray(1)\n@cache.cached(hash_by={bytearray: len})\ndef size(): return len(B)\n"
+        "def first(): return B[0]\ndef helper(): return first()"
+    )
+    app = project.load(program(above, "return size() * helper()"))
+    for n in (1, 2):
+        app.B[0] = n
+        assert app.f() == n
