@@ -68,7 +68,7 @@ class Call:
 
     def named_tables(self) -> Iterator[str]:
         """The files that the strings in its arguments, code and globals may stand for."""
-        given = [one.value for one in self.arguments if type(one.value) is str]
+        given = [text for one in self.arguments for text in files.tables_in(one.value)]
         written = (text for reach in self.reaches for text in reach.mentioned)
         return files.named_tables(given, written, [p for one in self.reaches for p in one.paths])
 

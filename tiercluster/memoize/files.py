@@ -23,11 +23,13 @@ from typing import Any, Final
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 
-from .origins import STANDARD_LIBRARY, THIS_LIBRARY, is_installed
+from .origins import STANDARD_LIBRARY, THIS_LIBRARY, is_installed, is_users
+from .outside import NoValidator
 
 MAX_FILES: Final = 100_000  # in one directory and those below it
 MAX_DIGESTS: Final = 2 * MAX_FILES  # files whose hash is remembered
 MAX_OPENED: Final = MAX_FILES  # files whose use by one call is noted
+MAX_SEARCHED: Final = 1000  # items of one value among which the names of tables are sought
 TICK_NS: Final = 20_000_000  # two writes within this time may get the same timestamp
 COARSE_TICK_NS: Final = 2_000_000_000  # the same where timestamps are whole seconds
 DIRECTORY: Final = b"directory"  # in place of a hash
@@ -45,9 +47,12 @@ _watching: ContextVar[tuple[Opened, ...]] = ContextVar("tiercluster_opened", def
 
 def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
     """The hash of the file at this path, or of each file below it, by path. Empty if there is none.
-    SerializationError for a directory with more than `MAX_FILES`."""
+    SerializationError for a directory with more than `MAX_FILES`, `NoValidator` for a pipe."""
     found: dict[str, bytes] = {}
     waiting, entered = [path], set[tuple[int, int]]()
+    with suppress(OSError, ValueError):
+        if os.path.getsize(log := f"{path}-wal"):  # SQLite's latest commits are only there
+            waiting.append(log)
     while waiting:
         one = waiting.pop()
         try:
@@ -64,6 +69,9 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
             continue
         except OSError as error:
             found[one] = b"error %d" % (error.errno or 0)
+        else:
+            if one == path and stat.S_ISFIFO(status.st_mode):  # such as /dev/stdin
+                raise NoValidator(f"the pipe {path} cannot be checked without consuming it")
         if len(found) + len(waiting) > MAX_FILES:
             raise SerializationError(
                 f"{path} holds more than {MAX_FILES} files; pass it as a str, and give depends_on= "
@@ -129,6 +137,22 @@ class Opened:
         if read:
             read -= set(map(os.path.realpath, known))
         return sorted(filter(_is_data, read))
+
+
+def tables_in(value: Any) -> list[str]:
+    """The strings that may name tables in a value, such as a list of files or a configuration."""
+    found = [value]
+    for one in found:  # it grows
+        kind = type(one)
+        if kind in (list, tuple, set, frozenset, dict):
+            found += islice(one.values() if kind is dict else one, MAX_SEARCHED - len(found))
+        elif kind.__dictoffset__ and not callable(one) and _is_record(kind):
+            found += islice(vars(one).values(), MAX_SEARCHED - len(found))
+    return [one for one in found if type(one) is str and one.endswith(_TABLES)]
+
+
+def _is_record(kind: type) -> bool:
+    return kind.__name__ in ("Namespace", "SimpleNamespace") or is_users(kind)
 
 
 def named_tables(given: Iterable[str], written: Iterable[str], bases: list[str]) -> Iterator[str]:

@@ -38,6 +38,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.values.classes import SCRIPT, attributes, module_of
 
 from .bytecode import ITEM, Access, Code, Import, Use, analyze, digest_of
+from .files import tables_in
 from .fingerprints import Description, HashBy, Labels, StandsFor, type_parts
 from .origins import file_of, innermost, is_users, is_users_package, module_name
 from .outside import Outside
@@ -336,8 +337,7 @@ class Reach:
         else:
             self._guards.expect(getter, value)
             self._guards.add(reading.guards)
-        if type(value) is str:
-            self.mentioned.add(value)
+        self.mentioned.update([value] if type(value) is str else tables_in(value))
         if reading.unseen:
             warning = (
                 f"will not notice all changes of the {label} ({reading.unseen}). Say what "

@@ -5,9 +5,12 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import os
+import sqlite3
 import threading
+from contextlib import closing
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import polars
@@ -260,3 +263,27 @@ def test_a_url_counts_by_its_etag_and_without_one_nothing_is_cached(
     assert list(map(got.index, got)) == [0, 0, 2, 3, 4, 5]
     assert "/rates cannot be checked" in caplog.text
     assert "secret" not in caplog.text
+
+
+def test_a_call_that_is_given_a_pipe_is_not_cached(cache: Client, tmp_path: Path) -> None:
+    os.mkfifo(pipe := tmp_path / "pipe")
+    drawn = cache.cached(lambda path: os.urandom(8))
+    assert drawn(pipe) != drawn(pipe)
+    assert drawn(tmp_path) == drawn(tmp_path)
+
+
+def test_a_database_file_counts_with_its_write_ahead_log(cache: Client, tmp_path: Path) -> None:
+    key = cache.cached(lambda path: 0).key_for
+    with closing(sqlite3.connect(path := tmp_path / "db")) as writer:
+        writer.executescript("pragma journal_mode=wal; create table t(a)")
+        before = key(path)
+        writer.executescript("insert into t values (1)")
+        assert key(path) != before
+
+
+def test_a_table_that_is_named_inside_a_value_warns(cache: Client, file: Path, caplog: Log) -> None:
+    config = SimpleNamespace(paths={"sales": str(file)})
+    cache.cached(lambda: polars.read_csv(config.paths["sales"]).columns)()
+    cache.cached(lambda names: polars.read_csv(names[0]).columns)([str(file)])
+    assert caplog.text.count(f"reads {file}") == 2
+    assert len(files.tables_in(["a.csv"] * 2 * files.MAX_SEARCHED)) == files.MAX_SEARCHED - 1
