@@ -5,19 +5,25 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
 from inspect import Parameter
+from types import FunctionType
 from typing import Any, NamedTuple
+
+from .bytecode import shifts_arguments
+from .origins import is_users
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
 
 class Argument(NamedTuple):
     """``slot``: its position or its keyword, which stands for it in the key. ``name``: for people.
-    ``default``: that of its parameter, or `Parameter.empty`."""
+    ``default``: that of its parameter, or `Parameter.empty`. ``is_matched``: False if a wrapper
+    hides which parameter it goes to."""
 
     slot: int | str
     name: str
     value: Any
     default: Any = Parameter.empty
+    is_matched: bool = True
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool) -> inspect.Signature:
@@ -42,6 +48,7 @@ class Parameters:
         self._listed, self._ignored = list(self._outer.parameters.values()), ignored
         inner = self._inner.parameters.values()
         self._inner_names = [one.name for one in inner if one.kind in _POSITIONAL]
+        self._is_shifted = hasattr(inspect.unwrap(function, stop=_shifts), "__wrapped__")
         self._is_simple = all(one.kind in _POSITIONAL for one in self._listed)
         self.names = {*self._outer.parameters, *self._inner.parameters}
         takes_any = any(one.kind is one.VAR_KEYWORD for one in inner)
@@ -69,9 +76,12 @@ class Parameters:
             elif kind is one.VAR_KEYWORD:
                 found += [Argument(word, word, item) for word, item in value.items()]
             else:
-                names = dict(enumerate(self._inner_names)) if self._fits(args, kwargs) else {}
-                items = enumerate(value, at)
-                found += [Argument(i, names.get(i, f"{name}[{i - at}]"), it) for i, it in items]
+                fits = not self._is_shifted and self._fits(args, kwargs)
+                names = dict(enumerate(self._inner_names)) if fits else {}
+                found += [
+                    Argument(i, names.get(i, f"{name}[{i - at}]"), item, is_matched=fits)
+                    for i, item in enumerate(value, at)
+                ]
         if not self._ignored:
             return found
         return [
@@ -98,6 +108,13 @@ class ClassOf(NamedTuple):
     """What remains of an ignored ``self``."""
 
     kind: type
+
+
+def _shifts(wrapper: Any) -> bool:
+    """Libraries are not asked: theirs mostly hand ``(function, *args)`` to a helper."""
+    return (
+        type(wrapper) is FunctionType and is_users(wrapper) and shifts_arguments(wrapper.__code__)
+    )
 
 
 def _bound(

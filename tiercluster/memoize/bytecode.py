@@ -127,6 +127,16 @@ def analyze(code: CodeType) -> Code:
     return Code(_digest(code, steps), tuple(dict.fromkeys(uses)), tuple(imports), *names)
 
 
+def shifts_arguments(code: CodeType) -> bool:
+    """Whether a wrapper passes its ``*args`` on at other positions, as in ``f(session, *args)``."""
+    name, steps = inspect.getargs(code).varargs, list(_steps(code))
+    return any(
+        (first.name, load.argument, last.name) == ("BUILD_LIST", name, "LIST_EXTEND")
+        and first.argument != code.co_argcount
+        for first, load, last in zip(steps, steps[1:], steps[2:], strict=False)
+    )
+
+
 def _steps(code: CodeType) -> Iterator[_Step]:
     """The instructions, with values in place of indexes: a docstring shifts those."""
     extra = 0  # the effect of the fillers since the last step

@@ -18,7 +18,7 @@ from tiercluster.values.keys import decode_text, encode_key
 from tiercluster.values.serialization import RAW, Metadata, in_envelope
 from tiercluster.values.shapes import LIBRARIES
 
-from .arguments import ClassOf
+from .arguments import Argument, ClassOf
 from .catalog import Catalog, Digests, Record, shortened
 from .default_keys import Call, listed
 from .fingerprints import SCALARS
@@ -31,8 +31,14 @@ MAX_PREVIEW_CHARS: Final = 120
 MAX_VALUE_CHARS: Final = 32
 MAX_PREVIEW_ITEMS: Final = 4
 
-_SECRET_NAME = re.compile(r"pass(word|wd|phrase)|secret|token$|key$|credential|auth(?!or$)", re.I)
-_URL_SECRETS = re.compile(r"(?<=://)[^/]*@|\?\w+=.*")
+_SECRET_NAME = re.compile(
+    r"pass(word|wd|phrase|$)|pwd|secret|token$|key$|api_?key|cookie|credential|auth(?!or$)", re.I
+)
+# In a URL, a connection string or a header.
+_SECRET_TEXT = re.compile(
+    r"(?<=://).*@|\?[\w.-]+=.*|(password|pwd|secret|token|key)[\"' ]*[=:].*|(?<=^Bearer ).*",
+    re.I | re.S,
+)
 
 
 class Stored(NamedTuple):
@@ -140,11 +146,15 @@ def preview(call: Call, hashed: tuple[type, ...]) -> str:
     if not call.group:
         return _cut(visible(decode_text(encode_key(call.key))), MAX_PREVIEW_CHARS)
     shown = [
-        f"{one.name}={'***' if _SECRET_NAME.search(one.name) else _short(one.value, hashed)}"
+        f"{one.name}={'***' if _may_be_secret(one) else _short(one.value, hashed)}"
         for one in call.arguments[:MAX_PREVIEW_CHARS]
         if type(one.value) is not ClassOf
     ]
     return _cut(visible(", ".join(shown)), MAX_PREVIEW_CHARS)
+
+
+def _may_be_secret(argument: Argument) -> bool:
+    return not argument.is_matched or bool(_SECRET_NAME.search(argument.name))
 
 
 def _short(value: Any, hashed: tuple[type, ...]) -> str:
@@ -153,7 +163,7 @@ def _short(value: Any, hashed: tuple[type, ...]) -> str:
     if issubclass(kind, hashed) or hasattr(kind, "__cache_key__"):
         return f"<{kind.__name__}>"
     if kind is str:
-        return repr(_cut(_URL_SECRETS.sub("", value[: 32 * MAX_VALUE_CHARS]), MAX_VALUE_CHARS))
+        return repr(_cut(_SECRET_TEXT.sub("", value[: 32 * MAX_VALUE_CHARS]), MAX_VALUE_CHARS))
     if value is None or kind in (bool, float, *SCALARS) or (kind is int and abs(value) < 10**32):
         return _cut(str(value), MAX_VALUE_CHARS)
     if issubclass(kind, PurePath | Enum):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import itertools
 import json
 import logging
@@ -221,3 +222,26 @@ def test_the_async_client_has_the_same(served: ServedCluster) -> None:
             assert [one.hits for one in await client.functions()] == [1]
 
     asyncio.run(main())
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        *((name, "hush") for name in ("pwd", "db_pass", "cookie", "api_keys")),
+        *(("to", text) for text in ("user=a password=hush", "UID=a;PWD=hush", "Bearer hush")),
+        *(("url", text) for text in ("pg://a:hush/1@host", "http://a/?x-sig=hush")),
+    ],
+)
+def test_previews_leave_out_common_credentials(cache: Client, name: str, text: str) -> None:
+    (connect := cache.cached(lambda **options: 0))(**{name: text})
+    assert "hush" not in connect.results()[0].arguments
+
+
+def test_arguments_that_a_wrapper_shifts_are_neither_ignored_nor_shown(cache: Client) -> None:
+    def login(session: object, password: str = "") -> str:
+        return password
+
+    wrapper = functools.wraps(login)(lambda *args: login(None, *args))
+    cached = cache.cached(ignore=["session"])(wrapper)
+    assert [cached("a"), cached("b")] == ["a", "b"]
+    assert {one.arguments for one in cached.results()} == {"args[0]=***"}
