@@ -71,6 +71,8 @@ _WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object ke
 _PICKLE = re.compile(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")  # its start, in MessagePack
 # Holds the `pattern` or `max_digits` of a `Field`. It is a local class, without `==`.
 _PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
+# An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
+_NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
 _TYPING = ("typing", "typing_extensions")
 # What defines each form of typing apart from its name, which many in one module may share.
 _DEFINITIONS = {
@@ -261,6 +263,8 @@ class Description:
             return ["section", self.of(value.content(), levels)]
         if kind.__name__ == "memmap" and kind is class_named("numpy:memmap"):
             return self.of(value.view(kind.__base__), levels)  # what joblib makes of a large array
+        if module_of(kind) == "pandas.core.frame" and issubclass(kind, tuple):  # of ``itertuples``
+            return ["row", kind.__name__, self.of(value._asdict(), levels)]
         if isinstance(value, PurePath):
             return self._path(value, levels)
         was_in_estimator = self._is_in_estimator
@@ -379,7 +383,8 @@ def _state(value: Any, counts_by_state: bool) -> tuple[Any, ...]:
 
 
 def _without_notes(held: dict[str, Any]) -> dict[str, Any]:
-    held.pop("_stop_words_id", None)  # an address, in the vectorizers of scikit-learn
+    for name in _NOTES:
+        held.pop(name, None)
     if "__wrapped__" in held:  # `functools.wraps` has copied the docstring and so on
         return {name: one for name, one in held.items() if name not in WRAPPER_ASSIGNMENTS}
     return held
@@ -390,6 +395,13 @@ def _library_state(value: Any) -> tuple[Any, ...] | None:
     kind = type(value)
     names = {base.__name__ for base in kind.__mro__}
     match module_of(kind).partition(".")[0]:
+        case "builtins" if kind.__name__ in ("dict_keys", "dict_values", "dict_items"):
+            return (list(value), value.mapping)
+        case "sklearn" if names & {"KDTree", "BallTree"}:  # without the counters of its queries
+            state = value.__getstate__()
+            return (*state[:7], *state[11:])
+        case "scipy" if "rv_frozen" in names:
+            return _distribution_state(value)
         case "operator":
             return tuple(value.__reduce__())
         case "numpy" if kind.__name__ == "MaskedArray":  # its pickle changes its other attributes
@@ -414,6 +426,16 @@ def _library_state(value: Any) -> tuple[Any, ...] | None:
         case "pyarrow" if "Expression" in names:
             return (value.__reduce__()[1][0].to_pybytes(),)
     return None
+
+
+def _distribution_state(frozen: Any) -> tuple[Any, ...] | None:
+    """The state of one of SciPy's named distributions, such as ``loguniform(1, 10)``. NumPy's
+    global generator is left out, as it differs in every process."""
+    named: Any = getattr(sys.modules["scipy.stats"], frozen.dist.name, None)
+    if type(named) is not type(frozen.dist):
+        return None
+    own = None if frozen.random_state is named.random_state else frozen.random_state
+    return (attributes(frozen) | {"dist": frozen.dist.name}, own)
 
 
 def type_parts(hint: Any, within: tuple[int, ...] = ()) -> Any:

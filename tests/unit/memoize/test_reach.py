@@ -380,3 +380,24 @@ def test_hash_by_of_an_inner_function_hides_nothing_from_its_caller(project: Pro
     for n in (1, 2):
         app.B[0] = n
         assert app.f() == n
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize(
+    ("module", "value", "use"),
+    [
+        ("builtins", "{%d: 0}.keys()", "len(x)"),
+        ("pandas", "next(m.DataFrame({'a': [%d]}).itertuples())", "x.a"),
+        ("scipy.sparse", "m.csr_matrix([[%d]]).copy()", "x.max()"),
+        ("scipy.stats", "m.uniform(0, %d)", "x.rvs()"),
+        ("sklearn.neighbors", "m.KDTree([[0], [%d]])", "x.query([[1]])"),
+    ],
+)
+def test_an_argument_hits_after_it_was_used(
+    project: Project, module: str, value: str, use: str
+) -> None:
+    for n, runs in ((1, 1), (2, 1), (1, 0)):
+        app = project.load(program(f"import {module} as m\ngiven = {value % n}", use))
+        app.f(app.given)
+        app.f(app.given)
+        assert len(app.RUNS) == runs
