@@ -68,9 +68,10 @@ class Call:
 
     def named_tables(self) -> Iterator[str]:
         """The files that the strings in its arguments, code and globals may stand for."""
-        given = [text for one in self.arguments for text in files.tables_in(one.value)]
-        written = (text for reach in self.reaches for text in reach.mentioned)
-        return files.named_tables(given, written, [p for one in self.reaches for p in one.paths])
+        given = {text for one in self.arguments for text in files.tables_in(one.value)}
+        written = {text for reach in self.reaches for text in reach.mentioned}
+        bases = [path for reach in self.reaches for path in reach.paths | reach.directories]
+        return files.named_tables(given, written, bases)
 
     @property
     def looks_outside(self) -> bool:

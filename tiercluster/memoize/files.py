@@ -16,7 +16,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
-from itertools import islice
+from itertools import islice, product
 from types import FrameType
 from typing import Any, Final
 
@@ -29,7 +29,7 @@ from .outside import NoValidator
 MAX_FILES: Final = 100_000  # in one directory and those below it
 MAX_DIGESTS: Final = 2 * MAX_FILES  # files whose hash is remembered
 MAX_OPENED: Final = MAX_FILES  # files whose use by one call is noted
-MAX_SEARCHED: Final = 1000  # items of one value among which the names of tables are sought
+MAX_SEARCHED: Final = 1000  # items of a value, and possible directories, that may name tables
 TICK_NS: Final = 20_000_000  # two writes within this time may get the same timestamp
 COARSE_TICK_NS: Final = 2_000_000_000  # the same where timestamps are whole seconds
 DIRECTORY: Final = b"directory"  # in place of a hash
@@ -141,6 +141,8 @@ class Opened:
 
 def tables_in(value: Any) -> list[str]:
     """The strings that may name tables in a value, such as a list of files or a configuration."""
+    if type(value) is str:  # or their directory
+        return [value]
     found = [value]
     for one in found:  # it grows
         kind = type(one)
@@ -155,13 +157,22 @@ def _is_record(kind: type) -> bool:
     return kind.__name__ in ("Namespace", "SimpleNamespace") or is_users(kind)
 
 
-def named_tables(given: Iterable[str], written: Iterable[str], bases: list[str]) -> Iterator[str]:
-    """The paths of tables that these strings name, by themselves or below one of the ``bases``.
-    Only those ``written`` in the code may be patterns: visitors choose the ``given`` ones."""
-    for texts, has_patterns in ((given, False), (written, True)):
-        for text in (text for text in texts if text.endswith(_TABLES) and "\0" not in text):
-            for path in (os.path.join(base, text) for base in ("", *bases)):
-                yield from glob.iglob(path) if has_patterns else (path,)
+def named_tables(given: set[str], written: set[str], bases: list[str]) -> Iterator[str]:
+    """The paths of tables that these strings name: by themselves, or below one of the ``bases``, a
+    directory that another string names, or both. Only those ``written`` in the code may be
+    patterns: visitors choose the ``given`` ones."""
+    texts = given | written
+    if not (tables := {text for text in texts if text.endswith(_TABLES) and "\0" not in text}):
+        return
+    roots, others = ["", *filter(os.path.isdir, bases)], texts - tables
+    below = (os.path.join(root, text) for root in roots for text in others)
+    directories = {*roots, *filter(os.path.isdir, islice(below, MAX_SEARCHED))}
+    for text, directory in product(tables, directories):
+        name = text.lstrip("/") if directory else text  # as in f"{DATA}/sales.csv"
+        if text in written:
+            yield from glob.iglob(os.path.join(glob.escape(directory), name))
+        else:
+            yield os.path.join(directory, name)
 
 
 def _changed_ns(path: str) -> int:

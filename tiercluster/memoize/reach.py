@@ -168,6 +168,7 @@ class Reach:
         parts: The fingerprint of each definition and variable, by label.
         digest: The hash of all parts.
         paths: The paths in the variables.
+        directories: Those of the modules whose ``__file__`` the code reads.
         outsides: The ``depends_on`` of the cached functions that were reached.
         warnings: What the code reads that is not in ``parts``.
         unseen_defaults: The same for the root's defaults, by parameter. They matter only if used.
@@ -184,6 +185,7 @@ class Reach:
     ) -> None:
         self.parts: dict[str, bytes] = {}
         self.paths: set[str] = set()
+        self.directories: set[str] = set()
         self.outsides: list[Outside] = []
         self.warnings: list[str] = []
         self.unseen_defaults: dict[str, str] = {}
@@ -337,7 +339,7 @@ class Reach:
         else:
             self._guards.expect(getter, value)
             self._guards.add(reading.guards)
-        self.mentioned.update([value] if type(value) is str else tables_in(value))
+        self.mentioned.update(tables_in(value))
         if reading.unseen:
             warning = (
                 f"will not notice all changes of the {label} ({reading.unseen}). Say what "
@@ -382,6 +384,8 @@ class Reach:
     def _global(self, known: dict[str, Any], use: Use, context: _Context) -> str | None:
         name = f"{module_name(known)}.{use.name}"
         getter = partial(known.get, use.name, MISSING)
+        if use.name == "__file__" and (file := file_of(known)):
+            self.directories.add(os.path.dirname(file))
         if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
             return None
         if _is_lookup(getter(), use):

@@ -16,6 +16,7 @@ from typing import Any
 import polars
 import pytest
 
+from tests.harness.program_parts import HEAD
 from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
@@ -287,3 +288,14 @@ def test_a_table_that_is_named_inside_a_value_warns(cache: Client, file: Path, c
     cache.cached(lambda names: polars.read_csv(names[0]).columns)([str(file)])
     assert caplog.text.count(f"reads {file}") == 2
     assert len(files.tables_in(["a.csv"] * 2 * files.MAX_SEARCHED)) == files.MAX_SEARCHED - 1
+
+
+@pytest.mark.parametrize(
+    "path", ["f'{data}/a.csv'", "Path(data, 'a.csv')", "Path(__file__).parent / 'data' / 'a.csv'"]
+)
+def test_a_table_whose_path_is_put_together_warns(project: Project, caplog: Log, path: str) -> None:
+    source = f"{HEAD}import polars\nfrom pathlib import Path\n"
+    source += f"@cache.cached\ndef f(data): polars.read_csv({path})"
+    app = project.load(source, {"data/a.csv": "a"})
+    app.f("" if "__file__" in path else str(Path(app.__file__).with_name("data")))
+    assert "data/a.csv, and will not notice" in caplog.text
