@@ -16,6 +16,7 @@ import sqlite3
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
+from itertools import chain
 from math import inf
 from struct import Struct
 
@@ -42,6 +43,7 @@ from .disk import Damaged, drop_cached
 MAX_PROCESSES = 64  # remembered: so many starts in a row may crash before they write a header
 LOADED_ROWS = 4096  # a load ends after the slot that reaches so many
 REMOVED_ROWS, REMOVED_BYTES = 4096, 32 * 2**20  # by one commit, beyond as many as it adds
+BULK_ROWS = 64  # in one statement; SQLite before 3.32 takes only 999 values
 ROW_BYTES = 80  # of the file for an entry, beside its block
 LOG_BYTES, LOG_SHARE = 4 * 2**20, 16  # the write-ahead log is reused from the lesser size on
 
@@ -173,15 +175,15 @@ class LedgerTables:
         return self._run(query, (is_evicted,)).fetchall()
 
     def _change(self, commit: Commit) -> None:
-        many, number, expiries = self._connection.executemany, commit.number, commit.expiries
-        many("INSERT OR REPLACE INTO gaps VALUES (?, ?)", [(slot, number) for slot in commit.gaps])
+        number, expiries = commit.number, commit.expiries
+        self._insert("gaps", [(slot, number) for slot in commit.gaps])
         self._delete([id for id, expires in expiries.items() if expires is None])
-        many(
+        self._connection.executemany(
             "UPDATE entries SET expires = ?, checked_in = ? WHERE id = ?",
             [(expires, number, id) for id, expires in expiries.items() if expires is not None],
         )
-        renewal = "UPDATE entries SET priority = lives + (SELECT clock FROM state) WHERE id = ?"
-        many(renewal, [(id,) for id in commit.read])
+        renewal = "UPDATE entries SET priority = lives + (SELECT clock FROM state)"
+        self._in_bulk(renewal + " WHERE id IN ({})", [(id,) for id in commit.read])
 
     def _add(self, puts: list[Put], blocks: list[bytes], commit: Commit) -> None:
         ((clock,),) = self._run("SELECT clock FROM state")
@@ -192,9 +194,8 @@ class LedgerTables:
             version = put.version * (len(put.value) >= CHECKED_BYTES)
             rank = put.lives, clock + put.lives
             rows.append((*put[:5], version, commit.number, *rank, size_bytes))
-        many, numbers = self._connection.executemany, [put.id & ROW_MASK for put in puts]
-        many("INSERT OR REPLACE INTO entries VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", rows)
-        many("INSERT OR REPLACE INTO blocks VALUES (?, ?)", zip(numbers, blocks, strict=True))
+        self._insert("entries", rows)
+        self._insert("blocks", [*zip([put.id & ROW_MASK for put in puts], blocks, strict=True)])
         self._run("UPDATE state SET clock = ?", (clock,))
 
     def _record_parts(self, commit: Commit) -> None:
@@ -241,13 +242,25 @@ class LedgerTables:
                 most, self._bytes_left = most - row[2], self._bytes_left - row[2]
                 self._rows_left -= 1
         self._delete([row[0] for row in removed])
-        self._connection.executemany("INSERT OR REPLACE INTO removed VALUES (?, ?, ?)", removed)
+        self._insert("removed", removed)
         return bool(removed)
 
     def _delete(self, ids: Sequence[int]) -> None:
-        many = self._connection.executemany
-        many("DELETE FROM entries WHERE id = ?", [(id,) for id in ids])
-        many("DELETE FROM blocks WHERE number = ?", [(id & ROW_MASK,) for id in ids])
+        self._in_bulk("DELETE FROM entries WHERE id IN ({})", [(id,) for id in ids])
+        self._in_bulk("DELETE FROM blocks WHERE number IN ({})", [(id & ROW_MASK,) for id in ids])
+
+    def _insert(self, table: str, rows: Sequence[tuple[object, ...]]) -> None:
+        self._in_bulk(f"INSERT OR REPLACE INTO {table} VALUES {{}}", rows)
+
+    def _in_bulk(self, statement: str, rows: Sequence[tuple[object, ...]]) -> None:
+        """Run the statement with a list of these rows in its braces. `executemany` would give up
+        the GIL for each row, and wait for it behind the thread that reads."""
+        marks = f"({', '.join('?' * len(rows[0]))})" if rows else ""
+        for at in range(0, end := len(rows) - len(rows) % BULK_ROWS, BULK_ROWS):
+            values = [*chain.from_iterable(rows[at : at + BULK_ROWS])]
+            self._run(statement.format(", ".join([marks] * BULK_ROWS)), values)
+        for row in rows[end:]:  # each length would be another statement to prepare and to keep
+            self._run(statement.format(marks), row)
 
 
 class LedgerFile:

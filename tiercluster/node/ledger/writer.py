@@ -413,6 +413,8 @@ class LedgerWriter:
 
     def _failed(self, failure: Failure, operation: FailedOperation, now: float) -> None:
         self._failures, self._pause_until = self._failures + 1, now + PAUSE_S
+        if failure.kind is FailureKind.TIMEOUT and self._store.waits_for_ledger:
+            return  # taking the tier out would release no answer, and make all reads miss
         is_hopeless = self._failures >= TRIP_FAILURES or failure.kind is FailureKind.CORRUPT
         is_in_use = self._store.tier_health.tiers[COLD].is_readable
         if is_hopeless and is_in_use and failure.counts and failure.kind not in _HAVE_REMEDY:

@@ -215,3 +215,20 @@ def test_keys_that_have_gone_do_not_wait_for_a_disk_that_is_out() -> None:
     node.wait(1)
     node.start()
     assert node.get("stays") == b"1"
+
+
+def test_a_local_node_goes_on_reading_while_a_commit_is_slow() -> None:
+    node = filled(1, waits_for_ledger=True)
+    node.start(hangs=(ColdCommit,))
+    node.wait(9.0)
+    assert node.get(0) == noise(0)
+
+
+def test_a_commit_takes_more_rows_than_a_statement() -> None:
+    node, names = filled(1), range(1, 2 * ledger.BULK_ROWS + 2)
+    for name in names:
+        node.set(name, b"1")
+    node.wait(0.5)
+    node.call(Delete(tuple(map(key, names[::2]))))
+    node.start()
+    assert [*filter(node.get, names)] == [*names[1::2]]
