@@ -18,7 +18,8 @@ The second has the time spent on computing results again, when a store has room 
 them. The keys are a real trace. Sizes (1 to 10 MB) and costs (0.05 s to 10 min) are invented, and
 are added up instead of waited for. Only tiercluster can be told a cost. Ray evicts nothing.
 
-Files are in the page cache. Only tiercluster verifies a checksum. Needs `tiercluster[bench]`.
+Files are in the page cache. Only tiercluster verifies a checksum, which it need not repeat for most
+hits. Needs `tiercluster[bench]`.
 """
 
 from __future__ import annotations

@@ -184,9 +184,7 @@ class _Copy:
         except FileNotFoundError:
             return None
         try:
-            with suppress(OSError):  # a read-only file system still serves what it has
-                os.utime(descriptor)
-            return PartFile(self._part, descriptor).map(self._is_writable)
+            return PartFile(self._part, descriptor).map(self._is_writable, touches=True)
         except DamagedFile as damage:
             self._report(self._error(damage))
             with suppress(FileNotFoundError), self._folder() as folder:

@@ -4,7 +4,8 @@
 
 The bytes come first, so that the arrays in a mapped file are aligned. A checksum is the XXH3-64 of
 its piece, seeded with the part's description and the piece's position. It is verified each time the
-piece is read or mapped, so a file that a power cut has torn is found to be damaged.
+piece is read or mapped, so a file that a power cut has torn is found to be damaged. Only a process
+that has just verified the same pages, still in memory and unchanged, does not do it again.
 
 A mapped page that the kernel cannot supply ends the process with SIGBUS. So a file has all its
 blocks before it is mapped, is never truncated, and leaves only by being unlinked, which keeps its
@@ -29,7 +30,10 @@ from typing import NoReturn
 
 from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_intdigest
 
+from tiercluster.common.clock import monotonic
+from tiercluster.common.file_stamps import Stamp, is_settled, stamp_of, touch
 from tiercluster.common.files import write_all
+from tiercluster.common.recent import Recent
 
 from .parts import Part, pieces
 
@@ -40,7 +44,11 @@ MAX_GATHERED = 1024  # buffers in one system call
 READ_BYTES = 2**20
 MIN_TWO_THREADS_BYTES = 8 * 2**20  # a smaller file is verified before a new thread is of use
 MADV_POPULATE_READ = 22  # since Linux 5.14
+VERIFIED_S = 60.0  # a longer trust would let in pages that another process has read from disk since
+MAX_VERIFIED = 1024  # files that are remembered
 _MAP_FAILED = c_void_p(-1).value
+
+_verified_until: Recent[tuple[Part, Stamp], float] = Recent(MAX_VERIFIED)
 
 
 class DamagedFile(OSError):
@@ -101,12 +109,26 @@ class PartFile:
         checksum = os.pread(self.descriptor, CHECKSUM_BYTES, self._checksum_at(start))
         self._verify(start, piece, checksum)
 
-    def map(self, is_writable: bool) -> memoryview:
+    def map(self, is_writable: bool, *, touches: bool = False) -> memoryview:
         """All bytes of the part, or `DamagedFile`. Writes to the result are private to it. It stays
-        valid when the file is closed or unlinked, and holds no descriptor."""
-        if (size_bytes := os.fstat(self.descriptor).st_size) != file_bytes(self._part):
+        valid when the file is closed or unlinked, and holds no descriptor. ``touches``: record this
+        use in the file's time of modification."""
+        if (status := os.fstat(self.descriptor)).st_size != file_bytes(self._part):
             raise DamagedFile(f"{self._part.name} has the wrong size")
-        whole = _map(self.descriptor, size_bytes, is_writable)
+        until = _verified_until.get((self._part, stamp_of(status))) or 0.0
+        stamp = stamp_of(status) if is_settled(status) else None
+        with suppress(OSError):  # a read-only file system still serves what it has
+            stamp = touch(self.descriptor) if touches else stamp
+        whole, was_in_memory = _map(self.descriptor, status.st_size, is_writable)
+        if not was_in_memory or monotonic() >= until:
+            _verified_until.put((self._part, stamp_of(status)), 0.0)
+            self._verify_all(whole)
+            until = monotonic() + VERIFIED_S
+        if stamp:
+            _verified_until.put((self._part, stamp), until)
+        return whole[: self._part.size_bytes]
+
+    def _verify_all(self, whole: memoryview) -> None:
         content, size = whole[: self._part.size_bytes], self._pieces.step
 
         def verify(start: int) -> None:
@@ -114,7 +136,6 @@ class PartFile:
             self._verify(start, content[start : start + size], whole[at : at + CHECKSUM_BYTES])
 
         _from_both_ends(verify, self._pieces)
-        return content
 
     def _checksum_at(self, start: int) -> int:
         return self._part.size_bytes + CHECKSUM_BYTES * self._pieces.index(start)
@@ -168,8 +189,9 @@ def _write_gathered(descriptor: int, views: list[memoryview], at: int) -> None:
 # --- mapping --------------------------------------------------------------------------------------
 
 
-def _map(descriptor: int, size_bytes: int, is_writable: bool) -> memoryview:
-    """Map a file copy-on-write, until the last view of it has gone.
+def _map(descriptor: int, size_bytes: int, is_writable: bool) -> tuple[memoryview, bool]:
+    """Map a file copy-on-write, until the last view of it has gone. Also return whether all its
+    pages were in memory already.
 
     Before Python 3.13 `mmap.mmap` keeps a descriptor, so a program that held a thousand results
     could open no more files. Hence the C library's function."""
@@ -179,10 +201,12 @@ def _map(descriptor: int, size_bytes: int, is_writable: bool) -> memoryview:
         _raise_errno()
     memory = (ctypes.c_ubyte * size_bytes).from_address(address)
     weakref.finalize(memory, libc.munmap, address, size_bytes).atexit = False
+    pages = ctypes.create_string_buffer(-(-size_bytes // mmap.PAGESIZE))
+    was_in_memory = not libc.mincore(address, size_bytes, pages) and 0 not in pages.raw
     if sys.platform != "linux" or libc.madvise(address, size_bytes, MADV_POPULATE_READ):
         _read_through(descriptor, size_bytes)
     view = memoryview(memory).cast("B")
-    return view if is_writable else view.toreadonly()
+    return view if is_writable else view.toreadonly(), was_in_memory
 
 
 def _read_through(descriptor: int, size_bytes: int) -> None:
@@ -208,4 +232,5 @@ def _libc() -> ctypes.CDLL:
     libc.mmap.restype = c_void_p
     libc.munmap.argtypes = c_void_p, c_size_t
     libc.madvise.argtypes = c_void_p, c_size_t, c_int
+    libc.mincore.argtypes = c_void_p, c_size_t, c_void_p
     return libc

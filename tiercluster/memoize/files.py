@@ -11,7 +11,6 @@ import os
 import re
 import stat
 import sys
-import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
@@ -20,6 +19,7 @@ from itertools import islice, product
 from types import FrameType
 from typing import Any, Final
 
+from tiercluster.common.file_stamps import is_settled, stamp_of
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 
@@ -30,8 +30,6 @@ MAX_FILES: Final = 100_000  # in one directory and those below it
 MAX_DIGESTS: Final = 2 * MAX_FILES  # files whose hash is remembered
 MAX_OPENED: Final = MAX_FILES  # files whose use by one call is noted
 MAX_SEARCHED: Final = 1000  # items of a value, and possible directories, that may name tables
-TICK_NS: Final = 20_000_000  # two writes within this time may get the same timestamp
-COARSE_TICK_NS: Final = 2_000_000_000  # the same where timestamps are whole seconds
 DIRECTORY: Final = b"directory"  # in place of a hash
 
 _NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
@@ -81,16 +79,13 @@ def contents(path: str, *, with_directories: bool) -> dict[str, bytes]:
 
 
 def _digest(path: str, status: os.stat_result) -> bytes:
-    # Programs can set the time of modification back, but not the time of change.
-    stamp = status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
-    if known := _digests.get(stamp):
+    if known := _digests.get(stamp := stamp_of(status)):
         return known
-    age_ns = abs(time.time_ns() - status.st_ctime_ns)
+    # The files of /proc never change their stamps, and have no size.
+    may_remember = status.st_size and is_settled(status)
     with open(path, "rb") as file:
         digest = hashlib.file_digest(file, "sha256").digest()[:16]
-    # A file that was written just now can change again and keep its stamp: Git's "racily clean"
-    # entries. The files of /proc never change theirs, and have no size.
-    if status.st_size and age_ns > (TICK_NS if status.st_ctime_ns % 10**9 else COARSE_TICK_NS):
+    if may_remember:
         _digests.put(stamp, digest)
     return digest
 

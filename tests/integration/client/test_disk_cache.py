@@ -80,7 +80,7 @@ def files_in(directory: Path) -> list[Path]:
 
 
 def failing(number: int) -> Callable[..., None]:
-    def fail(*arguments: object) -> None:
+    def fail(*arguments: object, **_keywords: object) -> None:
         raise OSError(number, os.strerror(number))
 
     return fail
@@ -224,7 +224,7 @@ def test_a_read_succeeds_if_the_directory_is_removed_under_a_download_that(
 def test_more_reads_than_there_are_threads_for_files_take_turns(
     blocking: Client, triple: ServedCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def in_full_rounds(*arguments: object) -> None:
+    def in_full_rounds(*arguments: object, **_keywords: object) -> None:
         threads.add(threading.get_ident())
         barrier.wait(WAIT_S)
 

@@ -13,6 +13,8 @@ from unittest.mock import Mock
 import pytest
 
 from tests.harness.small_parts import small_parts
+from tiercluster.common.clock import monotonic
+from tiercluster.common.recent import Recent
 from tiercluster.large import part_files
 from tiercluster.large.part_files import CHECKSUM_BYTES, DamagedFile, PartFile, file_bytes
 from tiercluster.large.parts import Part, pieces, read_part
@@ -143,3 +145,26 @@ def test_several_pieces_are_written_at_once_even_if_a_write_is_short(
         (file := PartFile(PART, descriptor)).allocate()
         file.write(0, [CONTENT[at : at + 7] for at in range(0, len(CONTENT), 7)])
         assert read(file) == CONTENT
+
+
+@pytest.mark.parametrize("touches", [False, True])
+@pytest.mark.parametrize("since", ["nothing", "a write", "a minute", "paged out", "many others"])
+def test_a_verification_is_repeated_unless_the_pages_are_the_same(
+    file: PartFile, since: str, touches: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(part_files, "is_settled", lambda status: not touches)
+    monkeypatch.setattr(part_files, "_verified_until", remembered := Recent(2))
+    os.utime(file.descriptor, (1, 1))
+    file.map(False, touches=touches)
+    monkeypatch.setattr(part_files, "_from_both_ends", verify := Mock())
+    if since == "a write":
+        os.pwrite(file.descriptor, b"x", 0)
+    elif since == "a minute":
+        monkeypatch.setattr(part_files, "monotonic", lambda: monotonic() + part_files.VERIFIED_S)
+    elif since == "paged out":  # a file system in memory would never do it
+        monkeypatch.setattr(part_files._libc(), "mincore", lambda *_: 0)  # noqa: SLF001
+    elif since == "many others":
+        remembered.put(1, 0.0)
+        remembered.put(2, 0.0)
+    file.map(False, touches=touches)
+    assert verify.called == (since != "nothing")

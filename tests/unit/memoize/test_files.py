@@ -51,7 +51,7 @@ def test_a_file_is_hashed_once_unless_it_could_change_with_the_same_stamp(
     hashed, digest, key = [], hashlib.file_digest, cache.cached(lambda path: 0).key_for
     monkeypatch.setattr(hashlib, "file_digest", lambda *args: hashed.append(1) or digest(*args))
     for tick_ns, count in ((10**12, 2), (-1, 3)):
-        monkeypatch.setattr(files, "TICK_NS", tick_ns)
+        monkeypatch.setattr("tiercluster.common.file_stamps.TICK_NS", tick_ns)
         assert (key(file), len(hashed) > 0) == (key(file), True)
         assert len(hashed) == count
 

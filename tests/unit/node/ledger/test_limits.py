@@ -219,7 +219,9 @@ def test_keys_that_have_gone_do_not_wait_for_a_disk_that_is_out() -> None:
 
 def test_a_local_node_goes_on_reading_while_a_commit_is_slow() -> None:
     node = filled(1, waits_for_ledger=True)
-    node.start(hangs=(ColdCommit,))
+    node.start()
+    node.hangs = (ColdCommit,)
+    node.set("new", b"1")
     node.wait(9.0)
     assert node.get(0) == noise(0)
 

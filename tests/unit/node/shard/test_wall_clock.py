@@ -40,6 +40,9 @@ WALL_CLOCK = {
     "contrib/cashews.py",
     "contrib/fsspec.py",
     "client/local/node.py",
+    "common/file_stamps.py",
+    "memoize/catalog.py",
+    "memoize/cached_calls.py",
 }
 
 

@@ -1,0 +1,32 @@
+"""Tells by its status that a file is unchanged, so that its bytes need not be read again."""
+
+from __future__ import annotations
+
+import os
+import time
+from typing import Final
+
+TICK_NS: Final = 20_000_000  # two writes within this time may get the same timestamp
+COARSE_TICK_NS: Final = 2_000_000_000  # the same where timestamps are whole seconds
+
+Stamp = tuple[int, ...]
+
+
+def stamp_of(status: os.stat_result) -> Stamp:
+    """Programs can set the time of modification back, but not the time of change."""
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
+
+
+def is_settled(status: os.stat_result) -> bool:
+    """Whether any write from now on changes the stamp. A file that was written just now can change
+    again and keep it, like Git's "racily clean" entries."""
+    age_ns = abs(time.time_ns() - status.st_ctime_ns)
+    return age_ns > (TICK_NS if status.st_ctime_ns % 10**9 else COARSE_TICK_NS)
+
+
+def touch(descriptor: int) -> Stamp | None:
+    """Set the file's times to now; OSError if that fails. Return its new stamp if the file system
+    has kept the nanoseconds, because no write will hit the same one."""
+    os.utime(descriptor, ns=(now_ns := time.time_ns(), now_ns))
+    status = os.fstat(descriptor)
+    return stamp_of(status) if status.st_mtime_ns == now_ns else None
