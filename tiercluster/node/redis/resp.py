@@ -139,7 +139,9 @@ MAX_UNAUTHENTICATED_BYTES = 16 * 1024
 ARGUMENT_BYTES = 48  # the memory that an argument takes besides its bytes
 
 _ARRAY = ord("*")
-_NOTHING = re.compile(rb"(?:\s*\n|\*0++\r\n)*+").match  # empty lines and empty arrays
+# Empty lines and empty arrays. The alternative that always fails is for Python before 3.11.5, whose
+# possessive loop would keep what its last, failed round has consumed (CPython issue 106052).
+_NOTHING = re.compile(rb"(?:\s*\n|\*0++\r\n|(?!))*+").match
 _COUNT = re.compile(rb"\*([0-9]{1,7})\r\n").match
 _SIZE = re.compile(rb"\$([0-9]{1,9})\r\n").match
 _FEW, _SPLIT_BYTES = 8, 2**18
