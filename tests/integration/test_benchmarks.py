@@ -28,6 +28,7 @@ SHORT: dict[str, tuple[str, ...]] = {
     "idle": ("--seconds", "1"),
     # With less memory, memcached has no room to read a batch of values back from its disk.
     "large_results": ("--rounds", "2", "--memory-mib", "32", "--large-mib", "16"),
+    "cached_keys": (),
     "local_scripts": ("--rounds", "1", "--writes", "100", "--entries", "100", "--files", "10"),
     "map_changes": ("3",),
     "mapped_results": ("--rounds", "1", "--mb", "10", "--requests", "150"),

@@ -297,7 +297,8 @@ def test_blocks_that_wait_for_the_disk_exceed_warm_only_up_to_a_limit(
 def test_a_read_leaves_no_reference_cycle_behind() -> None:
     """The collector's full pass is put off: a cycle that has lived for a while stays for good."""
     world = on_disk(100)
-    gc.collect()
+    while gc.collect():  # the finalizers of earlier tests' garbage may release more
+        pass
     gc.disable()
     try:
         world.hold_cold = True
