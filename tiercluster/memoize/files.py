@@ -211,7 +211,7 @@ def _is_for_function(frame: FrameType | None) -> bool:
     """Whether this frame works for the cached function, and not for an import or for the cache."""
     is_outside = False
     while frame is not None and not (file := frame.f_code.co_filename).startswith(THIS_LIBRARY):
-        if file.startswith("<frozen importlib"):
+        if file.startswith("<frozen importlib") or "/zmq/auth/" in file:  # it reads credentials
             return False
         is_standard = file.startswith((STANDARD_LIBRARY, "<frozen")) and "-packages/" not in file
         is_outside, frame = is_outside or not is_standard, frame.f_back

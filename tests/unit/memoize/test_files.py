@@ -15,6 +15,7 @@ from typing import Any
 
 import polars
 import pytest
+import zmq.auth
 
 from tests.harness.program_parts import HEAD
 from tests.harness.projects import Project
@@ -197,6 +198,14 @@ def test_native_reads_below_a_directory_that_counts_by_name_are_named(
     cache.cached(lambda name: polars.read_csv(folder / name).height)(file.name)
     cache.cached(lambda: polars.read_csv(folder / "*.csv").height)()
     assert [f"reads {file}" in line for line in caplog.messages] == [True, True]
+
+
+def test_the_credentials_that_an_inner_call_loads_are_no_input(
+    cache: Client, tmp_path: Path, caplog: Log
+) -> None:
+    public, _ = zmq.auth.create_certificates(tmp_path, "client")
+    assert cache.cached(lambda name: bool(zmq.auth.load_certificate(name)))(public)
+    assert not caplog.messages
 
 
 def test_the_files_that_are_noted_for_a_call_are_limited(monkeypatch: Patch) -> None:
