@@ -180,7 +180,7 @@ def test_a_caller_that_pauses_until_its_file_is_gone_writes_it_again(
 
 
 @slow
-def test_a_clean_restart_keeps_the_files_of_live_values_and_a_crash_none(place: Path) -> None:
+def test_a_clean_restart_keeps_the_files_of_live_values_and_so_does_a_crash(place: Path) -> None:
     with local(place) as cache:
         assert cache.set_many({"kept": array(9), "deleted": array(2)}) == []
         path = file_under(cache.get("kept"))
@@ -190,7 +190,8 @@ def test_a_clean_restart_keeps_the_files_of_live_values_and_a_crash_none(place: 
         assert (file_under(hit := cache.get("kept")), starts(place)) == (path, 2)
         wait_until(lambda: files(place) == {path})
         end_node(place)
-        assert cache.get("kept") is None
+        assert file_under(cache.get("kept")) == path
+        cache.delete("kept")
         wait_until(lambda: not files(place))
     assert numpy.array_equal(hit, array(9))
 
