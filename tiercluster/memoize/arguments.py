@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from inspect import Parameter
-from types import FunctionType
+from types import FunctionType, MethodType
 from typing import Any, NamedTuple
 
 from .bytecode import shifts_arguments
-from .origins import is_users
+from .fingerprints import StandsFor
 
 _POSITIONAL = (Parameter.POSITIONAL_ONLY, Parameter.POSITIONAL_OR_KEYWORD)
 
@@ -111,10 +112,18 @@ class ClassOf(NamedTuple):
 
 
 def _shifts(wrapper: Any) -> bool:
-    """Libraries are not asked: theirs mostly hand ``(function, *args)`` to a helper."""
-    return (
-        type(wrapper) is FunctionType and is_users(wrapper) and shifts_arguments(wrapper.__code__)
-    )
+    """Whether a decorator's function or object is seen to move the positional arguments."""
+    is_object = type(wrapper) not in (FunctionType, MethodType)
+    function = type(wrapper).__call__ if is_object else getattr(wrapper, "__func__", wrapper)
+    if type(function) is not FunctionType or isinstance(wrapper, StandsFor):
+        return False
+    code, held = function.__code__, dict(getattr(wrapper, "__dict__", {}))
+    for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+        with suppress(ValueError):  # not assigned yet
+            held[name] = cell.cell_contents
+    wrapped = [name for name, one in held.items() if one is wrapper.__wrapped__]
+    rest = inspect.getargs(code).varargs
+    return rest is not None and shifts_arguments(code, rest, code.co_argcount - is_object, wrapped)
 
 
 def _bound(

@@ -10,7 +10,7 @@ import inspect
 import marshal
 import re
 from bisect import bisect_left
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from enum import Enum, auto
 from functools import lru_cache
 from hashlib import sha256
@@ -127,14 +127,24 @@ def analyze(code: CodeType) -> Code:
     return Code(_digest(code, steps), tuple(dict.fromkeys(uses)), tuple(imports), *names)
 
 
-def shifts_arguments(code: CodeType) -> bool:
-    """Whether a wrapper passes its ``*args`` on at other positions, as in ``f(session, *args)``."""
-    name, steps = inspect.getargs(code).varargs, list(_steps(code))
-    return any(
-        (first.name, load.argument, last.name) == ("BUILD_LIST", name, "LIST_EXTEND")
-        and first.argument != code.co_argcount
-        for first, load, last in zip(steps, steps[1:], steps[2:], strict=False)
-    )
+def shifts_arguments(code: CodeType, name: str, leading: int, wrapped: Collection[str]) -> bool:
+    """Whether a wrapper may pass the arguments in ``name`` on at other positions, as in
+    ``f(session, *args)``. ``leading``: how many precede them in its own call. ``wrapped``: its
+    names for the function, since ``retry(f, *args)`` shifts nothing."""
+    steps = list(_steps(code))
+    for at, step in enumerate(steps):
+        if type(step.argument) is CodeType and name in step.argument.co_freevars:
+            if shifts_arguments(step.argument, name, leading, wrapped):
+                return True
+        elif step.name in (*_LOADS, *_STORES) and step.argument == name:
+            last, before, after = steps[at - 2], steps[at - 1], steps[at + 1]
+            is_spread = (before.name, after.name) == ("BUILD_LIST", "LIST_EXTEND")
+            is_handed_over = last.name != "LOAD_CONST" and last.argument in wrapped
+            if is_spread and before.argument != leading and not is_handed_over:
+                return True
+            if step.name in _STORES or after[:2] == ("BINARY_OP", "+"):
+                return True
+    return False
 
 
 def _steps(code: CodeType) -> Iterator[_Step]:

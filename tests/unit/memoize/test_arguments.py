@@ -238,3 +238,27 @@ def test_the_switches(cache: Client, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TIERCLUSTER_CACHED", "of")
     with pytest.raises(ValueError, match="on, off or refresh"):
         following()
+
+
+@pytest.mark.parametrize(
+    ("wrapper", "is_shifted"),
+    [
+        ("def w(*args): return f(0, *args)", True),
+        ("def w(*args): return f(*((0,) + args))", True),
+        ("def w(*args): return (lambda: f(0, *args))()", True),
+        ("def w(*args): args = list(args); args.insert(0, 0); return f(*args)", True),
+        ("w = type('W', (), {'__call__': lambda self, *args: f(0, *args)})()", True),
+        ("def w(*args): return call(f, *args)", False),
+    ],
+)
+def test_ignore_under_a_decorator_of_a_library(
+    cache: Client, wrapper: str, is_shifted: bool
+) -> None:
+    def query(session: int, number: int = 0) -> int:
+        return number
+
+    library: dict[str, Any] = {"__name__": "db", "__file__": "/site-packages/db.py"}
+    exec(f"def decorate(f):\n {wrapper}\n return w", library)  # noqa: S102
+    decorated = functools.wraps(query)(library["decorate"](query))
+    key = cache.cached(ignore=["session"])(decorated).key_for
+    assert (key(1) != key(2)) == is_shifted
