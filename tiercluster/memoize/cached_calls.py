@@ -223,7 +223,7 @@ class CachedCalls:
         except NoValidator as error:
             self._api.swallowed.note(error, "it ran without the cache", self._keys.name)
             return False
-        note_inputs(call.files)
+        note_inputs(call.files, call.absent)
         return True
 
     def _cached(self, call: Call) -> Procedure[Any]:

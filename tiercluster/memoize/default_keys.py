@@ -73,6 +73,13 @@ class Call:
         bases = [path for reach in self.reaches for path in reach.paths | reach.directories]
         return files.named_tables(given, written, bases)
 
+    def tested_names(self) -> Iterator[str]:
+        """The strings that may name a file of which the code asks whether it exists."""
+        for reach in self.reaches:
+            if reach.mentioned & files.EXISTENCE_TESTS:
+                yield from reach.mentioned
+                yield from (one.value for one in self.arguments if type(one.value) is str)
+
     @property
     def looks_outside(self) -> bool:
         return bool(self.paths or [one for one in self.reaches if one.paths or one.outsides])
@@ -312,14 +319,16 @@ class DefaultKeys:
         """Warn about files that were read and are not in the key. SerializationError if anything
         has changed during the call but the files that the function has made."""
         patterns = self._tracking.untracked
+        sought = opened.sought_beside([*before.files, *before.absent], before.tested_names())
         unseen = [
             path
-            for path in opened.inputs_beside(before.files)
+            for path in (*opened.inputs_beside(before.files), *sought)
             if not any(fnmatchcase(path, one) or fnmatchcase(path, f"*/{one}") for one in patterns)
         ]
         if unseen:
+            verb = "looks for" if unseen[0] in sought else "reads"
             self.warn(
-                f"reads {listed(unseen)}, and will not notice when that changes. Pass it as a "
+                f"{verb} {listed(unseen)}, and will not notice when that changes. Pass it as a "
                 "pathlib.Path, list it in depends_on=, or accept this by listing it in untracked=",
                 topic="files",
             )

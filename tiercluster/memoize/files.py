@@ -11,11 +11,12 @@ import os
 import re
 import stat
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
 from itertools import islice, product
+from pathlib import PurePath
 from types import FrameType
 from typing import Any, Final
 
@@ -31,13 +32,16 @@ MAX_DIGESTS: Final = 2 * MAX_FILES  # files whose hash is remembered
 MAX_OPENED: Final = MAX_FILES  # files whose use by one call is noted
 MAX_SEARCHED: Final = 1000  # items of a value, and possible directories, that may name tables
 DIRECTORY: Final = b"directory"  # in place of a hash
+EXISTENCE_TESTS: Final = frozenset(("exists", "isfile", "is_file"))  # these raise no audit event
 
 _NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
 _SYSTEM = ("/proc/", "/sys/", "/etc/", "/usr/share/", "/usr/lib/", "/System/", "/Library/")
-_CODE = re.compile(r"\.(py|pyc|so)$|\.(egg|dist)-info/")
+_CODE = re.compile(r"\.(py|pyc|so)$|\.(egg|dist)-info/|/<[^/]*>$")
 _TABLES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".ipc", ".ndjson", ".jsonl", ".h5")
 _NATIVE_READERS = ("polars", "pyarrow", "duckdb", "h5py")
-_EVENTS = frozenset(("open", "os.rename", "sqlite3.connect"))
+_DOCUMENTS = (*_TABLES, ".json", ".yaml", ".yml", ".toml", ".ini", ".txt", ".pkl", ".npy", ".xlsx")
+_LISTINGS = ("os.listdir", "os.scandir")
+_EVENTS = frozenset(("open", "os.rename", "sqlite3.connect", *_LISTINGS))
 
 _digests: Recent[tuple[int, ...], bytes] = Recent(MAX_DIGESTS)
 _watching: ContextVar[tuple[Opened, ...]] = ContextVar("tiercluster_opened", default=())
@@ -99,6 +103,7 @@ class Opened:
         self.read: set[str] = set()
         self.written: set[str] = set()
         self._appended: set[str] = set()
+        self._sought: set[str] = set()
         self._named = {one: _changed_ns(one) for one in islice(named, MAX_OPENED)}
 
     @contextmanager
@@ -123,6 +128,31 @@ class Opened:
             self.written.discard(path)
             self.read.add(path)
 
+    def note_sought(self, path: str) -> None:
+        """Note a directory that was listed, or a file that was not there."""
+        if len(self._sought) < MAX_OPENED:
+            self._sought.add(path)
+
+    def sought_beside(self, known: Sequence[str], tested: Iterable[str]) -> list[str]:
+        """Where a new file could change the result, apart from the ``known`` paths and what is
+        below them. ``tested``: the strings of code that asks whether files exist."""
+        names = {os.path.normpath(one) for one in tested if one.endswith(_DOCUMENTS)}
+        if not (names or self._sought):
+            return []
+        covered = {*map(os.path.realpath, known), *self.written}
+        seen = [*known, *covered, *self.read]
+        return sorted(
+            path
+            for path in self._sought
+            if covered.isdisjoint((path, *map(str, PurePath(path).parents)))
+            and _is_data(path)
+            and not os.path.isfile(path)  # native code has written it
+        ) + sorted(
+            name
+            for name in names
+            if not any(path.endswith(re.split(r"[/*}\s]", name)[-1]) for path in seen)
+        )
+
     def inputs_beside(self, known: Iterable[str]) -> list[str]:
         """The data files that were read, apart from the ``known`` ones."""
         read = set(self.read)
@@ -131,7 +161,7 @@ class Opened:
             read |= set(map(os.path.realpath, named)) - self.written
         if read:
             read -= set(map(os.path.realpath, known))
-        return sorted(filter(_is_data, read))
+        return sorted(path for path in read if _is_data(path) and os.path.isfile(path))
 
 
 def tables_in(value: Any) -> list[str]:
@@ -177,16 +207,19 @@ def _changed_ns(path: str) -> int:
         return 0
 
 
-def note_inputs(paths: Iterable[str]) -> None:
+def note_inputs(paths: Iterable[str], absent: Iterable[str]) -> None:
     """Tell the enclosing cached calls about the files of an inner one, as a hit opens none."""
     for opened in _watching.get():
         for path in paths:
             opened.note(os.path.realpath(path), os.O_RDONLY)
+        for path in absent:
+            with suppress(ValueError):  # no valid path
+                opened.note_sought(os.path.realpath(path))
 
 
 def _is_data(path: str) -> bool:
     is_setting = path.startswith((*_SYSTEM, os.path.expanduser("~/."), f"{sys.prefix}/share/"))
-    return not (is_setting or _CODE.search(path)) and os.path.isfile(path)
+    return not (is_setting or _CODE.search(path))
 
 
 @cache
@@ -201,18 +234,28 @@ def _audit(event: str, details: tuple[Any, ...]) -> None:
     with suppress(TypeError, ValueError, OSError):
         is_rename = event == "os.rename"
         flags = details[2] if event == "open" else os.O_TRUNC if is_rename else os.O_RDONLY
-        path = os.fsdecode(details[1 if is_rename else 0])
-        if not is_installed(path) and _is_for_function(sys._getframe(1)):
-            for opened in watching:
-                opened.note(os.path.realpath(path), flags)
+        path, is_listing = os.fsdecode(details[1 if is_rename else 0] or "."), event in _LISTINGS
+        if is_installed(path) or not _is_for_function(sys._getframe(1), directly=is_listing):
+            return
+        path = os.path.realpath(path)
+        is_missing = event == "open" and not flags & os.O_CREAT and not os.path.exists(path)
+        for opened in watching:
+            if is_listing or is_missing:
+                opened.note_sought(path)
+            if not is_listing:
+                opened.note(path, flags)
 
 
-def _is_for_function(frame: FrameType | None) -> bool:
-    """Whether this frame works for the cached function, and not for an import or for the cache."""
+def _is_for_function(frame: FrameType | None, *, directly: bool) -> bool:
+    """Whether this frame works for the cached function, and not for an import or for the cache.
+    ``directly``: nor for a library, as those search directories for their plugins and fonts."""
     is_outside = False
     while frame is not None and not (file := frame.f_code.co_filename).startswith(THIS_LIBRARY):
         if file.startswith("<frozen importlib") or "/zmq/auth/" in file:  # it reads credentials
             return False
         is_standard = file.startswith((STANDARD_LIBRARY, "<frozen")) and "-packages/" not in file
+        is_library = "/importlib/" in file if is_standard else is_installed(file)
+        if directly and is_library and not is_outside:
+            return False
         is_outside, frame = is_outside or not is_standard, frame.f_back
-    return is_outside
+    return is_outside or frame is None  # as in ``asyncio.to_thread(path.read_text)``

@@ -38,7 +38,7 @@ from tiercluster.common.recent import Recent
 from tiercluster.values.classes import SCRIPT, attributes, module_of
 
 from .bytecode import ITEM, Access, Code, Import, Use, analyze, digest_of
-from .files import tables_in
+from .files import EXISTENCE_TESTS, tables_in
 from .fingerprints import Description, HashBy, Labels, StandsFor, type_parts
 from .origins import file_of, innermost, is_users, is_users_package, module_name
 from .outside import Outside
@@ -419,7 +419,7 @@ class Reach:
             return self._library_function(label, function, code, context)
         context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
         words = code.mentioned | {use.name for use in code.uses if use.is_global}
-        self.mentioned |= code.mentioned
+        self.mentioned |= code.mentioned | (words & EXISTENCE_TESTS)
         self.mentioned.update(name for name, by in INTROSPECTED.items() if words.intersection(by))
         for name in code.assigned:
             self._written[name].add(label)

@@ -211,7 +211,8 @@ def test_the_credentials_that_an_inner_call_loads_are_no_input(
 def test_the_files_that_are_noted_for_a_call_are_limited(monkeypatch: Patch) -> None:
     monkeypatch.setattr(files, "MAX_OPENED", 2)
     with (opened := files.Opened()).watching():
-        files.note_inputs("abc")
+        files.note_inputs("abc", "def")
+    assert len(opened.sought_beside([], [])) == files.MAX_OPENED
     assert len(opened.read) == 2
 
 
@@ -308,3 +309,42 @@ def test_a_table_whose_path_is_put_together_warns(project: Project, caplog: Log,
     app = project.load(source, {"data/a.csv": "a"})
     app.f("" if "__file__" in path else str(Path(app.__file__).with_name("data")))
     assert "data/a.csv, and will not notice" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("body", "is_warned"),
+    [
+        ("with contextlib.suppress(OSError): open('extra')", True),
+        ("return os.path.exists('extra.json')", True),
+        ("return glob.glob('extra/*')", True),
+        ("return inner(pathlib.Path('extra'))", True),
+        ("return (data / 'a').exists(), os.listdir(data)", False),
+        ("with contextlib.suppress(OSError): open(data / 'extra')", False),
+        ("return (ROOT / 'extra.json').exists()", False),
+        ("if not os.path.exists('out.json'): open('out.json', 'w').close()", False),
+    ],
+)
+def test_a_file_that_may_appear_later_is_in_the_key_or_in_a_warning(
+    project: Project, tmp_path: Path, monkeypatch: Patch, caplog: Log, body: str, is_warned: bool
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    (data := tmp_path / "data").mkdir()
+    project.load(
+        f"{HEAD}import contextlib, glob, os, pathlib\nROOT = pathlib.Path()\n"
+        f"inner = cache.cached(lambda path: path.exists())\n@cache.cached\ndef f(data):\n {body}"
+    ).f(data)
+    assert ["looks for" in one and "extra" in one for one in caplog.messages] == [True] * is_warned
+
+
+def test_a_file_that_is_read_by_to_thread_is_reported(
+    served: ServedCluster, file: Path, caplog: Log
+) -> None:
+    async def read(name: str) -> str:
+        return await asyncio.to_thread(Path(name).read_text)
+
+    async def main() -> None:
+        async with AsyncClient(served.address, timeout=30) as client:
+            await client.cached(read)(str(file.rename(file.with_name("notes"))))
+
+    asyncio.run(main())
+    assert "notes, and will not notice" in caplog.text
