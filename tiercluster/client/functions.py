@@ -98,6 +98,9 @@ class _Cached(Tracked):
     def _tracking(self) -> Tracking:
         return self._calls.tracking
 
+    def _has_custom_key(self) -> bool:
+        return self.__made_of__()[2].key is not None
+
     def __getstate__(self) -> tuple[Any, tuple[Any, ...]]:
         """Pickle a reference to ``__made_of__`` if it can be found by name, and otherwise the
         client, function and options themselves."""

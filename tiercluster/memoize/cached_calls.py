@@ -561,6 +561,8 @@ class CallLoader(ClaimedLoader):
         # Another thread or task may have mutated an argument since the key was derived, especially
         # during a wait for the lock.
         self._has_same_arguments = self._keys.is_unchanged(call := self.call)
+        if self._keys.default is not None:
+            self._keys.default.check_memos(call)
         return (yield Compute(partial(self._compute, *call.args, **call.kwargs), self._watching))
 
     @contextmanager

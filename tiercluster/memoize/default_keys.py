@@ -20,6 +20,7 @@ from fnmatch import fnmatchcase
 from inspect import Parameter
 from types import MappingProxyType
 from typing import Any, Final
+from weakref import WeakKeyDictionary
 
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
@@ -40,6 +41,8 @@ MAX_NAMED: Final = 3  # files or variables in one message
 
 _log = logging.getLogger("tiercluster")
 _warned: Recent[tuple[int, str], object] = Recent(MAX_WARNINGS)
+# For each helper under `functools.cache`, the hashes of the inputs since it was last seen empty.
+_memo_inputs: WeakKeyDictionary[Any, Recent[object, bytes]] = WeakKeyDictionary()
 
 
 class Call:
@@ -293,6 +296,29 @@ class DefaultKeys:
                     raise SerializationError(text) from error
                 call.paths = [*call.paths, *description.paths]
         return found
+
+    def check_memos(self, call: Call) -> None:
+        """Call this before the function runs. Warn if `functools.cache` may hand it a value from
+        before a change, which would then be stored under the new key and outlive the process.
+        Clearing that memo is not for us to do: it may hold a singleton."""
+        rules = self._tracking.untracked, *self._tracking.hash_by  # the hash depends on these
+        for memo, digest in (one for reach in call.reaches for one in reach.memos.items()):
+            known, is_filled = _memo_inputs.get(memo), memo.cache_info().currsize
+            since = "its first call" if known is None and is_filled else ""
+            if known is None or not is_filled:
+                known = _memo_inputs[memo] = Recent(files.MAX_FILES)
+            for source, now in ((rules, digest), *call.files.items()):
+                if (then := known.get(source)) is None:
+                    known.put(source, now)
+                elif then != now:
+                    since = "a change of the code, globals or files"
+            if since:
+                name = getattr(memo, "__name__", "the helper")
+                self.warn(
+                    f"may store what {name} remembers from before {since}. If that is outdated, "
+                    f"call {name}.cache_clear() and clear() this function; or accept this with "
+                    f"untracked=[{name!r}]"
+                )
 
     # --- after the function has run -------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from dataclasses import is_dataclass
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import WRAPPER_ASSIGNMENTS, partial
+from functools import WRAPPER_ASSIGNMENTS, cache, partial
 from pathlib import Path, PurePath
 from types import (
     BuiltinFunctionType,
@@ -65,6 +65,7 @@ MAX_DEPTH: Final = 100
 LEAVES: Final = frozenset((NoneType, bool, int, float, complex, str, bytes, EllipsisType))
 # These get a shortcut, as tables hold millions. Their constructor's arguments are all their state.
 SCALARS: Final = frozenset((date, datetime, time, timedelta, Decimal))
+MEMO: Final[type] = type(cache(len))  # also what `functools.lru_cache` returns
 _BUILT_IN = LEAVES | {tuple, list, dict, set, frozenset}
 _DESCRIPTORS = (MethodDescriptorType, WrapperDescriptorType, ClassMethodDescriptorType)
 _WRAPPED = ("__wrapped__", "py_func", "pyfunc")  # where a decorator's object keeps the function
@@ -229,6 +230,8 @@ class Description:
     def _wrapper(self, value: Any, wrapped: Any, levels: int) -> list[Any]:
         """Describe what a library's decorator has made of a function, by that function and the
         options. Its private attributes are caches and compiled code."""
+        if type(value) is MEMO:
+            self._defined(value, f"the memo of {getattr(value, '__name__', 'a function')}")
         held = getattr(value, "__dict__", {}).items()
         options = {name: one for name, one in held if name[0] != "_" and _is_option(one)}
         around = getattr(value, "_self_wrapper", None)  # a decorator that was written with wrapt

@@ -39,8 +39,8 @@ from tiercluster.values.classes import SCRIPT, attributes, module_of
 
 from .bytecode import ITEM, Access, Code, Import, Use, analyze, digest_of
 from .files import EXISTENCE_TESTS, tables_in
-from .fingerprints import Description, HashBy, Labels, StandsFor, type_parts
-from .origins import file_of, innermost, is_users, is_users_package, module_name
+from .fingerprints import MEMO, Description, HashBy, Labels, StandsFor, type_parts
+from .origins import checkout_of, file_of, innermost, is_users, is_users_package, module_name
 from .outside import Outside
 from .variables import CONTAINERS, MISSING, Guards, Reading
 
@@ -97,6 +97,9 @@ class Tracked(StandsFor):
     """The base class of cached functions, whose options also apply in the reach of a caller."""
 
     def _tracking(self) -> Tracking:
+        raise NotImplementedError
+
+    def _has_custom_key(self) -> bool:
         raise NotImplementedError
 
 
@@ -194,6 +197,7 @@ class Reach:
         self._written = defaultdict[str, set[str]](set)
         self._assigned = defaultdict[str, set[str]](set)
         self._visiting = ""
+        self._memos: dict[Any, Tracking] = {}
         self._changes: list[_OwnChange] = []
         self._origin = root, tracking, checkout, is_argument
         self._called = None if is_argument else innermost(root)
@@ -213,6 +217,15 @@ class Reach:
 
     def is_current(self) -> bool:
         return self._guards.hold()
+
+    @cached_property
+    def memos(self) -> dict[Any, bytes]:
+        """The helpers under `functools.cache`, each with the hash of its own reach."""
+        found = dict.fromkeys(self._memos, b"")
+        for memo, tracking in self._memos.items():
+            with suppress(UnknownVariable):  # this reach has warned of it
+                found[memo] = reach_of(memo.__wrapped__, tracking, checkout_of(memo)).digest
+        return found
 
     def changed_by_itself(self) -> frozenset[tuple[int, str]]:
         """The places of the variables that are as this very code has left them. A change by other
@@ -294,6 +307,9 @@ class Reach:
             return self._function(label, definition, context)
         if isinstance(definition, type):
             return self._class(label, definition, context.but(Unknown.WARN))
+        if type(definition) is MEMO:
+            self._memos[definition] = Tracking(context.tracking.untracked, context.tracking.hash_by)
+            return None
         # A module that is passed around, or given to `getattr`: any of its names may be used.
         self._guards.contents(known := vars(definition))
         names = sorted(name for name in known if not _is_dunder(name))
@@ -528,6 +544,12 @@ class Reach:
         own, outer, held = function._tracking(), context.tracking, function._stands_for()
         untracked, hash_by = own.untracked | outer.untracked, {**own.hash_by, **outer.hash_by}
         context = _Context(context.unknown, own._replace(untracked=untracked, hash_by=hash_by))
+        if function._has_custom_key():
+            name = getattr(function, "__name__", label)
+            self.warnings.append(
+                f"may store what {name} has cached before an edit, as that has a key=. Clear both "
+                f"after an edit, and accept this with untracked=[{name!r}]"
+            )
         self._options(function, label, context)
         self._attributes(label, function, context)
         return self._variable(function, "", f"the version in {label}", lambda: held, context)

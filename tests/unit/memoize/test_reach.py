@@ -401,3 +401,31 @@ def test_an_argument_hits_after_it_was_used(
         app.f(app.given)
         app.f(app.given)
         assert len(app.RUNS) == runs
+
+
+def test_a_helper_with_a_custom_key_is_named_in_a_warning(project: Project, caplog: Log) -> None:
+    helper = "@cache.cached(key='rate')\ndef rate(): return 1"
+    project.load(program(helper, "return rate()", "untracked=['rate']")).f()
+    assert not caplog.messages
+    project.load(program(helper, "return rate()")).f()
+    assert "what rate has cached before an edit" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("steps", "is_warned"),
+    [
+        ("f(); RATE = 2", True),
+        ("rate(); RATE = 2", True),
+        ("f(); FILE.write_text('new')", True),
+        ("f(); RATE = 2; rate.cache_clear()", False),
+        ("f(); OTHER = 2", False),
+    ],
+)
+def test_a_memo_that_may_be_outdated_is_named_in_a_warning(
+    project: Project, tmp_path: Path, caplog: Log, steps: str, is_warned: bool
+) -> None:
+    helper = "RATE = OTHER = 1\n@functools.cache\ndef rate(): return RATE, FILE.read_text()"
+    app = project.load(program(helper, "return rate(), OTHER"))
+    vars(app)["FILE"] = tmp_path / "rates"
+    exec(f"FILE.write_text('old'); {steps}; f()", vars(app))  # noqa: S102
+    assert ["rate.cache_clear()" in one for one in caplog.messages] == [True] * is_warned
