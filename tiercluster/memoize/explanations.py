@@ -36,7 +36,8 @@ _SECRET_NAME = re.compile(
 )
 # In a URL, a connection string or a header.
 _SECRET_TEXT = re.compile(
-    r"(?<=://).*@|\?[\w.-]+=.*|(password|pwd|secret|token|key)[\"' ]*[=:].*|(?<=^Bearer ).*",
+    r"(?<=://).*@|(?<=://)[^/:]*:[^/]{200}.*"  # a long token, whose @ may have been cut off
+    r"|\?[\w.-]+=.*|(password|pwd|secret|token|key)[\"' ]*[=:].*|(?<=Bearer ).*|(?<=Basic )\S+$",
     re.I | re.S,
 )
 

@@ -230,6 +230,8 @@ def test_the_async_client_has_the_same(served: ServedCluster) -> None:
         *((name, "hush") for name in ("pwd", "db_pass", "cookie", "api_keys")),
         *(("to", text) for text in ("user=a password=hush", "UID=a;PWD=hush", "Bearer hush")),
         *(("url", text) for text in ("pg://a:hush/1@host", "http://a/?x-sig=hush")),
+        *(("header", text) for text in ("Authorization: Bearer hush", "Basic hush")),
+        pytest.param("url", f"pg://a:{'hush' * 300}@host", id="long token"),
     ],
 )
 def test_previews_leave_out_common_credentials(cache: Client, name: str, text: str) -> None:
