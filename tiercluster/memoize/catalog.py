@@ -50,6 +50,7 @@ MAX_PARTS: Final = 1000  # of a version, and inputs of a result; a change of oth
 MAX_LABEL_CHARS: Final = 200
 MAX_ENTRY_BYTES: Final = 2**20
 MAX_MARKED: Final = 10_000  # results that `Catalog.clear` marks as invalidated
+MAX_CHECKED: Final = 50  # functions in a limited listing; each takes a few round trips
 KEPT_S: Final = 7 * 24 * 3600.0  # how long the record of a costly result outlives it
 BRIEFLY_KEPT_S: Final = 600.0  # the same for a cheap one, of which there may be millions
 MAX_WRITE_S: Final = 2.0  # that a caller waits for its record, however long its timeout is
@@ -200,16 +201,19 @@ def functions(
     api: Api, *, everywhere: bool = False, most: int | None = None
 ) -> Procedure[tuple[list[Listed], bool]]:
     """The functions of this namespace or of all, largest first, and whether the figures are partial
-    because the catalog has ``most`` entries or more."""
+    because the catalog has ``most`` entries or more. ``most`` also limits the listing to the
+    `MAX_CHECKED` functions with the largest recorded results."""
     start = "" if everywhere else f"{_hashed(api.space.name)}:"
     keys = yield from _scan(_api_for(api, CATALOG), start, most)
     by_function = defaultdict[tuple[bytes, str], list[Record]](list)
     for record in _records_in((yield from _read([key for key in keys if b":r{" in key]))):
         by_function[record.namespace, record.function].append(record)
     found = []
-    for (namespace, name), records in by_function.items():
+    ranked = sorted(by_function.items(), key=lambda one: -sum(r.size_bytes for r in one[1]))
+    for (namespace, name), records in ranked if most is None else ranked[:MAX_CHECKED]:
         found.append((yield from _listed(_api_for(api, namespace), name, records)))
-    return sorted(found, key=lambda one: (-one.stats.size_bytes, one.stats.name)), len(keys) == most
+    is_partial = len(keys) == most or len(found) < len(ranked)
+    return sorted(found, key=lambda one: (-one.stats.size_bytes, one.stats.name)), is_partial
 
 
 def _listed(api: Api, name: str, records: list[Record]) -> Procedure[Listed]:

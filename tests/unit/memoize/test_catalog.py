@@ -19,7 +19,7 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client, cached_off
 from tiercluster.client import background
-from tiercluster.client.setup import api_of
+from tiercluster.client.setup import api_of, runner_of
 from tiercluster.memoize import catalog, hits, reports, single_flight
 from tiercluster.node.workers import functions_page
 from tiercluster.values.keys import CATALOG, Space
@@ -247,3 +247,14 @@ def test_arguments_that_a_wrapper_shifts_are_neither_ignored_nor_shown(cache: Cl
     cached = cache.cached(ignore=["session"])(wrapper)
     assert [cached("a"), cached("b")] == ["a", "b"]
     assert {one.arguments for one in cached.results()} == {"args[0]=***"}
+
+
+def test_a_limited_listing_checks_only_the_largest_functions(
+    cache: Client, monkeypatch: Patch
+) -> None:
+    monkeypatch.setattr(catalog, "MAX_CHECKED", 1)
+    cache.cached(lambda: b"x")()
+    cache.cached(lambda: b"x" * 99)()
+    found, is_partial = runner_of(cache)(catalog.functions(api_of(cache), most=100))
+    assert ([one.stats.size_bytes for one in found], is_partial) == ([99], True)
+    assert len(cache.functions()) == 2
