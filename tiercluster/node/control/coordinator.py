@@ -476,7 +476,7 @@ class Coordinator:
         if lifecycle.stage is not JoinStage.JOINED:
             return proposals
         if not self.is_stopping:
-            resume, actions = self._resumption.resume(map_, now)
+            resume, actions = self._resumption.resume(map_, timeout_multiplier, now)
             proposals += resume
             self._actions += actions
         return proposals + (self._detector.proposals if map_.is_stopped else [])

@@ -49,7 +49,7 @@ class Resumption:
 
     def __init__(self, settings: NodeSettings) -> None:
         self._settings = settings
-        self._heard: dict[str, str] = {}  # the incarnation in each member's last ping
+        self._heard: dict[str, PingReceived] = {}  # each member's last ping
         self._closed: dict[str, str] = {}  # incarnations that announced their exit without a quorum
         self._knows_of_disks = False
         self._doubts_since: float | None = None
@@ -72,7 +72,7 @@ class Resumption:
 
     def ping_received(self, ping: PingReceived, has_quorum: bool) -> None:
         """Record that a member is alive, or that it exits while its stop cannot be committed."""
-        self._heard[ping.node] = ping.incarnation
+        self._heard[ping.node] = ping
         if ping.leaving and not has_quorum:
             self._closed[ping.node] = ping.incarnation
 
@@ -112,7 +112,7 @@ class Resumption:
             self._doubts_since = None
         elif self._doubts_since is None:
             self._doubts_since = now
-        is_running = any(self._heard.get(m.id) == m.incarnation for m in others)
+        is_running = any(map(self._last_ping, others))
         # A voter that has crashed still serves in the map, until its next process has joined.
         may_doubt = self._follows_stop or self._doubts_since is not None
         # The last member must not be sure before it knows its disk:
@@ -134,7 +134,9 @@ class Resumption:
         command = AwaitDisks(id="", by=node, known=tier_map.version)
         return [Proposal(SUBJECT, ("await", tier_map.ring_version), command)]
 
-    def resume(self, tier_map: TierMap, now: float) -> tuple[list[Proposal], list[Action]]:
+    def resume(
+        self, tier_map: TierMap, timeout_multiplier: float, now: float
+    ) -> tuple[list[Proposal], list[Action]]:
         """Propose `ResumeCluster` once all awaited members are back, or `start_wait_s` is over.
 
         Call this only while this node is a member, and is not stopping.
@@ -154,12 +156,27 @@ class Resumption:
         left_s = self._waits_since + self._settings.start_wait_s - now
         if late and (left_s > 0 or is_held):
             return [], self._log_wait(late, left_s, now)
-        # A member may have come back and stopped again while there was no quorum.
+        # The map does not prove that a member is back, and neither does an old ping:
+        # 1. A comes back, pings us, and is stopped again while there is no quorum. It stays UP.
+        # 2. The last awaited members come back, and we resume just before A's next process joins.
+        # 3. That process joins a running cluster, and gives up its disk.
+        # Grantors hear all members this often; other nodes may have to leave the proposal to them.
+        since = now - self._settings.detector.down_after_s * timeout_multiplier
         others = (m for m in tier_map.up if m.id != self._settings.id)
-        if not all(m in back and self._heard.get(m.id) == m.incarnation for m in others):
+        if not all(m in back and self._is_alive(m, since) for m in others):
             return [], []
         command = ResumeCluster(id="", by=self._settings.id, since=tier_map.stop.since, late=late)
         return [Proposal(SUBJECT, (tier_map.stop.since, late), command)], []
+
+    def _last_ping(self, member: Member) -> PingReceived | None:
+        """The member's last ping, if it came from the incarnation that the map shows."""
+        ping = self._heard.get(member.id)
+        return ping if ping and ping.incarnation == member.incarnation else None
+
+    def _is_alive(self, member: Member, since: float) -> bool:
+        """Whether the member has pinged since that time, and not to say goodbye."""
+        ping = self._last_ping(member)
+        return ping is not None and ping.at >= since and not ping.leaving
 
     def _log_wait(self, late: tuple[str, ...], left_s: float, now: float) -> list[Action]:
         """Tell the operator, every LOG_EACH_S, which members the cluster is waiting for."""

@@ -259,6 +259,24 @@ def test_the_wait_for_late_members_begins_only_when_they_have_stopped() -> None:
     assert world.state.map.awaited == ("n3",)
 
 
+@pytest.mark.parametrize("says_goodbye", [False, True])
+def test_a_start_waits_for_a_member_that_was_back_and_left_without_a_quorum(
+    says_goodbye: bool,
+) -> None:
+    world = World(state=after(stopped(running()), back("n2")), cold=DISK)
+    world.others = ["n2", "n3"]
+    world.run(1.0)
+    world.silent, world.commits, now = {"n2"}, False, world.state.map
+    if says_goodbye:
+        incarnation = member(world.state, "n2").incarnation
+        world.tell(PingReceived("n2", incarnation, world.now, now.version, now.digest, True))
+    else:
+        world.run(2.0)
+    world.commit(back("n3"))
+    world.run(0.5)
+    assert not world.of(ResumeCluster)
+
+
 def test_one_node_that_was_started_by_mistake_does_not_end_the_stop() -> None:
     world = World(state=stopped(running()), cold=DISK)
     world.run(SETTINGS.start_wait_s + 1.0)
