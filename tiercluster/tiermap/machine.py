@@ -1449,11 +1449,24 @@ def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) ->
     """If only one host or zone has crashed, the others have saved copies of all its entries, not
     only of the persistent ones. Its members then backfill, like any that crash alone."""
     placed = {node for node, *_ in tier_map.ring}  # a new member has had nothing to lose
-    present = (m for m in members if m.state is not NodeState.LEFT and m.id in placed)
+    present = [m for m in members if m.state is not NodeState.LEFT and m.id in placed]
     lacking = [m for m in present if m.has_crashed or m.backfilling or not m.disk_of]
-    if tier_map.copies == 1 or not is_one_fault(tier_map, lacking):
+    has_copies = is_one_fault(tier_map, lacking) or _have_others_saved(tier_map, present, lacking)
+    if tier_map.copies == 1 or not has_copies:
         return members
     return tuple(replace(m, disk_of="") if m.has_crashed else m for m in members)
+
+
+def _have_others_saved(tier_map: TierMap, present: list[Member], lacking: list[Member]) -> bool:
+    """Whether the other members have reported saving their disks, and ``lacking`` is one member,
+    host or zone among several. Votes do not matter then. They do without such reports, because a
+    disk that was closed without a quorum may not count for its replicas."""
+    saved = {(report.node, report.incarnation) for report in tier_map.stop.saved}
+    unreported = {m.id for m in present if (m.id, m.disk_of) not in saved}
+    return unreported <= {m.id for m in lacking} and any(
+        len(set(map(level, lacking))) == 1 < len(set(map(level, present)))
+        for level in map(attrgetter, ("id", "machine", "domain"))
+    )
 
 
 def _without_incarnation(member: Member) -> Member:

@@ -2,16 +2,28 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import pytest
 
 from tests.unit.node.maintenance.test_shutdown_replicas import INCARNATIONS, Committed
-from tiercluster.tiermap import AwaitDisks, NodeBackfilled, NodeJoined, ResumeCluster, VoidLedger
+from tiercluster.tiermap import (
+    AwaitDisks,
+    NodeBackfilled,
+    NodeJoined,
+    NodeSaved,
+    ResumeCluster,
+    StopCluster,
+    VoidLedger,
+)
 
 
-def restart(log: Committed, node: str, has_crashed: bool) -> None:
+def restart(log: Committed, node: str, has_crashed: bool, host: str = "") -> None:
     last = log.map.member(node).incarnation
     fields = {"cluster": "c", "address": "a:1", "incarnation": f"next-{last}", "expected": last}
-    log.commit(NodeJoined, node, node=node, disk_of=last, has_crashed=has_crashed, **fields)
+    log.commit(
+        NodeJoined, node, node=node, disk_of=last, has_crashed=has_crashed, host=host, **fields
+    )
 
 
 def test_voiding_spares_later_headers_and_other_members() -> None:
@@ -61,3 +73,32 @@ def test_a_new_member_without_a_disk_is_no_second_fault() -> None:
         restart(log, node, has_crashed=node == "n1")
     after = log.commit(ResumeCluster, since=log.map.stop.since)
     assert [member.id for member in after.members if member.backfilling] == ["n1", "n4"]
+
+
+@pytest.mark.parametrize(
+    ("hosts", "crashed", "is_planned", "backfills"),
+    [
+        ("aaa", 1, True, ["n1"]),
+        ("aab", 2, True, ["n1", "n2"]),
+        ("aaa", 2, True, []),
+        ("abb", 2, True, []),
+        ("aaa", 3, True, []),
+        ("aab", 2, False, []),
+    ],
+)
+def test_the_replicas_of_a_planned_stop_count_even_if_the_crashed_host_has_the_quorum(
+    hosts: str, crashed: int, is_planned: bool, backfills: list[str]
+) -> None:
+    log = Committed()
+    members = (replace(m, host=host) for m, host in zip(log.map.members, hosts, strict=True))
+    log.state = replace(log.state, map=replace(log.map, members=tuple(members)))
+    if is_planned:
+        log.commit(StopCluster)
+        for node, incarnation in INCARNATIONS.items():
+            log.commit(NodeSaved, node, node=node, incarnation=incarnation, entries=1, lost=0)
+    else:
+        log.commit(AwaitDisks, known=log.map.version)
+    for number, node in enumerate(INCARNATIONS):
+        restart(log, node, has_crashed=number < crashed, host=hosts[number])
+    after = log.commit(ResumeCluster, since=log.map.stop.since)
+    assert [member.id for member in after.members if member.backfilling] == backfills
