@@ -26,6 +26,7 @@ SWEPT_KEYS = 2000  # of one slot at a time
 LATEST_S = 0.25  # a late tick catches up on no more than this
 ROWS_PER_S = 125_000  # of the index; about 2 % of the time
 PART_ROWS, DEAD_ROWS = 25, 10  # the cost of looking at a part and of removing a row, in rows
+REST_STEPS = 10  # between two rounds of the index
 
 STEP_ROWS = 2000  # released in one turn
 PURGED_KEYS = 256  # in a page, of which one turn may have several
@@ -99,7 +100,8 @@ class ExpirySweep:
                         self.swept += sum(map(packed.release, gone))
                         rows = len(part.words) + DEAD_ROWS * len(gone)
                     yield PART_ROWS + rows
-            yield ROWS_PER_S
+            # Rest for a second, in steps: the log cannot shrink until `_release` has had its turn.
+            yield from [ROWS_PER_S // REST_STEPS] * REST_STEPS
 
 
 @dataclass(slots=True)

@@ -6,6 +6,7 @@ import pytest
 
 from tests.unit.node.shard_world import World, fill, key, noise, only
 from tiercluster.cluster.protocol.messages import DeletePrefix, Touch
+from tiercluster.node.entries.sweep import ExpirySweep
 from tiercluster.node.entries.verbs import LAST
 from tiercluster.tiermap import Tier
 
@@ -79,3 +80,16 @@ def test_a_touched_entry_counts_when_its_prefix_is_deleted() -> None:
     while steps[-1].cursor != LAST:
         steps.append(world.ask(DeletePrefix(key("ke"), steps[-1].cursor)))
     assert sum(step.count for step in steps) == 1
+
+
+def test_the_rest_between_two_rounds_does_not_keep_the_room_of_forgotten_slots() -> None:
+    world = World()
+    for number in range(200):
+        world.store(number, noise(number))
+    packed, now = world.shard.store.packed, world.now
+    sweep = ExpirySweep(world.shard.store)
+    sweep.tick(now)
+    assert packed.disk.live_bytes
+    packed.forget_slots(list(packed.index.parts))
+    sweep.tick(now + 0.2)
+    assert not packed.disk.live_bytes
