@@ -75,7 +75,7 @@ class BlockWriter:
         is_due = disk.size_bytes > disk.target_bytes if disk.size_bytes else disk.has_leftovers
         if not is_due or disk.waits_for_hand or self._is_trimming:
             return
-        if COLD not in store.tier_health.writable or now < self._pause_until or store.is_sealed:
+        if COLD not in store.tier_health.writable or now < self._pause_until:
             return
         self._is_trimming = True
 

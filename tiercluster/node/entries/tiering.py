@@ -425,7 +425,7 @@ class SecondChance:
         disk = self._disk
         is_calm = self._writer.is_idle and not (self._is_reading or self._store.packed.unreleased)
         disk.fit(is_calm)
-        if is_calm and disk.is_shared:
+        if is_calm and disk.is_shared and not self._store.is_sealed:
             self._writer.make_way_for_files(now)
         if disk.due_bytes <= 0 or self._is_reading or COLD not in self._store.tier_health.writable:
             return

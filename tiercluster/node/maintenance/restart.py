@@ -269,7 +269,17 @@ class Shutdown:
         elif store.count(HOT) or store.packed.warm.blocks.size_bytes:  # a late read promoted one
             self._begin_to_move()
         elif self._writer.is_idle and self._queue.is_idle and self._ledger.is_flushed:
+            self._trim_or_close(now)
+
+    def _trim_or_close(self, now: float) -> None:
+        """The ledger's last commits may have taken room that the log still occupies. The log must
+        shrink before its index is saved, or the disk would stay above its size until the start."""
+        packed, disk = self._store.packed, self._store.packed.disk
+        is_over = disk.is_shared and disk.used_bytes > disk.capacity
+        if not (is_over and disk.size_bytes > disk.target_bytes):
             self._close(now)
+        elif not packed.unreleased:  # else live entries could go in place of dead ones
+            self._writer.make_way_for_files(now)
 
     def _close(self, now: float) -> None:
         """Close the cold store with its marker and index, and report what was saved and lost."""

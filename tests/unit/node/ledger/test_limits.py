@@ -10,9 +10,9 @@ from tiercluster.node.cold import ledger
 from tiercluster.node.cold_messages import ColdCommit, ColdLoad
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.ledger import table, writer
-from tiercluster.node.messages import TierTripped
+from tiercluster.node.messages import StopServing, StoreClosed, TierTripped
 from tiercluster.node.settings import MiB
-from tiercluster.tiermap import Tier
+from tiercluster.tiermap import NodeStopping, Tier
 
 from .world import Node, store
 
@@ -234,3 +234,24 @@ def test_a_commit_takes_more_rows_than_a_statement() -> None:
     node.call(Delete(tuple(map(key, names[::2]))))
     node.start()
     assert [*filter(node.get, names)] == [*names[1::2]]
+
+
+def test_the_log_makes_way_for_the_last_commit_of_a_stop() -> None:
+    node = filled(1, cold=2 * MiB)
+    for number in range(1, 250):
+        node.set(number, noise(number), flags=0)
+    node.wait(0.5)
+    node.hangs = (ColdCommit,)
+    for number in range(250, 280):
+        node.set(number, noise(number))
+    held = node.count("entries")
+    node.commit(NodeStopping, node="n1", incarnation=node.core.view.incarnation)
+    node.step(StopServing(5.0))
+    node.wait(1.5)
+    node.resume()
+    node.wait(5.0)
+    assert node.disk.size_bytes + node.count("ledger_bytes") <= 2 * MiB
+    (closed,) = (one for one in node.reports if isinstance(one, StoreClosed))
+    node.start()
+    kept = sum(node.get(number) is not None for number in range(280))
+    assert closed == StoreClosed(kept, held - kept)
