@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import key, noise
-from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Scan, Status, Sync
+from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Get, Scan, Status, Sync
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.cold_messages import ColdAnswer, ColdCommit, ColdDied, ColdFailed, ColdLoad
 from tiercluster.node.failures import Failure, FailureKind
 from tiercluster.node.messages import RunProbe, StoreClosed
@@ -184,3 +185,16 @@ def test_a_ledger_outlasts_its_cold_process_while_the_cluster_awaits_members(nod
     node.recover(Tier.COLD)
     node.serve()
     assert node.get("k") == b"5"
+
+
+def test_a_key_without_a_row_that_changed_during_the_start_stops_waiting_for_the_ledger() -> None:
+    node = Node()
+    node.set("{slot}persistent", b"1")
+    node.wait(0.5)
+    node.start(hangs=(ColdLoad,))
+    volatile = key("{slot}volatile")
+    node.core.engine.store.ledger.forget(volatile, slot_of(volatile))  # a copy: no answer waits
+    node.resume()
+    node.wait(1.0)
+    node.hangs = (ColdCommit,)
+    assert node.status(node.send(Get((volatile,), False))) is Status.OK
