@@ -11,6 +11,7 @@ holders have been out since all of them last said that they are complete.
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
 | the holders of all its copies were out, at least one through a fault | any miss in the slot |
 | the only copy that the settings allow was out, or its slot moved | any miss in the slot |
+| several nodes resumed from their ledgers (decision 0061) | any miss in the slots that they own |
 | one holder was out, and the network or a process was disturbed | a plain read, meanwhile |
 
 Holders that share a zone, or a host, count as one if the copies could have been in another: on a
@@ -182,6 +183,8 @@ class Excuses:
         if old.is_stopped and new.is_stopped:
             return
         self.holders = holders(new)
+        if old.is_stopped:
+            self._note_resumption(new)
         # These leave the holders in this map, before `look` can see their processes let go.
         gone = {m.id for m in new.members if m.handed_over}
         for number, slot in self._slots.items():
@@ -200,6 +203,14 @@ class Excuses:
             member = new.member(was.id)
             if member and not member.disk_of and (was.disk_of if old.is_stopped else was.has_tier):
                 self._faulty_until[was.id] = max(self._faulty_until[was.id], self._loop.now)
+
+    def _note_resumption(self, new: TierMap) -> None:
+        """If several members resume from ledgers, the others give up the replicas that they saved.
+        Members of one domain should have backfilled from those instead."""
+        crashed = {m.id for m in new.members if m.disk_of and m.has_crashed}
+        for number, slot in self._slots.items() if len(crashed) > 1 else ():
+            if crashed.intersection(self.holders[number][:1]) and not self._is_one(slot):
+                self._lose(slot)
 
     def _note_ousted(self, old: TierMap, new: TierMap) -> None:
         """A member that is voted out or marked out of sync while it still keeps its copies loses
