@@ -108,8 +108,7 @@ class Unconfirmed:
         if not self._remembers or not keys or isinstance(error, NEVER_A_MISS):
             return
         with fork_lock():
-            count = len(self.pending) - len(self._sweeps) + len(set(keys).difference(self.pending))
-            self._check_room(error, count, MAX_KEYS, "keys")
+            self._check_room_for_keys(error, keys)
             for key in keys:
                 self._note(key, version)
         self._hide_near(keys)
@@ -130,11 +129,14 @@ class Unconfirmed:
             return
         with fork_lock():
             name = _group_of(prefix)
-            count = len(self.pending) - len(self._sweeps) + (name not in self.pending)
-            self._check_room(error, count, MAX_KEYS, "keys")
+            self._check_room_for_keys(error, [name])
             self._groups[name] = sweep
             self._note(name, None)
         self._hide_near(None)
+
+    def _check_room_for_keys(self, error: TierclusterError, names: Iterable[Hashable]) -> None:
+        count = len(self.pending) - len(self._sweeps) + len(set(names).difference(self.pending))
+        self._check_room(error, count, MAX_KEYS, "keys")
 
     def _check_room(self, error: TierclusterError, count: int, most: int, what: str) -> None:
         if self.is_closed or count > most:
