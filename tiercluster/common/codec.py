@@ -25,6 +25,9 @@
 `Annotated` adds a `Range` or a `Size`, or a `Form` that takes the place of the derived one. Any
 function after these is a further check: it gets the decoded value, and raises ValueError.
 
+A class that is stored on disk can grow at its end: ``field(default=..., metadata=ADDED)``. Such
+fields are left out while all of them hold their defaults, so what was written before stays valid.
+
 All bytes are treated as hostile. The wire, the tier map, Raft and the cold process each put a frame
 of their own around these forms: docs/decisions/0033-one-codec.md.
 """
@@ -36,6 +39,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import MISSING, dataclass, fields, is_dataclass
 from enum import StrEnum
 from functools import cache
+from itertools import dropwhile
 from math import inf
 from operator import attrgetter, call
 from types import NoneType, UnionType
@@ -103,6 +107,7 @@ class Form:
 
 
 Unsigned = Annotated[int, Range(0, 2**63 - 1)]
+ADDED: Final = {"added": True}  # the metadata of a field that older records lack
 
 
 # --- From annotations to forms --------------------------------------------------------------------
@@ -316,7 +321,7 @@ def annotations_of(cls: type[Any]) -> dict[str, Any]:
 def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
     """The form of a dataclass or TypedDict as the array of its fields. ``omits_defaults``: the
     fields that have defaults are left out if all of them hold it, and the last ones may be missing
-    in what arrives."""
+    in what arrives. That always applies from the first `ADDED` field on."""
     annotations = annotations_of(cls)
     names, forms = tuple(annotations), list(map(form_of, annotations.values()))
 
@@ -326,7 +331,8 @@ def record(cls: type[Any], *, omits_defaults: bool = False) -> Form:
     if is_typeddict(cls):
         return _row(cls.__name__, forms, make_by_names, lambda item: [item[n] for n in names])
     make = make_by_names if any(field.kw_only for field in fields(cls)) else cls
-    defaults = [f.default for f in fields(cls) if omits_defaults and f.default is not MISSING]
+    optional = dropwhile(lambda f: not omits_defaults and f.metadata != ADDED, fields(cls))
+    defaults = [f.default for f in optional if f.default is not MISSING]
     return _row(cls.__name__, forms, make, _getter(names), tuple(defaults))
 
 
