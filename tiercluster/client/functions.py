@@ -11,6 +11,7 @@ import inspect
 import sys
 from collections.abc import Callable
 from dataclasses import replace
+from types import FunctionType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from tiercluster.memoize.cached_calls import CachedCalls, Caching
@@ -30,6 +31,17 @@ from .setup import Handle, api_of, hits_of, runner_of
 T = TypeVar("T")
 P = ParamSpec("P")
 Q = ParamSpec("Q")
+
+
+def _of_original(name: str) -> Any:
+    """An attribute that `inspect` expects of every function."""
+
+    def get(cached: _Cached) -> Any:
+        if not cached._is_function():
+            raise AttributeError(name)
+        return getattr(cached.__wrapped__, name)
+
+    return property(get)
 
 
 class _Cached(Tracked):
@@ -72,6 +84,23 @@ class _Cached(Tracked):
         is_written_there = getattr(self, "__qualname__", "") == path and "<locals>" not in path
         if is_written_there and module_of(owner) == SCRIPT:
             label_script_class(owner)
+
+    @property  # type: ignore[misc]
+    def __class__(self) -> type:
+        """`FunctionType` for `inspect.isfunction`, by which Ray and others recognize tasks and
+        methods. All other callers get the real class: cloudpickle and ``%autoreload`` would take a
+        function apart, and lose the cache. See docs/decisions/0068-workers.md."""
+        caller = sys._getframe().f_back
+        is_inspected = caller is not None and caller.f_code is inspect.isfunction.__code__
+        return FunctionType if is_inspected and self._is_function() else type(self)
+
+    def _is_function(self) -> bool:
+        return not self._bound_args and inspect.isfunction(self.__wrapped__)
+
+    __code__ = _of_original("__code__")
+    __closure__ = _of_original("__closure__")
+    __defaults__ = _of_original("__defaults__")
+    __kwdefaults__ = _of_original("__kwdefaults__")
 
     @property
     def __globals__(self) -> dict[str, Any]:

@@ -1,0 +1,42 @@
+"""Frameworks that inspect a cached function find a function."""
+
+from __future__ import annotations
+
+import inspect
+from functools import partial
+from typing import Any
+
+import pytest
+
+from tiercluster import AsyncClient, CachedFunction, Client
+
+
+def plain(x: int, y: int = 1, *, z: int = 2) -> int:
+    return x + y + z
+
+
+async def awaited(x: int) -> int:
+    return x
+
+
+@pytest.mark.parametrize(("kind", "function"), [(Client, plain), (AsyncClient, awaited)])
+def test_a_cached_function_is_a_function_to_inspect(kind: Any, function: Any) -> None:
+    cached = kind("a:1").cached(function)
+    for ask in ("isfunction", "iscoroutinefunction", "getfullargspec", "getfile", "getclosurevars"):
+        assert getattr(inspect, ask)(cached) == getattr(inspect, ask)(function)
+    actor = type("Actor", (), {"method": cached})
+    assert inspect.getmembers(actor, inspect.isfunction) == [("method", cached)]
+
+
+def test_a_cached_partial_or_bound_method_is_no_function() -> None:
+    cache = Client("a:1")
+    for other in (cache.cached(partial(plain, 1)), cache.cached(plain).__get__(1)):
+        assert not inspect.isfunction(other)
+        assert cache.cached(other).key_for()
+
+
+def test_cloudpickle_does_not_take_a_cached_function_apart() -> None:
+    cloudpickle = pytest.importorskip("cloudpickle")
+    cached = Client("a:1").cached(lambda x: x)
+    copy = cloudpickle.loads(cloudpickle.dumps(cached))
+    assert (type(copy), copy.key_for(1)) == (CachedFunction, cached.key_for(1))
