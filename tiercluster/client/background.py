@@ -217,10 +217,15 @@ class DeleteRetrier(Unconfirmed):
     def close(self) -> Procedure[None]:
         """`stop_soon`, and wait until nothing is pending or the time is up."""
         self.stop_soon()
-        while self._is_due():
+        yield from self.settle()
+        self._warn_if_lost()
+
+    def settle(self) -> Procedure[None]:
+        """Wait until nothing is pending, for at most LAST_S."""
+        until = monotonic() + LAST_S
+        while self._is_due() and monotonic() < until:
             self.retry_soon()
             yield Pause(POLL_S)
-        self._warn_if_lost()
 
     def _warn_if_lost(self) -> None:
         if self.pending and not self._is_due() and not self._has_warned:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import weakref
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from importlib import import_module
 from types import ModuleType
 from typing import Any, Generic, Self, TypeVar
@@ -43,6 +44,7 @@ from .background import (
     HitReporter,
     LockKeeper,
 )
+from .sharing import Share, is_in_streamlit, serializer_identity
 
 C = TypeVar("C", bound=Connection)
 H = TypeVar("H", bound="Handle[Any]")
@@ -53,6 +55,7 @@ class Handle(StandsFor, Generic[C]):
     """The common part of `Client` and `AsyncClient`. `Client` describes the arguments."""
 
     _connection: C
+    _share: Share | None = None
 
     def __init__(
         self,
@@ -101,6 +104,25 @@ class Handle(StandsFor, Generic[C]):
         self._access = self._access_to_parts(options)
         self._setup(options, swallowed, options.namespace, near)
         self._owns_connection = True
+        if is_in_streamlit():
+            self._share_connections()
+
+    def _share_connections(self) -> None:
+        """Use the connections, threads and near cache of this process's other copies. A new client
+        has opened nothing yet, so its own are simply dropped."""
+        if self._share is not None:
+            return
+        options = self._options
+        near = options.near_cache and (options.near_cache, serializer_identity(options.serializer))
+        route = type(self), self._destination(), self._connection.keys
+        settings = route, near, options.timeout, options.swallows, options.disk_cache
+        share = Share(settings, self.namespaced(""))
+        options = replace(options, seeds=share.lender._options.seeds)
+        self._borrow(share.lender, options, options.namespace)
+        self._share, self._owns_connection = share, True
+
+    def _destination(self) -> object:
+        return self._options.seeds
 
     def _adapted(self, options: Options) -> Options:
         return options
@@ -128,7 +150,7 @@ class Handle(StandsFor, Generic[C]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A client is pickled as its settings, with the path of its credentials but no secret. The
-        copy is a new client."""
+        copies in one process share their connections."""
         options, keys = self._options, self._connection.keys
         serializer = options.serializer
         arguments = {
@@ -201,11 +223,14 @@ class Handle(StandsFor, Generic[C]):
             name: The namespace. It replaces this client's namespace; namespaces do not nest.
         """
         other = object.__new__(type(self))
-        other._background, other._keeper = self._background, self._keeper
-        other._access, other._hits = self._access, self._hits
-        other._setup(self._options, self._swallowed, encode_namespace(name), self._near)
-        other._connection, other._retrier = self._connection, self._retrier
+        other._borrow(self, self._options, encode_namespace(name))
         return other
+
+    def _borrow(self, lender: Self, options: Options, namespace: bytes) -> None:
+        self._background, self._keeper = lender._background, lender._keeper
+        self._access, self._hits, self._share = lender._access, lender._hits, lender._share
+        self._setup(options, lender._swallowed, namespace, lender._near)
+        self._connection, self._retrier = lender._connection, lender._retrier
 
     def _run(self, procedure: Procedure[Any]) -> Any:
         raise NotImplementedError
@@ -213,6 +238,24 @@ class Handle(StandsFor, Generic[C]):
     def _close(self) -> Procedure[None]:
         if not self._owns_connection:
             return
+        if self._share is None or self._share.release():
+            yield from self._close_all()
+        else:
+            yield from self._leave_open(self._share.lender._connection)
+
+    def _leave_open(self, shared: C) -> Procedure[None]:
+        """Close this client, but not what other copies still use."""
+        self._owns_connection = False
+        try:
+            yield from self._hits.report_all(min(self._options.timeout, LAST_REPORT_S))
+        finally:
+            if self._connection is shared:  # a twin has its own
+                self._connection = self._connect(self._options, shared.keys)
+            self._connection.close()
+            self._near = None
+        yield from self._retrier.settle()
+
+    def _close_all(self) -> Procedure[None]:
         try:
             yield from self._hits.report_all(min(self._options.timeout, LAST_REPORT_S))
         finally:
@@ -309,5 +352,7 @@ class _Module:
 
 def _unpickled(kind: type[Handle[C]], arguments: dict[str, Any]) -> Handle[C]:
     if isinstance(serializer := arguments["serializer"], _Module):
-        return kind(**{**arguments, "serializer": import_module(serializer.name)})
-    return kind(**arguments)
+        arguments = {**arguments, "serializer": import_module(serializer.name)}
+    client = kind(**arguments)
+    client._share_connections()
+    return client

@@ -93,6 +93,8 @@ def checked(options: ClientOptions) -> dict[str, Any]:
 def join_first(client: LocalHandle) -> Procedure[None]:
     """Join before the first call, for as long as a start may take."""
     node = client._node
+    if node.is_joined:  # by a client that shares it
+        return
     try:
         yield from node.join()
     except BaseException:  # a notebook keeps the traceback, and with it the client
@@ -109,6 +111,9 @@ class LocalHandle(Handle[Any]):
         options["credentials"] = node.directory.keys
         options.setdefault("persist", True)
         super().__init__(node, **options)
+
+    def _destination(self) -> object:
+        return self._node.settings
 
     def _adapted(self, options: Options) -> Options:
         return replace(options, values=options.values.with_limit(MAX_ENTRY_BYTES))
@@ -150,18 +155,23 @@ class LocalHandle(Handle[Any]):
         for session in self._connection.sessions():
             session.forget_outages()
 
-    def _close(self) -> Procedure[None]:
+    def _synced(self, closing: Procedure[None]) -> Procedure[None]:
         try:
-            try:
-                if self._owns_connection and self._node.needs_sync:
-                    yield FileWork(self._node.sync)
-            finally:
-                yield from super()._close()
+            if self._node.needs_sync:
+                yield FileWork(self._node.sync)
+        finally:
+            yield from closing
+
+    def _leave_open(self, shared: Any) -> Procedure[None]:
+        return self._synced(super()._leave_open(shared))
+
+    def _close_all(self) -> Procedure[None]:
+        try:
+            yield from self._synced(super()._close_all())
         except BaseException:
             self._node.leave()
             raise
-        if self._owns_connection:
-            yield from self._node.close()
+        yield from self._node.close()
 
 
 class LocalClient(LocalHandle, Client):

@@ -14,10 +14,11 @@ import os
 import subprocess
 import time
 import weakref
-from collections.abc import Iterator, Mapping
+from collections.abc import Hashable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from functools import lru_cache, partial
 from pathlib import Path
+from socket import gethostname
 from typing import Any, Self
 
 import zmq
@@ -100,7 +101,15 @@ class LocalNode(ChangingSeeds):
         return cls(Path(os.path.realpath(parent)), given, float(linger))
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return LocalNode, (self.directory.parent, self._sizes, self._linger_s)
+        return LocalNode, (self.directory.parent, self._sizes, self._linger_s), [gethostname()]
+
+    def __setstate__(self, state: list[str]) -> None:
+        if (origin := state[0]) != gethostname():
+            _warn_of_other_machine(self.directory.parent, origin)
+
+    @property
+    def settings(self) -> Hashable:
+        return self.directory.parent, frozenset(self._sizes.items()), self._linger_s
 
     def prepare(self) -> None:
         """Make the directory and the keys; Unavailable if the place cannot be used."""
@@ -333,6 +342,17 @@ def _warn_of_sizes(parent: Path, pid: int, sizes: str) -> None:
         "other client is using it",
         parent,
         sizes,
+    )
+
+
+@lru_cache(maxsize=16)  # likewise
+def _warn_of_other_machine(parent: Path, origin: str) -> None:
+    _log.warning(
+        "a local() client of %s has arrived on %s, where %s is a separate cache: neither results "
+        "nor invalidations are shared. To share them, run a cluster and use tiercluster.Client",
+        origin,
+        gethostname(),
+        parent,
     )
 
 

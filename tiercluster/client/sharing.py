@@ -1,0 +1,77 @@
+"""Lets the copies of a client in one process use the same connections and threads.
+
+A worker unpickles a client with every task, and Streamlit creates one with every run of its script.
+Neither closes them. See docs/decisions/0068-workers.md.
+"""
+
+from __future__ import annotations
+
+import pickle
+import sys
+from collections import deque
+from collections.abc import Hashable
+from contextlib import suppress
+from typing import Any, Final
+from weakref import WeakSet, WeakValueDictionary
+
+from tiercluster.common.threads import fork_lock
+from tiercluster.values.classes import attributes, native_base
+
+MAX_KEPT: Final = 8  # groups whose connections stay open for the next task, without any client
+
+
+class _Group:
+    """The clients with equal ``settings``. ``lender``: a client that holds what they share."""
+
+    def __init__(self, settings: object, lender: Any) -> None:
+        self.settings, self.lender = settings, lender
+        self.shares = WeakSet[Share]()
+
+
+_groups = WeakValueDictionary[object, _Group]()
+_kept = deque[_Group]()
+
+
+class Share:
+    """One client's place in its group, until it is released or collected. The ``lender`` that is
+    passed in is used only if the group is new."""
+
+    def __init__(self, settings: object, lender: Any) -> None:
+        new = _Group(settings, lender)
+        with fork_lock():
+            self._group = group = _groups.setdefault(settings, new)
+            group.shares.add(self)
+            if group in _kept:
+                _kept.remove(group)
+            _kept.append(group)
+            oldest = _kept.popleft() if len(_kept) > MAX_KEPT else None
+        del oldest  # only now: its finalizers wait for threads that may need the lock
+        self.lender = group.lender
+
+    def release(self) -> bool:
+        """Leave the group. True if no client is left, so that the caller must close everything."""
+        group = self._group
+        with fork_lock():
+            group.shares.discard(self)
+            if group.shares:
+                return False
+            if _groups.get(group.settings) is group:
+                del _groups[group.settings]
+            if group in _kept:
+                _kept.remove(group)
+        return True
+
+
+def is_in_streamlit() -> bool:
+    """Whether this thread runs the script of a Streamlit app."""
+    ask = getattr(sys.modules.get("streamlit.runtime.scriptrunner"), "get_script_run_ctx", None)
+    return ask is not None and ask(suppress_warning=True) is not None
+
+
+def serializer_identity(serializer: object) -> Hashable:
+    """Equal for the copies of a serializer. If its state cannot be compared, it has no equal."""
+    kind: type = type(serializer)
+    if native_base(kind) is object:
+        with suppress(Exception):  # raised by the attributes' own methods
+            return kind, pickle.dumps(attributes(serializer))
+    return serializer if isinstance(serializer, str) else id(serializer)
