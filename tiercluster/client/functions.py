@@ -10,20 +10,23 @@ import functools
 import inspect
 import sys
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from types import FunctionType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
+from tiercluster.cluster.session.steps import Procedure
 from tiercluster.memoize.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.origins import (
     adopt_package,
     home_of,
     label_script_class,
     label_script_classes,
+    script_of,
 )
 from tiercluster.memoize.reach import Tracked, Tracking
 from tiercluster.memoize.reports import CachedResult, Explanation
-from tiercluster.values.classes import SCRIPT, module_of
+from tiercluster.values.classes import SCRIPT, Scope, current_scope, module_of
 from tiercluster.values.keys import Key
 
 from .setup import Handle, api_of, hits_of, runner_of
@@ -31,6 +34,33 @@ from .setup import Handle, api_of, hits_of, runner_of
 T = TypeVar("T")
 P = ParamSpec("P")
 Q = ParamSpec("Q")
+
+
+class _Runner:
+    """Runs the procedures of one function on its client, each in a new `Scope`."""
+
+    def __init__(self, client: Handle[Any], function: Callable[..., Any]) -> None:
+        self._run, self._script = runner_of(client), script_of(function)
+        self._copies: dict[str, type] = {}
+
+    def __call__(self, procedure: Procedure[Any]) -> Any:
+        return self._run(self._scoped(procedure))
+
+    def at_once(self, function: Callable[..., T], *args: Any) -> T:
+        """For work that needs no client."""
+        token = current_scope.set(Scope(self._script, {}, self._copies))
+        try:
+            return function(*args)
+        finally:
+            current_scope.reset(token)
+
+    def _scoped(self, procedure: Procedure[T]) -> Procedure[T]:
+        token = current_scope.set(Scope(self._script, {}, self._copies))
+        try:
+            return (yield from procedure)
+        finally:
+            with suppress(ValueError):  # an abandoned task is collected in another context
+                current_scope.reset(token)
 
 
 def _of_original(name: str) -> Any:
@@ -67,7 +97,7 @@ class _Cached(Tracked):
         adopt_package(function)
         _support_autoreload()
         caching = replace(caching, home=caching.home or home_of(function))
-        self._run = runner_of(client)
+        self._run = _Runner(client, function)
         self._calls = CachedCalls(api_of(client), function, caching, hits_of(client))
         self._bound_args: tuple[Any, ...] = ()
         self.__made_of__ = lambda: (client, function, caching)
@@ -243,7 +273,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""
-        return self._calls.key_for(self._bound_args + args, kwargs)
+        return self._run.at_once(self._calls.key_for, self._bound_args + args, kwargs)
 
 
 class AsyncCachedFunction(_Cached, Generic[P, T]):
@@ -312,4 +342,4 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""
-        return self._calls.key_for(self._bound_args + args, kwargs)
+        return self._run.at_once(self._calls.key_for, self._bound_args + args, kwargs)

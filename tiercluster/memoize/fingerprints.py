@@ -52,6 +52,7 @@ from tiercluster.values.classes import (
     class_named,
     module_of,
     native_base,
+    note_copy,
 )
 from tiercluster.values.sections import Section
 from tiercluster.values.shapes import has_true_key, library_name, library_shape
@@ -250,6 +251,7 @@ class Description:
         # Not ``__qualname__``, which the copy in a worker has lost.
         name = f"class {module_of(kind)}.{kind.__name__}"
         if is_users(kind):
+            note_copy(kind)  # the result may contain any class that the call reaches
             return [self._defined(kind, name)]
         is_made = class_named(f"{module_of(kind)}:{kind.__qualname__}") is not kind
         if is_made and (is_dataclass(kind) or module_of(kind) in ("abc", "types")):

@@ -17,14 +17,22 @@ from pathlib import Path
 from types import FunctionType, ModuleType
 from typing import Any, Final
 
-from tiercluster.values.classes import SCRIPT, SCRIPTS, module_of, name_of, native_base
+from tiercluster.values.classes import (
+    SCRIPT,
+    SCRIPTS,
+    current_scope,
+    module_of,
+    name_of,
+    native_base,
+    note_copy,
+    set_label,
+)
 
 MAX_MODULES: Final = 4096  # whose origin is remembered
 STANDARD_LIBRARY: Final = os.path.dirname(inspect.__file__) + os.sep
 THIS_LIBRARY: Final = os.path.dirname(os.path.dirname(__file__)) + os.sep
 _INSTALLED = ("/site-packages/", "/dist-packages/")
 _PROJECT_FILES = (".git", "pyproject.toml", "setup.py")
-_LABEL = "__tiercluster_class__"  # the attribute that `label_script_class` sets
 _adopted: set[str] = set()  # see `adopt_package`
 
 
@@ -125,8 +133,14 @@ def module_name(known: Mapping[str, Any]) -> str:
 def home_of(function: Any) -> str:
     """The path of the function's script or the working directory of its notebook, which tell apart
     programs that are all called ``__main__``. Empty for a function of a module."""
+    script = script_of(function)
+    return (file_of(script) or os.getcwd()) if script else ""
+
+
+def script_of(function: Any) -> Mapping[str, Any]:
+    """The globals of a function of a script or notebook. Empty for a function of a module."""
     known = _globals_of(function)
-    return (file_of(known) or os.getcwd()) if known and module_name(known) == SCRIPT else ""
+    return known if module_name(known) == SCRIPT else {}
 
 
 def checkout_of(function: Any) -> str:
@@ -173,9 +187,10 @@ def class_identity(kind: type) -> list[str | None]:
         return [kind.__module__, kind.__qualname__]
     if module_of(kind) != SCRIPT:
         return [name_of(kind)]
-    here = _script_path()
-    name, path = vars(kind).get(_LABEL, (None, here))
-    return [name_of(kind) if path == here else name, path]
+    if label := note_copy(kind):
+        return [*label]
+    scope = current_scope.get()
+    return [name_of(kind), file_of(scope.script) if scope and scope.script else _script_path()]
 
 
 def _script_path() -> str | None:
@@ -202,4 +217,4 @@ def label_script_class(kind: type) -> None:
     name. See `label_script_classes`."""
     if not vars(kind).get("_is_protocol"):  # a Protocol would require the label of its instances
         with suppress(TypeError):  # not written in Python
-            type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", _script_path()))
+            set_label(kind, _script_path())

@@ -5,9 +5,11 @@ from __future__ import annotations
 import struct
 import sys
 from collections.abc import Callable, Mapping
+from contextvars import ContextVar
 from functools import lru_cache
 from types import BuiltinFunctionType, MemberDescriptorType, ModuleType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
+from weakref import WeakValueDictionary
 
 MAX_CLASSES: Final = 1024  # whose layout is remembered
 SCRIPT: Final = "__main__"
@@ -16,6 +18,44 @@ ALIAS: Final = "__orig_class__"  # the attribute in which ``Box[int]()`` leaves 
 _CLASS_DICT, _MODULE_DICT = vars(type)["__dict__"], vars(ModuleType)["__dict__"]
 _MANAGED_DICT, _IMMUTABLE_TYPE, _HEAP_TYPE, _BASE_TYPE = 1 << 4, 1 << 8, 1 << 9, 1 << 10  # flags
 _POINTER_BYTES = struct.calcsize("P")
+_LABEL = "__tiercluster_class__"  # see `set_label`
+_labeled_here = WeakValueDictionary[int, type]()  # by id
+
+
+class Scope(NamedTuple):
+    """Where one call of a cached function finds the classes of its script. ``__main__`` is another
+    program in a worker, and in Streamlit the run that began last. A worker may also hold the copies
+    of several scripts, or versions, under one name.
+
+    Attributes:
+        script: The function's globals; empty unless a script defines it.
+        of_call: The copies that this call has come across, by name.
+        of_function: The latest that any call of the function has. Its globals are read only once.
+    """
+
+    script: Mapping[str, Any]
+    of_call: dict[str, type]
+    of_function: dict[str, type]
+
+
+current_scope = ContextVar[Scope | None]("tiercluster_scope", default=None)
+
+
+def set_label(kind: type, script_path: str | None) -> None:
+    """Note the name and origin of a script's class in an attribute, which its copies keep."""
+    type.__setattr__(kind, _LABEL, (f"{SCRIPT}:{kind.__qualname__}", script_path))
+    _labeled_here[id(kind)] = kind
+
+
+def note_copy(kind: type) -> tuple[str, str | None] | None:
+    """If another process has pickled this class by value, add it to the current `Scope` and return
+    its label."""
+    label: tuple[str, str | None] | None = vars(kind).get(_LABEL)
+    if label is None or id(kind) in _labeled_here:
+        return None
+    if (scope := current_scope.get()) is not None:
+        scope.of_call[label[0]] = scope.of_function[label[0]] = kind
+    return label
 
 
 def module_of(thing: Any) -> str:
@@ -27,8 +67,12 @@ def module_of(thing: Any) -> str:
 def name_of(kind: type) -> str:
     """``module:class``. TypeError if `class_named` would not find this class by it."""
     name = f"{module_of(kind)}:{kind.__qualname__}"
+    if label := note_copy(kind):
+        return label[0]
     if class_named(name) is not kind:
-        raise TypeError(f"{name} cannot be looked up by name; define it at module level")
+        is_of_script = module_of(kind) == SCRIPT and "<locals>" not in name
+        where = ", in a module that the script imports" if is_of_script else ""
+        raise TypeError(f"{name} cannot be looked up by name; define it at module level{where}")
     return name
 
 
@@ -36,8 +80,17 @@ def class_named(name: str) -> type | None:
     """Look the class up in the dicts of a module and of classes only. Any attribute of a lazy
     module or of a proxy, even ``__dict__`` or ``__class__``, could run code or import a module."""
     module, _, path = name.partition(":")
-    found: Any = sys.modules.get(module)
-    for part in path.split("."):
+    parts = path.split(".")
+    if module == SCRIPT and (scope := current_scope.get()) is not None:
+        own = _class_within(scope.script.get(parts[0]), parts[1:])
+        for kind in (own, scope.of_call.get(name), scope.of_function.get(name)):
+            if kind is not None:
+                return kind
+    return _class_within(sys.modules.get(module), parts)
+
+
+def _class_within(found: Any, parts: list[str]) -> type | None:
+    for part in parts:
         if issubclass(type(found), type):
             found = _CLASS_DICT.__get__(found).get(part)
         elif issubclass(type(found), ModuleType):
