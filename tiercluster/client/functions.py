@@ -16,6 +16,7 @@ from types import FunctionType
 from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from tiercluster.cluster.session.steps import Procedure
+from tiercluster.memoize import autoreload
 from tiercluster.memoize.cached_calls import CachedCalls, Caching
 from tiercluster.memoize.origins import (
     adopt_package,
@@ -67,7 +68,7 @@ def _of_original(name: str) -> Any:
     """An attribute that `inspect` expects of every function."""
 
     def get(cached: _Cached) -> Any:
-        if not cached._is_function():
+        if not cached._is_function() or autoreload.is_patching(sys._getframe(1)):
             raise AttributeError(name)
         return getattr(cached.__wrapped__, name)
 
@@ -95,7 +96,7 @@ class _Cached(Tracked):
         # This comes first: if ``function`` is itself cached, its attributes would overwrite ours.
         functools.update_wrapper(self, function)  # type: ignore[arg-type]
         adopt_package(function)
-        _support_autoreload()
+        autoreload.add_rules()
         caching = replace(caching, home=caching.home or home_of(function))
         self._run = _Runner(client, function)
         self._calls = CachedCalls(api_of(client), function, caching, hits_of(client))
@@ -157,6 +158,10 @@ class _Cached(Tracked):
     def _tracking(self) -> Tracking:
         return self._calls.tracking
 
+    def _become(self, new: Any) -> None:
+        vars(self).update(vars(new))
+        self._run, self._calls = new._run, new._calls
+
     def _has_custom_key(self) -> bool:
         return self.__made_of__()[2].key is not None
 
@@ -181,23 +186,6 @@ class _Cached(Tracked):
         self._bound_args = bound_args
         if callable(origin):
             self.__made_of__ = origin
-
-
-def _support_autoreload() -> None:
-    """IPython's ``%autoreload`` updates old functions in place, so that ``from module import f``
-    follows an edit. Give it a rule for cached ones."""
-    rules = getattr(sys.modules.get("IPython.extensions.autoreload"), "UPDATE_RULES", None)
-    if isinstance(rules, list) and (_are_alike, _update) not in rules:
-        rules.append((_are_alike, _update))
-
-
-def _are_alike(old: object, new: object) -> bool:
-    return type(old) is type(new) and issubclass(type(old), _Cached)
-
-
-def _update(old: _Cached, new: _Cached) -> None:
-    vars(old).update(vars(new))
-    old._run, old._calls = new._run, new._calls
 
 
 class CachedFunction(_Cached, Generic[P, T]):

@@ -156,9 +156,13 @@ class DefaultKeys:
         reach, call.version = self.current()
         call.reaches = reaches = [reach]
         inputs, definitions = self._add_arguments(call, reach)
-        for label in sorted(definitions):
-            reaches.append(self._reach_in_argument(definitions[label], reach))
-            inputs[f"code of {label}"] = reaches[-1].digest
+        if definitions:
+            labels = sorted(definitions)
+            reaches += [self._reach_in_argument(definitions[label], reach) for label in labels]
+            for label, own in zip(labels, reaches[1:], strict=True):
+                # `isinstance` tells a class from an identical one that has replaced it.
+                known_as = [one.classes.get(id(definitions[label])) for one in reaches]
+                inputs[f"code of {label}"] = digest_of([own.digest, known_as])
         if not call.looks_outside:
             return self._with_key(call)
         inputs |= self._probed(call)

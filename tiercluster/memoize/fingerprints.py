@@ -120,8 +120,10 @@ class Description:
         definitions: The functions, classes and modules in the values whose names do not say
             everything about them, by label.
         paths: The paths in the values.
+        classes_count: The code of the classes will be added, so their names need not be unique.
     """
 
+    classes_count = True
     _leaves = LEAVES
     _is_in_estimator = False
 
@@ -183,6 +185,7 @@ class Description:
         other = Description(self._labels, hash_by, self._checkout)
         other.definitions, other.paths = self.definitions, self.paths
         other._is_in_estimator = self._is_in_estimator
+        other.classes_count = self.classes_count
         return other
 
     def _listed_class(self, value: Any) -> type | None:
@@ -244,7 +247,7 @@ class Description:
         return label
 
     def _class(self, kind: type) -> list[Any]:
-        return [*class_identity(kind), *self.any_class(kind)]
+        return [*class_identity(kind, self.classes_count), *self.any_class(kind)]
 
     def any_class(self, kind: type) -> list[Any]:
         """Describe a class, even one that cannot be looked up by its name."""

@@ -20,6 +20,7 @@ from typing import Any, Final
 from tiercluster.values.classes import (
     SCRIPT,
     SCRIPTS,
+    class_named,
     current_scope,
     module_of,
     name_of,
@@ -180,17 +181,25 @@ def file_of(script: Mapping[str, Any]) -> str | None:
     return file and (None if file == "<stdin>" else os.path.normpath(file))
 
 
-def class_identity(kind: type) -> list[str | None]:
+def class_identity(kind: type, may_be_replaced: bool) -> list[str | None]:
     """Identify a class by its module and name, and a script's class also by the script's path. For
     a copy in a worker process, both come from its label (`label_script_classes`)."""
     if native_base(kind) is kind:
         return [kind.__module__, kind.__qualname__]
     if module_of(kind) != SCRIPT:
-        return [name_of(kind)]
+        return [_name_of(kind, may_be_replaced)]
     if label := note_copy(kind):
         return [*label]
     scope = current_scope.get()
-    return [name_of(kind), file_of(scope.script) if scope and scope.script else _script_path()]
+    path = file_of(scope.script) if scope and scope.script else _script_path()
+    return [_name_of(kind, may_be_replaced), path]
+
+
+def _name_of(kind: type, may_be_replaced: bool) -> str:
+    """``may_be_replaced``: accept a class of the user's from before a reload or a rerun."""
+    found = class_named(name := f"{module_of(kind)}:{kind.__qualname__}")
+    is_known = found is kind or (may_be_replaced and found is not None and is_users(kind))
+    return name if is_known else name_of(kind)
 
 
 def _script_path() -> str | None:

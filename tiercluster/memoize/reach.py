@@ -99,6 +99,10 @@ class Tracked(StandsFor):
     def _tracking(self) -> Tracking:
         raise NotImplementedError
 
+    def _become(self, new: Any) -> None:
+        """Take on the code and the options of a reloaded definition."""
+        raise NotImplementedError
+
     def _has_custom_key(self) -> bool:
         raise NotImplementedError
 
@@ -154,6 +158,7 @@ def fingerprint(value: Any) -> str:
     """Hash a value to 32 hexadecimal digits, with the reach of the functions in it. Classes and
     paths count by name. TypeError says which part of it has no fingerprint."""
     description = Description(Labels(), {})
+    description.classes_count = False
     digest = description.digest(value)
     reaches = [
         (label, reach_of(one, Tracking(), "", is_argument=True).digest)
@@ -170,6 +175,7 @@ class Reach:
     Attributes:
         parts: The fingerprint of each definition and variable, by label.
         digest: The hash of all parts.
+        classes: The label of each class, by its id.
         paths: The paths in the variables.
         directories: Those of the modules whose ``__file__`` the code reads.
         outsides: The ``depends_on`` of the cached functions that were reached.
@@ -187,6 +193,7 @@ class Reach:
         reverted: frozenset[tuple[int, str]],
     ) -> None:
         self.parts: dict[str, bytes] = {}
+        self.classes: dict[int, str] = {}
         self.paths: set[str] = set()
         self.directories: set[str] = set()
         self.outsides: list[Outside] = []
@@ -431,6 +438,8 @@ class Reach:
 
     def _function(self, label: str, function: FunctionType, context: _Context) -> Any:
         code, known = analyze(self._guards.attribute(function, "__code__")), function.__globals__
+        if function.__closure__:  # read-only, but ``%autoreload`` replaces it all the same
+            self._guards.attribute(function, "__closure__")
         if not is_users(function):
             return self._library_function(label, function, code, context)
         context = context.but(Unknown.WARN) if context.unknown is Unknown.PASS else context
@@ -509,7 +518,7 @@ class Reach:
     def _attributes(self, label: str, function: Any, context: _Context) -> None:
         """The attributes of a function count if the code reads any of that name. Others are the
         notes of decorators, or count its calls."""
-        self._guards.contents(held := vars(function))
+        self._guards.contents(held := self._guards.attribute(function, "__dict__"))
         for name in sorted(held.keys() - context.tracking.untracked):
             getter = partial(held.get, name, MISSING)
             add = partial(
@@ -569,6 +578,7 @@ class Reach:
 
     def _class(self, label: str, kind: type, context: _Context) -> Any:
         """All members count, as there is no telling which of them a library will call."""
+        self.classes[id(kind)] = label
         outline = type(kind), self._guards.attribute(kind, "__bases__"), _fields(kind)
         self._guards.contents(vars(kind))
         self._if_introspected(label, kind, context)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import os
 import random
 import subprocess
 import sys
@@ -210,6 +211,45 @@ def test_a_notebook_counts_by_its_directory_and_follows_autoreload(
             (home / "steps.py").write_text(source.format(22))
             assert cell("print(f())") == "22\n"
     assert told[0] == told[2] != told[1]
+
+
+RELOADED = """
+import dataclasses, functools
+def logged(function):
+    @functools.wraps(function)
+    def wrapper(): return function()
+    return wrapper
+@logged
+def helper(): return {helper}
+@dataclasses.dataclass
+class Job:
+    {decorator}
+    def run(self): return {method}
+{decorator}
+def f(job, x={default}): return {body}, x, helper(), job.run()
+"""
+
+
+@pytest.mark.slow
+def test_imported_names_follow_every_kind_of_edit_under_autoreload(
+    caches: str, tmp_path: Path
+) -> None:
+    numbers = dict.fromkeys(("body", "default", "helper", "method"), 0)
+    file, wrong = tmp_path / "steps.py", []
+    file.write_text(caches + RELOADED.format(decorator="@cache.cached", **numbers))
+    with kernel(tmp_path) as cell:
+        cell("%load_ext autoreload\n%autoreload 2\nfrom steps import Job, cache, f")
+        cell("@cache.cached\ndef outer(): return f(Job())\nouter()")
+        for decorator in ("@cache.cached", "@cache.cached(version=2)", "", "@cache.cached"):
+            for edited in ("helper", "body", "helper", "default", "method"):
+                numbers[edited] += 1
+                later = file.stat().st_mtime + 2  # a .pyc goes by whole seconds
+                file.write_text(caches + RELOADED.format(decorator=decorator, **numbers))
+                os.utime(file, (later, later))
+                now = tuple(numbers.values())
+                told = cell("print(f(Job()), outer(), hasattr(f, 'explain'))")
+                wrong += [(decorator, edited, told)] * (told != f"{now} {now} {bool(decorator)}\n")
+    assert not wrong
 
 
 @pytest.mark.slow

@@ -429,3 +429,12 @@ def test_a_memo_that_may_be_outdated_is_named_in_a_warning(
     vars(app)["FILE"] = tmp_path / "rates"
     exec(f"FILE.write_text('old'); {steps}; f()", vars(app))  # noqa: S102
     assert ["rate.cache_clear()" in one for one in caplog.messages] == [True] * is_warned
+
+
+def test_an_instance_of_a_replaced_class_has_a_key_of_its_own(project: Project) -> None:
+    definition = "class Mode(enum.Enum): FAST = 1"
+    app = project.load(program(definition, "return x is Mode.FAST"))
+    old = app.Mode.FAST
+    exec(definition, vars(app))  # noqa: S102
+    assert [app.f(one) for one in (app.Mode.FAST, old, old)] == [True, False, False]
+    assert len(app.RUNS) == 2
