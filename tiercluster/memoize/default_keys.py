@@ -40,7 +40,7 @@ MAX_WARNINGS: Final = 4096  # remembered, so that they are not repeated
 MAX_NAMED: Final = 3  # files or variables in one message
 
 _log = logging.getLogger("tiercluster")
-_warned: Recent[tuple[int, str], object] = Recent(MAX_WARNINGS)
+_warned: Recent[tuple[object, str], bool] = Recent(MAX_WARNINGS)
 # For each helper under `functools.cache`, the hashes of the inputs since it was last seen empty.
 _memo_inputs: WeakKeyDictionary[Any, Recent[object, bytes]] = WeakKeyDictionary()
 
@@ -130,7 +130,8 @@ class DefaultKeys:
         self._tracking, self.options = tracking, options
         self._parameters = Parameters(function, tracking.ignored)
         self._checkout, inner = checkout_of(function), innermost(function)
-        self._code, self._logs = getattr(inner, "__code__", inner), log_parameters(inner)
+        self._logs, code = log_parameters(inner), getattr(inner, "__code__", None)
+        self._source = name, code, code and code.co_filename  # equal after each compilation
         self._current: tuple[Reach, str] | None = None
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
 
@@ -375,9 +376,9 @@ class DefaultKeys:
             raise SerializationError(f"the {listed(changed)} changed while it was running")
 
     def warn(self, text: str, topic: str = "") -> None:
-        """Log this once for the function, however often a factory decorates it."""
-        if _warned.get(said := (id(self._code), topic or text)) is None:
-            _warned.put(said, self._code)
+        """Log this once for the function, however often a factory or a rerun defines it."""
+        if _warned.get(said := (self._source, topic or text)) is None:
+            _warned.put(said, True)
             _log.warning("%s %s", self._name, text)
 
 

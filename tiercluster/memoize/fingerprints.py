@@ -75,6 +75,7 @@ _PICKLE = re.compile(rb"\x80[\x04\x05]\x95|\xcc\x80[\x04\x05]\xcc\x95")  # its s
 _PYDANTIC_CONSTRAINTS = ("pydantic._internal._fields", "_PydanticGeneralMetadata")
 # An address in the vectorizers of scikit-learn, and what a sparse matrix has noted about itself.
 _NOTES = ("_stop_words_id", "_has_sorted_indices", "_has_canonical_format")
+_FORWARDING = ("__class__", "__getattr__", "__setattr__")
 _TYPING = ("typing", "typing_extensions")
 # What defines each form of typing apart from its name, which many in one module may share.
 _DEFINITIONS = {
@@ -353,6 +354,16 @@ def _is_estimator(kind: type) -> bool:
     return is_theirs or (hasattr(kind, "get_params") and hasattr(kind, "fit"))
 
 
+def is_proxy(kind: type) -> bool:
+    """Whether the objects of this library's class forward to state that may live elsewhere, such
+    as the current request, session or settings."""
+    if str(module_of(kind)).partition(".")[0] in sys.stdlib_module_names or is_users(kind):
+        return False
+    held = {name for base in kind.__mro__[:-1] for name in _FORWARDING if name in vars(base)}
+    forwards = "__class__" in held or held >= {"__getattr__", "__setattr__"}
+    return forwards or kind.__name__.endswith("Proxy")
+
+
 def _state(value: Any, counts_by_state: bool) -> tuple[Any, ...]:
     """Everything that distinguishes an object from other instances of its class. TypeError for an
     object that is compared by identity, unless it ``counts_by_state``: it may represent something
@@ -387,6 +398,8 @@ def _state(value: Any, counts_by_state: bool) -> tuple[Any, ...]:
         raise TypeError(f"{kind.__qualname__} objects are compared by identity")
     alias = vars(value).get(ALIAS) if kind.__dictoffset__ else None
     state = (_native_state(native_base(kind), value), _without_notes(attributes(value)))
+    if state[0] is None and not state[1] and is_proxy(kind):
+        raise TypeError(f"a {kind.__qualname__} keeps its state elsewhere")
     return state if alias is None else (*state, type_parts(alias))
 
 
@@ -410,6 +423,11 @@ def _library_state(value: Any) -> tuple[Any, ...] | None:
             return (*state[:7], *state[11:])
         case "scipy" if "rv_frozen" in names:
             return _distribution_state(value)
+        case "streamlit" if "Mapping" in names:  # of the current session, in no stable order
+            read = value.get_all if hasattr(kind, "get_all") else value.__getitem__
+            return tuple((name, read(name)) for name in sorted(value))
+        case "streamlit" if "Message" in names:  # a protocol buffer, as in an uploaded file
+            return (value.SerializeToString(deterministic=True),)
         case "operator":
             return tuple(value.__reduce__())
         case "numpy" if kind.__name__ == "MaskedArray":  # its pickle changes its other attributes

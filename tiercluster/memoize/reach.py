@@ -39,7 +39,7 @@ from tiercluster.values.classes import SCRIPT, attributes, module_of
 
 from .bytecode import ITEM, Access, Code, Import, Use, analyze, digest_of
 from .files import EXISTENCE_TESTS, tables_in
-from .fingerprints import MEMO, Description, HashBy, Labels, StandsFor, type_parts
+from .fingerprints import MEMO, Description, HashBy, Labels, StandsFor, is_proxy, type_parts
 from .origins import checkout_of, file_of, innermost, is_users, is_users_package, module_name
 from .outside import Outside
 from .variables import CONTAINERS, MISSING, Guards, Reading
@@ -392,7 +392,7 @@ class Reach:
     ) -> str | None:
         """Add a variable as far as this use reads it."""
         value = getter()
-        if (_is_users_module(value) and use.path) or (value is sys and use.path[:1] == ("argv",)):
+        if (_is_users_module(value) and use.path) or _leads_to_input(value, use.path):
             self._guards.expect(getter, value)
             return self._within(value, use, context)
         if _may_change(value, use):
@@ -423,7 +423,7 @@ class Reach:
         return self._used(known, f"global {name}", getter, use, context.but(Unknown.WARN))
 
     def _within(self, module: ModuleType, use: Use, context: _Context) -> str | None:
-        """Add what the path of a use leads to in one of the user's modules."""
+        """Add what the path of a use leads to in a module."""
         known = vars(module)
         if not use.path or use.path[0] == "__dict__":
             label = f"import of {module_name(known)}"
@@ -531,6 +531,7 @@ class Reach:
         self, known: dict[str, Any], one: Import, code: Code, context: _Context
     ) -> Iterator[str | None]:
         """Carry out an import of the user's code ahead of the function, and follow its uses."""
+        uses = [u._replace(path=one.path + u.path) for u in code.uses if u.name == one.variable]
         try:
             name = resolve_name("." * one.level + one.module, known.get("__package__"))
             package = name.partition(".")[0]
@@ -538,15 +539,17 @@ class Reach:
             if is_left_out or not is_users_package(package):
                 # The function may yet find it, by adding to `sys.path`.
                 self._guards.expect(partial(sys.modules.get, package), sys.modules.get(package))
+                library: Any = sys.modules.get(name if one.is_from else package)
+                for use in () if is_left_out else uses:
+                    if _leads_to_input(library, use.path):
+                        yield self._within(library, use, context)
                 return
             module = __import__(name, fromlist=one.path if one.is_from else ())
         except Exception as error:  # noqa: BLE001 - the user's module may raise anything
             self.warnings.append(f"will not notice changes of {one.module or '.'}: {error!r}")
             return
         self._guards.expect(partial(sys.modules.get, name), import_module(name))
-        for use in code.uses:
-            if use.name == one.variable:
-                yield self._within(module, use._replace(path=one.path + use.path), context)
+        yield from (self._within(module, use, context) for use in uses)
 
     def _cached(self, label: str, function: Tracked, context: _Context) -> Any:
         self._guards.attribute(function, "__wrapped__")
@@ -680,6 +683,19 @@ def _is_dunder(name: str) -> bool:
 
 def _is_users_module(value: Any) -> bool:
     return issubclass(type(value), ModuleType) and is_users(value)
+
+
+def _leads_to_input(module: Any, path: Sequence[str]) -> bool:
+    """Whether these attributes of a library lead to the program's input, which must not count by
+    name like the rest of it: ``sys.argv``, ``flask.request``, ``streamlit.session_state``."""
+    if not path or not issubclass(type(module), ModuleType):
+        return False
+    if module is sys:
+        return path[0] == "argv"
+    found = vars(module).get(path[0])
+    if issubclass(type(found), ModuleType | type):
+        return _leads_to_input(found, path[1:])
+    return is_proxy(type(found))
 
 
 def _is_untracked(context: _Context, qualified: str, value: Any) -> bool:

@@ -23,7 +23,7 @@ from typing import Any, Final
 from tiercluster.values.classes import attributes, module_of, native_base
 
 from .bytecode import digest_of
-from .fingerprints import LEAVES, Description, HashBy, Labels, StandsFor
+from .fingerprints import LEAVES, Description, HashBy, Labels, StandsFor, is_proxy
 from .origins import is_users, portable
 
 MISSING: Final = object()  # the value of a variable that is not assigned
@@ -183,7 +183,7 @@ class Reading(Description):
         is_guarded = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_users(kind)
         is_guarded = is_guarded or self._guard_attributes(value)
         described = super()._object(value, levels)
-        self.is_volatile |= not is_guarded
+        self.is_volatile |= not is_guarded or is_proxy(kind)
         if kind.__eq__ is object.__eq__ and is_users(kind) and not attributes(value):
             return ["sentinel", described, self._labels.of(value, kind.__name__)]
         return described
@@ -219,6 +219,8 @@ def _singleton_name(value: Any) -> str | None:
     """The name of an object that a library has made for everybody, such as ``polars.col``."""
     kind: Any = type(value)
     if (kind.__eq__ is not object.__eq__ and value is not os.environ) or is_users(kind):
+        return None
+    if is_proxy(kind):  # such as the flags of Abseil, which the user defines
         return None
     home = module_of(kind)
     known = {} if home == "builtins" else getattr(sys.modules.get(home), "__dict__", {})

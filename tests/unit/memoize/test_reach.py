@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 import weakref
 from pathlib import Path
 from typing import Any
@@ -438,3 +439,72 @@ def test_an_instance_of_a_replaced_class_has_a_key_of_its_own(project: Project) 
     exec(definition, vars(app))  # noqa: S102
     assert [app.f(one) for one in (app.Mode.FAST, old, old)] == [True, False, False]
     assert len(app.RUNS) == 2
+
+
+PROXIES = """
+class Flags:
+    def __getattr__(self, name): return 1
+    def __setattr__(self, name, value): ...
+class Session(Flags):
+    def __eq__(self, other): return True
+flags, session = Flags(), Session()
+"""
+
+
+@pytest.mark.parametrize(
+    ("above", "read", "name"),
+    [
+        ("import flask", "x and flask.request.path", "request"),
+        ("import kit", "kit.session.user", "session"),
+        ("import kit", "from kit import session; session.user", "session"),
+        ("from kit import flags", "flags.rate", "flags"),
+    ],
+)
+def test_a_proxy_of_a_library_is_named_in_a_warning(
+    project: Project, caplog: Log, above: str, read: str, name: str
+) -> None:
+    for options in ("", f"untracked=[{name!r}]"):
+        library = {"kit.py": PROXIES, "kit.dist-info/RECORD": "kit.py,,"}
+        project.load(program(above, read, options), library).f()
+        assert [one.endswith(f"untracked=[{name!r}]") for one in caplog.messages] == [True]
+
+
+def test_a_warning_is_not_repeated_when_the_script_is_rerun(project: Project, caplog: Log) -> None:
+    app = project.load(source := program("ROWS = iter([])", "return bool(ROWS)"))
+    for _ in range(2):
+        exec(compile(f"{source}\nf()", app.__file__, "exec"), vars(app))  # noqa: S102
+    assert len(caplog.messages) == 1
+
+
+STREAMLIT_APP = """
+import os, streamlit as st
+from streamlit.proto.Common_pb2 import FileURLs
+from streamlit.runtime.uploaded_file_manager import UploadedFile, UploadedFileRec
+from caches import cache
+upload = UploadedFileRec("id", "a.txt", "text/plain", st.session_state.name.encode())
+@cache.cached
+def drawn(): return st.session_state.name + os.urandom(8).hex()
+st.text(cache.cached(lambda: st.query_params.get_all("q")[0])())
+st.text(cache.cached(lambda: st.secrets["db"]["user"])())
+st.text(cache.cached(lambda state: state.name)(st.session_state))
+st.text(cache.cached(lambda file: file.read().decode())(UploadedFile(upload, FileURLs())))
+st.text(drawn())
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("project")
+def test_streamlit_sessions_share_results_only_if_their_state_is_the_same(
+    caplog: Log, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    testing, shown = pytest.importorskip("streamlit.testing.v1"), []
+    monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])  # Streamlit replaces it
+    (script := tmp_path / "page.py").write_text(STREAMLIT_APP)
+    for name in "aba":
+        app = testing.AppTest.from_file(script, default_timeout=60)
+        app.session_state["name"], app.query_params["q"] = name, [name, "last"]
+        app.secrets["db"] = {"user": name}
+        shown.append([one.value for one in app.run().text])
+        assert [one[0] for one in shown[-1]] == [name] * 5, app.exception
+    assert shown[0] == shown[2]
+    assert not [one for one in caplog.records if one.name == "tiercluster"]
