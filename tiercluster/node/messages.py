@@ -215,10 +215,13 @@ class ShardStats:
 
 @dataclass(frozen=True, slots=True)
 class StoreClosed:
-    """A stop has saved so many ``entries`` for the next process, and could not save ``lost``."""
+    """A stop has saved so many ``entries`` for the next process, and could not save ``lost``.
+    The fields are those of `NodeSaved`."""
 
     entries: int
     lost: int
+    complete_in: int = 0
+    is_replicated: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,10 +9,10 @@ A new command needs its class here, its name in `Command`, and its rule in `mach
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Annotated
 
-from tiercluster.common.codec import Range, Size
+from tiercluster.common.codec import ADDED, Range, Size
 
 from .types import (
     DEFAULT_MAX_UNAVAILABLE,
@@ -111,12 +111,16 @@ class AwaitDisks(CommandHeader):
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NodeSaved(CommandHeader):
     """The node has closed its disk during a cluster stop. ``entries`` counts the saved entries, and
-    ``lost`` the unsaved ones. The stopping members go DOWN together once all have saved."""
+    ``lost`` the unsaved ones. The stopping members go DOWN together once all have saved.
+    ``complete_in``: the version whose slots the disk has without a missing entry; otherwise 0.
+    ``is_replicated``: the replicas have confirmed every change in the slots that the node owned."""
 
     node: NodeId
     incarnation: Id
     entries: Count
     lost: Count
+    complete_in: Count = field(default=0, metadata=ADDED)
+    is_replicated: bool = field(default=False, metadata=ADDED)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1416,6 +1416,10 @@ def node_saved(tier_map: TierMap, command: NodeSaved) -> Verdict:
     reports = {one.node: one for one in tier_map.stop.saved if one.node in known}
     reports[member.id] = Saved(member.id, member.incarnation, command.entries, command.lost)
     stop = replace(tier_map.stop, saved=tuple(reports[node] for node in sorted(reports)))
+    if member.id in stop.served and command.complete_in + 1 == stop.since:
+        stop = replace(stop, complete=tuple(sorted({*stop.complete, member.id})))
+    if member.id in stop.served and command.is_replicated:
+        stop = replace(stop, replicated=tuple(sorted({*stop.replicated, member.id})))
     return done(replace(tier_map, stop=stop), f"{member.id} has closed its disk")
 
 
@@ -1452,7 +1456,7 @@ def _without_needless_ledgers(tier_map: TierMap, members: tuple[Member, ...]) ->
     present = [m for m in members if m.state is not NodeState.LEFT and m.id in placed]
     lacking = [m for m in present if m.has_crashed or m.backfilling or not m.disk_of]
     has_copies = is_one_fault(tier_map, lacking) or _have_others_saved(tier_map, present, lacking)
-    if tier_map.copies == 1 or not has_copies:
+    if tier_map.copies == 1 or not (has_copies or _are_others_complete(tier_map, members)):
         return members
     return tuple(replace(m, disk_of="") if m.has_crashed else m for m in members)
 
@@ -1463,8 +1467,28 @@ def _have_others_saved(tier_map: TierMap, present: list[Member], lacking: list[M
     disk that was closed without a quorum may not count for its replicas."""
     saved = {(report.node, report.incarnation) for report in tier_map.stop.saved}
     unreported = {m.id for m in present if (m.id, m.disk_of) not in saved}
-    return unreported <= {m.id for m in lacking} and any(
-        len(set(map(level, lacking))) == 1 < len(set(map(level, present)))
+    return unreported <= {m.id for m in lacking} and _is_one_of_several(lacking, present)
+
+
+def _are_others_complete(tier_map: TierMap, members: tuple[Member, ...]) -> bool:
+    """Whether all that served until the stop, but for one member, host or zone, are back with
+    complete disks. Members that were out by then do not matter: others had taken their places."""
+    stop = tier_map.stop
+    served = [m for m in members if m.id in stop.served]
+    lacking = [m for m in served if m.id not in stop.complete or not _has_its_replicas(m)]
+    return _is_one_of_several(lacking, served)
+
+
+def _has_its_replicas(member: Member) -> bool:
+    """Whether the member can read the disk that it has saved, and was in sync with all owners."""
+    is_behind = member.has_crashed or member.out_of_sync or member.catching_up
+    return bool(member.disk_of) and member.tier(Tier.COLD).is_readable and not is_behind
+
+
+def _is_one_of_several(some: list[Member], members: list[Member]) -> bool:
+    """Whether ``some`` are within one member, host or zone, and ``members`` are not."""
+    return any(
+        len(set(map(level, some))) == 1 < len(set(map(level, members)))
         for level in map(attrgetter, ("id", "machine", "domain"))
     )
 
@@ -1485,6 +1509,8 @@ def normalize_stop(before: TierMap, after: TierMap, version: int) -> TierMap:
         after = _stopped(replace(after, version=version - 1))
     elif before.is_stopped:
         after = replace(after, old_ring=before.ring if before.ring != after.new_ring else ())
+    if not before.is_stopped:
+        after = replace(after, stop=replace(after.stop, served=tuple(m.id for m in before.serving)))
     earlier = {m.id: m for m in before.members}
     are_done = all(after.stop.report_of(m) for m in after.members if m.stopping)
     members = (

@@ -18,11 +18,11 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum
 from typing import Annotated, Generic, TypeVar, cast
 
-from tiercluster.common.codec import Range, Size
+from tiercluster.common.codec import ADDED, Range, Size
 
 MAX_MEMBERS = 1024  # including LEFT ones; the one that left first makes room for a new one
 MAX_VOTERS = 7  # each change of the map waits for a majority of them
@@ -513,11 +513,17 @@ class ClusterStop:
         since: The version in which the stop began.
         ordered: The last version in which an operator asked for the stop.
         saved: Each member's last report of what it saved, sorted by node.
+        served: The members that served until the stop, sorted.
+        complete: Those that have saved every entry of the slots that they held, sorted.
+        replicated: Those that have saved, with all their changes confirmed by replicas, sorted.
     """
 
     since: Count = 0
     ordered: Count = 0
     saved: Annotated[tuple[Saved, ...], Size(MAX_MEMBERS)] = ()
+    served: NodeIds = field(default=(), metadata=ADDED)
+    complete: NodeIds = field(default=(), metadata=ADDED)
+    replicated: NodeIds = field(default=(), metadata=ADDED)
 
     def report_of(self, member: Member) -> Saved | None:
         return next((one for one in self.saved if one.incarnation == member.incarnation), None)

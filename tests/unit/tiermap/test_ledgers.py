@@ -12,6 +12,7 @@ from tiercluster.tiermap import (
     NodeBackfilled,
     NodeJoined,
     NodeSaved,
+    ReplicaOutOfSync,
     ResumeCluster,
     StopCluster,
     VoidLedger,
@@ -102,3 +103,25 @@ def test_the_replicas_of_a_planned_stop_count_even_if_the_crashed_host_has_the_q
         restart(log, node, has_crashed=number < crashed, host=hosts[number])
     after = log.commit(ResumeCluster, since=log.map.stop.since)
     assert [member.id for member in after.members if member.backfilling] == backfills
+
+
+@pytest.mark.parametrize("flaw", ["", "incomplete", "earlier map", "out of sync", "crashed"])
+def test_a_member_that_left_before_the_stop_is_no_second_fault_beside_a_complete_disk(
+    flaw: str,
+) -> None:
+    log = Committed()
+    log.stop("n2")
+    if flaw == "out of sync":
+        log.commit(ReplicaOutOfSync, "n1", node="n3", incarnation="i3", by_incarnation="boot#1")
+    last = log.map.version
+    log.commit(StopCluster)
+    for node, version in (
+        ("n1", last),
+        ("n3", {"incomplete": 0, "earlier map": last - 1}.get(flaw, last)),
+    ):
+        report = {"entries": 1, "lost": 0, "complete_in": version}
+        log.commit(NodeSaved, node, node=node, incarnation=INCARNATIONS[node], **report)
+    for node, has_crashed in ("n1", True), ("n2", False), ("n3", flaw == "crashed"):
+        restart(log, node, has_crashed)
+    after = log.commit(ResumeCluster, since=log.map.stop.since)
+    assert [member.id for member in after.serving] == (["n1", "n3"] if flaw else ["n3"])

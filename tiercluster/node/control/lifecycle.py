@@ -520,7 +520,14 @@ class Lifecycle:
         if closed is None or not self._map.is_stopped or self._map.stop.report_of(me):
             return None
         saved = NodeSaved(
-            id="", by=node, node=node, incarnation=mine, entries=closed.entries, lost=closed.lost
+            id="",
+            by=node,
+            node=node,
+            incarnation=mine,
+            entries=closed.entries,
+            lost=closed.lost,
+            complete_in=closed.complete_in,
+            is_replicated=closed.is_replicated,
         )
         return Proposal(SUBJECT, ("saved", mine), saved)
 

@@ -113,6 +113,11 @@ class Holding:
     incomplete: frozenset[int]
     entries: int = 0
 
+    @property
+    def complete_in(self) -> int:
+        """The version of the map, or 0 if any slot is incomplete."""
+        return 0 if self.incomplete & self.slots else self.map.version
+
 
 class _Phase(Enum):
     """The steps of a `Shutdown`, in order."""
@@ -294,11 +299,23 @@ class Shutdown:
             saved = 0 if isinstance(outcome, Failure) else entries
             if isinstance(outcome, ColdWritten):
                 saved -= store.packed.disk.evict(min(outcome.oldest, store.packed.disk.end))
-            self._phase, self.closed = _Phase.OVER, StoreClosed(saved, max(0, held - saved))
+            lost = max(0, held - saved)
+            is_whole = marker is not None and not (lost or isinstance(outcome, Failure))
+            complete_in = holding_in(index).complete_in if is_whole else 0
+            self.closed = StoreClosed(saved, lost, complete_in, is_whole and self._is_replicated)
+            self._phase = _Phase.OVER
             self._outbox.control(self.closed)
 
         deadline_s = SERVICE_DEADLINE_S + len(index) / SLOWEST_BYTES_PER_S
         self._queue.submit(lambda token: ColdClose(token, marker, index), closed, now, deadline_s)
+
+    @property
+    def _is_replicated(self) -> bool:
+        """Whether the next process has nothing to resend to the replicas of its own slots."""
+        changes, gapped = self._unreplicated
+        slots = {op.slot for _, ops, _ in changes for op in ops}
+        slots.update(*[clear[1] for _, _, clear in changes if clear])
+        return bool(self._holding.slots) and not gapped and slots.isdisjoint(self._holding.owned)
 
     @property
     def _in_ledger(self) -> int:
@@ -580,8 +597,10 @@ class Startup:
         """Whether this node held the sealed slots up to the cluster stop that has just ended. If
         so, it has missed no acknowledged write to them."""
         stopped, then = self._view.previous, holding.map
-        # An owner that has crashed does not know which of its writes its replicas lack.
-        if any(member.disk_of and member.has_crashed for member in self._view.map.members):
+        # An owner that has crashed does not know which of its writes its replicas lack. But if it
+        # had reported that they lack none, they keep their copies, and it backfills from those.
+        crashed = {m.id for m in self._view.map.members if m.disk_of and m.has_crashed}
+        if self._view.node in crashed or not crashed.issubset(stopped.stop.replicated):
             return False
         is_last = stopped.stop.since == then.version + 1
         has_held = is_last or stopped.leaves_slots_with(self._view.node, then)

@@ -254,4 +254,4 @@ def test_the_log_makes_way_for_the_last_commit_of_a_stop() -> None:
     (closed,) = (one for one in node.reports if isinstance(one, StoreClosed))
     node.start()
     kept = sum(node.get(number) is not None for number in range(280))
-    assert closed == StoreClosed(kept, held - kept)
+    assert (closed.entries, closed.lost) == (kept, held - kept)

@@ -31,8 +31,9 @@ def test_a_crash_keeps_only_the_persistent_entries(node: Node) -> None:
 
 def test_a_clean_stop_keeps_all_and_a_crash_after_it_the_persistent_ones(node: Node) -> None:
     node.set("last", b"6")
+    version = node.core.view.version
     node.stop()
-    assert node.core.engine.shutdown.closed == StoreClosed(3, 0)
+    assert node.core.engine.shutdown.closed == StoreClosed(3, 0, version, is_replicated=True)
     node.start(hangs=(ColdCommit,))
     assert node.get("volatile") == b"5"
     node.start()

@@ -25,7 +25,14 @@ from tiercluster.cluster.protocol.routing import holders, slot_of
 from tiercluster.node.cold_messages import ColdClose, ColdOpen
 from tiercluster.node.effects import ToControl
 from tiercluster.node.maintenance.restart import holding_in
-from tiercluster.node.messages import HandOver, PingReceived, StopServing, UseMap, Withhold
+from tiercluster.node.messages import (
+    HandOver,
+    PingReceived,
+    StopServing,
+    StoreClosed,
+    UseMap,
+    Withhold,
+)
 from tiercluster.node.replication.replica_state import ReplicaState
 from tiercluster.node.shard.core import ShardCore
 from tiercluster.node.shard.events import Requested, Started, TurnBegan
@@ -209,6 +216,19 @@ def test_owned_entries_survive_a_clean_restart() -> None:
     assert world.core.is_stopped
     committed.stop("n3", "n2", "n1")
     assert found_after_a_start(committed, world.disk, name) == b"mine"
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+def test_a_stop_reports_whether_the_replicas_have_all_writes(is_confirmed: bool) -> None:
+    committed = Committed()
+    world = Shutdown(committed)
+    world.begin(1, put(a_key(committed.map, "n1", "n2"), b"mine"), b"mine")
+    if is_confirmed:
+        world.confirm()
+    world.step(StopServing(5.0))
+    world.run(200)
+    # Its replicas of other slots were never backfilled.
+    assert world.core.engine.shutdown.closed == StoreClosed(1, 0, 0, is_confirmed)
 
 
 def test_a_node_that_has_handed_over_saves_the_slots_that_it_owned_and_replicated() -> None:
