@@ -107,7 +107,11 @@ class Resumption:
         lacked_quorum = self._follows_stop and bool(others) and _lack_quorum(others, tier_map)
         is_listed = me is not None and me.serves and not has_joined
         may_have_ledger = tier_map.has_ledgers and is_listed and not tier_map.is_stopped
-        self._suspects_stop |= has_disk or lacked_quorum
+        # A grantor without slots must listen too, if those with slots cannot outvote it:
+        # 1. A, the only voter, is backfilling when the power fails. B serves, and has a ledger.
+        # 2. Both start. B gets no pings, and waits for A to decide. A joins, and votes B out.
+        may_void_ledgers = has_joined and tier_map.has_ledgers and _may_vote_out(node, tier_map)
+        self._suspects_stop |= has_disk or lacked_quorum or may_void_ledgers
         if not (self._suspects_stop or (may_have_ledger and node in tier_map.grantors)):
             self._doubts_since = None
         elif self._doubts_since is None:
@@ -204,6 +208,12 @@ def _is_only_minority_running(tier_map: TierMap, closed: dict[str, str]) -> bool
     rest = sum(closed.get(m.id) != m.incarnation for m in tier_map.serving)
     is_any_closed = rest < len(tier_map.serving)
     return is_any_closed and 2 * rest < len(tier_map.present) and not tier_map.is_stopped
+
+
+def _may_vote_out(node: str, tier_map: TierMap) -> bool:
+    """Whether ``node`` is among grantors that do not serve, and can vote out all that do."""
+    idle = set(tier_map.grantors).difference(m.id for m in tier_map.serving)
+    return node in idle and 2 * len(idle) >= len(tier_map.grantors)
 
 
 def _lack_quorum(members: list[Member], tier_map: TierMap) -> bool:

@@ -388,3 +388,13 @@ def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_crash() -> None:
     world.answer_probes(10)
     assert [one.keep for one in world.of(TierRecovered)] == [True]
     assert member(world.state, "n1").disk_of == "n1-t#1"
+
+
+@pytest.mark.parametrize("others", [[], ["n3"]], ids=["silent", "running"])
+def test_grantors_that_did_not_serve_at_a_crash_await_the_ledgers(others: list[str]) -> None:
+    state = after(running(), command(UseLedgers))
+    members = tuple(replace(m, backfilling=m.id != "n3") for m in state.map.members)
+    world = World(state=replace(state, map=replace(state.map, members=members)))
+    world.others = others
+    world.run(3.0)
+    assert world.state.map.is_stopped == (not others)
