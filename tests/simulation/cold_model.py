@@ -53,6 +53,7 @@ from .parts_model import File, PartsModel
 INBOX_LIMIT = 2048
 SERVICE_S = (0.00005, 0.0008)  # of one operation on a disk that is well
 SYNC_S = (0.001, 0.001, 0.01, 0.04)  # the most that the ledger takes before and after a commit
+STALL_STEP_S = 0.05
 READS_FASTER = 8  # than writes, on a slow disk
 APPLIED_ANYWAY = 0.2  # of the commits that fail
 
@@ -78,6 +79,7 @@ class Disk:
     commit_s: float = 0.0  # added to each commit of the ledger
     doubtful_commits: float = 0.0  # the share that take effect, and are reported as failed
     room_bytes: float = math.inf  # that other programs leave
+    unlinked_when_full: set[str] = field(default_factory=set)  # while ``room_bytes`` was limited
     is_mounted: bool = True
     evicted: Callable[[list[bytes]], None] = lambda keys: None
     moves_piece: Callable[[], None] = lambda: None
@@ -392,7 +394,10 @@ class ColdModel:
             slots = cbor2.loads(command.slots)
             result = result or (disk.ledger.load(slots) if disk.ledger else _MISSING)
         elif result is None or (disk.is_mounted and loop.chance(APPLIED_ANYWAY)):
-            yield disk.commit_s + len(command.data) / disk.bytes_per_s
+            stalled_at = loop.now
+            while loop.now < stalled_at + disk.commit_s:  # healing ends the stall
+                yield STALL_STEP_S
+            yield len(command.data) / disk.bytes_per_s
             committed = self._commit(Commit(*cbor2.loads(command.data)))
             is_doubtful = disk.doubtful_commits and loop.chance(disk.doubtful_commits)
             result = result or (_DOUBTFUL if is_doubtful else committed)

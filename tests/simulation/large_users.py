@@ -320,7 +320,13 @@ class LargeUsers:
         seen = self._candidates(key, began, self._loop.now)
         since = min((c.began for c in seen), default=began)
         persisted_at = max((c.latest for c in seen if self._plan.has_persistence), default=inf)
-        return self._may_be_lost(since, persisted_at) or self._excuses.may_miss_any(began)
+        is_lost = self._may_be_lost(since, persisted_at) or any(map(self._was_evicted, seen))
+        return is_lost or self._excuses.may_miss_any(began)
+
+    def _was_evicted(self, change: Change) -> bool:
+        """Whether a full file system has cost the only copy of a part (decision 0035)."""
+        names, disks = {part.name for part in change.parts}, [node.disk for node in self._nodes]
+        return self._excuses.map.copies == 1 and any(names & d.unlinked_when_full for d in disks)
 
     def _may_be_lost(self, since: float, persisted_at: float = inf) -> bool:
         self._excuses.look()

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from math import inf
 from typing import TYPE_CHECKING
 
 from tiercluster.large.channels import NotOpened
@@ -144,7 +145,8 @@ class PartsModel:
             case ColdRemoveParts():
                 for name in command.names.split():
                     self._note(f"unlinks {name}")
-                    files.pop(name, None)
+                    if files.pop(name, None) and self._disk.room_bytes < inf:
+                        self._disk.unlinked_when_full.add(name)
             case ColdListParts():
                 return " ".join(files).encode()
         return b""

@@ -22,6 +22,10 @@ from .run import KINDS
 from .world import World
 
 QUICK_KINDS = ("crashes", "large", "transactions")
+ONCE_FAILED = [  # docs/simulation.md has the causes
+    ("large", 85000669),
+    *[("crashes", seed) for seed in (1276, 2277, 2836, 2946)],
+]
 
 
 class History(NamedTuple):
@@ -67,6 +71,12 @@ def test_a_cluster_keeps_its_promises_in_each_special_kind_of_world(kind: str, s
 @pytest.mark.parametrize("seed", [8, 19, 45, 87])  # each once found a bug of the clocks
 def test_a_cluster_keeps_its_promises_while_wall_clocks_jump(seed: int) -> None:
     run_kind("clocks", seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("kind", "seed"), ONCE_FAILED)
+def test_a_world_with_crashes_that_once_failed_passes(kind: str, seed: int) -> None:
+    run_kind(kind, seed)
 
 
 def digest(seed: int, hash_seed: str) -> int:
