@@ -52,6 +52,7 @@ from tiercluster.tiermap import (
     Command,
     Drain,
     Drained,
+    LimitNamespace,
     MapState,
     NodeJoined,
     NodeSaved,
@@ -215,6 +216,7 @@ def _commands() -> tuple[Command, ...]:
         NodeSaved(id="s4", node="n3", incarnation="n3#1", entries=7, lost=1, **who),
         ResumeCluster(id="s5", since=4, late=("n3",), **who),
         UseLedgers(id="l1", **who),
+        LimitNamespace(id="q1", namespace=b"team", limit_bytes=2**30, **who),
         VoidLedger(id="l2", node="n1", known=4, **who),
         Barrier(id="b", **who),
     )

@@ -17,6 +17,7 @@ from tiercluster.tiermap import (
     Drain,
     Drained,
     Health,
+    LimitNamespace,
     MapState,
     NodeBackfilled,
     NodeJoined,
@@ -141,6 +142,12 @@ COMMANDS: tuple[st.SearchStrategy[Command], ...] = (
     ),
     st.builds(NodeStopping, **envelope, node=nodes, incarnation=incarnations.filter(bool)),
     st.builds(StopCluster, **envelope),
+    st.builds(
+        LimitNamespace,
+        **envelope,
+        namespace=st.sampled_from((b"", b"a")),
+        limit_bytes=st.integers(0, 2),
+    ),
     st.builds(UseLedgers, **envelope),
     st.builds(VoidLedger, **envelope, node=nodes, known=st.integers(0, 20)),
     st.builds(

@@ -138,7 +138,9 @@ def check_events(before: MapState, after: MapState) -> None:
         event.from_state == had[event.ref] != has[event.ref] == event.to_state
         for event in about_votes
     )
-    new = [event for event in every if event not in about_votes]
+    about_quotas = [event for event in every if event.to_state in {"LIMITED", "UNLIMITED"}]
+    assert len(about_quotas) == (before.map.quotas != after.map.quotas)
+    new = [event for event in every if event not in about_votes + about_quotas]
     shown = shown_states(after.map)
     assert all(shown[event.ref] == event.to_state for event in new)
     was = shown_states(before.map)

@@ -51,6 +51,6 @@ class MapView:
 
     @property
     def encoded(self) -> bytes:
-        """The map in its wire format, encoded at most once."""
-        self._encoded = self._encoded or encode_map(self.map)
+        """The map as clients get it, encoded at most once."""
+        self._encoded = self._encoded or encode_map(self.map.for_clients)
         return self._encoded

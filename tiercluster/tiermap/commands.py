@@ -26,6 +26,7 @@ from .types import (
     Evidence,
     Id,
     Name,
+    Namespace,
     NodeId,
     NodeIds,
     Port,
@@ -387,6 +388,14 @@ class VoidLedger(CommandHeader):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class LimitNamespace(CommandHeader):
+    """An operator sets the quota of a namespace; 0 bytes remove it."""
+
+    namespace: Namespace
+    limit_bytes: Count
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Barrier(CommandHeader):
     """Changes nothing. A proposer that has applied its barrier has applied all earlier commits."""
 
@@ -419,5 +428,6 @@ Command = (
     | ReplicaInSync
     | UseLedgers
     | VoidLedger
+    | LimitNamespace
     | Barrier
 )

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any
+
+from tiercluster.common.codec import ADDED
 
 from .types import (
     NO_CHANGE,
@@ -14,6 +16,7 @@ from .types import (
     Name,
     NodeIds,
     Places,
+    Quotas,
     Replicas,
     Share,
     TierMap,
@@ -52,6 +55,7 @@ class MapDelta:
     has_ledgers: bool = False
     taken_in: Count = 0
     returned_after: Count = 0
+    quotas: Quotas = field(default=(), metadata=ADDED)
 
 
 def diff(old: TierMap, new: TierMap) -> MapDelta:

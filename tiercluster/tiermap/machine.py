@@ -36,6 +36,7 @@ from .commands import (
     Drain,
     Drained,
     HandedOver,
+    LimitNamespace,
     NodeBackfilled,
     NodeJoined,
     NodeSaved,
@@ -68,6 +69,7 @@ from .types import (
     MAX_GRANTORS,
     MAX_MEMBERS,
     MAX_OUTCOMES,
+    MAX_QUOTAS,
     MAX_SPLIT_BRAIN_VERSION,
     MAX_VOTERS,
     NO_CHANGE,
@@ -194,6 +196,8 @@ def _judge(tier_map: TierMap, command: Command) -> Verdict:
             return use_ledgers(tier_map)
         case VoidLedger():
             return void_ledger(tier_map, command)
+        case LimitNamespace():
+            return limit_namespace(tier_map, command)
         case Barrier():
             return Verdict(OutcomeCode.DONE, "applied")
         case _:
@@ -302,6 +306,8 @@ def _events(before: TierMap, after: TierMap, command: Command) -> Iterator[Event
     evidence: Evidence = getattr(command, "evidence", ())
     if before.is_stopped != after.is_stopped:
         yield _stop_event(before, after, command)
+    if isinstance(command, LimitNamespace):
+        yield _quota_event(before, after, command)
     for member in after.members:
         old = earlier.get(member.id)
         if _has_new_state_or_incarnation(old, member):
@@ -323,6 +329,14 @@ def _stop_event(before: TierMap, after: TierMap, command: Command) -> Event:
     lacking = ", ".join(m.id for m in after.present if not m.disk_of)
     why = brief(f"without the disks of {lacking}") if lacking else "with all disks"
     return _event(after, command, CLUSTER, "STOPPED", "RUNNING", why, ())
+
+
+def _quota_event(before: TierMap, after: TierMap, command: LimitNamespace) -> Event:
+    """Every client may read the events, so this one does not name its namespace."""
+    old, new = dict(before.quotas).get(command.namespace, 0), command.limit_bytes
+    was, is_now = ("LIMITED" if limit else "UNLIMITED" for limit in (old, new))
+    facts = ("old_bytes", old), ("new_bytes", new)
+    return _event(after, command, CLUSTER, was, is_now, "the quota of a namespace changed", facts)
 
 
 def _vote_event(after: TierMap, command: Command, old: Member, new: Member) -> Event:
@@ -1560,6 +1574,19 @@ def void_ledger(tier_map: TierMap, command: VoidLedger) -> Verdict:
         return noop(f"the ledger of {member.id} is void already")
     after = with_member(tier_map, replace(member, ledger_void_until=command.known))
     return done(after, f"{member.id} goes on without its ledger")
+
+
+# --- Quotas ---------------------------------------------------------------------------------------
+
+
+def limit_namespace(tier_map: TierMap, command: LimitNamespace) -> Verdict:
+    limits = dict(tier_map.quotas) | {command.namespace: command.limit_bytes}
+    quotas = tuple(sorted(quota for quota in limits.items() if quota[1]))
+    if quotas == tier_map.quotas:
+        return noop("the quota is unchanged")
+    if len(quotas) > MAX_QUOTAS:
+        return refused(f"at most {MAX_QUOTAS} namespaces can have a limit: remove one first")
+    return done(replace(tier_map, quotas=quotas), "the quota has changed")
 
 
 # --- Voters ---------------------------------------------------------------------------------------

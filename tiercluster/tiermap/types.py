@@ -18,7 +18,7 @@ from __future__ import annotations
 import math
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from typing import Annotated, Generic, TypeVar, cast
 
@@ -40,6 +40,7 @@ MAX_SPLIT_BRAIN_VERSION = 2**22  # half of what the version of an entry has room
 MIN_WEIGHT = 1e-3
 MAX_WEIGHT = 1e6
 MAX_REPLICAS = 3
+MAX_QUOTAS = 100
 
 DEFAULT_MAX_UNAVAILABLE = 1 / 3
 DEFAULT_REPLICAS = 2
@@ -76,6 +77,11 @@ def check_domain_name(text: str) -> None:
         )
 
 
+def _check_namespace(name: bytes) -> None:
+    if name.startswith(b"\0"):
+        raise ValueError("a namespace cannot start with NUL")
+
+
 def _check_evidence(facts: Evidence) -> None:
     if sum(_fact_bytes(*fact) for fact in facts) > MAX_EVIDENCE_BYTES:
         raise ValueError(f"evidence larger than {MAX_EVIDENCE_BYTES} bytes")
@@ -100,6 +106,8 @@ Weight = Annotated[float, Range(MIN_WEIGHT, MAX_WEIGHT)]
 Share = Annotated[float, Range(0, 1)]
 DomainNumber = Annotated[int, Range(0, MAX_MEMBERS)]
 Place = tuple[NodeId, Weight, DomainNumber, DomainNumber]  # the numbers are of zone and host
+Namespace = Annotated[bytes, Size(194), _check_namespace]  # as `values.keys` allows them
+Quotas = Annotated[tuple[tuple[Namespace, Count], ...], Size(MAX_QUOTAS)]  # with bytes, sorted
 Places = Annotated[tuple[Place, ...], Size(MAX_MEMBERS)]  # sorted
 Voters = Annotated[tuple[tuple[NodeId, Address], ...], Size(MAX_MEMBERS)]  # with Raft ports, sorted
 Fact = tuple[str, str | int | float | bool]
@@ -599,6 +607,7 @@ class TierMap:
         has_ledgers: Whether any member has had a persistent entry.
         taken_in: The last version that may have given a serving owner's slot to another member.
         returned_after: The last such version after which a slot may have come back to that owner.
+        quotas: The namespaces that have a limit, each with its bytes. Only members get them.
     """
 
     cluster: Name = ""
@@ -620,6 +629,12 @@ class TierMap:
     has_ledgers: bool = False
     taken_in: Count = 0
     returned_after: Count = 0
+    quotas: Quotas = field(default=(), metadata=ADDED)
+
+    @property
+    def for_clients(self) -> TierMap:
+        """The map without the names of namespaces, which a client may have no right to know."""
+        return replace(self, quotas=()) if self.quotas else self
 
     @property
     def is_stopped(self) -> bool:

@@ -7,6 +7,7 @@ from typing import Annotated
 
 from tiercluster.common.codec import Size, Unsigned, dumps, from_plain, loads, to_plain
 from tiercluster.errors import ProtocolError
+from tiercluster.tiermap import MAX_QUOTAS
 from tiercluster.values.limits import MAX_NAMESPACE_BYTES
 
 from .messages import MAX_HEADER_BYTES, EncodedKey, Report
@@ -19,7 +20,10 @@ MAX_REPORTED_KEYS = 50  # hot ones, and as many large ones
 class Usage:
     """One namespace; None stands for all that are not named. Sizes are those of keys and values,
     before compression. ``hottest_per_s``: the recent reads of its most read key. ``expiring``: the
-    entries that have a time to live."""
+    entries that have a time to live.
+
+    Only with a quota: ``charged_bytes`` count against ``limit_bytes``, and ``evicted`` entries and
+    ``refused`` writes are those that the limit has caused."""
 
     namespace: Annotated[bytes, Size(MAX_NAMESPACE_BYTES)] | None
     entries: Unsigned = 0
@@ -29,6 +33,10 @@ class Usage:
     misses: Unsigned = 0
     hottest_per_s: float = 0.0
     expiring: Unsigned = 0
+    limit_bytes: Unsigned = 0
+    charged_bytes: Unsigned = 0
+    evicted: Unsigned = 0
+    refused: Unsigned = 0
 
     def __add__(self, other: Usage) -> Usage:
         return Usage(
@@ -40,6 +48,10 @@ class Usage:
             self.misses + other.misses,
             max(self.hottest_per_s, other.hottest_per_s),
             self.expiring + other.expiring,
+            max(self.limit_bytes, other.limit_bytes),
+            self.charged_bytes + other.charged_bytes,
+            self.evicted + other.evicted,
+            self.refused + other.refused,
         )
 
 
@@ -49,7 +61,7 @@ class NodeUsage:
     ``age_s`` ago; None if it has not counted them yet. ``is_lacking``: some were in a tier that
     is out, or only on a replica. ``is_counting``: a count that somebody has asked for is not over.
     ``read``: the reads that it has answered. ``hot`` (reads a second) and ``big`` (bytes of the
-    value) are empty in the answer to USAGE."""
+    value) are empty in the answer to USAGE. ``limited``: the namespaces that have a quota."""
 
     ring_version: Unsigned = 0
     age_s: float | None = None
@@ -60,6 +72,7 @@ class NodeUsage:
     read: Annotated[tuple[Usage, ...], Size(MAX_NAMESPACES + 1)] = ()
     hot: Annotated[tuple[tuple[EncodedKey, float], ...], Size(MAX_REPORTED_KEYS)] = ()
     big: Annotated[tuple[tuple[EncodedKey, Unsigned], ...], Size(MAX_REPORTED_KEYS)] = ()
+    limited: Annotated[tuple[Usage, ...], Size(MAX_QUOTAS)] = ()
 
 
 def encode_usage(usage: NodeUsage) -> Report:

@@ -15,7 +15,7 @@ from tiercluster.cluster.protocol.messages import (
 )
 from tiercluster.node.effects import Origin
 from tiercluster.node.map_view import MapView
-from tiercluster.tiermap import MAX_EVENTS, diff, encode_delta, encode_event
+from tiercluster.tiermap import MAX_EVENTS, TierMap, diff, encode_delta, encode_event, encode_map
 
 from .requests import Replies
 
@@ -56,9 +56,12 @@ class Subscribers:
             answer = MapUpdate(self._view.version, b"")
         elif len(missed) > REPLAYED_CHANGES:
             answer = missed[-1]
+        elif args.replay:
+            view = self._view
+            whole = encode_map(view.map) if view.map.quotas else view.encoded
+            answer = MapUpdate(0, whole, events=self._events_since(args.version))
         else:
-            events = self._events_since(args.version) if args.replay else ()
-            answer = replace(self._replies.whole_map(), events=events)
+            answer = self._replies.whole_map()
         self._replies.send(origin, Status.OK, replace(answer, is_alone=is_alone), b"", now)
 
     def _events_since(self, version: int) -> tuple[bytes, ...]:
@@ -76,16 +79,14 @@ class Subscribers:
 
     def push_change(self, now: float) -> None:
         """Send the newest change of the map to all subscribers."""
-        old = self._view.previous
-        if old.version:
-            update = MapUpdate(old.version, encode_delta(diff(old, self._view.map)))
-        else:  # a base of 0 stands for a whole map
-            update = self._replies.whole_map()
+        old, tier_map = self._view.previous, self._view.map
+        update = _update(old, tier_map.for_clients)
+        for_members = _update(old, tier_map) if tier_map.quotas else update
         new = [
             (e.version, encode_event(e)) for e in self._view.state.events if e.version > old.version
         ]
         self._events += new
-        with_events = replace(update, events=tuple(event for _, event in new))
+        with_events = replace(for_members, events=tuple(event for _, event in new))
         self._changes.append(with_events)
         for identity in self._until:
             self._push(
@@ -111,3 +112,8 @@ class Subscribers:
         gone = [identity for identity, until in self._until.items() if until < now]
         for identity in gone:
             self.drop(identity)
+
+
+def _update(old: TierMap, new: TierMap) -> MapUpdate:
+    """A base of 0 stands for a whole map."""
+    return MapUpdate(old.version, encode_delta(diff(old, new)) if old.version else encode_map(new))

@@ -16,7 +16,16 @@ from tiercluster.node.shard.subscribers import (
     REPLAYED_CHANGES,
     Subscribers,
 )
-from tiercluster.tiermap import MAX_EVENTS, Event, MapState, TierMap, decode_event, decode_map
+from tiercluster.tiermap import (
+    MAX_EVENTS,
+    Event,
+    LimitNamespace,
+    MapState,
+    TierMap,
+    apply,
+    decode_event,
+    decode_map,
+)
 
 NEWEST = KEPT_CHANGES + 10
 
@@ -112,3 +121,15 @@ def test_a_subscriber_gets_every_map_with_its_events_and_a_client_without() -> N
     assert events_sent() == [[2], [3], [2, 3], []]
     world.change_map()
     assert events_sent() == [[4], []]
+
+
+@pytest.mark.parametrize("is_member", [False, True])
+def test_only_members_learn_which_namespaces_have_quotas(is_member: bool) -> None:
+    world = World()
+    for id in "12":  # a whole map is pushed, and then a delta
+        world.subscribe(b"c", 0.0, Subscribe(0, replay=is_member))
+        command = LimitNamespace(id=id, by="", namespace=b"secret", limit_bytes=int(id))
+        world.view.advance(apply(world.view.state, command), 0.0)
+        world.subscribers.push_change(0.0)
+    assert [b"secret" in sent.reply.fields.data for sent in world.outbox[1:]] == [is_member] * 3
+    assert "secret" not in repr((world.view.encoded, world.view.state.events))
