@@ -194,7 +194,7 @@ def check_state(state: MapState) -> None:
         assert 2 * len(counting) < len(grantors) or not counting
         for record in member.tiers:
             if record.admin is AdminState.DRAINING:
-                assert member.id in up
+                assert member.id in up or state.map.is_stopped  # it continues after the stop
             if record.suspect:
                 assert record.health is Health.UP
             assert record.since_version <= state.map.version
