@@ -59,6 +59,7 @@ class Origin:
     done: Sequence[int] = ()
     is_in_doubt: bool = False  # an earlier owner may have applied it, and twice would do harm
     has_awaited_ledger: bool = False  # so later changes of its keys do not hold it up again
+    withheld: Result | None = None  # its result, if that could not wait for the ledger
 
 
 @dataclass(slots=True)

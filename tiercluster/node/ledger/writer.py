@@ -252,6 +252,7 @@ class LedgerWriter:
         self._held_bytes = sum([len(held.answer[2]) for held in self._held])
 
     def _give_up(self, held: _Held) -> None:
+        held.origin.withheld = held.answer[1] if held.is_needed else None
         status = Status.UNKNOWN_OUTCOME if held.origin.client else Status.RETRY
         self._outbox.answer(held.origin, (status, _LATE, b"") if held.is_needed else held.answer)
 

@@ -269,10 +269,10 @@ class ClusterExecutor:
         status = reply.status
         if status is OK:
             return self._succeeded(call, reply)
+        if status is Status.MOVED or (status is Status.UNKNOWN_OUTCOME and operation.is_set):
+            return self._forward(operation, run, prior=call)
         if status in _NOT_APPLIED or (status is Status.UNKNOWN_OUTCOME and operation.is_repeatable):
             return self._forward(operation, run)
-        if status is Status.MOVED:
-            return self._forward(operation, run, prior=call)
         text = reply.fields.text if isinstance(reply.fields, Refusal) else status.name
         run.error = (operation.bad_request if status is Status.BAD_REQUEST else Unavailable)(text)
         return True
@@ -291,7 +291,7 @@ class ClusterExecutor:
 
     def _forward(self, operation: Operation, run: Run, prior: _LocalCall | None = None) -> bool:
         """Like `execute`, through the session. ``prior``: the call that this node may have applied
-        before the key moved."""
+        without acknowledging it."""
         client, now = run.queue.client, self._clock()
         if client.is_tracking:
             self._tracker.invalidate(client.id, keys_read(operation))

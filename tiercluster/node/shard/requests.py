@@ -308,6 +308,8 @@ class Requests:
             case FromItself(reply):
                 self._engine.peers.finish(reply.rid, reply, now)
             case LateAnswer(origin, status, fields, body):
+                if origin.withheld is not None:
+                    self._remember_store(origin, answer_for_all(origin.withheld, origin.done), now)
                 # The gate was passed before the wait:
                 # 1. A write is stored, and its answer waits for the disk.
                 # 2. The slot moves, before the next owner has confirmed the write. The stream
@@ -328,14 +330,17 @@ class Requests:
         is_ours = self._sender.owned.has_all(origin.keys)
         return not is_ours or self._gate.has_gained(slots, origin.under)
 
-    def _refuse_moved(self, origin: Origin, fields: Result, now: float) -> None:
-        """Answer MOVED. For a store, remember the versions that it gave its keys, to decide its
-        retry."""
+    def _remember_store(self, origin: Origin, fields: Result, now: float) -> None:
+        """Remember the versions of a store that was applied but is not acknowledged. Its retry
+        would otherwise store the values again, over later writes."""
         if origin.client and isinstance(fields, Stored):
             rid, left_s = origin.prior or origin.rid, origin.deadline - now
             stayed = [not self._has_moved(replace(origin, keys=(key,))) for key in origin.keys]
             stored = SetKeys(origin.client, rid, left_s, origin.keys, fields.versions)
             self.retries.set_moved(stored, stayed, now)
+
+    def _refuse_moved(self, origin: Origin, fields: Result, now: float) -> None:
+        self._remember_store(origin, fields, now)
         text = "the keys changed owner before the new owner confirmed this value"
         if origin.client:
             self._finish(origin, Status.MOVED, Refusal(text), b"", now)

@@ -242,7 +242,7 @@ class Retries:
             self._forgotten_at = max(self._forgotten_at, self._drop_oldest().at)
 
     def set_moved(self, stored: SetKeys, stayed: Sequence[bool], now: float) -> None:
-        """Remember a SET of this node that ends with MOVED; ``stayed``: which keys did not move."""
+        """Remember a SET of this node that is not answered OK; ``stayed``: the keys not moved."""
         self.remember_set(stored, NO_EPOCH, now)
         keys, versions = [*compress(stored.keys, stayed)], [*compress(stored.versions, stayed)]
         self.remember_set(stored._replace(keys=keys, versions=versions), self._state.epoch, now)

@@ -148,6 +148,19 @@ def test_an_answer_that_cannot_wait_is_never_a_success(
     assert [*map(node.status, sent)] == [Status.UNKNOWN_OUTCOME, Status.RETRY, of_sync]
 
 
+def test_a_set_whose_answer_could_not_wait_is_not_stored_again_by_its_retry(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    node = filled(1)
+    with monkeypatch.context() as patch:
+        patch.setattr(writer, "MAX_HELD", 0)
+        first = node.send(*store(0, b"older"))
+    assert (node.status(first), node.get(0)) == (Status.UNKNOWN_OUTCOME, b"older")
+    node.set(0, b"newer")
+    retry = node.send(*store(0, b"older"), prior=first)
+    assert (node.get(0), node.status(retry)) == (b"newer", Status.OK)
+
+
 def test_too_many_deferred_changes_cost_their_slots(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(table, "MAX_DEFERRED", 1)
     node = filled(3)

@@ -138,7 +138,7 @@ class Node(CoreWorld):
 
     # --- requests ---------------------------------------------------------------------------------
 
-    def send(self, fields: Fields, body: bytes = b"") -> int:
+    def send(self, fields: Fields, body: bytes = b"", prior: int = 0) -> int:
         rid, kind, deadline_ms = (
             next(self._ids),
             KINDS[type(fields).__name__],
@@ -147,6 +147,8 @@ class Node(CoreWorld):
         request = Request(
             kind, rid, self.map.version, int(deadline_ms), CLIENT, False, fields, body
         )
+        if prior:
+            request = replace(request, retry=True, prior=prior, began_ms=int(self.now * 1000))
         self.step(Requested(b"me", request))
         self._run_disk()
         self.flush()

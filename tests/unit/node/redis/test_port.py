@@ -13,6 +13,7 @@ from tiercluster.cluster.protocol.messages import (
     LEFT_OUT,
     Incr,
     Kind,
+    Mode,
     Peeked,
     Refusal,
     Reply,
@@ -21,7 +22,7 @@ from tiercluster.cluster.protocol.messages import (
     Values,
 )
 from tiercluster.cluster.session.attempt import Attempt
-from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, Operation
+from tiercluster.cluster.session.operations import DeleteOp, GetOp, IncrOp, Operation, StoreOp
 from tiercluster.cluster.session.session import Session
 from tiercluster.errors import DeadlineExceeded, SerializationError, Unavailable
 from tiercluster.node.redis.command_queue import Run
@@ -156,6 +157,13 @@ def test_after_an_unknown_outcome_only_a_repeatable_write_is_forwarded(world: Wo
     is_done, run = world.execute(incr())
     assert is_done
     assert isinstance(run.error, Unavailable)
+
+
+def test_a_set_with_an_unknown_outcome_is_forwarded_as_a_retry(world: World) -> None:
+    world.status = Status.UNKNOWN_OUTCOME
+    assert not world.execute(StoreOp(Mode.SET, [KEY], [b"v"], b"\0", None))[0]
+    (attempt,) = world.session.begun
+    assert attempt.subcalls[0].prior == world.requests[0].rid
 
 
 def test_a_counter_beyond_its_range_is_no_failure_of_the_cluster(world: World) -> None:
