@@ -46,7 +46,7 @@ def _named_after_its_key(original: Any) -> Any:
     def begin(self: Any, access: Any, encoded_key: bytes, *rest: Any) -> None:
         original(self, access, encoded_key, *rest)
         self._id = xxh3_128_digest(encoded_key)
-        self._lease = lease_key(self._id)
+        self._lease = lease_key(self._id, self._key)
 
     return begin
 

@@ -2,7 +2,7 @@
 
     the user's key    an entry: envelope | flags of the value | size | bytes in a part | id
     part 0, 1, ...    files (`part_files.py`); each belongs to a slot, by its id and number
-    PREFIX, id        an empty entry: the writer's lease, until the manifest is stored
+    PREFIX, scope, id an empty entry: the writer's lease, until the manifest is stored
 
 The id is random, and new for each write, so no part ever fits another manifest. A part can
 therefore never be stale, and any copy of it may be read. A manifest is always in an envelope, so
@@ -11,19 +11,26 @@ only code that opens envelopes meets one. The reasons are in docs/decisions/0035
 
 from __future__ import annotations
 
+from hashlib import blake2b
 from struct import Struct
 from struct import error as StructError
 from typing import NamedTuple
 
 from tiercluster.errors import SerializationError
-from tiercluster.values.keys import MAX_USER_NAMESPACE_BYTES, namespaced_key
+from tiercluster.values.keys import (
+    MAX_USER_NAMESPACE_BYTES,
+    UPLOADS,
+    namespace_of,
+    namespaced_key,
+    scope_prefix,
+)
 from tiercluster.values.limits import MAX_KEY_BYTES
 
 PIECE_BYTES = 2**20  # the unit in which a part is checksummed, read and written
 PART_PIECES = 32  # the most in one part, except in a local cache
 MAX_BYTES, MAX_PARTS = 2**60, 2**32  # of a value; the limits of the formats
 ID_BYTES = 16
-PREFIX = namespaced_key(b"\0uploads", b"")
+PREFIX = namespaced_key(UPLOADS, b"")
 SUFFIX = ".part"
 
 _MANIFEST = Struct(f">BQQ{ID_BYTES}s")
@@ -100,9 +107,16 @@ def read_part(data: bytes) -> Part:
     return part
 
 
-def lease_key(id: bytes) -> bytes:
-    """The encoded key of the writer's lease."""
-    return PREFIX + id.hex().encode()
+def value_id(encoded_key: bytes, random: bytes) -> bytes:
+    """The id of a value under this key: half is from ``random``, and half a hash of that with the
+    key. So a node can tell that a writer has not taken the id of another key's value."""
+    half = random[: ID_BYTES // 2]
+    return half + blake2b(half + encoded_key, digest_size=ID_BYTES // 2).digest()
+
+
+def lease_key(id: bytes, encoded_key: bytes) -> bytes:
+    """The encoded key of the lease for writing the value ``id`` under this key."""
+    return PREFIX + (scope_prefix(namespace_of(encoded_key)) + id.hex()).encode()
 
 
 def pieces(start: int, end: int) -> range:

@@ -54,7 +54,7 @@ from tiercluster.values.serialization import (
 
 from .channels import Channel
 from .part_files import PartFile
-from .parts import ID_BYTES, PART_PIECES, Manifest, Part, bytes_of, lease_key, pieces
+from .parts import ID_BYTES, PART_PIECES, Manifest, Part, bytes_of, lease_key, pieces, value_id
 from .transfer import MAX_CHANNELS, Access, DiskSizes, Job, Transfer
 
 LEASE_S = 30.0  # after which the parts of a writer that has crashed are removed
@@ -155,8 +155,8 @@ class Upload:
         self, access: Access, encoded_key: bytes, metadata: Metadata, pause_s: float = 0.0
     ) -> None:
         self._access, self._key, self._metadata = access, encoded_key, metadata
-        self._id = os.urandom(ID_BYTES)
-        self._lease = lease_key(self._id)
+        self._id = value_id(encoded_key, os.urandom(ID_BYTES))
+        self._lease = lease_key(self._id, encoded_key)
         self._lease_s, self._pause_s = LEASE_S + 3 * access.timeout, pause_s
         self._renewed_at = -inf
         self._disks: _Disks | None = None  # from the first message on

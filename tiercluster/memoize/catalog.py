@@ -1,7 +1,7 @@
 """The catalog: a record of each result of a cached function, for listings and explanations.
 
 No hit depends on it, so any of its entries may be missing. They are in an internal namespace, under
-hashes of the function's namespace and name:
+the function's namespace in hexadecimal, by which nodes check rights, and a hash of its name:
 
     NAMESPACE:FUNCTION:r{ARGUMENTS}:VERSION:INPUTS   a `Record`; empty once it was invalidated
     NAMESPACE:FUNCTION:vVERSION                      the `Parts` of one version of the code
@@ -37,6 +37,8 @@ from tiercluster.values.keys import (
     Space,
     decode_text,
     encode_key,
+    scope_of,
+    scope_prefix,
 )
 from tiercluster.values.limits import MAX_KEY_BYTES, MAX_TTL_S
 from tiercluster.values.serialization import COSTLY_S, PERSISTENT, RAW, RAW_FLAGS
@@ -108,7 +110,7 @@ class Catalog:
 
     def __init__(self, api: Api, prefix: str) -> None:
         self._api, self._own, self._prefix = api, _api_for(api, CATALOG), prefix
-        self.start = f"{_hashed(api.space.name)}:{_hashed(prefix)}:"
+        self.start = f"{scope_prefix(api.space.name)}{_hashed(prefix)}:"
         self._added = "", 0.0  # the last version, and until when not to add it again
 
     def add(self, record: Record, parts: Mapping[str, bytes], flags: int) -> Procedure[None]:
@@ -203,11 +205,14 @@ def functions(
     """The functions of this namespace or of all, largest first, and whether the figures are partial
     because the catalog has ``most`` entries or more. ``most`` also limits the listing to the
     `MAX_CHECKED` functions with the largest recorded results."""
-    start = "" if everywhere else f"{_hashed(api.space.name)}:"
+    start = "" if everywhere else scope_prefix(api.space.name)
     keys = yield from _scan(_api_for(api, CATALOG), start, most)
     by_function = defaultdict[tuple[bytes, str], list[Record]](list)
-    for record in _records_in((yield from _read([key for key in keys if b":r{" in key]))):
-        by_function[record.namespace, record.function].append(record)
+    record_keys = [key for key in keys if b":r{" in key]
+    for key, data in zip(record_keys, (yield from _read(record_keys)), strict=True):
+        # A record that names another namespace could make `prune` delete the results there.
+        if (record := _unpacked(Record, data)) and record.namespace == scope_of(key):
+            by_function[record.namespace, record.function].append(record)
     found = []
     ranked = sorted(by_function.items(), key=lambda one: -sum(r.size_bytes for r in one[1]))
     for (namespace, name), records in ranked if most is None else ranked[:MAX_CHECKED]:
@@ -247,7 +252,7 @@ def clear_namespace(api: Api) -> Procedure[int]:
     until = api.end_of_call()
     count = yield from scans.delete_prefix(api, "")
     with suppress(TierclusterError):
-        start = _SPACE.starting_with(f"{_hashed(api.space.name)}:")
+        start = _SPACE.starting_with(scope_prefix(api.space.name))
         yield from with_deadline(until, scans.clear_at_owners(start))
     return count
 

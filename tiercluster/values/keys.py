@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 
 from tiercluster.errors import InvalidKey
@@ -22,6 +23,7 @@ LOCKS_MARK = b"\0lock:"
 TAGS_MARK = b"\0tags:"
 RATES_MARK = b"\0rate:"
 CATALOG = b"\0functions"  # the namespace of `memoize/catalog.py`
+UPLOADS = b"\0uploads"  # that of the leases in `large/parts.py`
 MAX_USER_NAMESPACE_BYTES = MAX_NAMESPACE_BYTES - len(LOCKS_MARK)
 
 # The encoded prefixes of the databases that Redis clients SELECT. Database 0 has no namespace.
@@ -84,6 +86,23 @@ def namespace_of(encoded_key: bytes) -> bytes:
     name = encoded_key[1 : 1 + encoded_key[0]]
     is_companion = name.startswith((LOCKS_MARK, TAGS_MARK, RATES_MARK))
     return name.partition(b":")[2] if is_companion else name
+
+
+def scope_prefix(namespace: bytes) -> str:
+    """What the keys for this namespace begin with in CATALOG and UPLOADS, which serve all."""
+    return f"{namespace.hex()}:"
+
+
+_SCOPE_PREFIX = re.compile(rb"((?:[0-9a-f]{2}){0,%d}):" % MAX_USER_NAMESPACE_BYTES)
+
+
+def scope_of(prefix: bytes) -> bytes | None:
+    """The user's namespace to which all keys with this encoded prefix belong, internal ones
+    included. None if there is no single one."""
+    name = namespace_of(prefix)
+    if name in (CATALOG, UPLOADS) and (found := _SCOPE_PREFIX.match(prefix, 1 + prefix[0])):
+        name = bytes.fromhex(found[1].decode())
+    return None if name.startswith(b"\0") else name
 
 
 # Separates keys that are encoded at once. If a key contains it, they are encoded one by one.

@@ -128,7 +128,7 @@ class Collector:
         return alive
 
     def _without_lease(self, values: list[LargeValue]) -> Steps[list[LargeValue]]:
-        unfinished = {lease_key(value.id): value for value in values if not value.is_finished}
+        unfinished = {lease_key(one.id, one.key): one for one in values if not one.is_finished}
         for key, lease in (yield from self._inspect(unfinished)).items():
             if lease is None:
                 self._table.note_finished(unfinished[key])

@@ -27,7 +27,7 @@ CLAIM = claim_placeholder(bytes(TOKEN_BYTES))
 A_MANIFEST = in_envelope(bytes(30), MANIFEST, NO_METADATA)
 PINNED = {
     "claim": (key("claim"), ENVELOPE, CLAIM),
-    "lease": (lease_key(bytes(16)), RAW, b""),
+    "lease": (lease_key(bytes(16), b"\0k"), RAW, b""),
     "manifest": (key("manifest"), ENVELOPE, A_MANIFEST),
     "token": (Space(b"shop").tags().encode_key("t"), RAW, bytes(TOKEN_BYTES)),
 }

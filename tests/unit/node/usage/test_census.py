@@ -212,7 +212,7 @@ def test_parts_count_for_their_key_however_odd_and_leases_for_none() -> None:
     world.join()
     world.store_part(parts.Part(bytes(16), 0, 0, 1000, key))
     world.store_part(parts.Part(bytes(16), 2**32 - 1, parts.MAX_BYTES - 5, 5, key))
-    world.put([(parts.lease_key(bytes(16)), 0)])
+    world.put([(parts.lease_key(bytes(16), b"\0k"), 0)])
     assert {name: one.size_bytes for name, one in world.held().items()} == {b"web": 1005}
     assert world.counted(TopKeysQuery).big == ((key, parts.MAX_BYTES),)
 
