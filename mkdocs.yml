@@ -123,3 +123,4 @@ nav:
       - Behavior under overload: overload.md
       - Scalability: scale.md
       - Security: security.md
+      - Rights by namespace: rights.md

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pickle import PicklingError
 
 __all__ = [
+    "AccessDenied",
     "CannotWrite",
     "DeadlineExceeded",
     "DiskCacheError",
@@ -91,6 +92,13 @@ class Unauthorized(TierclusterError):
     """The node rejected the client's credentials, or the command requires admin credentials."""
 
 
+class AccessDenied(TierclusterError):
+    """The client's credential lacks the right to read or write a namespace. The message names both.
+
+    This is raised even with ``on_error="miss"``. A cached function that may read but not write
+    does not raise it: it computes a missing result without storing it."""
+
+
 class LockLost(TierclusterError):
     """A lock expired inside its ``with`` block, so another client may have acquired it."""
 
@@ -107,7 +115,7 @@ class ProtocolError(TierclusterError):
 
 
 # Mistakes of the caller, and what would be lost in silence.
-NEVER_A_MISS = (ValueError, CannotWrite, NotRemembered)
+NEVER_A_MISS = (ValueError, CannotWrite, NotRemembered, AccessDenied)
 
 
 def public_name(error: TierclusterError) -> str:

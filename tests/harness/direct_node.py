@@ -10,6 +10,7 @@ from collections.abc import Callable
 from tiercluster.cluster.net.direct import Direct, Offer, connect_direct
 from tiercluster.cluster.protocol.codec import encode_reply, encode_request
 from tiercluster.cluster.protocol.messages import Hello, Kind, Reply, Request, Role, Status, Welcome
+from tiercluster.node.access.check import Credential
 from tiercluster.node.security import KeyPair, NodeKeys
 from tiercluster.node.workers.direct_port import DirectPort
 from tiercluster.node.workers.poller import Poller
@@ -20,12 +21,13 @@ CLIENT = b"client-1"
 NOW = 100.0
 GREETING = encode_request(Request(Kind.HELLO, 0, 0, 0, CLIENT, False, Hello()))
 WEB, OTHER, ADMIN, N1, SERVER = (letter * 40 for letter in (b"w", b"o", b"a", b"n", b"s"))
+APPLICATION = Credential("web", Role.CLIENT)
 KEYS = NodeKeys(
     KeyPair(SERVER, b""),
     KeyPair(N1, b""),
     (SERVER,),
     (("n1", N1),),
-    frozenset({WEB, OTHER}),
+    {WEB: APPLICATION, OTHER: APPLICATION},
     frozenset({ADMIN}),
 )
 
@@ -53,8 +55,8 @@ class Node:
         self.port.tcp.close()
         self.poller.close()
 
-    def _serve(self, identity: bytes, frames: list[bytes], role: Role) -> None:
-        self.roles.append(role)
+    def _serve(self, identity: bytes, frames: list[bytes], sender: Credential) -> None:
+        self.roles.append(sender.role)
         if frames == GREETING:
             welcome = Welcome("n1", "here#2", b"")
             frames = encode_reply(Reply(Kind.HELLO, 0, 1, 1, Status.OK, welcome))

@@ -22,6 +22,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from math import inf
 from secrets import randbits
+from typing import TypeVar
 from weakref import WeakSet
 
 from tiercluster.cluster.protocol.messages import CLAIM, LOCK_GRACE_S, Mode
@@ -29,7 +30,10 @@ from tiercluster.cluster.session.operations import GetOp, LockOp
 from tiercluster.cluster.session.steps import Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import process
-from tiercluster.errors import NotRemembered, TierclusterError
+from tiercluster.errors import AccessDenied, NotRemembered, TierclusterError
+from tiercluster.values.keys import namespace_of
+
+H = TypeVar("H", bound="Hold")
 
 RENEW_S = 1.0  # between two rounds; a lock is renewed once its last confirmation is this old
 ROUND_S = 2.0  # the timeout for the requests of one round
@@ -172,9 +176,12 @@ class Hold:
         # An extension that shortens the lock may be applied without our knowledge.
         self._fence_and_end = fence, min(self.ends, began + ttl)
         self.safe_until = min(self.safe_until, self.ends)
-        may_go_out = False
+        may_go_out = is_denied = False
         try:
             yield asked
+        except AccessDenied:
+            is_denied = True  # as a release would be
+            raise
         except BaseException as error:
             # The caller was cancelled, but a shared session's thread may still send the request.
             may_go_out = not isinstance(error, TierclusterError) and asked.until < inf
@@ -183,7 +190,7 @@ class Hold:
             is_unknown = may_go_out or asked.sends > (asked.answers[0] is not None)
             if is_unknown:
                 self._in_flight_until = max(self._in_flight_until, asked.until)
-            if is_unknown or asked.answers[0]:
+            if (is_unknown and not is_denied) or asked.answers[0]:
                 self._expired_by = max(self._expired_by, asked.until + ttl)
         if fence := asked.answers[0] or 0:
             self._fence_and_end = fence, began + ttl
@@ -311,6 +318,21 @@ def _renew_rolling(holds: Sequence[RollingHold], until: float) -> Procedure[None
         yield read
 
 
+def _where_allowed(
+    renewal: Callable[[Sequence[H], float], Procedure[object]], holds: Sequence[H], until: float
+) -> Procedure[None]:
+    """Run a renewal, and ignore cluster errors. A request is denied as a whole, so after the loss
+    of one right each namespace gets its own."""
+    with suppress(TierclusterError):
+        try:
+            yield from renewal(holds, until)
+        except AccessDenied:
+            for name in dict.fromkeys(namespace_of(hold.encoded_key) for hold in holds):
+                with suppress(AccessDenied):
+                    its = [hold for hold in holds if namespace_of(hold.encoded_key) == name]
+                    yield from renewal(its, until)
+
+
 class Holds:
     """The holds of one client that need renewing or releasing in the background.
 
@@ -366,12 +388,10 @@ class Holds:
         due = [h for h in self._prune(self._wanted, now) if now - h.confirmed_at >= RENEW_S]
         fixed = [hold for hold in due if not isinstance(hold, RollingHold)]
         if holds := fixed + self._prune(self._given_up, now):
-            with suppress(TierclusterError):
-                yield from renew(holds, now + ROUND_S)
+            yield from _where_allowed(renew, holds, now + ROUND_S)
         if rolling := [hold for hold in due if isinstance(hold, RollingHold)]:
             slack_s = min(STALLS_PER_ROUND * stall_s, MAX_SLACK_S)
-            with suppress(TierclusterError):
-                yield from _renew_rolling(rolling, monotonic() + ROUND_S + slack_s)
+            yield from _where_allowed(_renew_rolling, rolling, monotonic() + ROUND_S + slack_s)
         for hold in due:
             self.note(hold)  # if it was released meanwhile, this round may have restored the lock
 
@@ -379,8 +399,7 @@ class Holds:
         """Try briefly to release the locks that were given up, because the client is closing. Locks
         that are still held stay until their TTL ends."""
         if holds := self._prune(self._given_up, monotonic()):
-            with suppress(TierclusterError):
-                yield from renew(holds, monotonic() + QUICK_RELEASE_S)
+            yield from _where_allowed(renew, holds, monotonic() + QUICK_RELEASE_S)
 
     def _prune(self, holds: dict[Hold, tuple[int, int]], now: float) -> list[Hold]:
         """Remove the holds that need no upkeep or were inherited by a fork; return the rest."""

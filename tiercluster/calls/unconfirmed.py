@@ -32,7 +32,14 @@ from tiercluster.cluster.session.operations import (
 from tiercluster.cluster.session.steps import Pause, Procedure, with_deadline
 from tiercluster.common.clock import monotonic
 from tiercluster.common.threads import fork_lock
-from tiercluster.errors import NEVER_A_MISS, DeadlineExceeded, NotRemembered, TierclusterError
+from tiercluster.errors import (
+    NEVER_A_MISS,
+    AccessDenied,
+    DeadlineExceeded,
+    NotRemembered,
+    TierclusterError,
+)
+from tiercluster.values.keys import namespace_of
 
 N = TypeVar("N", bound=Hashable)
 
@@ -237,20 +244,25 @@ class Unconfirmed:
                 yield from self._sweep(name, monotonic() + timeout)
 
     def _delete(self, keys: Iterable[bytes], until: float) -> Procedure[None]:
+        """A delete that is denied is given up: no retry would succeed, and the node has logged it.
+        Each namespace has its own request, which is denied as a whole."""
         with self._claimed(keys, until) as claims:
-            by_version = defaultdict[int | None, dict[bytes, int]](dict)
+            batches = defaultdict[tuple[bytes, int | None], dict[bytes, int]](dict)
             for key, noted in claims.items():
-                by_version[self.pending.get(key, _PendingInvalidation(None)).version][key] = noted
-            for version, some in by_version.items():
+                version = self.pending.get(key, _PendingInvalidation(None)).version
+                batches[namespace_of(key), version][key] = noted
+            for (_, version), some in batches.items():
                 delete = DeleteOp(tuple(some), version)
                 delete.until = until
-                yield delete
+                with suppress(AccessDenied):
+                    yield delete
                 self._confirm(some)
 
     def _sweep(self, name: Hashable, until: float) -> Procedure[None]:
         with self._claimed((name,), until) as claims:
             if claims and (sweep := self._sweeps.get(name) or self._groups.get(name)) is not None:
-                yield from with_deadline(until, sweep.procedure())
+                with suppress(AccessDenied):  # as in `_delete`
+                    yield from with_deadline(until, sweep.procedure())
                 self._confirm(claims)
 
     @contextmanager

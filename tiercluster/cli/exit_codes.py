@@ -45,6 +45,7 @@ _CODES: tuple[tuple[type[Exception], Code], ...] = (
     (errors.UnknownRef, Code.NOT_FOUND),
     (errors.Refused, Code.REFUSED),
     (errors.Unauthorized, Code.REFUSED),
+    (errors.AccessDenied, Code.REFUSED),
     (errors.InvalidKey, Code.USAGE),
     (errors.ValueTooLarge, Code.USAGE),
     (errors.SerializationError, Code.FAILED),

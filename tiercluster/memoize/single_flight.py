@@ -35,7 +35,14 @@ from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import OnceStoreOp, PeekOp
 from tiercluster.cluster.session.steps import Compute, Just, Pause, Procedure, with_deadline
 from tiercluster.common.clock import monotonic
-from tiercluster.errors import DeadlineExceeded, LockLost, NoQuorum, TierclusterError, Unavailable
+from tiercluster.errors import (
+    AccessDenied,
+    DeadlineExceeded,
+    LockLost,
+    NoQuorum,
+    TierclusterError,
+    Unavailable,
+)
 from tiercluster.values.keys import Key
 from tiercluster.values.serialization import (
     RAW_FLAGS,
@@ -296,6 +303,9 @@ class SingleFlight:
         is raised, or with ``on_error="miss"`` the caller computes the value."""
         try:
             result = yield from with_deadline(self._wait_until, procedure)
+        except AccessDenied:  # a caller that may only read takes no lock
+            self._wait_until = -inf
+            return None
         except TierclusterError as error:
             self._retry_until = min(self._retry_until, monotonic() + RETRY_TIMEOUT_S)
             if monotonic() >= min(self._retry_until, self._wait_until) or self._api.is_closed:

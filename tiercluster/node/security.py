@@ -4,7 +4,7 @@ The directory of keys, which `tiercluster keygen` makes:
 
     cluster.key, .key_secret        the server key that every node presents
     client.key, .key_secret         the operator's: may do everything
-    clients/NAME/client.key, ...    one application's: may read and write; a directory to hand over
+    clients/NAME/client.key, ...    one application's, with its rights; a directory to hand over
     nodes/ID.key, .key_secret       one node's, for connecting to other nodes
 
 A node needs cluster.*, its own nodes/ID.key_secret and the .key files of all others. Each of these
@@ -16,6 +16,7 @@ A node itself uses only its current keys.
 The directory of the Redis port, with the names that Kubernetes gives to the files of a TLS secret:
 
     password                        one line; Redis clients give it with AUTH
+    rights                          optional: the namespaces that they may read and write
     tls.crt, tls.key                the certificate with its chain, and its key, in PEM
 """
 
@@ -23,8 +24,10 @@ from __future__ import annotations
 
 import hmac
 import os
+import re
 import ssl
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -43,10 +46,18 @@ from tiercluster.cluster.net.curve_keys import (
     server_keys,
 )
 from tiercluster.cluster.protocol.messages import Role
+from tiercluster.node.access.check import ANYBODY, Credential
+from tiercluster.node.access.rights import UNRESTRICTED, Rights, format_rights, parse_rights
+from tiercluster.node.usage.summary import printable
+from tiercluster.values.keys import SCRIPTS, namespace_of
 
 NODES, CLIENTS = "nodes", "clients"
 PUBLIC, SECRET = ".key", ".key_secret"
 MAX_KEYS = 10_000  # per folder
+OPERATOR = Credential("(operator)", Role.ADMIN)
+# The last section of an application's public file. In a file of their own, rights could be left
+# out of a copy, and the key would then admit to everything.
+_RIGHTS_SECTION = re.compile(rb"^rights\b", re.MULTILINE)
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,20 +83,25 @@ class NodeKeys:
     own: KeyPair
     servers: tuple[bytes, ...]
     nodes: tuple[tuple[str, bytes], ...]
-    clients: frozenset[bytes]
+    clients: Mapping[bytes, Credential]
     admins: frozenset[bytes]
     old_folders: tuple[str, ...] = ()
 
     @property
     def known(self) -> frozenset[bytes]:
         """Every public key that is accepted."""
-        return self.clients | self.admins | {public for _, public in self.nodes}
+        return frozenset(self.credentials)
 
     @property
-    def roles(self) -> Mapping[bytes, Role]:
-        """The role of each public key."""
-        roles = dict.fromkeys(self.clients, Role.CLIENT) | dict.fromkeys(self.admins, Role.ADMIN)
-        return roles | {public: Role.NODE for _, public in self.nodes}
+    def credentials(self) -> Mapping[bytes, Credential]:
+        """Whose each public key is."""
+        nodes = {public: Credential(f"(node {node})", Role.NODE) for node, public in self.nodes}
+        return {**self.clients, **dict.fromkeys(self.admins, OPERATOR), **nodes}
+
+    @property
+    def restrictions(self) -> Mapping[str, Rights]:
+        """The rights of the applications that may not do everything, by name."""
+        return {one.name: one.rights for one in self.clients.values() if one.rights.is_restricted}
 
     @property
     def for_links(self) -> CurveKeys:
@@ -106,10 +122,43 @@ def load_node_keys(directory: Path, node: str) -> NodeKeys:
         own=KeyPair(*read_pair(directory / NODES / f"{node}{SECRET}")),
         servers=server_keys(directory),
         nodes=tuple((file.stem, key) for file in nodes for key in read_generations(file)),
-        clients=frozenset(key for file in clients for key in read_generations(file)),
+        clients=_applications(clients),
         admins=frozenset(read_generations(_client(directory))),
         old_folders=tuple(str(one.relative_to(directory)) for one in old),
     )
+
+
+def _applications(files: list[Path]) -> dict[bytes, Credential]:
+    found: dict[bytes, Credential] = {}
+    for file in files:
+        for key in read_generations(file):
+            its = Credential(printable(os.fsencode(file.parent.name)), Role.CLIENT, rights_in(file))
+            if found.setdefault(key, its).rights != its.rights:
+                raise ValueError(
+                    f"{file} has the key of {found[key].name}, but other rights: delete one"
+                )
+    return found
+
+
+def rights_in(file: Path) -> Rights:
+    """Those in a public key's file; ValueError if they are unreadable."""
+    with _reading_rights(file):
+        _, *section = _RIGHTS_SECTION.split(file.read_bytes(), 1)
+        return parse_rights(section[0]) if section else UNRESTRICTED
+
+
+def with_rights(text: bytes, rights: Rights) -> bytes:
+    """The text of a public key's file, with these rights in place of its own."""
+    key = _RIGHTS_SECTION.split(text, 1)[0].rstrip() + b"\n"
+    return key + b"rights\n" + format_rights(rights) if rights.is_restricted else key
+
+
+@contextmanager
+def _reading_rights(file: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError, RecursionError) as error:
+        raise ValueError(f"cannot use the rights in {file}: {error}") from None
 
 
 def application_folders(directory: Path) -> list[Path]:
@@ -161,7 +210,7 @@ class Tokens:
 
 # --- the Redis port -------------------------------------------------------------------------------
 
-PASSWORD, CERTIFICATE, KEY = "password", "tls.crt", "tls.key"
+PASSWORD, CERTIFICATE, KEY, RIGHTS = "password", "tls.crt", "tls.key", "rights"
 MAX_PASSWORD_BYTES = 4096
 
 Stamp = tuple[tuple[int, int], ...]  # of each file: when it changed, and its size
@@ -173,14 +222,15 @@ class RedisSecrets:
 
     password: bytes = field(default=b"", repr=False)
     tls: ssl.SSLContext | None = None
+    credential: Credential = ANYBODY
 
 
 def load_redis_secrets(directory: Path, *, needs_tls: bool) -> RedisSecrets:
     """ValueError names a missing or unusable file, but never quotes its content."""
-    password = _password(directory / PASSWORD)
+    password, credential = _password(directory / PASSWORD), _redis_credential(directory / RIGHTS)
     certificate, key = directory / CERTIFICATE, directory / KEY
     if not needs_tls and not certificate.exists():
-        return RedisSecrets(password)
+        return RedisSecrets(password, None, credential)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     try:
@@ -189,12 +239,21 @@ def load_redis_secrets(directory: Path, *, needs_tls: bool) -> RedisSecrets:
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         why = error.strerror if isinstance(error, FileNotFoundError) else "not a key pair in PEM"
         raise ValueError(f"cannot use {certificate} with {key}: {why}") from None
-    return RedisSecrets(password, context)
+    return RedisSecrets(password, context, credential)
+
+
+def _redis_credential(file: Path) -> Credential:
+    """It has the role of a node, because the port itself makes the requests. The sources of scripts
+    are the port's own, whatever databases its clients may use."""
+    with _reading_rights(file):
+        given = parse_rights(file.read_bytes()) if os.path.lexists(file) else UNRESTRICTED
+        rights = Rights(given.read, (*given.write, namespace_of(SCRIPTS).decode()))
+    return Credential("(redis)", Role.NODE, rights)
 
 
 def stamp(directory: Path) -> Stamp:
     """Changes when one of the files does."""
-    files = [directory / name for name in (PASSWORD, CERTIFICATE, KEY)]
+    files = [directory / name for name in (PASSWORD, CERTIFICATE, KEY, RIGHTS)]
     found = [file.stat() for file in files if file.exists()]
     return tuple((one.st_mtime_ns, one.st_size) for one in found)
 

@@ -118,6 +118,7 @@ class NodeSettings:
     direct: str = ""  # host:port for direct connections; empty: a free port beside `listen`
     raft: str = "127.0.0.1:7801"
     http: str = ""  # host:port; empty: no HTTP
+    http_shows_names: bool = False  # of namespaces and functions, although applications have rights
     redis: str = ""  # host:port for Redis clients; empty: off
     redis_secrets: Path | None = None  # directory with the password and the certificate
     redis_cluster_enabled: bool = True  # what INFO says; some cluster clients insist on it

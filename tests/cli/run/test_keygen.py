@@ -226,7 +226,7 @@ def test_an_application_gets_a_directory_that_is_complete(keys: Path) -> None:
     web, operator = load_client_keys(keys / "clients" / "web"), load_client_keys(keys)
     node = load_node_keys(keys, "n1")
     assert web.server == operator.server == node.server.public
-    assert {web.public} == node.clients
+    assert {web.public} == node.clients.keys()
     assert {operator.public} == node.admins
     assert not list((keys / "clients" / "web").glob("cluster.key_secret"))
 
@@ -278,7 +278,7 @@ def test_while_keys_are_rotated_a_node_knows_both_and_shows_one(run: Run, keys: 
     assert switched.own != before.own
     assert switched.server.public == switched.servers[0] == new_web.server
     assert new_web.others == (web.server,)
-    assert {web.public, new_web.public} == switched.clients
+    assert {web.public, new_web.public} == switched.clients.keys()
     assert not list((keys / "old").glob("*_secret"))
 
     assert run("keygen", "--out", str(keys), "--rotate", "finish").code == 0
@@ -293,8 +293,8 @@ def test_one_key_can_be_replaced_alone(run: Run, keys: Path) -> None:
     for step in ("start", "switch", "finish"):
         assert run("keygen", "--out", str(keys), "--rotate", step, "--client", "web").code == 0
     after = load_node_keys(keys, "n1")
-    assert after.known - before.known == after.clients
-    assert before.known - after.known == before.clients
+    assert after.known - before.known == after.clients.keys()
+    assert before.known - after.known == before.clients.keys()
     assert after.server == before.server
 
 

@@ -6,6 +6,7 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from functools import partial
+from operator import attrgetter
 
 import click
 
@@ -76,6 +77,8 @@ def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) ->
         print_json(namespaces_document(summary))
     else:
         print_table(COLUMNS, [_row(usage) for usage in summary.usages if usage != Usage(None)])
+        for usage in filter(attrgetter("denied"), summary.usages):
+            click.echo(f"requests denied in {label_of(usage.namespace)}: {usage.denied:,}")
     if summary.is_sampled:
         print_note("entries and sizes are estimated from a sample")
 

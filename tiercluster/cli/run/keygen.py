@@ -33,6 +33,8 @@ from tiercluster.cluster.net.curve_keys import (
     read_public,
     write_for_rotation,
 )
+from tiercluster.common.files import replace_file
+from tiercluster.node.access.rights import Rights
 from tiercluster.node.security import (
     CLIENTS,
     NODES,
@@ -41,6 +43,8 @@ from tiercluster.node.security import (
     application_folders,
     key_files,
     key_folders,
+    rights_in,
+    with_rights,
 )
 
 START, SWITCH, FINISH = "start", "switch", "finish"
@@ -83,6 +87,18 @@ class OutOfOrder(Exception):
     help="Application to create credentials for; may be repeated.",
 )
 @click.option(
+    "--read",
+    multiple=True,
+    metavar="PATTERN",
+    help="Namespaces that the --client may read, such as 'team-a*'; may be repeated.",
+)
+@click.option(
+    "--write",
+    multiple=True,
+    metavar="PATTERN",
+    help="Namespaces that the --client may read and write; may be repeated.",
+)
+@click.option(
     "--rotate",
     "step",
     type=click.Choice(STEPS),
@@ -99,6 +115,8 @@ def keygen(
     out: Path,
     nodes: tuple[str, ...],
     clients: tuple[str, ...],
+    read: tuple[str, ...],
+    write: tuple[str, ...],
     step: str | None,
     export: Path | None,
     as_json: bool,
@@ -111,6 +129,9 @@ def keygen(
     directory that does not exist yet. DIR/clients/NAME is self-contained and lets one application
     read and write.
 
+    --read and --write restrict an application to these namespaces, and replace its earlier rights.
+    Without either, a new application may use all namespaces. See docs/rights.md.
+
     To rotate credentials without downtime, run three steps: --rotate start creates new key pairs
     (all of them, or only those you name), --rotate switch activates them, and --rotate finish
     removes the old ones. After each step, replace the directories of the nodes and applications,
@@ -119,6 +140,7 @@ def keygen(
     \b
     Example:
       tiercluster keygen --out credentials --node n1 --node n2 --node n3 --client web
+      tiercluster keygen --out credentials --client ci --read 'team-a*' --write ci
       tiercluster keygen --out credentials --export nodes
       tiercluster start --id n1 --listen 10.0.0.1:7701 --credentials nodes/n1
       tiercluster status --cluster 10.0.0.1:7701 --credentials credentials
@@ -131,9 +153,15 @@ def keygen(
         raise Stop(Code.REFUSED, f"{export} already exists: remove it, or --export to another path")
     if export is not None and _are_nested(out, export):
         raise click.UsageError("--export needs a directory of its own, apart from --out")
+    if (read or write) and (step or not clients):
+        raise click.UsageError("--read and --write need --client NAME, and no --rotate")
+    try:
+        rights = Rights(read, write) if read or write else None
+    except ValueError as error:
+        raise click.UsageError(str(error)) from error
     try:
         if step is None:
-            _create(out, nodes, clients, as_json)
+            _create(out, nodes, clients, rights, as_json)
         else:
             _rotate(out, nodes, clients, step, as_json)
         if export is not None:
@@ -147,7 +175,13 @@ def _are_nested(*paths: Path) -> bool:
     return os.path.commonpath(real) in real
 
 
-def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json: bool) -> None:
+def _create(
+    out: Path,
+    nodes: tuple[str, ...],
+    clients: tuple[str, ...],
+    rights: Rights | None,
+    as_json: bool,
+) -> None:
     is_new = not any(key_files(out, folder) for folder in key_folders(out))
     ids = nodes or (DEFAULT_NODES if is_new else ())
     wanted = [
@@ -162,6 +196,10 @@ def _create(out: Path, nodes: tuple[str, ...], clients: tuple[str, ...], as_json
     made = [stem for stem in wanted if _make(out / stem)]
     for name in clients:
         _hand_server_keys(out, out / CLIENTS / name)
+        if rights is not None:
+            file = _public(out / CLIENTS / name / CLIENT)
+            replace_file(file, with_rights(file.read_bytes(), rights))
+            print_note(f"set the rights in {file}: distribute it, and send SIGHUP to every node")
     kept = [stem for stem in wanted if stem not in made]
     if as_json:
         print_json({"directory": str(out), "made": made, "kept": kept})
@@ -289,10 +327,11 @@ def _switch_keys(out: Path) -> list[Path]:
         for file in key_files(out, folder / NEXT):
             stem = folder / file.stem
             (folder / OLD).mkdir(mode=0o700, exist_ok=True)
-            old = read_public(_public(stem))
+            old, rights = read_public(_public(stem)), rights_in(_public(stem))
             write_for_rotation(folder / OLD / file.name, old, current=read_public(file))
-            for part in (*file.parent.glob(f"{file.stem}{PUBLIC}_secret"), file):
+            for part in file.parent.glob(f"{file.stem}{SECRET}"):
                 os.replace(part, folder / part.name)
+            replace_file(_public(stem), with_rights(file.read_bytes(), rights))
             changed.append(stem)
         _remove(out, folder / NEXT)
     if not changed:

@@ -7,7 +7,7 @@ of a request are in its ``check``. `codec` puts the header around them.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from enum import Enum, IntEnum, auto
 from functools import partial
@@ -100,6 +100,7 @@ class Status(IntEnum):
     FORBIDDEN = 10
     READ_ONLY = 11  # not applied: quorum lost and on_quorum_loss = read_only
     MOVED = 12  # applied, but the key moved before its new owner confirmed the write
+    DENIED = 13  # not applied: the credential lacks the right to a namespace
 
 
 OK = Status.OK  # for the data path: on Python 3.11 the lookup of a member costs more than a call
@@ -1074,7 +1075,8 @@ class Request:
     may have applied. It is sent in place of ``retry``, together with ``began_ms``: when the first
     such request was sent, on the receiver's clock, or earlier.
 
-    ``words`` is never sent: the body of a `Transact`, if the node has unpacked it already."""
+    ``words`` is never sent: the body of a `Transact`, if the node has unpacked it already. Nor is
+    ``may_read``, which says whether the answer may name a namespace; None: it may name all."""
 
     kind: Kind
     rid: int
@@ -1087,6 +1089,7 @@ class Request:
     prior: int = 0
     began_ms: int = 0
     words: Sequence[bytes] | None = None
+    may_read: Callable[[bytes | None], bool] | None = None
 
 
 @message

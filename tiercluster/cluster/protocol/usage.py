@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import Annotated
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Annotated, Any
 
 from tiercluster.common.codec import Size, Unsigned, dumps, from_plain, loads, to_plain
 from tiercluster.errors import ProtocolError
@@ -37,6 +38,7 @@ class Usage:
     charged_bytes: Unsigned = 0
     evicted: Unsigned = 0
     refused: Unsigned = 0
+    denied: Unsigned = 0  # requests that lacked the right to it
 
     def __add__(self, other: Usage) -> Usage:
         return Usage(
@@ -52,6 +54,7 @@ class Usage:
             self.charged_bytes + other.charged_bytes,
             self.evicted + other.evicted,
             self.refused + other.refused,
+            self.denied + other.denied,
         )
 
 
@@ -73,6 +76,23 @@ class NodeUsage:
     hot: Annotated[tuple[tuple[EncodedKey, float], ...], Size(MAX_REPORTED_KEYS)] = ()
     big: Annotated[tuple[tuple[EncodedKey, Unsigned], ...], Size(MAX_REPORTED_KEYS)] = ()
     limited: Annotated[tuple[Usage, ...], Size(MAX_QUOTAS)] = ()
+    denied: Annotated[tuple[Usage, ...], Size(MAX_NAMESPACES + 1)] = ()
+
+    def only(self, may_read: Callable[[bytes | None], bool]) -> NodeUsage:
+        """With the figures of the namespaces that somebody may read, and without keys."""
+        lists: dict[str, Any] = {
+            name: tuple(one for one in rows if type(one) is Usage and may_read(one.namespace))
+            for name in self.__match_args__
+            if type(rows := getattr(self, name)) is tuple
+        }
+        return replace(self, **lists)
+
+    def without_names(self) -> NodeUsage:
+        """With only the totals of all namespaces."""
+        held, read, denied = (
+            (sum(one, Usage(None)),) for one in (self.held, self.read, self.denied)
+        )
+        return replace(self.only(lambda _: False), held=held, read=read, denied=denied)
 
 
 def encode_usage(usage: NodeUsage) -> Report:

@@ -30,6 +30,7 @@ from typing import NamedTuple, assert_never
 from tiercluster.cluster.protocol.messages import PRIOR_S, Refusal, Reply, Status
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.errors import (
+    AccessDenied,
     DeadlineExceeded,
     NoQuorum,
     ProtocolError,
@@ -334,6 +335,8 @@ class Attempt:
                 self.fail(NoQuorum(text or "quorum is lost, so the cluster is read-only"))
             case Status.UNKNOWN_REF:
                 self.fail(UnknownRef(text))
+            case Status.DENIED:
+                self.fail(AccessDenied(text))
             case Status.FORBIDDEN:
                 self.fail(Unauthorized(text or f"{node} does not allow this"))
             case _:

@@ -113,6 +113,9 @@ class EntryStore:
         # Clients then map a part without asking, so the read of its manifest counts as the hit.
         self.shares_files = settings.shares_files
         self.waits_for_ledger = settings.waits_for_ledger
+        # The rows of a cleared namespace are found by 39 bits of its hash, unless a restricted
+        # client could choose a name with the hash of another: then their keys are compared.
+        self.trusts_hashes = True
         self.clears = Clears()
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))

@@ -138,7 +138,7 @@ class Purge:
         """Delete the entries with this prefix in these slots, up to this version, at once."""
         mark = Mark(prefix, bytearray(SLOTS), version)
         index, words = self._store.packed.index, words_of(prefix)
-        is_whole = prefix == mark.namespace
+        is_whole = prefix == mark.namespace and self._store.trusts_hashes
         for slot in slots:
             mark.slots[slot] = 1
             if is_whole and slot in index.parts:

@@ -668,7 +668,7 @@ class Verbs:
         """With cursor 0, delete the keys here and on the replicas. With the cursor that this
         returns, count them, a page at a time. Entries that cannot be read are not counted."""
         if args.cursor:
-            return self._count(args.cursor, origin, now) if args.cursor > 0 else _NO_CURSOR
+            return self._count(args, origin, now) if args.cursor > 0 else _NO_CURSOR
         store, slots = self._store, self._owned(args.prefix)
         if store.clears.count >= MAX_MARKS or self._replication.pressure(slots) & Pressure.MARKS:
             return _MANY_MARKS
@@ -680,9 +680,9 @@ class Verbs:
         self._replication.clear(args.prefix, slots, version)
         return OK, Count(0, version), b""
 
-    def _count(self, version: int, origin: Origin, now: float) -> Answer | None:
-        mark = self._counting.get(version)
-        if mark is None:
+    def _count(self, args: DeletePrefix, origin: Origin, now: float) -> Answer | None:
+        mark = self._counting.get(version := args.cursor)
+        if mark is None or mark.prefix != args.prefix:  # the sender has a right to that prefix only
             return OK, Count(0, LAST), b""
 
         def answer(now: float) -> None:

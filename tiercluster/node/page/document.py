@@ -80,12 +80,20 @@ def snapshot(
 
 
 def usage_document(
-    view: NodeView, others: Mapping[str, NodeUsage], unasked: frozenset[str] = frozenset()
+    view: NodeView,
+    others: Mapping[str, NodeUsage],
+    unasked: frozenset[str] = frozenset(),
+    hides_names: bool = False,
 ) -> bytes:
     """The body of /usage.json. ``others``: the USAGE of the other members that answered."""
     own = {view.node: view.stats.usage} if view.stats and view.stats.usage else {}
-    summary = summarize(view.map, {**others, **own}, MAX_NAMESPACES, unasked)
-    return json.dumps(namespaces_document(summary)).encode()  # in ASCII: a name may not be UTF-8
+    reports = {**others, **own}
+    if hides_names:
+        reports = {node: usage.without_names() for node, usage in reports.items()}
+    document = namespaces_document(summarize(view.map, reports, MAX_NAMESPACES, unasked))
+    if hides_names:
+        document["names_hidden"] = True
+    return json.dumps(document).encode()  # in ASCII: a name may not be UTF-8
 
 
 def _head(own: NodeView, view: View, wall: float, has_keys: bool) -> dict[str, Any]:

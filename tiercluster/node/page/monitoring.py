@@ -186,6 +186,7 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
         ),
         (CounterMetricFamily, "hits", "hits", usage.read, "Reads that found an entry"),
         (CounterMetricFamily, "misses", "misses", usage.read, "Reads that found no entry"),
+        (CounterMetricFamily, "denied", "denied", usage.denied, "Requests that lacked the right"),
     ):
         family = kind(f"tiercluster_namespace_{name}", text, labels=("name",))
         for one in usages:

@@ -158,7 +158,8 @@ def _cluster(server: ServerState, status: NodeStatus) -> Figures:
 
 def _keyspace(server: ServerState, status: NodeStatus) -> Figures:
     keys, expiring = Counter[int](), Counter[int]()
-    for one in (one for usage in _counted(server) for one in usage.held):
+    may_read = server.credential.rights.allows_reading
+    for one in (one for usage in _counted(server) for one in usage.only(may_read).held):
         keys[_NUMBERS[one.namespace or b""]] += one.entries
         expiring[_NUMBERS[one.namespace or b""]] += one.expiring
     return {f"db{n}": f"keys={keys[n]},expires={expiring[n]}" for n in sorted(+keys)}

@@ -250,7 +250,9 @@ def flushdb(client: ClientState, args: list[bytes]) -> CommandSteps:
 
 
 def flushall(client: ClientState, args: list[bytes]) -> CommandSteps:
-    return flush(client.server, args, DATABASES)
+    """A database that may not be written comes first, so that a refusal deletes nothing."""
+    server = client.server
+    return flush(server, args, sorted(DATABASES, key=server.credential.rights.to_prefix))
 
 
 def flush(server: ServerState, args: list[bytes], prefixes: Sequence[bytes]) -> CommandSteps:

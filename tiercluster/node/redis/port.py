@@ -35,7 +35,7 @@ from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.session.attempt import Attempt
 from tiercluster.cluster.session.operations import KeyIndices, Operation
 from tiercluster.cluster.session.session import Session
-from tiercluster.errors import DeadlineExceeded, ProtocolError, Unavailable
+from tiercluster.errors import AccessDenied, DeadlineExceeded, ProtocolError, Unavailable
 from tiercluster.node.backpressure import TimeSlice
 from tiercluster.tiermap import TierMap
 
@@ -212,6 +212,8 @@ class ClusterExecutor:
 
     def execute(self, operation: Operation, run: Run) -> bool:
         server, keys = self._server, operation.keys
+        if operation.kind in server.credential.checked and self._is_denied(operation, run):
+            return True
         part, router = _ONE, server.router
         if (operation.node or router.sole_owner(keys)) != server.node:
             return self._forward(operation, run)
@@ -235,6 +237,14 @@ class ClusterExecutor:
         self._request(kind, rid, fields, body, now, CALL_S if is_copied else LOCAL_S, words)
         call.is_late = call.reply is None
         return not call.is_late and self._finish(call)
+
+    def _is_denied(self, operation: Operation, run: Run) -> bool:
+        """The owner cannot check this: it sees only the credential of this node."""
+        fields, _ = operation.build_request(tuple(range(len(operation.keys))))
+        if refusal := self._server.access.refusal(self._server.credential, operation.kind, fields):
+            self._server.counters["forbidden"] += 1
+            run.error = AccessDenied(refusal[1].text)
+        return refusal is not None
 
     def _request(
         self,

@@ -11,7 +11,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from tiercluster.errors import DeadlineExceeded, NoQuorum, TierclusterError, Unavailable
+from tiercluster.errors import (
+    AccessDenied,
+    DeadlineExceeded,
+    NoQuorum,
+    TierclusterError,
+    Unavailable,
+)
 from tiercluster.values.limits import MAX_VALUE_BYTES
 
 # --- answers --------------------------------------------------------------------------------------
@@ -60,6 +66,8 @@ OK = Simple(b"OK")
 def redis_error(error: TierclusterError, is_repeatable: bool) -> CommandError:
     """An error of the cluster, as a Redis client gets it. Cluster clients send a command again by
     themselves after CLUSTERDOWN, so that is said only if it ``is_repeatable``."""
+    if isinstance(error, AccessDenied):
+        return CommandError(f"NOPERM {error}")
     if isinstance(error, NoQuorum):
         return CommandError(f"READONLY {error}")
     if is_repeatable and isinstance(error, Unavailable | DeadlineExceeded):

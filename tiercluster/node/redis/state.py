@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 from tiercluster.cluster.protocol.routing import Router
 from tiercluster.cluster.protocol.usage import NodeUsage
 from tiercluster.cluster.session.operations import Operation
+from tiercluster.node.access.check import ANYBODY, AccessCheck, Credential
 from tiercluster.node.settings import NodeSettings
 from tiercluster.tiermap import TierMap
 from tiercluster.values.keys import DATABASES
@@ -100,6 +101,8 @@ class ServerState:
     counters: Counter[str] = field(default_factory=Counter)  # the node's
     usages: dict[str, NodeUsage] = field(default_factory=dict)  # by member, the oldest first
     scripts: ScriptCache = field(default_factory=ScriptCache)
+    credential: Credential = ANYBODY  # of all who know the password
+    access: AccessCheck = field(default_factory=AccessCheck)
     max_clients: int = 0
     connections: int = 0  # accepted so far
     clients: dict[int, ClientState] = field(default_factory=dict)

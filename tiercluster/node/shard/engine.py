@@ -36,6 +36,7 @@ from tiercluster.cluster.protocol.messages import (
     UsageQuery,
 )
 from tiercluster.cluster.protocol.usage import NodeUsage, encode_usage
+from tiercluster.node.access.audit import Denials
 from tiercluster.node.cold_messages import ColdAnswer, ColdBlocks, ColdFault
 from tiercluster.node.effects import Answer, Origin, Outbox
 from tiercluster.node.entries.block_reads import BlockReads
@@ -143,6 +144,7 @@ class ShardEngine:
         )
         self.auditor = Auditor(view, store, self.replica_state, peers)
         self.locks = LockRequests(settings.id, view, store.directory, peers)
+        self.denials = Denials()
         self._census = Census(store, self._reads, self.locks.table)
         replication = self.replica_state, sender, self.receiver
         self._headers = LedgerHeaders(store, self.wall)
@@ -292,7 +294,8 @@ class ShardEngine:
                 self.locks.table.receive(args, now)
                 return _ACK
             case UsageQuery() | TopKeysQuery():
-                return Status.OK, encode_usage(self._usage_for(args, now)), b""
+                usage, may_read = self._usage_for(args, now), request.may_read
+                return Status.OK, encode_usage(usage.only(may_read) if may_read else usage), b""
             case Fault():
                 return self._inject(args, now) if self._settings.allow_faults else _NO_FAULTS
             case _:
@@ -402,7 +405,12 @@ class ShardEngine:
     def usage(self, now: float) -> NodeUsage:
         """The figures by namespace, without any key."""
         read, ring_version = self.verbs.reads.usages(now), self.view.map.ring_version
-        return replace(self._census.report(now), read=read, ring_version=ring_version)
+        return replace(
+            self._census.report(now),
+            read=read,
+            denied=self.denials.usages(),
+            ring_version=ring_version,
+        )
 
     def _usage_for(self, query: UsageQuery | TopKeysQuery, now: float) -> NodeUsage:
         has_keys = isinstance(query, TopKeysQuery)

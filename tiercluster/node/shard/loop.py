@@ -33,6 +33,7 @@ from tiercluster.cluster.protocol.messages import (
     Status,
     WireError,
 )
+from tiercluster.node.access.check import ANYBODY, BOUND, AccessCheck, Credential, bind
 from tiercluster.node.backpressure import UnreadAnswers
 from tiercluster.node.cold_messages import ColdAnswer
 from tiercluster.node.messages import ShardOrder
@@ -82,7 +83,9 @@ class ShardLoop:
         unread: UnreadAnswers,
         clock: Callable[[], float],
         wall_clock: Callable[[], float],
+        access: AccessCheck | None = None,
     ) -> None:
+        self._access = access or AccessCheck()
         self._core, self._step, self._shell = core, step, shell
         self._faults, self._unread = faults, unread
         self._clock, self._wall_clock = clock, wall_clock
@@ -163,9 +166,13 @@ class ShardLoop:
             self._step(PeerReplied(node, reply), now)
 
     def frames_received(
-        self, identity: bytes, frames: list[bytes], role: Role = _NODE, has_room: bool = True
+        self,
+        identity: bytes,
+        frames: list[bytes],
+        sender: Credential = ANYBODY,
+        has_room: bool = True,
     ) -> None:
-        """``role``: that of the connection's key. ``has_room``: see `Requested`."""
+        """``has_room``: see `Requested`."""
         try:
             request = decode_request(frames)
         except WireError as error:
@@ -173,20 +180,22 @@ class ShardLoop:
             refused = Intercepted(identity, 0, Kind.HELLO, Status.BAD_REQUEST, Refusal(str(error)))
             self._step(refused, self._clock())
         else:
-            self.request_received(identity, request, role, has_room)
+            self.request_received(identity, request, sender, has_room)
 
     def request_received(
-        self, identity: bytes, request: Request, role: Role = _NODE, has_room: bool = True
+        self, identity: bytes, request: Request, sender: Credential = ANYBODY, has_room: bool = True
     ) -> None:
         """Refuse it, leave it to the backlog, or give it to the core."""
         now, faults, backlog = self._clock(), self._faults, self._backlog
         event: Event
-        if role is not _NODE and role < KINDS[request.kind].role:
-            self._core.reports.count("forbidden")
-            needed, given = KINDS[request.kind].role.name.lower(), role.name.lower()
-            why = Refusal(f"this requires {needed} credentials, not {given} credentials")
-            event = Intercepted(identity, request.rid, request.kind, Status.FORBIDDEN, why)
-        elif type(request.fields) is NodeFault:
+        if (kind := request.kind) in sender.checked:
+            if refusal := self._access.refusal(sender, kind, request.fields):
+                self._core.reports.count("forbidden")
+                self._step(Intercepted(identity, request.rid, kind, *refusal), now)
+                return
+            if kind in BOUND:
+                request = bind(sender, request)
+        if type(request.fields) is NodeFault:
             answer = faults.inject(request.fields, now)
             event = Intercepted(identity, request.rid, request.kind, *answer)
         elif now < faults.cut_off_until and KINDS[request.kind].role is _NODE:

@@ -45,7 +45,7 @@ def summarize(
     # Under another ring a node has counted slots that others have counted, too.
     counts = [one for one in reports.values() if one.ring_version == tier_map.ring_version]
     by_name = {None: Usage(None)} | _sums(
-        *(one.held for one in counts), *(one.read for one in reports.values())
+        *(one.held for one in counts), *(one.read + one.denied for one in reports.values())
     )
     other = by_name.pop(None)
     ranked = sorted(
@@ -121,6 +121,7 @@ def _figures(usage: Usage) -> dict[str, Any]:
         "largest_bytes": usage.largest_bytes,
         "hits": usage.hits,
         "misses": usage.misses,
+        "denied": usage.denied,
         "hottest_reads_per_s": round(usage.hottest_per_s, 2),
     }
 

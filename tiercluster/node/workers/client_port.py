@@ -1,6 +1,6 @@
 """The client port: the ZeroMQ socket on which clients and other members send their requests.
 
-It knows each connection's key and role, and counts what ZeroMQ holds for it. The limits are in
+It knows each connection's credential, and counts what ZeroMQ holds for it. The limits are in
 `node/backpressure.py`.
 """
 
@@ -20,8 +20,8 @@ from zmq.auth.thread import ThreadAuthenticator
 
 from tiercluster.cluster.net.listener import Connections, Listener, source_of
 from tiercluster.cluster.net.sockets import NOBLOCK, Context, is_readable, send_frames, user_of
-from tiercluster.cluster.protocol.messages import Role
 from tiercluster.common.clock import monotonic
+from tiercluster.node.access.check import ANYBODY, Credential
 from tiercluster.node.backpressure import SMALL_BYTES, Receipt, UnreadAnswers, UnreadRequests
 from tiercluster.node.resources import REMEDY, client_places
 from tiercluster.node.security import NodeKeys, load_node_keys
@@ -36,7 +36,6 @@ DISCARDED_AT_ONCE = 256  # frames of a message that has more
 FULL_LOG_S = 60.0  # between two warnings that there is no room for connections
 UNKNOWN_KEY_LOG_S = 10.0
 _MORE = int(zmq.SNDMORE) | NOBLOCK
-_NODE = Role.NODE
 _RECEIVED = slice(128, 136)  # tcpi_bytes_received, in Linux's struct tcp_info
 
 log = structlog.get_logger("tiercluster.clients")
@@ -44,9 +43,9 @@ log = structlog.get_logger("tiercluster.clients")
 
 class ClientPort:
     """For the shard's thread. ``on_request`` gets the identity of a connection, the frames, its
-    role, and whether it is within the limit of connections. Set it before `receive`."""
+    credential, and whether it is within the limit of connections. Set it before `receive`."""
 
-    on_request: Callable[[bytes, list[bytes], Role, bool], None]
+    on_request: Callable[[bytes, list[bytes], Credential, bool], None]
 
     def __init__(
         self,
@@ -88,9 +87,9 @@ class ClientPort:
         """Hang up on those whose key has lost its role, so that no push and no late answer reaches
         them."""
         assert self._access is not None
-        before, after = self._access.roles, keys.roles
+        before, after = self._access.credentials, keys.credentials
         self._access.use_keys(keys)
-        kept = {key for key, role in before.items() if after.get(key) is role}
+        kept = {key for key in before.keys() & after.keys() if after[key].role is before[key].role}
         if len(kept) < len(before):
             self.connections.keep_only(kept)
         if keys.server != self._server_key:
@@ -138,8 +137,8 @@ class ClientPort:
         """A request counts by its connection's metadata: the verified key and the source."""
         source = source_of(parts[-1])
         key = user_of(parts[-1]) if self._access else b""
-        role = self._access.roles.get(key) if self._access else _NODE
-        if role is None:
+        sender = self._access.credentials.get(key) if self._access else ANYBODY
+        if sender is None:
             # The key was revoked while the request was queued: hang up without an answer. A client
             # that has a new key reconnects with it and asks again; ZAP refuses any other.
             self._counters["forbidden"] += 1
@@ -154,7 +153,7 @@ class ClientPort:
             self._unread_requests.read(source, frames)
             self._identities[source], self.connections.keys[source] = identity, key
             self._caller = identity, key
-            self.on_request(identity, frames, role, source not in self.connections.without_room)
+            self.on_request(identity, frames, sender, source not in self.connections.without_room)
 
     def key_of(self, identity: bytes) -> bytes:
         """The verified public key of the connection whose request is being served; empty for any
@@ -230,21 +229,21 @@ def received_bytes(descriptor: int) -> int:
 
 
 class Access:
-    """The roles of the known public keys. As a ZAP credentials provider it admits only those
+    """Whose the known public keys are. As a ZAP credentials provider it admits only those
     keys. Without keys (loopback, or --insecure) there is none, and everybody may do everything."""
 
     def __init__(self, keys: NodeKeys, unknown: UnknownKeys) -> None:
-        self.roles = keys.roles
+        self.credentials = keys.credentials
         self._unknown = unknown
 
     def use_keys(self, keys: NodeKeys) -> None:
         """Accept exactly these keys from now on. This is one assignment, so the authenticator's
         thread never sees half of it."""
-        self.roles = keys.roles
+        self.credentials = keys.credentials
 
     def callback(self, domain: str, key: bytes) -> bool:
         """Called by the authenticator for each new connection."""
-        is_known = key in self.roles
+        is_known = key in self.credentials
         if not is_known:
             self._unknown.report(key)
         return is_known

@@ -20,8 +20,9 @@ import structlog
 
 from tiercluster.cluster.net.tls import server_context
 from tiercluster.cluster.protocol.framing import TOKEN_BYTES, Body, FrameReader, Ticket, pieces
-from tiercluster.cluster.protocol.messages import Role, WireError
+from tiercluster.cluster.protocol.messages import WireError
 from tiercluster.common.clock import monotonic
+from tiercluster.node.access.check import ANYBODY, Credential
 from tiercluster.node.backpressure import Output, Strangers, TimeSlice
 from tiercluster.node.parts.service import ChannelOffer
 from tiercluster.node.security import KeyPair, NodeKeys, Tokens
@@ -31,14 +32,16 @@ from .tcp import TcpClient, TcpPort
 
 ID_BYTES = 8  # of a connection; those of ZeroMQ have 5
 
-Serve = Callable[[bytes, list[bytes], Role], None]
-Admit = Callable[[bytes], tuple[bytes, Role | None]]  # a token's key and role; None: refused
+Serve = Callable[[bytes, list[bytes], Credential], None]
+Admit = Callable[
+    [bytes], tuple[bytes, Credential | None]
+]  # a token's key and whose it is, if valid
 
 log = structlog.get_logger("tiercluster.clients")
 
 
 class DirectPort:
-    """``serve`` gets the identity of a connection, the frames of a request, and its role."""
+    """``serve`` gets the identity of a connection, the frames of a request, and its sender."""
 
     def __init__(
         self,
@@ -58,7 +61,7 @@ class DirectPort:
         self._connections: dict[bytes, tuple[_DirectProtocol, TcpClient]] = {}  # by identity
         self._last_id = 0
         self._server_key: KeyPair | None = None  # None: there are no keys
-        self._roles: Mapping[bytes, Role] = {}
+        self._credentials: Mapping[bytes, Credential] = {}
         self._tokens = Tokens()
         self._identity = self._fingerprint = b""  # empty: there is no certificate
         if keys is not None:
@@ -69,11 +72,14 @@ class DirectPort:
     def use_keys(self, keys: NodeKeys) -> None:
         """Hang up on those whose key has lost its role. A new key of the cluster also ends all that
         was handed out under the old one: the certificate, the tokens, and their connections."""
-        self._roles = roles = keys.roles
+        self._credentials = keys.credentials
         is_new = keys.server != self._server_key
         for protocol, client in tuple(self._connections.values()):
-            if is_new or roles.get(protocol.key) is not protocol.role:
+            before, after = protocol.sender, self._credentials.get(protocol.key)
+            if is_new or (before and before.role) is not (after and after.role):
                 self.tcp.drop(client)
+            else:
+                protocol.sender = after
         if is_new:
             self._server_key, self._tokens = keys.server, Tokens()
             self._renew_certificate()
@@ -100,11 +106,11 @@ class DirectPort:
             return ChannelOffer()
         return ChannelOffer(port, os.urandom(32), self._fingerprint, self._identity)
 
-    def _admit(self, token: bytes) -> tuple[bytes, Role | None]:
+    def _admit(self, token: bytes) -> tuple[bytes, Credential | None]:
         key = self._tokens.key_of(token)
-        role = self._roles.get(key)
-        self._counters["direct_tokens_refused" if role is None else "direct_tokens_accepted"] += 1
-        return key, role
+        sender = self._credentials.get(key)
+        self._counters["direct_tokens_accepted" if sender else "direct_tokens_refused"] += 1
+        return key, sender
 
     # --- connections ------------------------------------------------------------------------------
 
@@ -137,7 +143,7 @@ class DirectPort:
 
 class _DirectProtocol:
     """A `ConnectionProtocol`. ``is_serving``: its requests are being served, and the answers are
-    sent together afterwards. ``role``: None until the token has come, if there is ``admit``."""
+    sent together afterwards. ``sender``: None until the token has come, if there is ``admit``."""
 
     def __init__(
         self,
@@ -153,7 +159,7 @@ class _DirectProtocol:
         self._on_lost = on_lost
         self._admit = admit
         self._token = self.key = b""
-        self.role = None if admit else Role.NODE
+        self.sender = None if admit else ANYBODY
         self.body: Body | None = None
         self._reader = FrameReader()
         self._waiting: deque[list[bytes]] = deque()  # requests that have been read
@@ -164,7 +170,7 @@ class _DirectProtocol:
         self.wants_input, self.reads_ahead = True, False
 
     def data_received(self, data: bytes) -> None:
-        if self.role is None:
+        if self.sender is None:
             data = self._read_token(data)
         reader = self._reader
         try:
@@ -183,8 +189,8 @@ class _DirectProtocol:
         if len(self._token) < TOKEN_BYTES:
             return b""
         data, self._token = self._token, b""
-        self.key, self.role = self._admit(data[:TOKEN_BYTES])
-        self.is_identified, self.is_finished = self.role is not None, self.role is None
+        self.key, self.sender = self._admit(data[:TOKEN_BYTES])
+        self.is_identified, self.is_finished = self.sender is not None, self.sender is None
         return data[TOKEN_BYTES:] if self.is_identified else b""
 
     def eof_received(self) -> None:
@@ -192,8 +198,8 @@ class _DirectProtocol:
 
     def resume(self) -> None:
         waiting, self.is_serving = self._waiting, True
-        while waiting and self.role is not None and not self.output.is_full:
-            self._serve(self._identity, waiting.popleft(), self.role)
+        while waiting and self.sender is not None and not self.output.is_full:
+            self._serve(self._identity, waiting.popleft(), self.sender)
             self.is_identified = True
             if waiting and not self._time_slice.has_time():
                 break

@@ -16,6 +16,7 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
 from typing import Any, NamedTuple, TypeVar
@@ -105,7 +106,8 @@ class HttpPort:
 
 
 class HttpServer(HttpPort):
-    """The port of one member. ``is_alive``: whether no worker hangs."""
+    """The port of one member. ``is_alive``: whether no worker hangs. Anybody can read this
+    port, so it names no namespace while an application has restrictions, unless ``shows_names``."""
 
     def __init__(
         self,
@@ -113,14 +115,21 @@ class HttpServer(HttpPort):
         view: GetView,
         keys: NodeKeys | None = None,
         is_alive: Callable[[], bool] = lambda: True,
+        shows_names: bool = False,
     ) -> None:
         self._page = page = StatusPage(view, MemberReports(view().node, keys))
-        self.use_keys = page.use_keys
+        self._shows_names = shows_names
+        if keys is not None:
+            self.use_keys(keys)
         super().__init__(
             address,
             lambda counters: make_handler(view, page, counters, is_alive),
             page.close_if_idle,
         )
+
+    def use_keys(self, keys: NodeKeys) -> None:
+        self._page.hides_names = bool(keys.restrictions) and not self._shows_names
+        self._page.use_keys(keys)
 
     def stop(self) -> None:
         super().stop()
@@ -181,7 +190,8 @@ def make_handler(
         match path:
             case "/metrics":
                 with scraping:
-                    return 200, metrics_text(view(), counters, query != OWN_ONLY), METRICS
+                    shown = _without_names(view()) if page.hides_names else view()
+                    return 200, metrics_text(shown, counters, query != OWN_ONLY), METRICS
             case "/healthz":
                 return *liveness(is_alive()), TEXT
             case "/readyz":
@@ -198,6 +208,12 @@ def make_handler(
                 return 404, b"try /, /metrics, /healthz or /readyz\n", TEXT
 
     return handler_of(respond, counters)
+
+
+def _without_names(view: NodeView) -> NodeView:
+    if view.stats is None or view.stats.usage is None:
+        return view
+    return replace(view, stats=replace(view.stats, usage=view.stats.usage.without_names()))
 
 
 def handler_of(
@@ -296,6 +312,7 @@ class StatusPage:
         self._lock = threading.Lock()
         self._snapshot = PageState()
         self._changes = Changes()
+        self.hides_names = False
         self._usage = b""
         self._functions_lock = threading.Lock()
         self._functions, self._functions_at = b'{"functions": [], "partial": true}', -math.inf
@@ -323,12 +340,14 @@ class StatusPage:
                 view, turns = self._view(), self._usage_turns
                 asked = turns.due(view.map)
                 turns.answered(asked, self._members.usages(asked))
-                self._usage = usage_document(view, turns.statuses, turns.unasked)
+                self._usage = usage_document(view, turns.statuses, turns.unasked, self.hides_names)
                 self._usage_at = monotonic()
             return self._usage
 
     def functions(self) -> bytes:
         """The cluster's cached functions as JSON; the last figures while they cannot be read."""
+        if self.hides_names:
+            return b'{"functions": [], "partial": false}'
         with self._functions_lock:
             if monotonic() - self._functions_at >= FUNCTIONS_FRESH_S:
                 self._functions = self._members.functions(self._view().map) or self._functions
@@ -350,6 +369,7 @@ class StatusPage:
         """Use these newly read keys."""
         with self._lock:
             self._members.use_keys(keys)
+            self._usage_at = -math.inf  # it may have names that are hidden now
 
     def close(self) -> None:
         with self._lock:

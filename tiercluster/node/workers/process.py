@@ -209,7 +209,9 @@ class Node:
             from .http import HttpServer  # noqa: PLC0415 - slow to import, and a local node has none
 
             control = self.control
-            self._http = HttpServer(settings.http, control.view, keys, control.is_alive)
+            self._http = HttpServer(
+                settings.http, control.view, keys, control.is_alive, settings.http_shows_names
+            )
 
     def start(self) -> None:
         """Start all workers; StartError if the client port cannot be bound."""

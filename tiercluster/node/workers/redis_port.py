@@ -65,7 +65,8 @@ class RedisSockets:
         self._session.use_keys(keys.for_links)
 
     def use_secrets(self, secrets: RedisSecrets) -> None:
-        """Use these secrets for new connections; open ones are kept."""
+        """Use these secrets for new connections; open ones are kept, and get the new rights."""
+        self._server.credential = secrets.credential
         self._server.password, self.tcp.tls = secrets.password, secrets.tls
 
     @property

@@ -12,7 +12,7 @@ import os
 import signal
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -24,6 +24,9 @@ from tiercluster.cluster.net.sockets import Context
 from tiercluster.cluster.protocol.codec import encode_reply
 from tiercluster.cluster.protocol.messages import Fields, Kind, NodeFault, Reply, Welcome
 from tiercluster.common.clock import boot_id, monotonic
+from tiercluster.node.access.audit import AuditLog
+from tiercluster.node.access.check import AccessCheck
+from tiercluster.node.access.rights import Rights
 from tiercluster.node.backpressure import CLOGGED_BYTES
 from tiercluster.node.cold_messages import ColdAnswer
 from tiercluster.node.heap import resident_bytes, return_holes
@@ -41,7 +44,7 @@ from tiercluster.node.messages import (
 from tiercluster.node.node_faults import NodeFaults
 from tiercluster.node.redis.lua_runtime import load_lua
 from tiercluster.node.resources import tcp_places
-from tiercluster.node.security import NodeKeys
+from tiercluster.node.security import NodeKeys, RedisSecrets
 from tiercluster.node.settings import NodeSettings
 from tiercluster.node.shard.core import ShardCore, drive
 from tiercluster.node.shard.events import ChannelArrived
@@ -89,8 +92,11 @@ class ShardWorker:
         counters, step = core.reports.counters, partial(drive, core, self)
         self._clients = ClientPort(settings, self._context, poller, keys, counters)
         self._faults = NodeFaults(settings.allow_faults, ThisProcess(tell_control))
+        self._audit = AuditLog(structlog.get_logger("tiercluster.audit").info)
+        self._restrictions: Mapping[str, Rights] = {}
+        access, unread = AccessCheck(self._audit, core.engine.denials), self._clients.unread_answers
         self._loop = loop = ShardLoop(
-            core, step, self, self._faults, self._clients.unread_answers, monotonic, time.time
+            core, step, self, self._faults, unread, monotonic, time.time, access
         )
         self._clients.on_request = loop.frames_received
         count_bad_reply = partial(core.reports.count, "bad_replies")
@@ -109,7 +115,9 @@ class ShardWorker:
             self._redis = RedisSockets(
                 settings, self._context, poller, loop.serve, keys, counters, tcp_places()
             )
+            self._redis.port.server.access = access
         if keys is not None:
+            self._use_rights(keys.restrictions)
             self._report_keys(keys)
         self._thread = threading.Thread(target=self._run, name="shard", daemon=True)
 
@@ -188,6 +196,7 @@ class ShardWorker:
         self._core.engine.parts.use_offer(self._direct.channel_offer(self._direct_port))
 
     def _close(self) -> None:
+        self._audit.tick(math.inf)
         if self._redis is not None:
             self._redis.close()
         self._direct.tcp.close()
@@ -209,8 +218,7 @@ class ShardWorker:
                     case KeysNotRenewed():
                         self._core.reports.counters["credentials_not_reloaded"] = 1
                     case UseRedisSecrets(secrets):
-                        assert self._redis is not None
-                        self._redis.use_secrets(secrets)
+                        self._use_redis_secrets(secrets)
                     case _:
                         yield order
         if self._cold.descriptor in self._ready:
@@ -225,7 +233,21 @@ class ShardWorker:
         self._peers.use_keys(keys)
         if self._redis is not None:
             self._redis.use_keys(keys)
+        self._use_rights(keys.restrictions)
         self._report_keys(keys)
+
+    def _use_rights(self, restrictions: Mapping[str, Rights]) -> None:
+        """Near caches must read their keys again, which checks the new rights."""
+        if restrictions != self._restrictions:
+            self._restrictions, engine = restrictions, self._core.engine
+            engine.invalidations.drop_all()
+            engine.store.trusts_hashes = not any(r.can_invent_names for r in restrictions.values())
+
+    def _use_redis_secrets(self, secrets: RedisSecrets) -> None:
+        assert self._redis is not None
+        if secrets.credential != self._redis.port.server.credential:
+            self._core.engine.invalidations.drop_all()  # for CLIENT TRACKING, as above
+        self._redis.use_secrets(secrets)
 
     def _report_keys(self, keys: NodeKeys) -> None:
         counters = self._core.reports.counters
@@ -242,6 +264,7 @@ class ShardWorker:
     def do_chores(self, now: float) -> None:
         self._poller.has_used_zmq = True  # rebinding a port also uses its socket
         self._clients.count_unread_requests(now)
+        self._audit.tick(now)
 
     def is_clogged(self, identity: bytes) -> bool:
         if len(identity) == ID_BYTES:

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 
 import pytest
 
+from tests.harness.direct_node import APPLICATION
 from tiercluster.cluster.protocol.messages import (
     CLIENT_ID_BYTES,
     Fields,
@@ -16,7 +17,6 @@ from tiercluster.cluster.protocol.messages import (
     Kind,
     NodeFault,
     Request,
-    Role,
     Status,
     Transact,
 )
@@ -171,7 +171,7 @@ def test_a_read_waits_until_its_client_has_read_earlier_answers(world: World) ->
 
 def test_malformed_and_forbidden_requests_are_refused(world: World) -> None:
     world.loop.frames_received(b"c", [b"nonsense"])
-    world.loop.request_received(b"c", request(Kind.NODE_FAULT, NodeFault("kill", 0.0)), Role.CLIENT)
+    world.loop.request_received(b"c", request(Kind.NODE_FAULT, NodeFault("kill", 0.0)), APPLICATION)
     refusals = [event.status for event in world.events if type(event) is Intercepted]
     assert refusals == [Status.BAD_REQUEST, Status.FORBIDDEN]
 

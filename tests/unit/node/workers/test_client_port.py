@@ -17,6 +17,7 @@ import zmq
 
 from tests.harness import zmtp
 from tests.harness.cluster import wait_until
+from tests.harness.direct_node import APPLICATION
 from tiercluster.node import backpressure
 from tiercluster.node.backpressure import CROWDED_SLOW_S, SLOW_S
 from tiercluster.node.security import KeyPair, NodeKeys
@@ -147,7 +148,7 @@ def test_a_silent_connection_is_closed_when_its_key_loses_its_role(
 ) -> None:
     """One that has never spoken may have taken the identity of an earlier connection."""
     server, kept, gone = (KeyPair(*zmq.curve_keypair()) for _ in range(3))
-    keys = NodeKeys(server, server, (), (), frozenset({kept.public}), frozenset({gone.public}))
+    keys = NodeKeys(server, server, (), (), {kept.public: APPLICATION}, frozenset({gone.public}))
     with zmq.Context() as context, closing(Poller()) as poller, ExitStack() as stack:
         port = ClientPort(
             NodeSettings(credentials=Path("unread")), context, poller, keys, Counter()
@@ -179,7 +180,7 @@ def test_a_silent_connection_is_closed_when_its_key_loses_its_role(
             return False
 
         stays, leaves = connect(b"kept", kept, True), connect(b"gone", gone, has_spoken)
-        clients = keys.clients | ({gone.public} if is_demoted else set())
+        clients = {**keys.clients, gone.public: APPLICATION} if is_demoted else keys.clients
         port.use_keys(replace(keys, clients=clients, admins=frozenset()))
         for name in (b"gone", b"kept"):
             port.send(name, [b"late"], 0.0)

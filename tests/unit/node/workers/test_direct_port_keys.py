@@ -13,7 +13,7 @@ from dataclasses import replace
 
 import pytest
 
-from tests.harness.direct_node import ADMIN, GREETING, KEYS, N1, OTHER, WEB, Node, soon
+from tests.harness.direct_node import ADMIN, APPLICATION, GREETING, KEYS, N1, OTHER, WEB, Node, soon
 from tiercluster.cluster.net.direct import Direct, Offer, offer_in
 from tiercluster.cluster.protocol.framing import Ticket, joined
 from tiercluster.cluster.protocol.messages import Role, Welcome
@@ -131,7 +131,7 @@ def test_a_revoked_key_loses_its_connections_and_its_token_and_others_keep_their
     node: Node,
 ) -> None:
     web, other, ticket = node.ready(WEB), node.ready(OTHER), ticket_of(node, WEB)
-    node.port.use_keys(replace(KEYS, clients=frozenset({OTHER})))
+    node.port.use_keys(replace(KEYS, clients={OTHER: APPLICATION}))
     assert not works(node, web)
     assert not gets_in(node, ticket)
     assert works(node, other)
@@ -139,7 +139,7 @@ def test_a_revoked_key_loses_its_connections_and_its_token_and_others_keep_their
 
 def test_a_key_that_gets_a_lower_role_does_not_keep_the_higher_one(node: Node) -> None:
     admin, ticket = node.ready(ADMIN), ticket_of(node, ADMIN)
-    node.port.use_keys(replace(KEYS, clients=frozenset({ADMIN}), admins=frozenset()))
+    node.port.use_keys(replace(KEYS, clients={ADMIN: APPLICATION}, admins=frozenset()))
     assert not works(node, admin)
     assert gets_in(node, ticket)
     assert node.roles == [Role.ADMIN, Role.CLIENT]

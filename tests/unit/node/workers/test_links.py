@@ -105,7 +105,7 @@ def test_there_is_no_link_to_the_shards_of_a_revoked_node(
 ) -> None:
     pair, poller = KeyPair(*zmq.curve_keypair()), Poller()
     nodes = tuple((node, pair.public) for node in ("n1", "n2", "n3"))
-    keys = NodeKeys(pair, pair, (pair.public,), nodes, frozenset(), frozenset())
+    keys = NodeKeys(pair, pair, (pair.public,), nodes, {}, frozenset())
     links = PeerLinks(context, poller, "n1", keys, Mock(), Mock())
     members = (Member(id_, f"127.0.0.1:{n}") for n, id_ in enumerate(("n2", "n3", "n3.1"), 1))
     links.use_map(TierMap(members=tuple(members)))

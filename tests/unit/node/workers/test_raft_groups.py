@@ -215,7 +215,7 @@ def test_the_next_log_gets_the_room_that_the_last_one_has_reserved(
 
 def test_a_shard_votes_with_the_key_of_its_node_unless_that_votes_itself() -> None:
     own = KeyPair(b"public", b"secret")
-    keys = NodeKeys(own, own, (), (("n1", b"one"),), frozenset(), frozenset())
+    keys = NodeKeys(own, own, (), (("n1", b"one"),), {}, frozenset())
     alone = raft_keys_of(keys, (("n1.1", "a:2"),))
     both = raft_keys_of(keys, (("n1", "a:1"), ("n1.1", "a:2")))
     assert alone is not None

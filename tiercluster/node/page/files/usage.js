@@ -23,12 +23,14 @@ async function look() {
 
 function show(told) {
   const { other } = told;
-  const all = [...told.namespaces, ...(other.bytes || other.hits || other.misses ? [other] : [])];
+  const all = [...told.namespaces, ...(other.bytes || other.hits || other.misses || other.denied ? [other] : [])];
   const total = all.reduce((sum, one) => sum + one.bytes, 0);
   $("namespaces").replaceChildren(...all.map((one) => row(one, total)));
   put($("usage-partial"), told.partial.length ? `Partial figures. ${told.partial.join("; ")}.` : "");
   const notes = [
     all.length || told.partial.length ? "" : "The cache is empty.",
+    ...all.filter((one) => one.denied).map((one) => `Requests denied in ${one.label}: ${count(one.denied)}.`),
+    told.names_hidden ? "Namespaces and functions are not named, because applications have rights: see http_shows_names." : "",
     told.sampled ? "Entries and sizes are estimated from a sample." : "",
     told.age_s > OLD_S ? `The figures are up to ${duration(told.age_s)} old.` : "",
   ];

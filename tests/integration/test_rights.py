@@ -1,0 +1,243 @@
+"""Real nodes, and a client that may write "ci*", read "team", and must not learn of HIDDEN."""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+import redis
+import zmq
+from redis.cache import CacheConfig
+
+from tests.harness.cluster import ClusterUnderTest, wait_until
+from tests.harness.process import WAIT_TIMEOUT_S
+from tiercluster import Client
+from tiercluster.client.setup import api_of, runner_of
+from tiercluster.cluster.net.curve_keys import load_client_keys
+from tiercluster.cluster.protocol import messages as wire
+from tiercluster.cluster.protocol.codec import decode_reply, encode_request
+from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
+from tiercluster.errors import AccessDenied
+from tiercluster.memoize import catalog
+from tiercluster.node.entries.packed_index import words_of
+from tiercluster.values.keys import CATALOG, Space
+
+HIDDEN = "merger"
+LARGE = bytes(9 * 2**20)
+AT_N1 = "{a}"
+# The index has the same hash for both.
+TWINS = "web0319997", "ci0157876"
+
+
+class Cluster(ClusterUnderTest):
+    serves_redis = True
+
+    def __init__(self, directory: Path, nodes: int) -> None:
+        self.keys = directory / "keys"
+        (directory / "password").write_text("word")
+        flags, env = [f"--redis-secrets={directory}"], {"TIERCLUSTER_CREDENTIALS": str(self.keys)}
+        super().__init__(directory, nodes=nodes, flags=flags, env=env)
+        self.keygen("--client=web", "--client=job")
+        self.keygen("--client=ci", "--read=team", "--write=ci*")
+
+    def keygen(self, *flags: str) -> None:
+        assert self.cli("keygen", f"--out={self.keys}", *flags).code == 0
+
+    def reload(self) -> None:
+        for process in self.processes.values():
+            process.send(signal.SIGHUP)
+
+    def of(self, name: str, namespace: str, **options: Any) -> Client:
+        return self.client(credentials=self.keys / "clients" / name, namespace=namespace, **options)
+
+    def ask(self, name: str, fields: wire.Fields) -> Reply:
+        """Without our client, and always with the same ids."""
+        keys = load_client_keys(self.keys / "clients" / name)
+        kind = next(kind for kind, spec in KINDS.items() if spec.request is type(fields))
+        with self.admin("n1", timeout_s=WAIT_TIMEOUT_S) as admin:
+            request = Request(kind, 1, admin.hello().version, 0, b"12345678", False, fields)
+        with zmq.Context() as context, context.socket(zmq.DEALER) as socket:
+            socket.curve_publickey, socket.curve_secretkey = keys.public, keys.secret
+            socket.curve_serverkey, socket.linger = keys.server, 0
+            socket.connect(f"tcp://{self.address()}")
+            socket.send_multipart(encode_request(request))
+            assert socket.poll(WAIT_TIMEOUT_S * 1000)
+            return decode_reply(socket.recv_multipart())
+
+    def page(self, path: str, node: str = "n1") -> str:
+        with urlopen(f"http://127.0.0.1:{self.ports[node].http}/{path}") as answer:
+            return answer.read().decode()
+
+    def wait_logged(self, **fields: str) -> None:
+        def is_logged() -> bool:
+            lines = (line for node in self.ids for line in self.log(node).split("\n")[:-1])
+            return any(fields.items() <= json.loads(one).items() for one in lines if one[:1] == "{")
+
+        wait_until(is_logged, f"a node logs {fields}")
+
+
+def square(number: int) -> int:
+    return number * number
+
+
+def is_denied(call: Any, *args: Any) -> bool:
+    with suppress(AccessDenied, redis.exceptions.NoPermissionError):
+        call(*args)
+        return False
+    return True
+
+
+@pytest.fixture(scope="module", params=[1, pytest.param(3, marks=pytest.mark.slow)])
+def cluster(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Cluster]:
+    with (
+        Cluster(tmp_path_factory.mktemp("rights"), request.param) as made,
+        made.of("web", "") as web,
+    ):
+        for cache in map(web.namespaced, (HIDDEN, "team")):
+            assert cache.set("k", 1, tags=["t"])
+            assert cache.set("large", LARGE)
+            cache.cached(square)(2)
+        yield made
+
+
+READS = (
+    lambda cache: cache.get("k"),
+    lambda cache: cache.get_many(["k", "large"]),
+    lambda cache: cache.ttl("k"),
+    lambda cache: list(cache.scan()),
+    lambda cache: cache.functions(),
+    lambda cache: cache.cached(square)(2),
+)
+WRITES = (
+    lambda cache: cache.set("k", 2, tags=["u"]),
+    lambda cache: cache.set("large", LARGE + b"!"),
+    lambda cache: cache.incr("n", initial=0),
+    lambda cache: cache.touch("k", 0),
+    lambda cache: cache.delete("k"),
+    lambda cache: cache.invalidate_tag("t"),
+    lambda cache: cache.lock("l").acquire(),
+    lambda cache: cache.cached(square).clear(),
+    lambda cache: cache.clear(),
+)
+
+
+def test_calls_need_their_right_even_if_errors_are_misses(cluster: Cluster) -> None:
+    with cluster.of("ci", "", on_error="miss") as ci, cluster.of("web", "") as web:
+        for name, allowed in ((HIDDEN, ()), ("team", READS), ("ci", READS + WRITES)):
+            cache = ci.namespaced(name)
+            assert tuple(one for one in READS + WRITES if not is_denied(one, cache)) == allowed
+        with pytest.raises(AccessDenied, match="'ci' may not write the namespace 'team'"):
+            ci.namespaced("team").delete("k")
+        for cache in (web.namespaced(HIDDEN), ci.namespaced("team")):
+            assert cache.get_many(["k", "large"]) == {"k": 1, "large": LARGE}
+            assert len(cache.cached(square).results()) == 1
+    cluster.wait_logged(event="access_denied", credential="ci", namespace=HIDDEN, needs="read")
+    cluster.wait_logged(event="prefix_delete_requested", credential="ci", namespace="ci")
+    rows = cluster.cli("namespaces", "--json").json["namespaces"]
+    assert {row["namespace"] for row in rows if row["denied"]} == {HIDDEN, "team"}
+    assert "requests denied in team: " in cluster.cli("namespaces").out
+
+
+@pytest.mark.parametrize("options", [{}, {"lock": True}, {"tags": ["new"]}], ids=str)
+def test_a_reader_gets_stored_results_and_computes_the_rest(cluster: Cluster, options: Any) -> None:
+    with cluster.of("ci", "team") as ci, cluster.of("web", "team") as web:
+        web.set("square:3", "stored")
+        function = ci.cached(key="square:{number}", **options)(square)
+        assert [function(3), function(4)] == ["stored", 16]
+        assert ci.get_or_set("square:5", lambda: 25, **options) == 25
+        assert list(web.scan("square:")) == ["square:3"]
+
+
+def test_no_report_names_another_namespace(cluster: Cluster) -> None:
+    assert HIDDEN in cluster.cli("namespaces").out
+    assert HIDDEN in repr(cluster.ask("web", wire.UsageQuery()))
+    assert "team" in repr(cluster.ask("ci", wire.UsageQuery()))
+    for fields in (
+        *(wire.Hello(), wire.StatusQuery(), wire.EventsQuery(0), wire.Subscribe(0, True)),
+        *(wire.UsageQuery(), wire.TopKeysQuery()),
+    ):
+        assert HIDDEN not in repr(cluster.ask("ci", fields))
+    assert cluster.ask("ci", wire.Scan(Space(CATALOG).prefix, 0, 9)).status is Status.DENIED
+    wait_until(lambda: json.loads(cluster.page("usage.json"))["other"]["bytes"], "a count")
+    for path in ("metrics", "cluster.json", "usage.json", "functions.json"):
+        assert HIDDEN not in cluster.page(path)
+
+
+def test_the_ids_of_another_client_do_not_fetch_its_answer(cluster: Cluster) -> None:
+    theirs, ours = (
+        wire.Incr(Space(one).encode_key(AT_N1), 1, start, None)
+        for one, start in ((b"web", 100), (b"ci", 0))
+    )
+    replies = cluster.ask("web", theirs), cluster.ask("ci", ours), cluster.ask("web", theirs)
+    assert [reply.fields.value for reply in replies] == [101, 1, 101]
+
+
+def test_a_record_in_the_catalog_cannot_speak_for_another_namespace(cluster: Cluster) -> None:
+    with cluster.of("ci", "ci") as ci:
+        run = runner_of(ci)
+        [listed], _ = run(catalog.functions(api_of(ci.namespaced("team"))))
+        forged = replace(listed.stored[0], version="0" * 16, stored_at=2.0**39)
+        run(catalog.Catalog(api_of(ci), "f:").add(forged, {}, 0))
+    assert cluster.cli("functions", "--prune", "--json").json == {"deleted": 0}
+
+
+def test_clearing_a_namespace_with_the_same_hash_deletes_nothing(cluster: Cluster) -> None:
+    assert len({words_of(Space(name.encode()).prefix) for name in TWINS}) == 1
+    with cluster.of("web", TWINS[0]) as web, cluster.of("ci", TWINS[1]) as ci:
+        values = {f"{{a}}{number}": bytes(2**18) for number in range(48)}  # more than hot holds
+        assert not web.set_many(values)
+        assert ci.clear() == 0
+        assert len(list(web.scan())) == len(values)
+
+
+def test_open_connections_and_near_caches_follow_a_change(cluster: Cluster) -> None:
+    with cluster.of("job", "job", near_cache=100) as job:
+        job.set("k", 1)
+        wait_until(lambda: job.get("k") and job.stats().near_hits > 0, "a near hit")
+        cluster.keygen("--client=job", "--write=other")
+        cluster.reload()
+        wait_until(lambda: is_denied(job.get, "k"), "the right is gone")
+        cluster.keygen("--client=job", "--read=job")
+        cluster.reload()
+        wait_until(lambda: not is_denied(job.get, "k"), "the right is back")
+        assert is_denied(job.delete, "k")
+
+
+def test_an_open_redis_connection_and_its_tracking_follow_a_change(cluster: Cluster) -> None:
+    options: Any = {"port": cluster.ports["n1"].redis, "password": "word", "protocol": 3}
+    with redis.Redis("127.0.0.1", cache_config=CacheConfig(), **options) as client:
+        client.mset(dict.fromkeys(keys := "abcdefgh", 1))  # of all owners
+        assert all(map(client.get, keys))
+        (cluster.directory / "rights").write_text('write = ["redis-db1"]')
+        cluster.reload()
+        wait_until(lambda: all(is_denied(client.get, key) for key in keys), "the right is gone")
+    with redis.Redis("127.0.0.1", db=1, **options) as client:
+        assert client.evalsha(client.script_load("return redis.call('incr', KEYS[1])"), 1, "a") == 1
+        assert list(client.info("keyspace")) in ([], ["db1"])
+        assert client.flushdb()
+    cluster.wait_logged(event="prefix_delete_requested", credential="(redis)")
+
+
+def test_a_change_of_the_map_is_logged_with_its_credential(cluster: Cluster) -> None:
+    cluster.order("tier", "restore", "n1/warm")
+    cluster.wait_logged(event="map_change_requested", credential="(operator)")
+
+
+@pytest.mark.slow
+def test_the_http_port_names_namespaces_if_it_is_told_to(tmp_path: Path) -> None:
+    cluster = Cluster(tmp_path, 1)
+    cluster.environment("n1")["TIERCLUSTER_HTTP_SHOWS_NAMES"] = "true"
+    with cluster, cluster.of("ci", HIDDEN) as ci:
+        assert is_denied(ci.get, "k")
+        line = f'tiercluster_namespace_denied_total{{name="{HIDDEN}"}} 1'
+        wait_until(lambda: line in cluster.page("metrics"), "the metric")
+        assert json.loads(cluster.page("usage.json"))["namespaces"][0]["denied"] == 1

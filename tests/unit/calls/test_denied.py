@@ -1,0 +1,51 @@
+"""A client's background work in one namespace goes on when another is denied."""
+
+from __future__ import annotations
+
+import pytest
+
+from tiercluster.calls import holds
+from tiercluster.calls.unconfirmed import Unconfirmed
+from tiercluster.cluster.session.operations import DeleteOp, LockOp, Operation
+from tiercluster.cluster.session.steps import run
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import AccessDenied, Unavailable
+
+KEYS = LOST, KEPT = b"\1ak", b"\1bk"
+
+
+class Node:
+    def __init__(self, denied: bytes = b"") -> None:
+        self.denied, self.applied = denied, list[bytes]()
+
+    def __call__(self, operation: Operation) -> None:
+        operation.sends, operation.until = 1, monotonic() + 60
+        if self.denied in operation.keys:
+            raise AccessDenied
+        self.applied += operation.keys
+        if isinstance(operation, LockOp):
+            operation.answers = [1] * len(operation.keys)
+
+
+def test_the_other_locks_are_still_renewed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(holds, "RENEW_S", 0.0)
+    held = holds.Holds()
+    for key in KEYS:
+        run(holds.Hold(held, key).acquire(600), Node())
+    run(held.tend(), node := Node(LOST))
+    assert node.applied == [KEPT]
+
+
+def test_a_denied_lock_needs_no_release() -> None:
+    held = holds.Holds()
+    with pytest.raises(AccessDenied):
+        run(holds.Hold(held, LOST).acquire(600), Node(LOST))
+    assert not held
+
+
+def test_the_other_pending_deletes_are_still_applied() -> None:
+    unconfirmed, node = Unconfirmed(remembers=True), Node(LOST)
+    unconfirmed.add_pending(Unavailable(), KEYS)
+    with pytest.raises(AccessDenied):
+        run(unconfirmed.guarded(DeleteOp(KEYS), 60), node)
+    assert (node.applied, unconfirmed.pending) == ([KEPT], {})

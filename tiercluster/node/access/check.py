@@ -1,0 +1,209 @@
+"""The one check of a request against its sender's credential, for all ports.
+
+    the role --> the right to the namespace of each key --> audit log --> bound to the credential
+
+It precedes everything else that a node does with a request, even the search for a saved answer.
+The reasons are in docs/decisions/0069-rights.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from hashlib import blake2b
+from typing import Any
+
+from tiercluster.cluster.protocol.messages import (
+    CLIENT_ID_BYTES,
+    KINDS,
+    WRITES,
+    DeletePrefix,
+    Fields,
+    FindParts,
+    Kind,
+    MovePart,
+    Propose,
+    Refusal,
+    Request,
+    Role,
+    Route,
+    Status,
+    Subscribe,
+    WatchGet,
+    kinds_for,
+)
+from tiercluster.errors import SerializationError
+from tiercluster.large.parts import read_part, value_id
+from tiercluster.node.usage.summary import label_of
+from tiercluster.tiermap.command_encoding import decode_command
+from tiercluster.values.keys import encode_text, is_internal, scope_of
+
+from .audit import AuditLog, Denials
+from .rights import UNRESTRICTED, Right, Rights
+
+MAX_LOGGED_CHARS = 500  # of a command
+
+Need = tuple[Right, Sequence[bytes]]  # a right, to each of these encoded keys or prefixes
+Verdict = tuple[Status, Refusal] | None  # None: the request may go on
+
+_READ, _WRITE = Right.READ, Right.WRITE
+
+
+def _need_to_find(find: FindParts) -> Need:
+    return _WRITE if find.hits else _READ, [read_part(one).key for one in find.parts]
+
+
+def _need_to_move(move: MovePart) -> Need:
+    # Nodes know a large value by its id alone. If a writer could choose any id:
+    # 1. It reads a manifest in a namespace that it may only read.
+    # 2. It writes a part with that id and a key of its own, to a node without the value.
+    # 3. That node evicts the part, and tells all others to drop the value with this id.
+    part = read_part(move.part)
+    if move.is_write and part.id != value_id(part.key, part.id):
+        raise SerializationError("the id of the part was not made for its key")
+    return _WRITE if move.is_write else _READ, (part.key,)
+
+
+# Every kind that an application or the Redis port may send.
+NEEDS: dict[Kind, Callable[[Any], Need]] = {
+    **dict.fromkeys((*kinds_for(Route.READ), Kind.WATCH_GET), lambda read: (_READ, read.keys)),
+    **dict.fromkeys(kinds_for(Route.WRITE), lambda write: (_WRITE, write.keys)),
+    Kind.SCAN: lambda scan: (_WRITE if scan.to_delete else _READ, (scan.prefix,)),
+    Kind.DELETE_PREFIX: lambda delete: (_WRITE, (delete.prefix,)),
+    Kind.FIND_PARTS: _need_to_find,
+    Kind.MOVE_PART: _need_to_move,
+    **dict.fromkeys(
+        (
+            Kind.HELLO,
+            Kind.SUBSCRIBE,
+            Kind.STATUS,
+            Kind.EVENTS,
+            Kind.USAGE,
+            Kind.SYNC,
+            Kind.NEAR_LEASE,
+        ),
+        lambda _: (Right.NONE, ()),
+    ),
+}
+_AUDITED = frozenset((Kind.PROPOSE, Kind.DELETE_PREFIX))
+BOUND = WRITES | kinds_for(Route.NEAR_CACHE) | {Kind.SUBSCRIBE, Kind.USAGE}  # see `bind`
+
+
+@dataclass(frozen=True)
+class Credential:
+    """The sender of a request. ``name`` is empty on a node without credentials."""
+
+    name: str
+    role: Role
+    rights: Rights = UNRESTRICTED
+
+    @cached_property
+    def forbidden(self) -> frozenset[Kind]:
+        """The kinds that require a higher role."""
+        return frozenset(kind for kind, spec in KINDS.items() if spec.role > self.role)
+
+    @cached_property
+    def restricted(self) -> frozenset[Kind]:
+        """The kinds that depend on its rights."""
+        return frozenset(KINDS if self.rights.is_restricted else ())
+
+    @cached_property
+    def checked(self) -> frozenset[Kind]:
+        """The kinds for which `AccessCheck` or `bind` has anything to do."""
+        bound = BOUND if self.role is Role.CLIENT else ()
+        return self.forbidden.union(self.restricted, bound, _AUDITED if self.name else ())
+
+
+ANYBODY = Credential("", Role.NODE)
+
+
+class AccessCheck:
+    """Decides, and records what the operator must be able to trace."""
+
+    def __init__(self, audit: AuditLog | None = None, denials: Denials | None = None) -> None:
+        self._audit, self._denials = audit or AuditLog(), denials or Denials()
+
+    def refusal(self, sender: Credential, kind: Kind, fields: Fields) -> Verdict:
+        """A request passes as a whole or not at all."""
+        if kind in sender.forbidden:
+            return self._forbid(sender, kind)
+        if kind in sender.restricted:
+            try:
+                needed, keys = NEEDS[kind](fields)
+            except SerializationError as error:
+                return Status.BAD_REQUEST, Refusal(str(error))
+            rights = sender.rights
+            for key in keys:
+                if (
+                    rights.to_prefix(key[: 1 + key[0]]) < needed
+                    and rights.to(scope_of(key)) < needed
+                ):
+                    return self._deny(sender, kind, needed, scope_of(key))
+        if kind in _AUDITED:
+            self._record(sender, fields)
+        return None
+
+    def _forbid(self, sender: Credential, kind: Kind) -> Verdict:
+        needed, given = KINDS[kind].role.name.lower(), sender.role.name.lower()
+        self._audit.note("access_denied", sender.name, request=kind.name, needs=needed)
+        text = f"this requires {needed} credentials, not {given} credentials"
+        return Status.FORBIDDEN, Refusal(text)
+
+    def _deny(self, sender: Credential, kind: Kind, needed: Right, scope: bytes | None) -> Verdict:
+        verb, label = needed.name.lower(), _label(scope)
+        self._denials.note(scope)
+        self._audit.note(
+            "access_denied", sender.name, request=kind.name, needs=verb, namespace=label
+        )
+        what = "all namespaces" if scope is None else f"the namespace '{label}'"
+        return Status.DENIED, Refusal(
+            f"the credential '{sender.name}' may not {verb} {what}: "
+            f"name a namespace that it may {verb}, or ask the operator for this right"
+        )
+
+    def _record(self, sender: Credential, fields: Fields) -> None:
+        match fields:
+            case Propose(command):
+                self._audit.note("map_change_requested", sender.name, command=_described(command))
+            case DeletePrefix(prefix, cursor=0):
+                self._audit.note(
+                    "prefix_delete_requested",
+                    sender.name,
+                    namespace=_label(scope_of(prefix)),
+                    prefix_bytes=len(prefix) - 1 - prefix[0],  # the prefix may contain a secret
+                    internal=is_internal(prefix),
+                )
+
+
+def _label(scope: bytes | None) -> str:
+    return "(all)" if scope is None else label_of(scope)
+
+
+def _described(command: bytes) -> str:
+    try:
+        return repr(decode_command(command))[:MAX_LOGGED_CHARS]
+    except ValueError:
+        return "(invalid)"
+
+
+def bind(sender: Credential, request: Request) -> Request:
+    """Confine an application's request to what is its own.
+
+    Saved answers and near-cache subscriptions are found by the client id, which the sender chooses.
+    So each credential has ids of its own. That includes those without restrictions: otherwise a
+    write that is retried while its credential gets some would be applied twice."""
+    if sender.role is not Role.CLIENT:
+        return request
+    fields, may_read = request.fields, sender.rights.allows_reading
+    if type(fields) is WatchGet:
+        fields = WatchGet(fields.keys, _own_id(sender, fields.watcher), fields.is_peek)
+    elif type(fields) is Subscribe:
+        fields = replace(fields, replay=False)  # a replay is for members, and names namespaces
+    r, client = request, _own_id(sender, request.client)  # `replace` takes five times as long
+    head = r.kind, r.rid, r.map_version, r.deadline_ms, client, r.retry
+    return Request(*head, fields, r.body, r.prior, r.began_ms, r.words, may_read)
+
+
+def _own_id(sender: Credential, client: bytes) -> bytes:
+    return blake2b(encode_text(sender.name) + b"/" + client, digest_size=CLIENT_ID_BYTES).digest()
