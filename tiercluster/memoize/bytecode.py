@@ -20,6 +20,7 @@ from typing import Any, Final, NamedTuple
 
 MAX_CODES: Final = 4096  # code objects whose analysis is cached
 ITEM: Final = "[]"  # a subscript in the path of a `Use`
+FIELD: Final = "***"  # a field in an f-string; it matches any name in `glob`
 
 _FLAGS = (
     inspect.CO_VARARGS
@@ -81,7 +82,7 @@ class Code(NamedTuple):
         digest: The hash of its instructions and signature, without docstrings and positions.
         assigned: The globals, closure variables and attributes that it assigns.
         incremented: The attributes that it changes with an operator such as ``+=``.
-        mentioned: The attributes that it reads, and its literal strings.
+        mentioned: The attributes that it reads, its literal strings, and its f-strings.
     """
 
     digest: bytes
@@ -214,6 +215,20 @@ def _mentioned(steps: Sequence[_Step]) -> Iterator[str]:
             yield from (one for one in values if type(one) is str)
         elif step.name in ("LOAD_ATTR", "LOAD_SUPER_ATTR") and not _is_target(steps[at - 1], step):
             yield step.argument
+        elif step.name == "BUILD_STRING":
+            yield _template(steps, at)
+
+
+def _template(steps: Sequence[_Step], end: int) -> str:
+    """The f-string that is built at ``end``. Each piece has added one value to the stack."""
+    text, at = "", end
+    for _ in range(steps[end].argument):
+        last, added = steps[at - 1], 0
+        text = (str(last.argument) if last.name == "LOAD_CONST" else FIELD) + text
+        while added < 1 and at:
+            at -= 1
+            added += steps[at].effect or 0
+    return text
 
 
 def _is_target(before: _Step, step: _Step) -> bool:

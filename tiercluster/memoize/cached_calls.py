@@ -541,7 +541,8 @@ class CallLoader(ClaimedLoader):
         tags, records_cost = keys.tags(call.args, call.kwargs), caching.fresh.early > 0
         super().__init__(api, call.key, function, ttl_s, tags, records_cost, caching.persist)
         self._caching, self._keys, self.call, self.subject = caching, keys, call, keys.name
-        self._opened, self._has_same_arguments = Opened(call.named_tables()), False
+        self._opened = Opened() if keys.default is None else keys.default.watch(call)
+        self._has_same_arguments = False
 
     def value(self) -> Procedure[Any]:
         """After a wait for the lock, look at the files again: if its holder has written any, the

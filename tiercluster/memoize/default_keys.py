@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import logging
 import os
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from copy import copy
@@ -30,17 +31,21 @@ from tiercluster.values.keys import Key
 from . import files
 from .arguments import Argument, ClassOf, Parameters
 from .bytecode import digest_of
+from .files import Named
 from .fingerprints import Description, HashBy, Labels
-from .origins import checkout_of, innermost, is_users, portable
+from .origins import checkout_of, innermost, is_users, module_name, portable
 from .outside import Dependency, Outside
 from .reach import INTROSPECTED, Reach, Tracking, UnknownVariable, log_parameters, reach_of
 
 MAX_REACHES: Final = 64  # kept by one function, for the classes and functions in its arguments
 MAX_WARNINGS: Final = 4096  # remembered, so that they are not repeated
+MAX_FILE_WARNINGS: Final = 3  # of one function, which may read another file at each call
+MAX_GUESSING_RUNS: Final = 3  # of one function; a guess at its files lists whole directories
 MAX_NAMED: Final = 3  # files or variables in one message
 
 _log = logging.getLogger("tiercluster")
 _warned: Recent[tuple[object, str], bool] = Recent(MAX_WARNINGS)
+_reported: Recent[object, tuple[frozenset[str], ...]] = Recent(MAX_WARNINGS)  # files, by warning
 # For each helper under `functools.cache`, the hashes of the inputs since it was last seen empty.
 _memo_inputs: WeakKeyDictionary[Any, Recent[object, bytes]] = WeakKeyDictionary()
 
@@ -69,12 +74,13 @@ class Call:
     def __init__(self, args: Sequence[Any], kwargs: Mapping[str, Any], key: Key = "") -> None:
         self.args, self.kwargs, self.key = args, kwargs, key
 
-    def named_tables(self) -> Iterator[str]:
+    def named_tables(self) -> Iterator[Named]:
         """The files that the strings in its arguments, code and globals may stand for."""
         given = {text for one in self.arguments for text in files.tables_in(one.value)}
         written = {text for reach in self.reaches for text in reach.mentioned}
+        written.update(one for one in self.absent if "*" in one or one[:1] == "~")  # readers expand
         bases = [path for reach in self.reaches for path in reach.paths | reach.directories]
-        return files.named_tables(given, written, bases)
+        return files.named_tables(given, written, [*bases, *self.paths])
 
     def tested_names(self) -> Iterator[str]:
         """The strings that may name a file of which the code asks whether it exists."""
@@ -132,6 +138,7 @@ class DefaultKeys:
         self._checkout, inner = checkout_of(function), innermost(function)
         self._logs, code = log_parameters(inner), getattr(inner, "__code__", None)
         self._source = name, code, code and code.co_filename  # equal after each compilation
+        self._runs = 0
         self._current: tuple[Reach, str] | None = None
         self._reaches: Recent[tuple[int, frozenset[str]], Reach] = Recent(MAX_REACHES)
 
@@ -302,6 +309,12 @@ class DefaultKeys:
                 call.paths = [*call.paths, *description.paths]
         return found
 
+    def watch(self, call: Call) -> files.Opened:
+        """Call this before the function runs, and give the result to `check_files`."""
+        self._runs += 1
+        may_guess = self._runs <= MAX_GUESSING_RUNS
+        return files.Opened(one for one in call.named_tables() if may_guess or not one.is_guess)
+
     def check_memos(self, call: Call) -> None:
         """Call this before the function runs. Warn if `functools.cache` may hand it a value from
         before a change, which would then be stored under the new key and outlive the process.
@@ -349,20 +362,8 @@ class DefaultKeys:
     def check_files(self, before: Call, after: Call, opened: files.Opened) -> None:
         """Warn about files that were read and are not in the key. SerializationError if anything
         has changed during the call but the files that the function has made."""
-        patterns = self._tracking.untracked
-        sought = opened.sought_beside([*before.files, *before.absent], before.tested_names())
-        unseen = [
-            path
-            for path in (*opened.inputs_beside(before.files), *sought)
-            if not any(fnmatchcase(path, one) or fnmatchcase(path, f"*/{one}") for one in patterns)
-        ]
-        if unseen:
-            verb = "looks for" if unseen[0] in sought else "reads"
-            self.warn(
-                f"{verb} {listed(unseen)}, and will not notice when that changes. Pass it as a "
-                "pathlib.Path, list it in depends_on=, or accept this by listing it in untracked=",
-                topic="files",
-            )
+        self._warn_of_files(before, opened)
+        self._warn_of_pickles(before, opened)
         changed = [
             label
             for label, digest in before.inputs.items()
@@ -375,9 +376,49 @@ class DefaultKeys:
         if changed:
             raise SerializationError(f"the {listed(changed)} changed while it was running")
 
-    def warn(self, text: str, topic: str = "") -> None:
+    def _warn_of_files(self, call: Call, opened: files.Opened) -> None:
+        patterns = self._tracking.untracked
+        if opened.is_incomplete and "*" not in patterns:
+            self.warn(
+                f"uses more than {files.MAX_OPENED} files, and the rest were not checked. Make "
+                "sure that depends_on= covers its inputs"
+            )
+        reported = _reported.get(self._source) or ()
+        if len(reported) >= MAX_FILE_WARNINGS:
+            return
+        sought = opened.sought_beside([*call.files, *call.absent], call.tested_names())
+        unseen = [
+            path
+            for path in (*opened.inputs_beside(call.files), *sought)
+            if not any(fnmatchcase(path, one) or fnmatchcase(path, f"*/{one}") for one in patterns)
+            and not any(path in paths for paths in reported)
+        ]
+        if unseen:
+            _reported.put(self._source, reported := (*reported, frozenset(unseen)))
+            verb = "looks for" if unseen[0] in sought else "reads"
+            self.warn(
+                f"{verb} {listed(unseen)}, and will not notice when that changes. Pass it as a "
+                "pathlib.Path, list it in depends_on=, or accept this by listing it in untracked="
+                + (". Further files are not reported" if len(reported) == MAX_FILE_WARNINGS else "")
+            )
+
+    def _warn_of_pickles(self, call: Call, opened: files.Opened) -> None:
+        """A saved model holds only the names of the user's transformers, not their code."""
+        for home, path in sorted(opened.unpickled):
+            if (module := sys.modules.get(home)) is None or not is_users(module):
+                continue
+            start, name = module_name(vars(module)), path.rpartition(".")[2]
+            labels = f"class {start}.{name}", f"function {start}.{path}"
+            is_reached = any(label in reach.parts for reach in call.reaches for label in labels)
+            if not is_reached and not self._tracking.leaves_out(name, f"{start}.{path}"):
+                self.warn(
+                    f"finds {start}.{path} through a pickle, and will not notice changes of its "
+                    f"code. List it in depends_on=, or accept this with untracked=[{name!r}]"
+                )
+
+    def warn(self, text: str) -> None:
         """Log this once for the function, however often a factory or a rerun defines it."""
-        if _warned.get(said := (self._source, topic or text)) is None:
+        if _warned.get(said := (self._source, text)) is None:
             _warned.put(said, True)
             _log.warning("%s %s", self._name, text)
 

@@ -15,15 +15,16 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import cache
-from itertools import islice, product
+from itertools import chain, islice
 from pathlib import PurePath
 from types import FrameType
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from tiercluster.common.file_stamps import is_settled, stamp_of
 from tiercluster.common.recent import Recent
 from tiercluster.errors import SerializationError
 
+from .bytecode import FIELD
 from .origins import STANDARD_LIBRARY, THIS_LIBRARY, is_installed, is_users
 from .outside import NoValidator
 
@@ -37,11 +38,25 @@ EXISTENCE_TESTS: Final = frozenset(("exists", "isfile", "is_file"))  # these rai
 _NO_DATA = re.compile(r"__pycache__|\.git|\.ipynb_checkpoints|tiercluster-\d+")
 _SYSTEM = ("/proc/", "/sys/", "/etc/", "/usr/share/", "/usr/lib/", "/System/", "/Library/")
 _CODE = re.compile(r"\.(py|pyc|so)$|\.(egg|dist)-info/|/<[^/]*>$")
-_TABLES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".ipc", ".ndjson", ".jsonl", ".h5")
-_NATIVE_READERS = ("polars", "pyarrow", "duckdb", "h5py")
-_DOCUMENTS = (*_TABLES, ".json", ".yaml", ".yml", ".toml", ".ini", ".txt", ".pkl", ".npy", ".xlsx")
+_FRAMES = (".csv", ".tsv", ".parquet", ".arrow", ".feather", ".ipc", ".ndjson", ".jsonl", ".h5")
+# Libraries that open files unseen, and the suffixes of those files, which are all called tables.
+_NATIVE_READERS = {
+    ("polars", "pyarrow", "duckdb", "pyspark"): (*_FRAMES, ".pq", ".orc", ".gz", ".zst"),
+    ("polars", "duckdb", "pyspark"): (".json", ".xlsx", ".avro", ".duckdb"),
+    ("h5py", "tables", "netCDF4"): (".h5", ".hdf5", ".h5ad", ".nc"),
+    ("pyogrio", "fiona", "rasterio"): (".shp", ".gpkg", ".geojson", ".tif", ".tiff"),
+    ("cv2", "torchvision", "soundfile"): (".png", ".jpg", ".jpeg", ".mp4", ".wav", ".flac"),
+    ("safetensors", "onnxruntime", "xgboost"): (".safetensors", ".onnx", ".ubj"),
+}
+_TABLES = tuple({one for suffixes in _NATIVE_READERS.values() for one in suffixes})
+_DOCUMENTS = (*_FRAMES, ".json", ".yaml", ".yml", ".toml", ".ini", ".txt", ".pkl", ".npy", ".xlsx")
+_READER = re.compile(r"(read|scan|load|open)_\w+|imread|sql|execute|File")
+_DIRECTORY_READERS = ("read_parquet", "scan_parquet", "read_table", "dataset", "ParquetDataset")
+_PARTITIONS = ("", "*=*/", "*=*/*=*/", "*=*/*=*/*=*/")
+_QUOTED = re.compile(r"'([^'\n]{1,255}\.\w{2,8})'")  # a file in a query
+_PLACEHOLDER = re.compile(r"\{[^{}]*\}|%\d*[sd]")
 _LISTINGS = ("os.listdir", "os.scandir")
-_EVENTS = frozenset(("open", "os.rename", "sqlite3.connect", *_LISTINGS))
+_EVENTS = frozenset(("open", "os.rename", "sqlite3.connect", "pickle.find_class", *_LISTINGS))
 
 _digests: Recent[tuple[int, ...], bytes] = Recent(MAX_DIGESTS)
 _watching: ContextVar[tuple[Opened, ...]] = ContextVar("tiercluster_opened", default=())
@@ -97,14 +112,22 @@ def _digest(path: str, status: os.stat_result) -> bytes:
 class Opened:
     """The files that one call of a function opens, by real path and by what it did to them first.
     Only what Python itself opens in the same thread or task is seen. Native code opens files
-    unseen, so the ``named`` ones are taken as read, unless they change."""
+    unseen, so the ``named`` ones are taken as read, unless they change.
 
-    def __init__(self, named: Iterable[str] = ()) -> None:
+    Attributes:
+        unpickled: The module and name of the classes and functions that pickles have referred to.
+        is_incomplete: There were more than `MAX_OPENED` files.
+    """
+
+    is_incomplete = False
+
+    def __init__(self, named: Iterable[Named] = ()) -> None:
         self.read: set[str] = set()
         self.written: set[str] = set()
         self._appended: set[str] = set()
         self._sought: set[str] = set()
-        self._named = {one: _changed_ns(one) for one in islice(named, MAX_OPENED)}
+        self.unpickled: set[tuple[str, str]] = set()
+        self._named = [(one, stamps) for one in named if (stamps := one.stamps())]
 
     @contextmanager
     def watching(self) -> Iterator[None]:
@@ -117,9 +140,11 @@ class Opened:
                 _watching.reset(token)
 
     def note(self, path: str, flags: int) -> None:
-        if path in self.read or len(self.read) + len(self.written) >= MAX_OPENED:
+        if path in self.read:
             return
-        if flags & (os.O_TRUNC | os.O_EXCL):
+        if len(self.read) + len(self.written) >= MAX_OPENED and path not in self.written:
+            self.is_incomplete = True
+        elif flags & (os.O_TRUNC | os.O_EXCL):
             self.written.add(path)
         elif flags & os.O_WRONLY:
             self._appended.update({path} - self.written)
@@ -132,6 +157,7 @@ class Opened:
         """Note a directory that was listed, or a file that was not there."""
         if len(self._sought) < MAX_OPENED:
             self._sought.add(path)
+        self.is_incomplete |= path not in self._sought
 
     def sought_beside(self, known: Sequence[str], tested: Iterable[str]) -> list[str]:
         """Where a new file could change the result, apart from the ``known`` paths and what is
@@ -155,13 +181,22 @@ class Opened:
 
     def inputs_beside(self, known: Iterable[str]) -> list[str]:
         """The data files that were read, apart from the ``known`` ones."""
-        read = set(self.read)
-        if any(name in sys.modules for name in _NATIVE_READERS):
-            named = (one for one, at in self._named.items() if at and at == _changed_ns(one))
-            read |= set(map(os.path.realpath, named)) - self.written
-        if read:
-            read -= set(map(os.path.realpath, known))
+        if not (self.read or self._named):
+            return []
+        known = set(map(os.path.realpath, known))
+        read = self.read.union(self._read_natively(known | self.read | self.written)) - known
         return sorted(path for path in read if _is_data(path) and os.path.isfile(path))
+
+    def _read_natively(self, seen: set[str]) -> Iterator[str]:
+        """A guess is dropped if it is explained: one of its files was ``seen``, or was written."""
+        loaded = (ends for names, ends in _NATIVE_READERS.items() if sys.modules.keys() & names)
+        suffixes = tuple(chain.from_iterable(loaded))
+        for named, before in self._named:
+            now = named.stamps()
+            same = (path for path, _ in before.items() & now.items() if path.endswith(suffixes))
+            paths = set(map(os.path.realpath, same))
+            if not named.is_guess or (now == before and paths.isdisjoint(seen)):
+                yield from paths - seen
 
 
 def tables_in(value: Any) -> list[str]:
@@ -182,22 +217,48 @@ def _is_record(kind: type) -> bool:
     return kind.__name__ in ("Namespace", "SimpleNamespace") or is_users(kind)
 
 
-def named_tables(given: set[str], written: set[str], bases: list[str]) -> Iterator[str]:
-    """The paths of tables that these strings name: by themselves, or below one of the ``bases``, a
-    directory that another string names, or both. Only those ``written`` in the code may be
-    patterns: visitors choose the ``given`` ones."""
-    texts = given | written
-    if not (tables := {text for text in texts if text.endswith(_TABLES) and "\0" not in text}):
+class Named(NamedTuple):
+    """The patterns for the files that one string may stand for. ``is_guess``: it may mean only some
+    of them, as ``f"data/{year}.csv"`` does."""
+
+    patterns: Sequence[str]
+    is_guess: bool = False
+
+    def stamps(self) -> dict[str, int]:
+        paths = (path for one in self.patterns for path in glob.iglob(one))
+        return {path: _changed_ns(path) for path in islice(paths, MAX_OPENED)}
+
+
+def named_tables(given: set[str], written: set[str], bases: list[str]) -> Iterator[Named]:
+    """The tables that these strings name: by themselves, or below one of the ``bases``, a directory
+    that another string names, or both. Only those ``written`` in the code may be patterns: visitors
+    choose the ``given`` ones."""
+    given, written = _with_quoted(given), _with_quoted(written)
+    texts, reads_directories = given | written, not written.isdisjoint(_DIRECTORY_READERS)
+    tables = {text for text in texts if text.endswith(_TABLES)}
+    if not (tables or reads_directories):
         return
-    roots, others = ["", *filter(os.path.isdir, bases)], texts - tables
+    roots, others = (
+        ["", *filter(os.path.isdir, bases[:MAX_SEARCHED])],
+        texts - tables - {"", ".", "/"},
+    )
     below = (os.path.join(root, text) for root in roots for text in others)
-    directories = {*roots, *filter(os.path.isdir, islice(below, MAX_SEARCHED))}
-    for text, directory in product(tables, directories):
-        name = text.lstrip("/") if directory else text  # as in f"{DATA}/sales.csv"
-        if text in written:
-            yield from glob.iglob(os.path.join(glob.escape(directory), name))
-        else:
-            yield os.path.join(directory, name)
+    found = {*roots, *filter(os.path.isdir, islice(below, MAX_SEARCHED))}
+    directories, reads = list(map(glob.escape, found)), any(map(_READER.fullmatch, written))
+    for text in tables:
+        name = _PLACEHOLDER.sub(FIELD, text) if text in written else glob.escape(text)
+        name = name.replace(f"{FIELD}/", "/", name.startswith(f"{FIELD}/"))  # f"{DATA}/sales.csv"
+        if reads or FIELD not in name:
+            inside = [os.path.join(one, name.lstrip("/")) for one in directories if one]
+            is_guess = FIELD in name or name[0] == "*"  # ``folder.glob("*.csv")`` means one folder
+            yield Named([name, *inside], is_guess)
+    for one in filter(None, directories) if reads_directories else ():
+        yield Named([f"{one}/{below}*.parquet" for below in _PARTITIONS], is_guess=True)
+
+
+def _with_quoted(texts: set[str]) -> set[str]:
+    texts = texts.union(*map(_QUOTED.findall, texts))
+    return {os.path.expanduser(one) if one[:2] == "~/" else one for one in texts if "\0" not in one}
 
 
 def _changed_ns(path: str) -> int:
@@ -229,6 +290,11 @@ def _install_hook() -> None:
 
 def _audit(event: str, details: tuple[Any, ...]) -> None:
     if event not in _EVENTS or not (watching := _watching.get()):
+        return
+    if event == "pickle.find_class":
+        new = [opened for opened in watching if details not in opened.unpickled]
+        for opened in new if new and _is_for_function(sys._getframe(1), directly=False) else ():
+            opened.unpickled.add(details)
         return
     # An error here would fail the user's own call. The path may be a descriptor, or invalid.
     with suppress(TypeError, ValueError, OSError):

@@ -92,6 +92,9 @@ class Tracking(NamedTuple):
     outside: Outside | None = None
     introspected: frozenset[str] = frozenset()
 
+    def leaves_out(self, *names: str) -> bool:
+        return any(fnmatchcase(name, one) for one in self.untracked for name in names)
+
 
 class Tracked(StandsFor):
     """The base class of cached functions, whose options also apply in the reach of a caller."""
@@ -704,7 +707,7 @@ def _is_untracked(context: _Context, qualified: str, value: Any) -> bool:
     names = [qualified, qualified.rpartition(".")[2]]
     if issubclass(type(value), FunctionType | type | Tracked):
         names.append(f"{value.__module__}.{getattr(value, '__name__', '')}")
-    return any(fnmatchcase(name, one) for one in context.tracking.untracked for name in names)
+    return context.tracking.leaves_out(*names)
 
 
 def _is_lookup(value: Any, use: Use) -> bool:

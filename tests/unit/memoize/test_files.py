@@ -22,7 +22,7 @@ from tests.harness.projects import Project
 from tests.harness.served_cluster import ServedCluster
 from tiercluster import AsyncClient, Client
 from tiercluster.errors import SerializationError
-from tiercluster.memoize import files
+from tiercluster.memoize import default_keys, files
 
 Log, Patch = pytest.LogCaptureFixture, pytest.MonkeyPatch
 
@@ -348,3 +348,79 @@ def test_a_file_that_is_read_by_to_thread_is_reported(
 
     asyncio.run(main())
     assert "notes, and will not notice" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("body", "named"),
+    [
+        ("polars.read_csv(f'data/a{abs(n):d}.csv')", "a1.csv"),
+        ("polars.read_csv('data/a{}.csv'.format(n))", "a1.csv"),
+        ("polars.read_csv(f'{DATA}/a{n}.csv')", "a1.csv"),
+        ("polars.read_csv(ALL)", "a1.csv"),
+        ("polars.read_csv('~/data/a1.csv')", "a1.csv"),
+        ("polars.SQLContext().execute(\"select * from read_csv('data/a1.csv')\")", "a1.csv"),
+        ("polars.read_json('data/a.json')", "a.json"),
+        ("polars.read_parquet('data/parts')", "0.parquet"),
+        ("polars.read_parquet(DATA / 'parts')", "0.parquet"),
+        ("polars.read_parquet(DATA / 'parts' / '0.parquet')", ""),
+        ("polars.read_csv(b'a').write_csv(f'data/a{n + 1}.csv')", ""),
+        ("f'data/a{n}.csv'", ""),
+    ],
+)
+def test_a_native_read_is_named_however_its_path_is_written(
+    project: Project, tmp_path: Path, monkeypatch: Patch, caplog: Log, body: str, named: str
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    os.makedirs("data/parts")
+    (frame := polars.DataFrame({"a": [1]})).write_csv("data/a1.csv")
+    frame.write_json("data/a.json")
+    frame.write_parquet("data/parts/0.parquet")
+    above = "import pathlib, polars\nDATA = pathlib.Path('data')\nALL = DATA / '*.csv'"
+    project.load(f"{HEAD}{above}\n@cache.cached\ndef f(n): {body}").f(1)
+    assert [f"{named}, and will not" in one for one in caplog.messages] == [True] * bool(named)
+
+
+def test_only_the_first_runs_guess_at_files(cache: Client, file: Path, caplog: Log) -> None:
+    read = cache.cached(lambda folder, name: folder and polars.read_csv(f"{folder}/{name}.csv"))
+    for n in range(default_keys.MAX_GUESSING_RUNS):
+        read("", n)
+    read(str(file.parent), file.stem)
+    assert not caplog.messages
+
+
+def test_further_files_are_named_up_to_a_limit(cache: Client, tmp_path: Path, caplog: Log) -> None:
+    read = cache.cached(lambda name: Path(name).read_text())
+    for n in range(default_keys.MAX_FILE_WARNINGS + 1):
+        (file := tmp_path / str(n)).touch()
+        read(str(file))
+    assert ["Further files" in one for one in caplog.messages] == [False, False, True]
+
+
+def test_too_many_files_to_check_are_reported(
+    cache: Client, file: Path, monkeypatch: Patch, caplog: Log
+) -> None:
+    monkeypatch.setattr(files, "MAX_OPENED", 1)
+    cache.cached(lambda name: (Path(name + "~").write_text(""), Path(name).read_text()))(str(file))
+    assert "the rest were not checked" in caplog.text
+
+
+@pytest.mark.parametrize("options", ["", "depends_on=[Model]", "untracked=['Model']"])
+def test_a_class_that_only_a_pickle_names_is_reported(
+    project: Project, caplog: Log, options: str
+) -> None:
+    project.load(
+        f"{HEAD}import pickle\nclass Model: n = 1\nSAVED = pickle.dumps([Model(), range(1)])\n"
+        f"@cache.cached({options})\ndef f(): return pickle.loads(SAVED)[0].n"
+    ).f()
+    assert ["finds app.Model" in one for one in caplog.messages] == [True] * (not options)
+
+
+def test_a_pattern_within_a_given_directory_names_no_other_files(
+    cache: Client, file: Path, monkeypatch: Patch, caplog: Log
+) -> None:
+    monkeypatch.chdir(file.parent)
+    (data := Path("data")).mkdir()
+    (data / "a.csv").write_text("a")
+    cache.cached(lambda folder: list(map(polars.read_csv, folder.glob("*.csv"))))(data)
+    assert not caplog.messages
