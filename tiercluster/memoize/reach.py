@@ -35,7 +35,7 @@ from types import (
 from typing import Any, Final, NamedTuple
 
 from tiercluster.common.recent import Recent
-from tiercluster.values.classes import SCRIPT, attributes, module_of
+from tiercluster.values.classes import SCRIPT, attributes, derives_from, module_of
 
 from .bytecode import ITEM, Access, Code, Import, Use, analyze, digest_of
 from .files import EXISTENCE_TESTS, tables_in
@@ -62,7 +62,7 @@ INTROSPECTED: Final = {
     "__annotations__": ("get_type_hints", "get_annotations", "annotation"),
     "__subclasses__": (),
 }
-_MODULE_NOTES = ("__name__", "__file__", "__doc__", "__package__", "__spec__", "__builtins__")
+_MODULE_NOTES = ("__name__", "__file__", "__package__", "__spec__", "__builtins__")
 # What Python derives from the other members of a class, and what tells nothing of its behavior.
 _CLASS_NOTES = frozenset(
     (
@@ -402,6 +402,9 @@ class Reach:
             self._written[use.name].add(self._visiting)
         if _only_records(value, use):
             return None
+        if not use.path and derives_from(type(value), "tqdm.std:tqdm"):  # it may be iterated
+            items = f"items of the {label}"
+            self._variable(owner, use.name, items, lambda: _at(getter(), ("iterable",)), context)
         is_log = use.access is Access.LOG
         if use.joined and not is_log and issubclass(type(base := _at(value, use.path)), Path):
             self.paths.add(os.path.join(base, *use.joined))
@@ -462,6 +465,7 @@ class Reach:
         self._if_introspected(label, function, context)
         return [
             code.digest,
+            self._guards.attribute(function, "__name__"),  # pandas names a column after it
             file_of(known) if module_name(known) == SCRIPT else None,
             list(self._closure(label, function, code.uses, context)),
             [self._global(known, use, context) for use in code.uses if use.is_global],
@@ -487,7 +491,8 @@ class Reach:
         uses = [use for use in code.uses if use.name not in changed or (is_exact and not wrapped)]
         context = context if is_exact and not wrapped else context.but(Unknown.PASS)
         self._defaults(label, function, context)
-        return list(self._closure(label, function, uses, context))
+        # A factory may define several functions of one name.
+        return [is_exact and code.digest, *self._closure(label, function, uses, context)]
 
     def _closure(
         self, label: str, function: FunctionType, uses: Sequence[Use], context: _Context
@@ -587,6 +592,8 @@ class Reach:
         self.classes[id(kind)] = label
         outline = type(kind), self._guards.attribute(kind, "__bases__"), _fields(kind)
         self._guards.contents(vars(kind))
+        if issubclass(kind, tuple):
+            self._guards.attribute(kind.__new__, "__defaults__")
         self._if_introspected(label, kind, context)
         subclasses = partial(type.__subclasses__, kind)
         add = partial(self._variable, kind, "", f"subclasses of {label}", subclasses, context)
@@ -809,7 +816,7 @@ def _member_content(member: Any) -> Any:
 
 
 def _fields(kind: type) -> list[Any]:
-    """What a class declares to `enum`, `dataclasses`, pydantic or attrs."""
+    """What a class declares to `enum`, `namedtuple`, `dataclasses`, pydantic or attrs."""
     held, found = vars(kind), list[Any]()
     with suppress(NameError):  # since Python 3.14 they are evaluated only now
         found += [(name, type_parts(one)) for name, one in inspect.get_annotations(kind).items()]
@@ -817,6 +824,8 @@ def _fields(kind: type) -> list[Any]:
         for name, member in kind.__members__.items():
             own = {name: one for name, one in vars(member).items() if not name.endswith("_")}
             found.append((name, member._value_, own))
+    if issubclass(kind, tuple) and "_fields" in held:  # older code assigns these afterwards
+        found.append(getattr(kind.__new__, "__defaults__", None))
     if "__dataclass_params__" in held:
         found.append(repr(held["__dataclass_params__"]))
         for field in dataclasses.fields(kind):

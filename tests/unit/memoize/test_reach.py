@@ -508,3 +508,34 @@ def test_streamlit_sessions_share_results_only_if_their_state_is_the_same(
         assert [one[0] for one in shown[-1]] == [name] * 5, app.exception
     assert shown[0] == shown[2]
     assert not [one for one in caplog.records if one.name == "tiercluster"]
+
+
+LIBRARIES = {
+    "kit.dist-info/RECORD": "kit.py,,",
+    "kit.py": "def make(n):\n if n:\n  def g(): return 1\n else:\n  def g(): return 0\n return g",
+}
+
+
+@pytest.mark.parametrize(
+    ("above", "change", "read"),
+    [
+        ("P = collections.namedtuple('P', 'a')", "P.__new__.__defaults__ = (%d,)", "P().a"),
+        ("def given(): ...", "given.__name__ = '%d'", "int(x.__name__)"),
+        ("", "__doc__ = '%d'", "int(__doc__)"),
+        ("import kit", "given = kit.make(%d)", "x()"),
+        pytest.param(
+            "import pytest\ntqdm = pytest.importorskip('tqdm').tqdm\ntqdm.monitor_interval = 0",
+            "ROWS = tqdm([%d], disable=True)",
+            "sum(ROWS)",
+            marks=pytest.mark.slow,
+        ),
+    ],
+)
+def test_what_is_kept_beside_the_code_counts(
+    project: Project, caplog: Log, above: str, change: str, read: str
+) -> None:
+    app = project.load(program(f"given = None\n{above}", f"return {read}"), LIBRARIES)
+    for n in (0, 1, 0):
+        exec(change % n, vars(app))  # noqa: S102
+        assert app.f(app.given) == n
+    assert (len(app.RUNS), caplog.messages) == (2, [])
