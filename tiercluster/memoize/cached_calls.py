@@ -197,6 +197,7 @@ class CachedCalls:
             self.tracking,
             caching.home,
             serializer,
+            has_ttl=caching.ttl is not DEFAULT and self._ttl_s is not None,
         )
         self._explainer, self._hits = Explainer(api, self._keys), hits or Hits()
         self._catalog = self._explainer.catalog

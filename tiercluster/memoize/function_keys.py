@@ -64,6 +64,7 @@ class FunctionKeys:
         tracking: Tracking = _DEFAULTS,
         home: str = "",
         serializer: str = "",
+        has_ttl: bool = False,
     ) -> None:
         """ValueError or TypeError for an invalid template, tag or version. ``home``: see
         `home_of`. ``serializer``: its name, if the function has one of its own."""
@@ -81,6 +82,9 @@ class FunctionKeys:
         self.name = f"{module_of(named)}.{named.__qualname__}"
         self.prefix = _prefix(self.name, function, home)
         options = {"option version": digest_of(version), "option serializer": digest_of(serializer)}
+        # A result from before these were added would never expire, or be out of the tags' reach.
+        options["option ttl"] = digest_of(has_ttl)
+        options["option tags"] = digest_of(sorted(map(str, checked_tags(tags))))
         self.default = (
             DefaultKeys(function, self.name, self.prefix, tracking, options)
             if key is None

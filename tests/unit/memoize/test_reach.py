@@ -539,3 +539,12 @@ def test_what_is_kept_beside_the_code_counts(
         exec(change % n, vars(app))  # noqa: S102
         assert app.f(app.given) == n
     assert (len(app.RUNS), caplog.messages) == (2, [])
+
+
+@pytest.mark.parametrize(("name", "value"), [("ttl", 60), ("tags", ["prices"])])
+def test_a_result_from_before_a_ttl_or_a_tag_was_added_is_not_returned(
+    project: Project, name: str, value: object
+) -> None:
+    project.load(program("", "return x")).f()
+    app = project.load(program("", "return x", f"{name}={value}"))
+    assert app.f.explain().changed == (f"option {name}",)
