@@ -320,16 +320,17 @@ class DefaultKeys:
         before a change, which would then be stored under the new key and outlive the process.
         Clearing that memo is not for us to do: it may hold a singleton."""
         rules = self._tracking.untracked, *self._tracking.hash_by  # the hash depends on these
+        shared = [one for one in call.inputs.items() if one[0].startswith(("environment ", "URL "))]
         for memo, digest in (one for reach in call.reaches for one in reach.memos.items()):
             known, is_filled = _memo_inputs.get(memo), memo.cache_info().currsize
             since = "its first call" if known is None and is_filled else ""
             if known is None or not is_filled:
                 known = _memo_inputs[memo] = Recent(files.MAX_FILES)
-            for source, now in ((rules, digest), *call.files.items()):
+            for source, now in ((rules, digest), *call.files.items(), *shared):
                 if (then := known.get(source)) is None:
                     known.put(source, now)
                 elif then != now:
-                    since = "a change of the code, globals or files"
+                    since = "a change of the code or its inputs"
             if since:
                 name = getattr(memo, "__name__", "the helper")
                 self.warn(

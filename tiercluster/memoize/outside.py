@@ -6,12 +6,15 @@ import glob
 import inspect
 import os
 import re
+import sys
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
 from types import ModuleType
 from typing import Any, Final
 
 from tiercluster.errors import Unavailable
+
+from .origins import is_users
 
 Dependency = str | os.PathLike[str] | Callable[..., Any] | ModuleType
 
@@ -47,6 +50,8 @@ class Outside:
                 self._paths.append(os.fspath(one))
             elif isinstance(one, type | ModuleType):
                 self.code.append(one)
+                if not is_users(one):
+                    self._add_library(one.__module__ if isinstance(one, type) else one.__name__)
             elif callable(one) and not inspect.iscoroutinefunction(one):
                 self._add_function(one, parameters)
             else:
@@ -68,6 +73,13 @@ class Outside:
                 )
             case _:
                 self._paths.append(os.path.expanduser(text))
+
+    def _add_library(self, module: str) -> None:
+        """Its code is not followed, so its version stands for that."""
+        name = module.partition(".")[0]
+        if name not in sys.stdlib_module_names:
+            version = str(getattr(sys.modules.get(name), "__version__", "") or _version(name))
+            self._probes.append((f"package {name}", lambda: version, ()))
 
     def _add_function(self, function: Callable[..., Any], parameters: Collection[str]) -> None:
         try:

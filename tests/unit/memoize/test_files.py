@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import hashlib
 import os
 import sqlite3
@@ -424,3 +425,21 @@ def test_a_pattern_within_a_given_directory_names_no_other_files(
     (data / "a.csv").write_text("a")
     cache.cached(lambda folder: list(map(polars.read_csv, folder.glob("*.csv"))))(data)
     assert not caplog.messages
+
+
+def test_a_library_in_depends_on_counts_by_its_version(cache: Client, monkeypatch: Patch) -> None:
+    keys = set()
+    for version in "121":
+        monkeypatch.setattr(polars, "__version__", version)
+        keys.add(cache.cached(depends_on=[polars])(lambda: 0).key_for())
+    assert len(keys) == 2
+
+
+def test_a_memo_from_before_a_change_of_the_environment_is_named(
+    cache: Client, monkeypatch: Patch, caplog: Log
+) -> None:
+    settings = functools.cache(lambda: os.environ["REGION"])
+    for region in "ab":
+        monkeypatch.setenv("REGION", region)
+        cache.cached(depends_on=["env:REGION"])(lambda: settings().upper())()
+    assert "cache_clear()" in caplog.text
