@@ -32,11 +32,16 @@ MAX_VALUE_CHARS: Final = 32
 MAX_PREVIEW_ITEMS: Final = 4
 
 _SECRET_NAME = re.compile(
-    r"pass(word|wd|phrase|$)|pwd|secret|token$|key$|api_?key|cookie|credential|auth(?!or$)", re.I
+    r"pass(word|wd|phrase|code|$)|pwd|secret|token$|key$|(api|access|private)_?(key|token)|cookie"
+    r"|credential|auth(?!or$)|bearer|session_?id|(^|_)(pw|pin|otp|jwt|creds?|signature|dsn)(_|$)",
+    re.I,
 )
 # In a URL, a connection string or a header.
 _SECRET_TEXT = re.compile(
     r"(?<=://).*@|(?<=://)[^/:]*:[^/]{200}.*"  # a long token, whose @ may have been cut off
+    r"|^[\w.-]+[:/](?!//)\S+@|(?<=Token )\S+$"
+    # Tokens that their issuers mark: OpenAI, Stripe, GitHub, Hugging Face, Slack, AWS, Google, JWT.
+    r"|\b(?-i:sk[-_]|gh[pousr]_|github_pat_|hf_|xox\w-|A[KS]IA|AIza|eyJ)[\w-]{12}.*"
     r"|\?[\w.-]+=.*|(password|pwd|secret|token|key)[\"' ]*[=:].*|(?<=Bearer ).*|(?<=Basic )\S+$",
     re.I | re.S,
 )
@@ -158,6 +163,13 @@ def _may_be_secret(argument: Argument) -> bool:
     return not argument.is_matched or bool(_SECRET_NAME.search(argument.name))
 
 
+def _names_secret(items: Sequence[Any]) -> bool:
+    """Whether this is like ``["--password", word]``, or a header's name and value."""
+    return any(
+        type(one) is str and _SECRET_NAME.search(one[:MAX_VALUE_CHARS]) for one in items[:-1]
+    )
+
+
 def _short(value: Any, hashed: tuple[type, ...]) -> str:
     """Never an object's own `repr`, which may be slow, fail, or show a password."""
     kind: Any = type(value)
@@ -171,7 +183,7 @@ def _short(value: Any, hashed: tuple[type, ...]) -> str:
         return _cut(str(value.name), MAX_VALUE_CHARS)
     if issubclass(kind, FunctionType | type):
         return str(value.__name__)
-    if kind in (list, tuple) and len(value) <= MAX_PREVIEW_ITEMS:
+    if kind in (list, tuple) and len(value) <= MAX_PREVIEW_ITEMS and not _names_secret(value):
         items = ", ".join(_short(one, (*hashed, list, tuple)) for one in value)
         return f"[{items}]" if kind is list else f"({items})"
     if kind in (list, tuple, dict, set, frozenset, bytes):

@@ -258,3 +258,14 @@ def test_a_limited_listing_checks_only_the_largest_functions(
     found, is_partial = runner_of(cache)(catalog.functions(api_of(cache), most=100))
     assert ([one.stats.size_bytes for one in found], is_partial) == ([99], True)
     assert len(cache.functions()) == 2
+
+
+def test_a_preview_leaves_out_secrets_of_common_names_and_forms(cache: Client) -> None:
+    f, word = cache.cached(lambda **named: 0), "hunter2hunter2"
+    for name in ("jwt", "db_pw", "creds", "api_keys", "aws_access_key_id", "session_id"):
+        f(**{name: word})
+    for value in (f"sk-{word}", f"me:{word}@db", f"Token {word}", ["--password", word]):
+        f(x=value)
+    assert [one.arguments for one in f.results() if "hunter2" in one.arguments] == []
+    f(max_tokens=5, mapping="task-force-number-nine")
+    assert f.results()[0].arguments == "max_tokens=5, mapping='task-force-number-nine'"
