@@ -260,6 +260,8 @@ class CachedCalls:
             yield from self._explainer.record(loader.stored, arguments)
         elif not loader.has_computed:
             self._hits.note(self._catalog.start, loader.call.key)
+        elif not loader.is_superseded:
+            self._explainer.note_unstored(loader.call, loader.why_unstored)
         return value
 
     def _read_with_age(self, encoded_key: bytes) -> Procedure[AgedResult | None]:
@@ -528,6 +530,7 @@ class CallLoader(ClaimedLoader):
     function has read. Otherwise later calls would get a result of other inputs."""
 
     has_computed = False
+    why_unstored = "it ran, but its result could not be stored; see the logger tiercluster"
     stored: Stored | None = None
 
     def __init__(
@@ -577,7 +580,13 @@ class CallLoader(ClaimedLoader):
         if inspect.iscoroutine(value):
             value.close()
             raise SerializationError(f"{self.subject} returns a coroutine: use AsyncClient.cached")
-        return self._has_same_arguments and self._caching.allows(value)
+        if not self._has_same_arguments:
+            self.why_unstored = "its arguments changed before it ran"
+        elif not self._caching.allows(value):
+            self.why_unstored = "unless= or cache_none= has left its result out"
+        else:
+            return True
+        return False
 
     def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
         if (default := self._keys.default) is not None:

@@ -12,9 +12,10 @@ from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
 from tiercluster.cluster.session.steps import Procedure
+from tiercluster.common.recent import Recent
 from tiercluster.common.units import short_time
 from tiercluster.values.classes import module_of
-from tiercluster.values.keys import decode_text, encode_key
+from tiercluster.values.keys import Key, decode_text, encode_key
 from tiercluster.values.serialization import RAW, Metadata, in_envelope
 from tiercluster.values.shapes import LIBRARIES
 
@@ -66,6 +67,11 @@ class Explainer:
         self._api, self._keys = api, keys
         self.catalog = Catalog(api, keys.prefix)
         self._recent: deque[Record] = deque(maxlen=MAX_COMPARED)  # saves a scan at each miss
+        self._unstored = Recent[Key, str](MAX_COMPARED)  # why, by key
+
+    def note_unstored(self, call: Call, why: str) -> None:
+        """Only in this process: a record would cost a write at each call of such a function."""
+        self._unstored.put(call.key, why)
 
     def record(self, stored: Stored, arguments: str) -> Procedure[None]:
         call, metadata = stored.call, stored.metadata
@@ -83,6 +89,7 @@ class Explainer:
             inputs=shortened(call.inputs),
         )
         self._recent.append(record)
+        self._unstored.put(call.key, "")
         return self.catalog.add(record, self._parts(call), stored.flags)
 
     def explain(self, call: Call) -> Procedure[Explanation]:
@@ -93,6 +100,8 @@ class Explainer:
 
     def miss(self, call: Call) -> Procedure[Explanation]:
         """Explain a call that has no result."""
+        if why := self._unstored.get(call.key):
+            return self.said("not stored", why)
         records, is_invalidated = yield from self.catalog.group(call.key, MAX_COMPARED)
         if is_invalidated:
             return self.said("invalidated")

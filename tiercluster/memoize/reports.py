@@ -21,7 +21,14 @@ FUNCTION_HEADINGS: Final = (
 )
 
 Reason = Literal[
-    "hit", "never computed", "changed", "expired", "invalidated", "no longer stored", "bypassed"
+    "hit",
+    "never computed",
+    "not stored",
+    "changed",
+    "expired",
+    "invalidated",
+    "no longer stored",
+    "bypassed",
 ]
 
 
@@ -32,7 +39,8 @@ class Explanation:
     Attributes:
         function: The function's module and name.
         reason: ``"hit"``, ``"never computed"``, ``"changed"``, ``"expired"``, ``"invalidated"``,
-            ``"no longer stored"``, or ``"bypassed"`` if the call would not read the cache.
+            ``"not stored"``, ``"no longer stored"``, or ``"bypassed"`` if the call would not read
+            the cache.
         detail: More about the reason, for people.
         changed: What differs from the most similar call that was cached, such as
             ``"global shop.RATES"`` or ``"argument year"``.

@@ -269,3 +269,11 @@ def test_a_preview_leaves_out_secrets_of_common_names_and_forms(cache: Client) -
     assert [one.arguments for one in f.results() if "hunter2" in one.arguments] == []
     f(max_tokens=5, mapping="task-force-number-nine")
     assert f.results()[0].arguments == "max_tokens=5, mapping='task-force-number-nine'"
+
+
+def test_a_result_that_was_not_stored_is_explained(cache: Client, monkeypatch: Patch) -> None:
+    monkeypatch.setattr("tiercluster.memoize.explanations.MAX_COMPARED", 2)
+    f = cache.cached(cache_none=False)(lambda n: object() if n else None)
+    f(2), f(1), f(0)
+    assert [f.explain(n).reason for n in range(3)] == ["not stored", "not stored", "never computed"]
+    assert "cache_none" in f.explain(0).detail
