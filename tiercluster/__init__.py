@@ -19,6 +19,7 @@ if TYPE_CHECKING:
     from tiercluster.memoize.switches import cached_off, cached_refresh
     from tiercluster.tiermap import Event
     from tiercluster.values.serialization import DEFAULT, Serializer
+    from tiercluster.values.shapes import register_type
 
 __version__ = "0.1.0"
 """The version of the package."""
@@ -50,6 +51,7 @@ __all__ = [
     "cached_refresh",
     "errors",
     "local",
+    "register_type",
 ]
 
 # Loaded on first use: `tiercluster --help` needs neither sockets nor asyncio, and a program without
@@ -79,6 +81,7 @@ _HOMES = {
     "cached_off": "memoize.switches",
     "cached_refresh": "memoize.switches",
     "local": "client.local.client",
+    "register_type": "values.shapes",
 }
 
 

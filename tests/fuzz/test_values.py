@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.harness.library_values import SAMPLES
 from tests.harness.pages import left_to
 
 from .values import READ, REFUSED, fuzz
 
-CASES = 300
+CASES, LIBRARY_CASES = 300, 2000
 
 
 @pytest.mark.slow
@@ -21,6 +22,15 @@ def test_no_value_of_the_grammar_harms_its_reader() -> None:
     assert not findings
     assert counts.total() == CASES
     assert min(counts[READ], counts[REFUSED]) > CASES / 5
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", SAMPLES)
+def test_no_value_of_a_library_harms_its_reader(library: str) -> None:
+    pytest.importorskip(library)
+    counts, findings = fuzz(seed=0, cases=range(LIBRARY_CASES), seconds=600, library=library)
+    assert not findings
+    assert min(counts[READ], counts[REFUSED]) > LIBRARY_CASES / 10
 
 
 @pytest.mark.slow

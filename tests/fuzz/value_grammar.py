@@ -33,6 +33,7 @@ import polars
 import pyarrow
 import pydantic
 
+from tests.harness.library_values import SAMPLES
 from tests.harness.tables import all_values
 from tiercluster.errors import SerializationError
 from tiercluster.values import sections
@@ -370,6 +371,22 @@ class Grammar:
 
     def table(self, depth: int) -> Any:
         return self._varied(self._pick(_trees(_tables)), self._pick((0.01, 0.05, 0.3)))
+
+    def of_library(self, library: str) -> Any:
+        """A sample with other leaves, other elements in its arrays, or parts of another sample."""
+        trees, spare = _trees(SAMPLES[library][0]), []
+        rewritten(self._pick(trees), lambda item: spare.append(item) or item)
+
+        def change(item: Any) -> Any:
+            if type(item) is Section and self._chance(0.3):
+                header, end, elements = item.data.partition(b"\n")
+                return Section(header + end + self._with_word(elements))
+            if self._chance(1 / len(spare)):
+                return self._pick([one for one in spare if type(one) is type(item)] or spare)
+            return item
+
+        changes = self._pick((0, 1, 3))
+        return self._varied(rewritten(self._pick(trees), change), changes / len(spare))
 
     def arrow(self, depth: int) -> Any:
         """A stream of any Arrow type, with no batch, or with batches of few cells."""

@@ -4,7 +4,8 @@
 
 A finding is a value that ends the reader, raises anything but SerializationError, takes time or
 memory out of proportion to its size, runs the application's code, imports a module, or can be
-written again but then not read. `value_grammar` builds the values.
+written again but then not read. `value_grammar` builds the values. With ``--library``,
+they are variations of that library's samples, and each one that is read is also used.
 """
 
 from __future__ import annotations
@@ -23,20 +24,25 @@ from contextlib import suppress
 from pathlib import Path
 from random import Random
 
+from tests.harness.library_values import SAMPLES
 from tiercluster.errors import CannotWrite, SerializationError
 
 MAX_CPU_S, MAX_CPU_S_PER_BYTE = 0.5, 5e-6
 MAX_GROWTH_BYTES, MAX_GROWTH_PER_BYTE = 32 * 2**20, 200
 HARD_CPU_S, HARD_DATA_BYTES = 30, 2**30  # the kernel enforces these
+MAX_USED_LENGTH = 2000  # an empty or sparse array may be expensive to use
 MAY_BE_IMPORTED = ("numpy", "pandas", "polars", "pyarrow", "pytz", "tzdata", "encodings")
 READ, REFUSED, STARTED = "read", "refused", "started"
 
 
-def fuzz(seed: int, cases: range, seconds: float) -> tuple[Counter[str], list[str]]:
+def fuzz(
+    seed: int, cases: range, seconds: float, library: str = ""
+) -> tuple[Counter[str], list[str]]:
     """How many values were read and refused, and the findings. A child that dies is replaced."""
     counts, findings, end = Counter[str](), [], time.monotonic() + seconds
+    of_library = [f"--library={library}"] if library else []
     while cases and (left_s := end - time.monotonic()) > 0:
-        numbers = ("--seed", seed, "--first", cases.start, "--cases", len(cases))
+        numbers = ("--seed", seed, "--first", cases.start, "--cases", len(cases), *of_library)
         command = [sys.executable, "-m", __spec__.name, "--child", *numbers, "--seconds", left_s]
         child = subprocess.run(
             [*map(str, command)],
@@ -54,7 +60,7 @@ def fuzz(seed: int, cases: range, seconds: float) -> tuple[Counter[str], list[st
             lines.append([lines[-1][0], f"ended its reader with {how}"])
         counts.update(what for _, what in lines if what in (READ, REFUSED))
         findings += (
-            f"--seed {seed} --first {number} --cases 1: {what}"
+            " ".join([*of_library, f"--seed {seed} --first {number} --cases 1: {what}"])
             for number, what in lines
             if what not in (READ, REFUSED, STARTED)
         )
@@ -62,24 +68,27 @@ def fuzz(seed: int, cases: range, seconds: float) -> tuple[Counter[str], list[st
     return counts, findings
 
 
-def run_child(seed: int, cases: range, seconds: float) -> None:
+def run_child(seed: int, cases: range, seconds: float, library: str) -> None:
     end = time.monotonic() + seconds
     from .value_grammar import Grammar, stored
 
     warnings.simplefilter("ignore")
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     resource.setrlimit(resource.RLIMIT_DATA, (HARD_DATA_BYTES, HARD_DATA_BYTES))
+    if library:  # its imports are not findings
+        Grammar(Random(0)).of_library(library)
     for number in cases:
         print(number, STARTED, flush=True)
         signal.setitimer(signal.ITIMER_PROF, HARD_CPU_S)
         grammar = Grammar(Random(f"{seed} {number}"))
-        for what in outcomes(*stored(grammar.value())):
+        tree = grammar.of_library(library) if library else grammar.value()
+        for what in outcomes(*stored(tree), library):
             print(number, what.replace("\n", " "), flush=True)
         if time.monotonic() > end:
             return
 
 
-def outcomes(data: bytes, flags: int) -> Iterator[str]:
+def outcomes(data: bytes, flags: int, library: str = "") -> Iterator[str]:
     """Whether the value was read, and the findings."""
     from .value_classes import CALLS
     from .value_grammar import CBOR
@@ -109,6 +118,10 @@ def outcomes(data: bytes, flags: int) -> Iterator[str]:
             CBOR.decode(b"".join(buffers), flags)
     except SerializationError as refusal:
         yield f"was written again, and then refused: {refusal!s:.200}"
+    if library:  # native code must not crash on it
+        with suppress(Exception):
+            if max(getattr(value, "shape", ()), default=0) <= MAX_USED_LENGTH:
+                SAMPLES[library][1](value)
 
 
 def _is_out_of_memory(error: BaseException | None) -> bool:
@@ -134,9 +147,10 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=Random().randrange(10**6))
     parser.add_argument("--first", type=int, default=0, help="the number of the first case")
     parser.add_argument("--cases", type=int, default=10**9)
+    parser.add_argument("--library", choices=[*SAMPLES], default="")
     parser.add_argument("--child", action="store_true", help=argparse.SUPPRESS)
     given = parser.parse_args()
-    run = (given.seed, range(given.first, given.first + given.cases), given.seconds)
+    run = (given.seed, range(given.first, given.first + given.cases), given.seconds, given.library)
     if given.child:
         run_child(*run)
         return 0

@@ -197,9 +197,8 @@ def _short(value: Any, hashed: tuple[type, ...]) -> str:
         return f"[{items}]" if kind is list else f"({items})"
     if kind in (list, tuple, dict, set, frozenset, bytes):
         return f"<{kind.__name__} of {len(value):,}>"
-    if (
-        module_of(kind).partition(".")[0] in LIBRARIES
-        and (shape := getattr(value, "shape", None)) is not None
+    if module_of(kind).partition(".")[0] in LIBRARIES and isinstance(
+        shape := getattr(value, "shape", None), tuple
     ):
         is_scalar = not shape and hasattr(value, "item")
         size = "x".join(map(str, shape))

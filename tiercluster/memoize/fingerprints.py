@@ -55,9 +55,10 @@ from tiercluster.values.classes import (
     note_copy,
 )
 from tiercluster.values.sections import Section
-from tiercluster.values.shapes import has_true_key, library_name, library_shape
+from tiercluster.values.shapes import has_true_key, library_name, library_shape, registered_shape
 
 from .bytecode import analyze, digest_of
+from .models import is_model, model_state
 from .origins import class_identity, is_users, module_name, portable
 
 HashBy = Mapping[type, Callable[[Any], Any]]
@@ -173,6 +174,8 @@ class Description:
             return self._table(name, value, levels)
         if hasattr(kind, "__cache_key__"):
             return self._identified(value, value.__cache_key__(), self._hash_by, levels)
+        if shape := registered_shape(kind):
+            return self._identified(value, shape.parts(value), {}, levels)
         return self._code(value, levels) or self._object(value, levels)
 
     def _each(self, items: Collection[Any], levels: int) -> list[Any]:
@@ -200,12 +203,13 @@ class Description:
         return ["identified", kind, self._exact(hash_by).of(identity, levels)]
 
     def _table(self, name: str, value: Any, levels: int) -> list[Any]:
-        """Describe a value of numpy, pandas, pyarrow or polars."""
+        """Describe a value that has a shape in `values.arrays`."""
         if name == "pandas.DataFrame" and "name" in vars(value):  # a group in ``groupby().apply``
             bare = object.__new__(type(value))
             vars(bare).update(vars(value))
             return ["group", *self._exact({})._each((vars(bare).pop("name"), bare), levels)]
-        return [name, *self._exact({})._each(library_shape(type(value)).parts(value), levels)]
+        shape = library_shape(type(value))
+        return [name, *self._exact({})._each((shape.key or shape.parts)(value), levels)]
 
     def _code(self, value: Any, levels: int) -> list[Any] | None:
         """Describe a function, class or module; None for anything else."""
@@ -277,7 +281,7 @@ class Description:
         if isinstance(value, PurePath):
             return self._path(value, levels)
         was_in_estimator = self._is_in_estimator
-        self._is_in_estimator = was_in_estimator or _is_estimator(kind)
+        self._is_in_estimator = was_in_estimator or _is_estimator(kind) or is_model(kind)
         try:
             state = _state(value, self._counts_by_state(kind))
             return ["object", self._class(kind), *self._each(state, levels)]
@@ -392,7 +396,7 @@ def _state(value: Any, counts_by_state: bool) -> tuple[Any, ...]:
         case logging.Logger():
             return (value.name,)
     kind: Any = type(value)
-    if (state := _library_state(value)) is not None:
+    if (state := _library_state(value) or model_state(value)) is not None:
         return state
     if kind.__eq__ is object.__eq__ and not is_dataclass(kind) and not counts_by_state:
         raise TypeError(f"{kind.__qualname__} objects are compared by identity")
@@ -430,9 +434,6 @@ def _library_state(value: Any) -> tuple[Any, ...] | None:
             return (value.SerializeToString(deterministic=True),)
         case "operator":
             return tuple(value.__reduce__())
-        case "numpy" if kind.__name__ == "MaskedArray":  # its pickle changes its other attributes
-            mask = sys.modules["numpy.ma"].getmaskarray(value)
-            return (value.data, mask, value.view().fill_value, value.hardmask)
         case "polars" if "Expr" in names:
             if _PICKLE.search(data := value.meta.serialize()):
                 raise TypeError("the Python function in a polars expression cannot be inspected")

@@ -24,6 +24,7 @@ from tiercluster.values.classes import attributes, module_of, native_base
 
 from .bytecode import digest_of
 from .fingerprints import LEAVES, Description, HashBy, Labels, StandsFor, is_proxy
+from .models import is_model
 from .origins import is_users, portable
 
 MISSING: Final = object()  # the value of a variable that is not assigned
@@ -183,7 +184,7 @@ class Reading(Description):
         is_guarded = issubclass(kind, Enum | os.PathLike | StandsFor) and not is_users(kind)
         is_guarded = is_guarded or self._guard_attributes(value)
         described = super()._object(value, levels)
-        self.is_volatile |= not is_guarded or is_proxy(kind)
+        self.is_volatile |= not is_guarded or is_proxy(kind) or is_model(kind)
         if kind.__eq__ is object.__eq__ and is_users(kind) and not attributes(value):
             return ["sentinel", described, self._labels.of(value, kind.__name__)]
         return described

@@ -7,7 +7,7 @@ makes their objects without calling them, and checks the type of each part befor
 rules for texts, attributes and keys are in `allowed`.
 
 The shapes of arrays and tables are in `arrays`, and named ``library.class``. Their data is not in
-the CBOR, but in `sections` that follow it.
+the CBOR, but in `sections` that follow it. The application adds shapes with `register_type`.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ from ipaddress import (
 from itertools import chain
 from pathlib import PosixPath, PurePosixPath
 from pickle import PicklingError
-from typing import Any, Final, NamedTuple, cast
+from types import UnionType
+from typing import Any, Final, NamedTuple, TypeVar, cast, get_args
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
@@ -63,11 +64,19 @@ from .classes import (
 )
 from .sections import Section
 
+T = TypeVar("T")
+
 MAX_DEPTH: Final = 200  # writing some thousands of levels overflows the stack of cbor2 (SIGSEGV)
 MAX_CONTAINERS: Final = 2 * MAX_DEPTH + 1  # a tag and a list for each level, and a big integer
 MAX_FLAG_VALUES: Final = 10_000  # of one `Flag` class that is not an `IntFlag`
 NAMED: Final = 27  # http://cbor.schmorp.de/generic-object
-LIBRARIES: Final = frozenset(("numpy", "pandas", "polars", "pyarrow"))
+# For each library, its module in `arrays` and the extra that installs it.
+LIBRARIES: Final = {
+    **{name: (name, name) for name in ("numpy", "pandas", "polars", "pyarrow")},
+    **{name: (name, name) for name in ("scipy", "torch", "xarray")},
+    "numpy.ma": ("masked", "numpy"),
+    "PIL": ("pillow", "pillow"),
+}
 _SECTION = "section"  # the name of what stands in the CBOR for the next section
 _JSON_LEAVES: frozenset[type] = frozenset((str, int, float, bool, type(None)))
 _LEAVES = _JSON_LEAVES | {bytes}
@@ -78,10 +87,12 @@ _TOO_DEEP = f"it is nested more than {MAX_DEPTH} levels deep, or contains itself
 
 
 class Shape(NamedTuple):
-    """``parts`` takes an object apart, and ``make`` makes it of its class and those parts."""
+    """``parts`` takes an object apart, and ``make`` makes it of its class and those parts.
+    ``key`` replaces ``parts`` for an argument, which need not be fit to be stored."""
 
     parts: Callable[[Any], Collection[Any]]
     make: Callable[..., Any]
+    key: Callable[[Any], Collection[Any]] | None = None
 
 
 def dumps(value: Any, sections: list[Section]) -> bytes:
@@ -111,8 +122,12 @@ def _for_cbor(value: Any, levels: int, sections: list[Section]) -> Any:
         sections.append(value)
         return cbor2.CBORTag(NAMED, [_SECTION])
     parts = _each(_shape(kind).parts(value), levels - 1, sections)
-    name = kind.__name__ if kind in _SHAPES else library_name(kind) or name_of(kind)
+    name = kind.__name__ if kind in _SHAPES else _stored_name(kind)
     return cbor2.CBORTag(NAMED, [checked_text(name), *parts])
+
+
+def _stored_name(kind: type) -> str:
+    return _REGISTERED[kind][0] if kind in _REGISTERED else library_name(kind) or name_of(kind)
 
 
 def _each(items: Collection[Any], levels: int, sections: list[Section]) -> Collection[Any]:
@@ -181,6 +196,21 @@ def _item_parts(mapping: Mapping[Any, Any]) -> list[Any]:
     parts = _flat(_bare(mapping))
     _paired(parts)  # as the reader will
     return parts
+
+
+def _ordered_parts(mapping: OrderedDict[Any, Any]) -> list[Any]:
+    """A state dict of PyTorch has the versions of its layers in an attribute, which comes last."""
+    if vars(mapping).keys() != {"_metadata"}:
+        return _item_parts(mapping)
+    return [*_item_parts(dict(mapping)), exactly(OrderedDict, vars(mapping)["_metadata"])]
+
+
+def _of_ordered(kind: type, *parts: Any) -> Any:
+    if not len(parts) % 2:
+        return kind(_paired(parts))
+    made = kind(_paired(parts[:-1]))
+    made._metadata = exactly(OrderedDict, parts[-1])
+    return made
 
 
 def _paired(parts: Sequence[Any]) -> dict[Any, Any]:
@@ -262,9 +292,8 @@ _SHAPES: dict[type, Shape] = {
     tuple: Shape(lambda item: item, lambda kind, *parts: parts),
     **dict.fromkeys((set, frozenset), Shape(_member_parts, _of_members)),
     dict: Shape(_item_parts, lambda kind, *parts: _paired(parts)),
-    **dict.fromkeys(
-        (OrderedDict, Counter), Shape(_item_parts, lambda kind, *parts: kind(_paired(parts)))
-    ),
+    OrderedDict: Shape(_ordered_parts, _of_ordered),
+    Counter: Shape(_item_parts, lambda kind, *parts: kind(_paired(parts))),
     defaultdict: Shape(_defaultdict_parts, _of_defaultdict),
     bytearray: _as_arguments(lambda item: [bytes(item)], (bytes,)),
     **dict.fromkeys((datetime, time), Shape(_clock_parts, _of_clock)),
@@ -280,6 +309,94 @@ _SHAPES: dict[type, Shape] = {
     **dict.fromkeys((IPv6Address, IPv6Interface, IPv6Network), _as_text(MAX_NAME_CHARS)),
 }
 _BY_NAME = {kind.__name__: kind for kind in _SHAPES}
+
+# --- Registered types -----------------------------------------------------------------------------
+
+_REGISTERED: dict[type, tuple[str, Shape]] = {}  # with its name, which is in `_BY_NAME`
+
+
+def register_type(
+    cls: type[T],
+    *,
+    parts: Sequence[type | UnionType],
+    encode: Callable[[T], Sequence[Any]],
+    decode: Callable[..., T],
+    version: int = 1,
+) -> None:
+    """Let the default serializer store instances of a class, and cached functions take them.
+
+    Call it in every process that writes or reads them. It replaces an earlier registration of a
+    class with the same module and name.
+
+    Args:
+        cls: The class. Each subclass needs a registration of its own.
+        parts: The exact class of each part, or a union such as ``str | None``. ``object`` allows
+            any supported value. The items of a container are not checked.
+        encode: Returns a tuple of the parts, which must hold the instance's whole state: arguments
+            with the same parts share a result. Large arrays among them are not copied.
+        decode: Takes the parts as arguments, and returns the instance. Anyone who can write to the
+            cache chooses their values, so treat them as untrusted input. If it raises an
+            exception, the read raises `SerializationError`.
+        version: Raise it when the meaning of the parts changes. Other versions are not read.
+
+    Raises:
+        TypeError: An argument has the wrong type.
+        ValueError: The class already has a built-in format.
+    """
+    if not (
+        isinstance(cls, type) and type(version) is int and all(map(callable, (encode, decode)))
+    ):
+        raise TypeError("register_type takes a class, two functions and an integer version")
+    if cls in {*_LEAVES, *_IN_CBOR, *_SHAPES, list} or library_name(cast(type, cls)):
+        raise ValueError(f"{cls.__qualname__} has a built-in format; wrap it in a class of yours")
+    shape = checked_shape(parts, encode, decode)
+
+    def make(kind: type, written: Any, *found: Any) -> Any:
+        if type(written) is not int or written != version:
+            raise _changed(kind)
+        return shape.make(kind, *found)
+
+    name = f"{module_of(cls)}:{cls.__qualname__}"
+    earlier, _BY_NAME[name] = _BY_NAME.get(name, cls), cls
+    _REGISTERED[cls] = name, Shape(lambda item: [version, *shape.parts(item)], make)
+    if earlier is not cls:  # a notebook has defined it again
+        _REGISTERED.pop(earlier, None)
+    _shape.cache_clear()
+
+
+def registered_shape(kind: type) -> Shape | None:
+    return _REGISTERED[kind][1] if kind in _REGISTERED else None
+
+
+def checked_shape(
+    parts: Sequence[Any],
+    encode: Callable[[Any], Sequence[Any]],
+    decode: Callable[..., Any],
+    key: Callable[[Any], Sequence[Any]] | None = None,
+) -> Shape:
+    """The shape for these arguments of `register_type`. Both the writer and the reader check the
+    types of the parts."""
+    allowed = [get_args(one) if isinstance(one, UnionType) else (one,) for one in parts]
+    if not all(isinstance(one, type) for one in chain.from_iterable(allowed)):
+        raise TypeError(f"parts must be plain classes such as list, or str | None, not {parts!r}")
+
+    def checked(kind: type, found: Sequence[Any]) -> Sequence[Any]:
+        if type(found) not in (tuple, list) or len(found) != len(allowed):
+            raise ValueError(f"expected a tuple of {len(allowed)} parts for {kind.__qualname__}")
+        for at, (part, kinds) in enumerate(zip(found, allowed, strict=True)):
+            if type(part) not in kinds and object not in kinds:
+                expected, given = " or ".join(one.__name__ for one in kinds), type(part).__name__
+                raise ValueError(
+                    f"part {at} of {kind.__qualname__} must be {expected}, not {given}"
+                )
+        return found
+
+    return Shape(
+        lambda item: checked(type(item), encode(item)),
+        lambda kind, *found: exactly(kind, decode(*checked(kind, found))),
+        key,
+    )
+
 
 # --- Arrays and tables ----------------------------------------------------------------------------
 
@@ -298,11 +415,12 @@ def library_shape(kind: type) -> Shape:
 
 
 def _library_of(kind: type) -> str:
-    return module_of(kind).partition(".")[0]
+    path = module_of(kind).split(".")
+    return inner if (inner := ".".join(path[:2])) in LIBRARIES else path[0]
 
 
 def _library_class(name: str) -> type | None:
-    library = name.partition(".")[0]
+    library = name.rpartition(".")[0]
     return _classes_in(library).get(name) if library in LIBRARIES and ":" not in name else None
 
 
@@ -312,10 +430,11 @@ def _classes_in(library: str) -> Mapping[str | None, type]:
 
 
 def _shapes_in(library: str) -> Mapping[type, Shape]:
+    module, extra = LIBRARIES[library]
     try:
-        shapes: Mapping[type, Shape] = import_module(f"{__package__}.arrays.of_{library}").SHAPES
+        shapes: Mapping[type, Shape] = import_module(f"{__package__}.arrays.of_{module}").SHAPES
     except ImportError as error:
-        needs = f"{library} values require: pip install 'tiercluster[{library}]' ({error})"
+        needs = f"{library} values require: pip install 'tiercluster[{extra}]' ({error})"
         raise TypeError(needs) from None
     return shapes
 
@@ -328,6 +447,8 @@ def _shape(kind: type) -> Shape:
     """TypeError if the objects of this class cannot be stored."""
     if kind in _SHAPES:
         return _SHAPES[kind]
+    if registered := registered_shape(kind):
+        return registered
     if library_name(kind):
         return library_shape(kind)
     defined = definitions(kind)
@@ -347,10 +468,19 @@ def _shape(kind: type) -> Shape:
         return _as_text(MAX_TEXT_CHARS)
     if kind is class_named("pydantic_core:TzInfo"):  # the zone of each time that pydantic parses
         return _as_arguments(lambda zone: [zone.utcoffset(None).total_seconds()], (float,))
+    advice = next(advice for base, advice in _ADVICE.items() if derives_from(kind, base))
     raise TypeError(
-        f"{kind.__qualname__} cannot be serialized without changing its type; use plain values, a "
-        "dataclass or a pydantic model, or create the client with serializer='pickle'"
+        f"{kind.__qualname__} cannot be serialized without changing its type; {advice}, call "
+        "tiercluster.register_type() for it, or create the client with serializer='pickle'"
     )
+
+
+_ADVICE = {
+    "PIL.Image:Image": "store its copy(), which has only the current frame",
+    "torch.nn:Module": "store its state_dict()",
+    "scipy.sparse._base:_spbase": "convert it with tocsr()",
+    "builtins:object": "use plain values, a dataclass or a pydantic model",
+}
 
 
 def _changed(kind: type) -> ValueError:

@@ -109,7 +109,7 @@ def test_numpy_itself_reads_the_stored_array(name):
 @pytest.mark.parametrize(
     "value",
     [
-        numpy.ma.array([1, 2], mask=[True, False]),
+        numpy.ma.array([1, 2], mask=[True, False], dtype=numpy.longdouble),
         numpy.rec.array([(1, 2.0)]),
         numpy.zeros(1, [("a", "O")]),
         numpy.zeros(1, "V0"),

@@ -1,0 +1,76 @@
+"""A model of PyTorch counts by its weights and settings, as a global and as an argument."""
+
+import pytest
+
+from tests.harness.process import python_output
+from tiercluster.memoize.reach import fingerprint
+
+from .test_reach import program
+
+pytestmark = pytest.mark.slow
+NET = """
+import torch
+from torch import nn
+
+class Net(nn.Module):
+    def __init__(self):
+        super().__init__()
+        attention = nn.TransformerEncoderLayer(2, 1, 2)
+        self.layers = nn.Sequential(nn.Linear(2, 2), nn.BatchNorm1d(2), attention, nn.LSTM(2, 2))
+
+    def forward(self, x):
+        return self.layers(x)[0] + 1
+
+torch.manual_seed(0)
+model = Net().eval()
+"""
+MINI = "sentence-transformers/all-MiniLM-L6-v2"
+
+
+@pytest.mark.parametrize("name", ["model", "x"])
+def test_a_module_hits_until_it_changes(project, caplog, name):
+    pytest.importorskip("torch")
+
+    def runs(app):
+        app.RUNS.clear()
+        given = app.model if name == "x" else 0
+        assert app.f(given).equal(app.f(given))
+        return len(app.RUNS)
+
+    source = program(NET, f"return {name}(torch.ones(3, 2)).detach()")
+    assert [runs(project.load(source)) for _ in range(2)] == [1, 0]
+    app = project.load(source.replace("[0] + 1", "[0] + 2"))
+    assert runs(app) == 1
+    linear, norm, *_ = app.model.layers
+    for change in (
+        lambda: linear.weight.data.add_(1),
+        lambda: norm.running_mean.add_(1),
+        lambda: setattr(norm, "eps", 0.1),
+        lambda: linear.register_forward_hook(lambda module, given, result: -result),
+        linear.train,
+    ):
+        change()
+        assert runs(app) == 1
+    assert not caplog.messages
+
+
+def test_a_sentence_transformer_keeps_its_key_after_use_and_in_another_process(project, caplog):
+    pytest.importorskip("sentence_transformers")
+    load = f"import sentence_transformers as s; model = s.SentenceTransformer({MINI!r})"
+    app = project.load(program(load, "return model.encode(x, prompt='a', convert_to_tensor=True)"))
+    caplog.clear()
+    key = fingerprint(model := app.model)
+    model.similarity(app.f("tea"), app.f("tea"))
+    assert (app.RUNS, caplog.messages) == (["tea"], [])
+    code = f"{load}; from {fingerprint.__module__} import fingerprint; print(fingerprint(model))"
+    assert fingerprint(model) == key == python_output("-c", code, timeout_s=600).strip()
+    keys = [app.f.key_for("tea")]
+    for change in (
+        lambda: next(model.parameters()).data[-1].add_(1),
+        lambda: setattr(model, "max_seq_length", 8),
+        lambda: model.tokenizer.add_tokens(["oolong"]),
+        model.train,
+    ):
+        change()
+        keys.append(app.f.key_for("tea"))
+    assert len(set(keys)) == len(keys)

@@ -1,0 +1,90 @@
+"""Pillow's images, as raw pixels: the reader runs no decoder of an image format."""
+
+from __future__ import annotations
+
+from fractions import Fraction
+from typing import Any, Final
+
+import numpy
+from PIL import Image, ImageMode
+from PIL.ImagePalette import ImagePalette
+from PIL.TiffImagePlugin import IFDRational
+
+from tiercluster.values.allowed import exactly
+from tiercluster.values.classes import check_no_added_attributes
+from tiercluster.values.shapes import Shape, checked_shape
+
+_LEFT_BY_SAVE = ("encoderinfo", "encoderconfig", "_default_encoderinfo")
+_OWN = frozenset((*vars(Image.new("L", (1, 1))), "format", *_LEFT_BY_SAVE))
+
+
+def _encode(image: Any) -> list[Any]:
+    check_no_added_attributes(image, _OWN.__contains__, "put it in the image's info")
+    _check_exif(image)
+    image.load()
+    # ``tobytes`` would reduce each pixel of mode 1 to a bit, though it can hold any byte.
+    raw = bytes(image.im) if image.mode == "1" else image.tobytes()
+    pixels = numpy.frombuffer(raw or bytes(_size_bytes(image.mode, *image.size)), numpy.uint8)
+    size = map(int, image.size)
+    return [image.mode, *size, pixels, *_palettes(image), image.info, image.format]
+
+
+def _check_exif(image: Any) -> None:
+    """``getexif`` parses ``info`` once, and returns an object that the caller may edit."""
+    if image._exif is not None:
+        fresh = Image.Image()
+        fresh.info = image.info
+        if fresh.getexif().tobytes() != image._exif.tobytes():
+            raise TypeError(
+                "the changes to its EXIF data would be lost; set "
+                "image.info['exif'] = image.getexif().tobytes(), and use image.copy()"
+            )
+
+
+def _palettes(image: Any) -> list[Any]:
+    """The one that ``convert`` uses, and the attribute. Pillow does not keep them equal."""
+    used = None
+    if image.mode in ("P", "PA"):
+        mode = image.im.getpalettemode()
+        used = mode, image.im.getpalette(mode, mode)
+    return [used, image.palette and (image.palette.mode, image.palette.tobytes())]
+
+
+def _decode(mode: str, width: int, height: int, pixels: Any, *rest: Any) -> Any:
+    used, shown, info, file_format = rest
+    if pixels.dtype != numpy.uint8 or pixels.shape != (_size_bytes(mode, width, height),):
+        raise ValueError("an image does not have as many pixels as its size says")
+    image = Image.new(mode, (width, height), None)
+    if width and height and mode == "1":
+        image.putdata(pixels.tobytes())
+    elif width and height:
+        image.frombytes(pixels.data)
+    if used is not None:
+        palette = _palette(*used)
+        image.im.putpalette(palette.mode, palette.mode, bytes(palette.palette))
+    image.palette = None if shown is None else _palette(*shown)
+    image.info, image.format = info, file_format
+    return image
+
+
+def _size_bytes(mode: str, width: int, height: int) -> int:
+    """An empty image is padded to one row or column, because Pillow allocates by each side."""
+    if mode not in Image.MODES or min(width, height) < 0:
+        raise ValueError("an image has an invalid mode or size")
+    known = ImageMode.getmode(mode)
+    return max(1, width) * max(1, height) * len(known.bands) * int(known.typestr[-1])
+
+
+def _palette(mode: Any, colors: Any) -> Any:
+    if exactly(str, mode) not in Image.MODES:
+        raise ValueError("a palette has an invalid mode")
+    return ImagePalette(mode, exactly(bytes, colors))
+
+
+_PARTS = (str, int, int, numpy.ndarray, tuple | None, tuple | None, dict, str | None)
+SHAPES: Final[dict[type, Shape]] = {
+    Image.Image: checked_shape(_PARTS, _encode, _decode),
+    IFDRational: checked_shape(  # the resolution in the ``info`` of a photo
+        (int | float | Fraction, int), lambda one: (one.numerator, one.denominator), IFDRational
+    ),
+}

@@ -1,0 +1,112 @@
+"""SciPy's sparse arrays and matrices, as the arrays of their own format.
+
+SciPy's native code follows indices without checking them. Its ``check_format`` is not enough: it
+skips a matrix whose last pointer is not positive.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+import numpy
+from scipy import sparse
+
+from tiercluster.values.allowed import exactly
+from tiercluster.values.classes import check_no_added_attributes
+from tiercluster.values.shapes import Shape, checked_shape
+
+_INDEXES = {
+    **dict.fromkeys(("csr", "csc", "bsr"), ("indices", "indptr")),
+    "coo": ("coords",),
+    "dia": ("offsets",),
+}
+_OWN = {
+    *("_shape", "data", "maxprint"),
+    *("has_canonical_format", "_has_canonical_format", "_has_sorted_indices"),
+}
+
+
+def _is_own(array: Any, name: str) -> bool:
+    return name in _OWN or name in _INDEXES[array.format]
+
+
+def _state(array: Any) -> list[Any]:
+    """Only COO needs to be told whether it is canonical. The other formats find out."""
+    is_coo = array.format == "coo"
+    indexes = array.coords if is_coo else [getattr(array, one) for one in _INDEXES[array.format]]
+    is_canonical = is_coo and bool(array.has_canonical_format)
+    return [tuple(map(int, array.shape)), array.data, list(indexes), is_canonical, array.maxprint]
+
+
+def _key(array: Any) -> list[Any]:
+    added = {name: one for name, one in vars(array).items() if not _is_own(array, name)}
+    return [*_state(array), added]
+
+
+def _encode(array: Any) -> list[Any]:
+    check_no_added_attributes(array, partial(_is_own, array), "store it separately")
+    _decode(type(array), *(parts := _state(array)))  # as the reader will
+    return parts
+
+
+def _decode(
+    kind: Any, shape: Any, data: Any, indexes: list[Any], is_canonical: bool, maxprint: int
+) -> Any:
+    _check(kind._format, shape, data, indexes)
+    held = [tuple(indexes)] if kind._format == "coo" else indexes
+    array = kind((data, *held), shape=shape, copy=False)
+    # The constructor may have narrowed the dtype of the indexes.
+    vars(array).update(zip(_INDEXES[kind._format], held, strict=True), maxprint=maxprint)
+    if kind._format == "coo":
+        array.has_canonical_format = is_canonical
+    return array
+
+
+def _check(layout: str, shape: Any, data: Any, indexes: list[Any]) -> None:
+    _require(shape and all(exactly(int, size) >= 0 for size in shape), "shape")
+    _require(data.dtype.kind in "biufc" and data.dtype.isnative, "dtype")
+    _require(data.ndim == {"bsr": 3, "dia": 2}.get(layout, 1), "data")
+    longest = max(shape)
+    for one in indexes:
+        _require(exactly(numpy.ndarray, one).ndim == 1 and one.dtype in ("i4", "i8"), "index type")
+        _require(longest <= numpy.iinfo(one.dtype).max, "index type")
+    match layout:
+        case "coo":
+            for one, size in zip(indexes, shape, strict=True):
+                _check_index(one, len(data), 0, size)
+        case "dia":  # a diagonal may lie outside, but no sum may overflow
+            (offsets,) = indexes
+            room = numpy.iinfo(offsets.dtype).max - max(longest, data.shape[1])
+            _check_index(offsets, len(data), -room, room + 1)
+        case "bsr":
+            blocks = list(zip(shape, data.shape[1:], strict=True))
+            _require(all(block and not size % block for size, block in blocks), "block size")
+            _check_compressed([size // block for size, block in blocks], len(data), *indexes)
+        case _:
+            sizes = shape[::-1] if layout == "csc" else (1, *shape)[-2:]
+            _check_compressed(sizes, len(data), *indexes)
+
+
+def _check_compressed(sizes: Any, count: int, indices: Any, pointers: Any) -> None:
+    major, minor = sizes
+    _require(len(pointers) == major + 1 and pointers[0] == 0 and pointers[-1] == count, "indptr")
+    _require((pointers[:-1] <= pointers[1:]).all(), "indptr")
+    _check_index(indices, count, 0, minor)
+
+
+def _check_index(index: Any, count: int, start: int, stop: int) -> None:
+    _require(len(index) == count, "number of indices")
+    _require(not count or (start <= int(index.min()) and int(index.max()) < stop), "index")
+
+
+def _require(condition: object, what: str) -> None:
+    if not condition:
+        raise ValueError(f"a sparse array has an invalid {what}; build it with its constructor")
+
+
+_KINDS = [getattr(sparse, f"{one}_{form}") for one in _INDEXES for form in ("array", "matrix")]
+_PARTS = (tuple, numpy.ndarray, list, bool, int)
+SHAPES: Final[dict[type, Shape]] = {
+    kind: checked_shape(_PARTS, _encode, partial(_decode, kind), _key) for kind in _KINDS
+}

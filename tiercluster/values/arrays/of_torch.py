@@ -1,0 +1,126 @@
+"""PyTorch's dense tensors, as an array of bytes: numpy lacks dtypes such as bfloat16."""
+
+from __future__ import annotations
+
+import math
+from functools import partial
+from typing import Any, Final
+
+import numpy
+import torch
+
+from tiercluster.values.allowed import checked_text, exactly
+from tiercluster.values.classes import check_no_added_attributes
+from tiercluster.values.shapes import Shape, checked_shape
+
+MAX_DIMENSIONS: Final = 64
+_DTYPES = {str(one): one for one in vars(torch).values() if type(one) is torch.dtype}
+_PLAIN = frozenset(
+    _DTYPES.get(f"torch.{name}")
+    for name in (
+        *("bool", "int8", "int16", "int32", "int64", "uint8", "uint16", "uint32", "uint64"),
+        *("bfloat16", "float16", "float32", "float64", "complex64", "complex128"),
+        *("float8_e4m3fn", "float8_e4m3fnuz", "float8_e5m2", "float8_e5m2fnuz"),
+    )
+)
+
+
+def _state(tensor: Any) -> list[Any]:
+    _check_plain(tensor)
+    bare = _toggled(tensor.detach(), tensor.is_conj(), tensor.is_neg())
+    order = _order(bare)
+    dense = bare.permute(order).cpu().contiguous()
+    # Not ``numpy()``, after which the caller's tensor could never be resized.
+    data = numpy.from_dlpack(dense.as_strided([dense.numel()], [1]).view(torch.uint8))
+    flags = tensor.is_conj(), tensor.is_neg(), tensor.requires_grad
+    return [tensor.dtype, dense.shape, order, data, *flags, tensor.grad]
+
+
+def _check_plain(tensor: Any) -> None:
+    if tensor.grad_fn is not None or tensor._backward_hooks or tensor._post_accumulate_grad_hooks:
+        raise TypeError(
+            "the tensor has an autograd graph or hooks, and gradients cannot flow through a "
+            "cache; if none are needed, detach() it or compute it under torch.no_grad()"
+        )
+    if tensor.is_nested or tensor.layout is not torch.strided:
+        raise TypeError("the tensor is sparse or nested; use to_dense() or unbind()")
+    if tensor.is_meta:
+        raise TypeError("a tensor on the meta device has no data; use its shape")
+    if tensor.dtype not in _PLAIN:
+        raise TypeError(f"{tensor.dtype} is not supported; use to() or dequantize()")
+    if any(getattr(tensor, "names", ())):
+        raise TypeError("the names of the tensor's dimensions would be lost; use rename(None)")
+
+
+def _toggled(tensor: Any, is_conj: bool, is_neg: bool) -> Any:
+    """A view with these bits flipped. They say that the values are not those in memory."""
+    tensor = tensor.conj() if is_conj else tensor
+    return torch._neg_view(tensor) if is_neg else tensor
+
+
+def _order(tensor: Any) -> list[int]:
+    """The dimensions as they lie in memory, as with ``channels_last``, unless there are gaps."""
+    order = sorted(range(tensor.ndim), key=tensor.stride, reverse=True)
+    is_permuted = not tensor.is_contiguous() and tensor.permute(order).is_contiguous()
+    return order if is_permuted else sorted(order)
+
+
+def _key(tensor: Any) -> list[Any]:
+    return [*_state(tensor), tensor.device, vars(tensor)]
+
+
+def _encode(tensor: Any) -> list[Any]:
+    if tensor.device.type != "cpu":
+        raise TypeError(f"the tensor is on {tensor.device}, which a reader may lack; use cpu()")
+    check_no_added_attributes(tensor, lambda name: False, "store its detach()")
+    _check_layout(*(parts := _state(tensor))[:4])  # as the reader will
+    return parts
+
+
+def _check_layout(dtype: Any, shape: Any, order: list[Any], data: Any) -> None:
+    if dtype not in _PLAIN or sorted(_integers(order)) != list(range(len(shape))):
+        raise ValueError("a tensor has an invalid dtype or order of dimensions")
+    size_bytes = math.prod(shape) * dtype.itemsize
+    if min(shape, default=0) < 0 or data.dtype != numpy.uint8 or data.shape != (size_bytes,):
+        raise ValueError("a tensor does not have the size that its shape says")
+    if dtype is torch.bool and data.max(initial=0) > 1:  # kernels count them by adding them up
+        raise ValueError("a boolean tensor has bytes other than 0 and 1")
+
+
+def _decode(kind: type, dtype: Any, shape: Any, order: list[int], data: Any, *rest: Any) -> Any:
+    is_conj, is_neg, requires_grad, grad = rest
+    _check_layout(dtype, shape, order, data)
+    with torch.inference_mode(False):
+        if len(data):
+            dense = torch.frombuffer(data, dtype=dtype).view(shape)
+        else:
+            dense = torch.empty(shape, dtype=dtype, device="cpu")
+        bare = dense.permute([order.index(at) for at in range(len(order))])
+        tensor = _toggled(bare, is_conj, is_neg).detach().requires_grad_(requires_grad)
+        tensor = tensor if kind is torch.Tensor else kind(tensor, requires_grad)
+        tensor.grad = grad
+    return tensor
+
+
+def _integers(items: Any) -> list[int]:
+    if len(items) > MAX_DIMENSIONS:
+        raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions; reshape() it")
+    return [exactly(int, one) for one in items]
+
+
+_PARTS = (torch.dtype, torch.Size, list, numpy.ndarray, bool, bool, bool, torch.Tensor | None)
+SHAPES: Final[dict[type, Shape]] = {
+    **{
+        kind: checked_shape(_PARTS, _encode, partial(_decode, kind), _key)
+        for kind in (torch.Tensor, torch.nn.Parameter)
+    },
+    torch.Size: checked_shape(
+        (list,), lambda size: [_integers(size)], lambda sizes: torch.Size(_integers(sizes))
+    ),
+    torch.dtype: checked_shape(
+        (str,), lambda dtype: [str(dtype)], lambda name: _DTYPES[checked_text(name)]
+    ),
+    torch.device: checked_shape(
+        (str,), lambda device: [str(device)], lambda name: torch.device(checked_text(name))
+    ),
+}

@@ -1,0 +1,172 @@
+"""xarray's variables, arrays and datasets, with their attributes, encodings and indexes.
+
+They are assembled without xarray's alignment, which would hash and compare the writer's labels. The
+labels of an indexed coordinate are stored once, in its index.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Final
+
+import numpy
+import pandas
+from xarray import DataArray, Dataset, IndexVariable, Variable
+from xarray.core.indexing import PandasIndexingAdapter
+from xarray.indexes import PandasIndex, PandasMultiIndex
+
+from tiercluster.values.allowed import are_texts, checked_keys, exactly
+from tiercluster.values.shapes import Shape, checked_shape
+
+
+def _names(names: Any) -> Any:
+    if not are_texts(names):
+        raise ValueError("names of dimensions and variables must be strings; rename() them")
+    return names
+
+
+def _dtype_part(dtype: Any) -> Any:
+    """An empty array of the dtype; None for one that follows from the dtype of a pandas index."""
+    return numpy.empty(0, dtype) if isinstance(dtype, numpy.dtype) and dtype.kind != "T" else None
+
+
+def _dtype(part: Any, index: Any) -> Any:
+    return index.dtype if part is None else exactly(numpy.ndarray, part).dtype
+
+
+def _notes(item: Any) -> tuple[Any, ...]:
+    """Its attributes and encoding. The encoding of a variable from a file holds a dtype."""
+    dtype = _dtype_part(item.encoding.get("dtype"))
+    return item.attrs, item.encoding if dtype is None else item.encoding | {"dtype": None}, dtype
+
+
+def _with_notes(item: Any, notes: Any) -> Any:
+    attrs, encoding, dtype = exactly(tuple, notes)
+    item.attrs, item.encoding = exactly(dict, attrs), exactly(dict, encoding)
+    if dtype is not None:
+        item.encoding["dtype"] = exactly(numpy.ndarray, dtype).dtype
+    return item
+
+
+# --- variables ------------------------------------------------------------------------------------
+
+
+def _encode_variable(variable: Any) -> list[Any]:
+    dims, held = _names(variable.dims), variable._data
+    if isinstance(held, PandasIndexingAdapter):
+        level = getattr(held, "level", None)
+        labels = held.array if level is None else held.array.get_level_values(level)
+        return [dims, labels, _dtype_part(held.dtype), _notes(variable)]
+    if not variable._in_memory and isinstance(variable.dtype, numpy.dtype):
+        raise TypeError("its data is lazy, or not a numpy array; use compute() or as_numpy()")
+    data = numpy.asarray(held) if isinstance(held, numpy.generic) else variable.data
+    return [dims, data, None, _notes(variable)]
+
+
+def _decode_variable(kind: Any, dims: Any, data: Any, dtype: Any, notes: Any) -> Any:
+    is_extension = isinstance(data, pandas.api.extensions.ExtensionArray)
+    if isinstance(data, pandas.Index):
+        data = PandasIndexingAdapter(data, _dtype(dtype, data))
+    elif kind is IndexVariable or not (is_extension or type(data) is numpy.ndarray):
+        raise ValueError(f"a variable cannot hold a {type(data).__name__}")
+    if len(dims) != data.ndim:
+        raise ValueError("a variable does not have one name for each dimension")
+    return _with_notes(kind(_names(dims), data, fastpath=not is_extension), notes)
+
+
+# --- indexes --------------------------------------------------------------------------------------
+
+
+def _index_part(index: Any) -> tuple[Any, ...]:
+    if type(index) is PandasIndex:
+        dtypes = [index.coord_dtype]
+    elif type(index) is PandasMultiIndex:
+        dtypes = [index.level_coords_dtype[name] for name in index.index.names]
+    else:
+        raise TypeError(f"its {type(index).__name__} is not supported; use drop_indexes()")
+    return index.dim, index.index, [*map(_dtype_part, dtypes)]
+
+
+def _index(dim: Any, labels: Any, dtypes: Any) -> Any:
+    if not isinstance(labels, pandas.Index):
+        raise ValueError(f"expected an index, found {type(labels).__name__}")
+    _names([dim, *labels.names])
+    levels = zip(getattr(labels, "levels", [labels]), exactly(list, dtypes), strict=True)
+    by_name = {level.name: _dtype(part, level) for level, part in levels}
+    if type(labels) is pandas.MultiIndex:
+        return PandasMultiIndex(labels, dim, by_name)
+    return PandasIndex(labels, dim, by_name[labels.name], fastpath=True)
+
+
+def _contents(variables: Any, indexes: Any) -> list[Any]:
+    """The variables, of which the indexed ones are only their notes, and the distinct indexes."""
+    held = {name: _notes(one) if name in indexes else one for name, one in variables.items()}
+    parts = [_index_part(one) for one in {id(one): one for one in indexes.values()}.values()]
+    rebuilt, _ = _of_contents(held, parts)  # as the reader will
+    for name in indexes:
+        if rebuilt[name].dtype != variables[name].dtype:
+            raise TypeError(f"the dtype of its coordinate {name!r} would change; use astype()")
+    return [held, parts]
+
+
+def _of_contents(held: dict[str, Any], parts: list[Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+    variables, indexes = dict(_names(held)), {}
+    for part in parts:
+        index = _index(*exactly(tuple, part))
+        for name, variable in index.create_variables().items():
+            variables[name], indexes[name] = _with_notes(variable, variables.get(name)), index
+    if not {Variable, IndexVariable}.issuperset(map(type, variables.values())):
+        raise ValueError("a coordinate lacks its index")
+    return variables, indexes
+
+
+# --- arrays and datasets --------------------------------------------------------------------------
+
+
+def _encode_array(array: Any) -> list[Any]:
+    return [array.variable, *checked_keys([array.name]), *_contents(array._coords, array._indexes)]
+
+
+def _decode_array(variable: Any, name: Any, held: Any, parts: Any) -> Any:
+    coords, indexes = _of_contents(held, parts)
+    checked_keys([name])
+    if not _sizes(coords) <= variable.sizes.items():
+        raise ValueError("the coordinates do not fit their array")
+    return DataArray(variable, coords, name=name, indexes=indexes, fastpath=True)
+
+
+def _encode_dataset(dataset: Any) -> list[Any]:
+    contents = _contents(dataset.variables, dataset._indexes)
+    used = dict(_sizes(dataset.variables))
+    if used != dict(dataset.sizes):
+        raise TypeError("it has a dimension that no variable uses; use drop_dims()")
+    return [*contents, list(dataset.coords), list(dataset.sizes), _notes(dataset)]
+
+
+def _decode_dataset(held: Any, parts: Any, coords: Any, dims: Any, notes: Any) -> Any:
+    variables, indexes = _of_contents(held, parts)
+    sizes = dict(found := _sizes(variables))
+    if len(sizes) != len(found) or set(_names(dims)) != sizes.keys():
+        raise ValueError("the variables do not fit the dimensions of their dataset")
+    if not indexes.keys() <= set(_names(coords)) <= variables.keys():
+        raise ValueError("the coordinates do not fit their dataset")
+    ordered = {dim: sizes[dim] for dim in dims}
+    dataset = Dataset._construct_direct(variables, set(coords), ordered, indexes=indexes)
+    return _with_notes(dataset, notes)
+
+
+def _sizes(variables: Any) -> set[tuple[str, int]]:
+    return {pair for one in variables.values() for pair in zip(one.dims, one.shape, strict=True)}
+
+
+_PARTS = (tuple, object, numpy.ndarray | None, tuple)
+SHAPES: Final[dict[type, Shape]] = {
+    **{
+        kind: checked_shape(_PARTS, _encode_variable, partial(_decode_variable, kind))
+        for kind in (Variable, IndexVariable)
+    },
+    DataArray: checked_shape(
+        (Variable | IndexVariable, object, dict, list), _encode_array, _decode_array
+    ),
+    Dataset: checked_shape((dict, list, list, list, tuple), _encode_dataset, _decode_dataset),
+}
