@@ -489,8 +489,11 @@ class Reach:
                 self._variable(function, "", f"the annotations of {label}", hints, quiet)
         changed = code.assigned | {use.name for use in code.uses if _may_change({}, use)}
         uses = [use for use in code.uses if use.name not in changed or (is_exact and not wrapped)]
+        is_made_for_user = not wrapped and context.unknown is not Unknown.PASS
         context = context if is_exact and not wrapped else context.but(Unknown.PASS)
         self._defaults(label, function, context)
+        if is_made_for_user and not is_exact:  # as by ``predict = load_model(name)``
+            context = context.but(Unknown.WARN)
         # A factory may define several functions of one name.
         return [is_exact and code.digest, *self._closure(label, function, uses, context)]
 

@@ -548,3 +548,11 @@ def test_a_result_from_before_a_ttl_or_a_tag_was_added_is_not_returned(
     project.load(program("", "return x")).f()
     app = project.load(program("", "return x", f"{name}={value}"))
     assert app.f.explain().changed == (f"option {name}",)
+
+
+def test_what_a_function_from_a_library_holds_unseen_is_named(
+    project: Project, caplog: Log
+) -> None:
+    library = LIBRARIES | {"kit.py": "def load(model): return lambda: bool(model)"}
+    project.load(program("import kit\npredict = kit.load(iter([]))", "predict()"), library).f()
+    assert "untracked=['model']" in caplog.text
