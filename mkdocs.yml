@@ -82,6 +82,7 @@ nav:
       - Using the cache:
           - Using the client: client.md
           - Caching functions: caching-functions.md
+          - Caching batches: batches.md
           - Running without a cluster: local.md
           - Framework integrations: frameworks.md
           - Testing your code: testing.md

@@ -11,7 +11,8 @@ from typing import Any, NamedTuple
 from tiercluster.calls.api import Api, Swallowed
 from tiercluster.cluster.options import make_options
 from tiercluster.cluster.protocol.messages import Delete, Peek, Peeked, Status
-from tiercluster.cluster.session.operations import Operation
+from tiercluster.cluster.protocol.routing import Router
+from tiercluster.cluster.session.operations import MapOp, Operation
 from tiercluster.cluster.session.steps import Compute, Pause, Procedure, Step
 from tiercluster.errors import DeadlineExceeded
 from tiercluster.node.locks import is_lock
@@ -92,6 +93,8 @@ class Memory:
                 self.made.append(result := step.function())
             case Pause():
                 self.now += step.seconds
+            case MapOp():
+                step.router = Router(self.cluster.map)
             case _:
                 self._send(step)
         self.now += self.late_s
@@ -99,6 +102,7 @@ class Memory:
 
     def _send(self, operation: Operation) -> None:
         operation.until = min(operation.until, self.now + self.api.options.timeout)
+        operation.router = Router(self.cluster.map)
         self._keys |= dict.fromkeys(operation.keys)
         part = tuple(range(len(operation.keys)))
         while part:

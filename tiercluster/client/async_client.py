@@ -45,6 +45,7 @@ from tiercluster.cluster.session.steps import (
 )
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
+from tiercluster.memoize.batches import batch_caching
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
 from tiercluster.memoize.fingerprints import HashBy
 from tiercluster.memoize.function_keys import KeyMaker, Version
@@ -375,6 +376,31 @@ class AsyncClient(Handle[Loops]):
             return AsyncCachedFunction(self, function, caching)
 
         return decorate if bare is None else decorate(bare)
+
+    @overload
+    def batched(self, function: Callable[P, Awaitable[T]], /) -> AsyncCachedFunction[P, T]: ...
+    @overload
+    def batched(
+        self, /, *, batch_size: int = 256, progress: bool = False, **options: Any
+    ) -> Callable[[Callable[P, Awaitable[T]]], AsyncCachedFunction[P, T]]: ...
+    def batched(
+        self,
+        function: Callable[P, Awaitable[T]] | None = None,
+        /,
+        *,
+        batch_size: int = 256,
+        progress: bool = False,
+        **options: Any,
+    ) -> Any:
+        """Return a decorator for a coroutine function of a list, which caches each item's result.
+
+        See `Client.batched`."""
+        caching = batch_caching(function, batch_size, progress, options)
+
+        def decorate(function: Callable[P, Awaitable[T]]) -> AsyncCachedFunction[P, T]:
+            return AsyncCachedFunction(self, function, caching)
+
+        return decorate if function is None else decorate(function)
 
     async def functions(self) -> list[FunctionStats]:
         """List the cached functions of this namespace with their size, hits and time saved.

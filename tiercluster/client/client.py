@@ -26,6 +26,7 @@ from tiercluster.cluster.session.session import Pool
 from tiercluster.cluster.session.steps import Pause, Procedure, Step, run
 from tiercluster.errors import TierclusterError
 from tiercluster.memoize import catalog
+from tiercluster.memoize.batches import batch_caching
 from tiercluster.memoize.cached_calls import Caching, Freshness, function_and_ttl
 from tiercluster.memoize.fingerprints import HashBy
 from tiercluster.memoize.function_keys import KeyMaker, Version
@@ -688,6 +689,47 @@ class Client(Handle[Pool]):
             return CachedFunction(self, function, caching)
 
         return decorate if bare is None else decorate(bare)
+
+    @overload
+    def batched(self, function: Callable[P, T], /) -> CachedFunction[P, T]: ...
+    @overload
+    def batched(
+        self, /, *, batch_size: int = 256, progress: bool = False, **options: Any
+    ) -> Callable[[Callable[P, T]], CachedFunction[P, T]]: ...
+    def batched(
+        self,
+        function: Callable[P, T] | None = None,
+        /,
+        *,
+        batch_size: int = 256,
+        progress: bool = False,
+        **options: Any,
+    ) -> Any:
+        """Return a decorator for a function of a list, which caches the result of each item.
+
+        The function's first argument (after ``self``) is a list of items. It returns a list, a
+        tuple, a numpy array or a tensor, with one element or row for each. A call passes it only
+        the items that are missing, each once, and returns the results of all in their order. Each
+        batch is stored when it is done, so an interrupted call keeps its finished batches.
+
+        Args:
+            function: The function to cache, when there are no parentheses.
+            batch_size: The most items in one call of the function, up to 10,000.
+            progress: Whether to show a progress bar while items are computed. It needs ``tqdm``.
+            **options: Those of `cached`, except ``lock``, ``jitter``, ``stale`` and ``early``.
+                They apply to each item: in ``key`` and ``tags``, the name of the list stands for
+                one item.
+
+        Raises:
+            TypeError: An unknown option; in a call, items or a result of another type.
+            ValueError: In a call, a result whose length differs from the number of items.
+        """
+        caching = batch_caching(function, batch_size, progress, options)
+
+        def decorate(function: Callable[P, T]) -> CachedFunction[P, T]:
+            return CachedFunction(self, function, caching)
+
+        return decorate if function is None else decorate(function)
 
     def functions(self) -> list[FunctionStats]:
         """List the cached functions of this namespace with their size, hits and time saved.

@@ -17,7 +17,8 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.memoize import autoreload
-from tiercluster.memoize.cached_calls import CachedCalls, Caching
+from tiercluster.memoize.batches import calls_of
+from tiercluster.memoize.cached_calls import Caching
 from tiercluster.memoize.origins import (
     adopt_package,
     home_of,
@@ -99,7 +100,7 @@ class _Cached(Tracked):
         autoreload.add_rules()
         caching = replace(caching, home=caching.home or home_of(function))
         self._run = _Runner(client, function)
-        self._calls = CachedCalls(api_of(client), function, caching, hits_of(client))
+        self._calls = calls_of(api_of(client), function, caching, hits_of(client))
         self._bound_args: tuple[Any, ...] = ()
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__

@@ -17,7 +17,7 @@ import os
 import random
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
@@ -107,6 +107,7 @@ class Caching:
     serializer: str | Serializer | None = None
     previews: bool = True
     home: str = ""  # `home_of` the function where it was decorated; a worker's directory may differ
+    batching: tuple[int, bool] | None = None  # ``batch_size`` and ``progress`` of `Client.batched`
 
     def allows(self, value: Any) -> bool:
         """Whether the ``cache_none`` and ``unless`` options allow this result to be cached."""
@@ -219,13 +220,17 @@ class CachedCalls:
 
     def _can_complete(self, call: Call) -> Procedure[bool]:
         """Add the files and URLs to the key; False if a URL cannot be checked."""
-        try:
-            yield from _completed(self._keys, call)
-        except NoValidator as error:
-            self._api.swallowed.note(error, "it ran without the cache", self._keys.name)
+        if (yield from self._if_checkable(_completed(self._keys, call))) is None:
             return False
         note_inputs(call.files, call.absent)
         return True
+
+    def _if_checkable(self, derivation: Procedure[T]) -> Procedure[T | None]:
+        try:
+            return (yield from derivation)
+        except NoValidator as error:
+            self._api.swallowed.note(error, "it ran without the cache", self._keys.name)
+            return None
 
     def _cached(self, call: Call) -> Procedure[Any]:
         api, fresh = self._api, self._caching.fresh
@@ -243,13 +248,15 @@ class CachedCalls:
             if aged is not None:
                 self._hits.note(self._catalog.start, call.key)
                 return aged.value
-        if _misses.level and _misses.isEnabledFor(
-            logging.INFO
-        ):  # not by the root's level: it costs
-            with suppress(TierclusterError):
-                _misses.info("%s", (yield from with_one_timeout(self._explainer.miss(call))))
+        yield from self._log_miss(call)
         loader = self._loader(call)
         return (yield from self._recorded(loader, load_missing(loader, self._lock, deadline)))
+
+    def _log_miss(self, call: Call) -> Procedure[None]:
+        """The root logger's level does not turn this on, because it takes several requests."""
+        if _misses.level and _misses.isEnabledFor(logging.INFO):
+            with suppress(TierclusterError):
+                _misses.info("%s", (yield from with_one_timeout(self._explainer.miss(call))))
 
     def _recorded(self, loader: CallLoader, load: Procedure[T]) -> Procedure[T]:
         """Run ``load``, and tell the catalog about the result, or that another caller had one."""
@@ -312,9 +319,12 @@ class CachedCalls:
         return CallLoader(self._api, self._function, self._caching, self._keys, call, ttl_s)
 
     def _recompute(self, call: Call) -> Procedure[Any]:
+        return self._overwrite(self._loader(call))
+
+    def _overwrite(self, loader: CallLoader) -> Procedure[Any]:
         """Call the function and cache its result. If the result is not stored, delete the key: what
         it holds may come from a call that began before this one, and so be older."""
-        loader = self._loader(call)
+        call = loader.call
         value = yield from self._recorded(loader, loader.value())
         if not loader.is_stored:
             yield from self._delete(call.key)
@@ -525,11 +535,34 @@ class ClaimedLoader(Loader):
             yield DeleteOp((self.encoded_key,), self._version)
 
 
+class Run:
+    """One run of the function, which is watched for inputs that its key does not describe."""
+
+    def __init__(self, keys: FunctionKeys, call: Call) -> None:
+        self._keys, self._call, self._opened = keys, call, Opened()
+        if keys.default is not None:
+            self._opened = keys.default.watch(call)
+            keys.default.check_memos(call)
+
+    def watching(self) -> AbstractContextManager[None]:
+        return self._opened.watching() if self._call.group else nullcontext()
+
+    def after(self) -> Procedure[Call]:
+        """The call with the files as the function has left them. SerializationError if any other
+        input has changed meanwhile."""
+        if (default := self._keys.default) is None:
+            return self._call
+        after = yield from _completed(self._keys, default.after(self._call))
+        default.check_files(self._call, after, self._opened)
+        return after
+
+
 class CallLoader(ClaimedLoader):
     """Runs the function for one call, and stores the result if the key still describes what the
     function has read. Otherwise later calls would get a result of other inputs."""
 
-    has_computed = False
+    has_computed = is_unchanged = False
+    _run: Run
     why_unstored = "it ran, but its result could not be stored; see the logger tiercluster"
     stored: Stored | None = None
 
@@ -545,8 +578,6 @@ class CallLoader(ClaimedLoader):
         tags, records_cost = keys.tags(call.args, call.kwargs), caching.fresh.early > 0
         super().__init__(api, call.key, function, ttl_s, tags, records_cost, caching.persist)
         self._caching, self._keys, self.call, self.subject = caching, keys, call, keys.name
-        self._opened = Opened() if keys.default is None else keys.default.watch(call)
-        self._has_same_arguments = False
 
     def value(self) -> Procedure[Any]:
         """After a wait for the lock, look at the files again: if its holder has written any, the
@@ -565,14 +596,13 @@ class CallLoader(ClaimedLoader):
         self.has_computed = True
         # Another thread or task may have mutated an argument since the key was derived, especially
         # during a wait for the lock.
-        self._has_same_arguments = self._keys.is_unchanged(call := self.call)
-        if self._keys.default is not None:
-            self._keys.default.check_memos(call)
+        self.is_unchanged = self._keys.is_unchanged(call := self.call)
+        self._run = Run(self._keys, call)
         return (yield Compute(partial(self._compute, *call.args, **call.kwargs), self._watching))
 
     @contextmanager
     def _watching(self) -> Iterator[None]:
-        with self._tracking_hold(), self._opened.watching() if self.call.group else nullcontext():
+        with self._tracking_hold(), self._run.watching():
             yield
 
     def _allows(self, value: Any) -> bool:
@@ -580,8 +610,8 @@ class CallLoader(ClaimedLoader):
         if inspect.iscoroutine(value):
             value.close()
             raise SerializationError(f"{self.subject} returns a coroutine: use AsyncClient.cached")
-        if not self._has_same_arguments:
-            self.why_unstored = "its arguments changed before it ran"
+        if not self.is_unchanged:
+            self.why_unstored = "its inputs changed after its key was derived"
         elif not self._caching.allows(value):
             self.why_unstored = "unless= or cache_none= has left its result out"
         else:
@@ -589,11 +619,12 @@ class CallLoader(ClaimedLoader):
         return False
 
     def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
-        if (default := self._keys.default) is not None:
-            after = yield from _completed(self._keys, default.after(self.call))
-            default.check_files(self.call, after, self._opened)
-            if after.key != self._key and not (yield from self._move_claim(after)):
-                return False
+        after = yield from self._run.after()
+        if after.key != self._key and not (yield from self._move_claim(after)):
+            return False
+        return (yield from self._store_result(value, metadata, cost_s))
+
+    def _store_result(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
         began_at = time.time()
         if (yield from super()._store_with_retries(value, metadata, cost_s)):
             self.stored = Stored(

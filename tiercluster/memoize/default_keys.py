@@ -89,6 +89,16 @@ class Call:
                 yield from reach.mentioned
                 yield from (one.value for one in self.arguments if type(one.value) is str)
 
+    def including(self, items: Sequence[Call]) -> Call:
+        """A copy that also has the arguments, code and files of these items of a batch."""
+        whole, calls = copy(self), [self, *items]
+        whole.arguments = [*self.arguments, *(one for call in items for one in call.arguments[:1])]
+        whole.reaches = list(dict.fromkeys(one for call in calls for one in call.reaches))
+        whole.paths = [path for call in calls for path in call.paths]
+        whole.absent = [path for call in calls for path in call.absent]
+        whole.files = {path: one for call in reversed(calls) for path, one in call.files.items()}
+        return whole
+
     @property
     def looks_outside(self) -> bool:
         return bool(self.paths or [one for one in self.reaches if one.paths or one.outsides])
@@ -165,12 +175,7 @@ class DefaultKeys:
         call.reaches = reaches = [reach]
         inputs, definitions = self._add_arguments(call, reach)
         if definitions:
-            labels = sorted(definitions)
-            reaches += [self._reach_in_argument(definitions[label], reach) for label in labels]
-            for label, own in zip(labels, reaches[1:], strict=True):
-                # `isinstance` tells a class from an identical one that has replaced it.
-                known_as = [one.classes.get(id(definitions[label])) for one in reaches]
-                inputs[f"code of {label}"] = digest_of([own.digest, known_as])
+            inputs |= self._add_definitions(definitions, reaches, {})
         if not call.looks_outside:
             return self._with_key(call)
         inputs |= self._probed(call)
@@ -200,9 +205,49 @@ class DefaultKeys:
         return self._with_key(call)
 
     def _with_key(self, call: Call) -> Call:
-        everything = digest_of([call.reaches[0].digest, sorted(call.inputs.items())])
+        own = [reach.digest for reach in call.reaches[:1]]
+        everything = digest_of([*own, sorted(call.inputs.items())])
         call.key = f"{call.group}:{call.version}:{everything.hex()}"
         return call
+
+    # --- the items of a batched function --------------------------------------------------------
+
+    def item_group(self, shared: str, name: str, item: Any) -> str:
+        """The `group` of one item of the argument ``name``. ``shared``: that without any items."""
+        call = Call((), {})
+        self._add_item(call, shared, name, item)
+        return call.group
+
+    def complete_items(self, shared: Call, name: str, items: Iterable[tuple[Call, Any]]) -> None:
+        """Give each call the key for its item. All else is in ``shared``, the call without any
+        items, so that a model is hashed once and not for each item. Blocks, like `complete`."""
+        shared = shared if shared.key else self.complete(shared)
+        ending, walked = str(shared.key).removeprefix(shared.group), dict[int, Reach]()
+        others = [one for one in shared.arguments if one.name != name]
+        for call, item in items:
+            inputs, definitions = self._add_item(call, shared.group, name, item)
+            call.version, call.key = shared.version, call.group + ending
+            if definitions or call.paths:
+                reaches = list(shared.reaches)
+                inputs |= self._add_definitions(definitions, reaches, walked)
+                call.reaches = reaches[len(shared.reaches) :]  # the files of the others are known
+                inputs |= self._probed(call)
+                everything = digest_of([ending, self.complete(call).key])
+                call.key = f"{call.group}:{call.version}:{everything.hex()}"
+            call.arguments = [*call.arguments, *others]
+            call.reaches = [*shared.reaches, *call.reaches]
+            call.inputs = {**shared.inputs, **call.inputs}
+
+    def _add_item(
+        self, call: Call, shared: str, name: str, item: Any
+    ) -> tuple[dict[str, bytes], Mapping[str, Any]]:
+        """Like `_add_arguments`."""
+        description = Description(Labels(), self._tracking.hash_by, self._checkout)
+        digest = self._digest(argument := Argument(name, name, item), description, None)
+        inputs = {f"argument {name}": digest}
+        call.group = f"{self._prefix}{{{digest_of([shared, digest]).hex()}}}"
+        call.arguments, call.inputs, call.paths = [argument], inputs, description.paths
+        return inputs, description.definitions
 
     # --- arguments ------------------------------------------------------------------------------
 
@@ -276,6 +321,22 @@ class DefaultKeys:
             self.warn(warning)
         return reach
 
+    def _add_definitions(
+        self, definitions: Mapping[str, Any], reaches: list[Reach], walked: dict[int, Reach]
+    ) -> dict[str, bytes]:
+        """Append the reach of each definition, and return their ``inputs``. ``walked``: those that
+        this call has checked already, by the definition's id."""
+        inputs, ordered = {}, sorted(definitions.items())
+        for _, one in ordered:
+            if id(one) not in walked:
+                walked[id(one)] = self._reach_in_argument(one, reaches[0])
+            reaches.append(walked[id(one)])
+        for label, one in ordered:
+            # `isinstance` tells a class from an identical one that has replaced it.
+            known_as = [reach.classes.get(id(one)) for reach in reaches]
+            inputs[f"code of {label}"] = digest_of([walked[id(one)].digest, known_as])
+        return inputs
+
     def _reach_in_argument(self, definition: Any, reader: Reach) -> Reach:
         introspected = frozenset(reader.mentioned.intersection(INTROSPECTED))
         key = id(definition), introspected  # a reach keeps its root, and so that id, alive
@@ -292,9 +353,9 @@ class DefaultKeys:
         found, labels = {}, Labels()
         for outside in _outsides(call):
             arguments = None
-            if outside.needs_arguments and outside is self._tracking.outside:
+            if outside.arguments and outside is self._tracking.outside:
                 arguments = self._parameters.by_name(call.args, call.kwargs)
-            elif outside.needs_arguments:
+            elif outside.arguments:
                 self.warn(
                     "calls a cached function whose depends_on= takes arguments, and will not "
                     "notice what that does. Give it a depends_on= of its own"

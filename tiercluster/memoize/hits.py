@@ -27,10 +27,11 @@ class Hits:
     def report_soon(self) -> None:
         """Have `report` run in a while. `HitReporter` implements this."""
 
-    def note(self, start: str, key: Key) -> None:
+    def note(self, start: str, *keys: Key) -> None:
         with fork_lock():
             is_first, counts = not self.pending, self.pending[start]
-            counts[key if len(counts) < MAX_PRICED or key in counts else _OTHERS] += 1
+            for key in keys:
+                counts[key if len(counts) < MAX_PRICED or key in counts else _OTHERS] += 1
         if is_first:
             self.report_soon()
 

@@ -32,7 +32,7 @@ class Outside:
 
     Attributes:
         code: The functions, classes and modules whose reach counts.
-        needs_arguments: One of the functions takes arguments of the call.
+        arguments: The names of the call's arguments that the functions take.
     """
 
     def __init__(self, dependencies: Sequence[Dependency], parameters: Collection[str]) -> None:
@@ -56,7 +56,7 @@ class Outside:
                 self._add_function(one, parameters)
             else:
                 raise TypeError(f"depends_on takes strings, paths and plain functions, not {one!r}")
-        self.needs_arguments = any(names for _, _, names in self._probes)
+        self.arguments = {name for _, _, names in self._probes for name in names}
 
     def _add_text(self, text: str) -> None:
         match text.partition(":"):

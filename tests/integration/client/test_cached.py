@@ -223,3 +223,26 @@ def test_the_command_lists_and_prunes_what_processes_have_left(
     assert json.loads(functions("--namespace", namespace, "--prune", "--json")) == {"deleted": 1}
     _, row = functions("--namespace", namespace, "report").splitlines()
     assert row.split()[1:4] == ["year=2026", "6", "B"]
+
+
+def test_a_batched_method_stores_small_and_large_items_for_both_clients(
+    cache: Client, cluster_address: str, namespace: str
+) -> None:
+    asked: list[list[int]] = []
+
+    def zeros(self: object, sizes: list[int]) -> list[bytes]:
+        asked.append(sizes)
+        return [bytes(size) for size in sizes]
+
+    class Maker:
+        make = cache.batched(batch_size=20, key="zeros:{sizes}")(zeros)
+
+    async def later(sizes: list[int]) -> Any:
+        async with AsyncClient(cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S) as one:
+            return await one.batched(key="zeros:{sizes}")(zeros)(None, sizes)
+
+    sizes = [9 * 2**20, *range(30), 9 * 2**20 + 1]
+    assert list(map(len, Maker().make(sizes))) == sizes
+    assert Maker().make.invalidate([7])
+    assert list(map(len, asyncio.run(later([*sizes, 50])))) == [*sizes, 50]
+    assert asked == [sizes[:20], sizes[20:], [7, 50]]

@@ -179,11 +179,11 @@ class GetOp(Operation):
         """Replace what was found by what it stands for, which only a codec may be given."""
         self.datas[index], self.flags[index] = cast(bytes, data), flags
 
-    def take_over(self, index: int, later: GetOp) -> None:
-        """Replace what was found by the result of a later read of that one key."""
-        self.datas[index], self.flags[index] = later.datas[0], later.flags[0]
+    def take_over(self, index: int, later: GetOp, at: int = 0) -> None:
+        """Replace what was found by the result of a later read, which has that key ``at``."""
+        self.datas[index], self.flags[index] = later.datas[at], later.flags[at]
         if self.meta:
-            self._metas[index], self._nodes[index] = later._metas[0], later._nodes[0]
+            self._metas[index], self._nodes[index] = later._metas[at], later._nodes[at]
 
     def hide(self, index: int) -> None:
         """Make a miss of what was found."""
@@ -274,13 +274,15 @@ class WatchOp(GetOp):
 
 
 class StoreOp(Operation):
-    """``versions``: the version now stored for each key, 0 if the value was not stored. ``ttls``:
-    one for each key, in place of ``ttl``. ``is_costly``: as in `Store`."""
+    """``versions``: the version now stored for each key, 0 if the value was not stored. ``ttls``
+    and ``each_expected``: one for each key, in place of ``ttl`` and ``expected``. ``is_costly``: as
+    in `Store`."""
 
     kind = Kind.STORE
     is_repeatable = True
     is_costly = False
     ttls: Sequence[float | None] = ()
+    each_expected: Sequence[int] = ()
 
     def __init__(
         self,
@@ -308,7 +310,7 @@ class StoreOp(Operation):
         if len(part) != len(keys):
             keys, datas = picked(keys, part), picked(datas, part)
             flags = bytes(picked(flags, part))
-        expected = (self.expected,) if self.mode is _CAS else ()
+        expected = picked(self.each_expected or (self.expected,), part) if self.mode is _CAS else ()
         ttls = picked(self.ttls, part) if self.ttls else (self.ttl,)
         sizes, is_at = tuple(map(len, datas)), type(self.ttl) is UnixTime
         fields = Store(self.mode, keys, sizes, flags, ttls, expected, is_at, self.is_costly)

@@ -1,0 +1,254 @@
+"""Batched functions: which items are computed, what is stored, and in how many requests."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import numpy
+import pytest
+
+from tests.harness.memory_node import Going, Memory
+from tiercluster import cached_off, cached_refresh
+from tiercluster.cluster.protocol.messages import Mode
+from tiercluster.cluster.session import lockstep
+from tiercluster.cluster.session.operations import DeleteOp, GetOp, OnceStoreOp, Operation
+from tiercluster.cluster.session.steps import Compute, run
+from tiercluster.errors import Unavailable
+from tiercluster.memoize import batches
+from tiercluster.values.serialization import PERSISTENT
+
+FACTOR = [2]
+
+
+def double(items: list[Any], more: int = 0) -> list[Any]:
+    return [item * FACTOR[0] + more for item in items]
+
+
+@dataclass
+class Point:
+    x: int
+
+    def size(self) -> int:
+        return self.x
+
+
+class Batched:
+    """``batches``: the lists that the function got in the last call."""
+
+    def __init__(
+        self, memory: Memory, function: Callable[..., Any] = double, size: int = 3, **options: Any
+    ) -> None:
+        caching = batches.batch_caching(None, size, options.pop("progress", False), options)
+        self.memory, self.calls = memory, batches.BatchedCalls(memory.api, function, caching)
+        self.meanwhile: Callable[[list[Any]], Any] = lambda batch: None
+
+    def __call__(self, *args: Any, verb: str = "call", **kwargs: Any) -> Any:
+        self.batches: list[Any] = []
+        self.memory.steps.clear()
+        return run(getattr(self.calls, verb)(args, kwargs), self._carry_out)
+
+    def _carry_out(self, step: Any) -> Any:
+        if type(step) is Compute:
+            self.batches += [list(one) for one in step.function.args[:1]]
+            self.meanwhile(step.function.args[:1])
+        return self.memory.carry_out(step)
+
+    def sent(self, kind: type = Operation) -> list[Any]:
+        return [step for step in self.memory.steps if isinstance(step, kind)]
+
+
+@pytest.fixture(autouse=True)
+def clock(memory: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(batches, "monotonic", lambda: memory.now)
+
+
+def test_only_missing_items_are_computed_once_each_and_the_order_stays(memory: Memory) -> None:
+    f = Batched(memory)
+    assert f(items=[2, 4]) == [4, 8]
+    assert f(iter([5, 4, 1, 5, 2, 3, 6])) == [10, 8, 2, 10, 4, 6, 12]
+    assert f.batches == [[5, 1, 3], [6]]
+    assert (f((6, 1), 0), f.batches, len(f.sent())) == ([12, 2], [], 1)
+    assert (f([1, 1.0, True]), f.batches) == ([2, 2, 2], [[1.0, True]])
+    assert f([1], more=1) == [3]
+    assert f([]) == []
+
+
+@pytest.mark.parametrize("tags", [(), ["all"], ["item:{items}"]])
+def test_a_batch_takes_as_many_requests_as_one_item(memory: Memory, tags: Any) -> None:
+    one, many = Batched(memory, tags=tags), Batched(memory, size=30, version=1, tags=tags)
+    one([-1])
+    count = len(one.sent())
+    many(range(30))
+    assert len(many.sent()) <= count
+
+
+def test_requests_are_limited(memory: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(lockstep, "MAX_MERGED", 50)
+    monkeypatch.setattr(batches, "MAX_READ", 64)
+    f = Batched(memory, size=200)
+    f(range(200))
+    assert max(len(one.keys) for one in f.sent()) == 50
+    f(range(200))
+    assert [len(one.keys) for one in f.sent(GetOp)] == [32, 64, 64, 40]
+    memory.late_s = 0.5
+    f(range(96))
+    assert [len(one.keys) for one in f.sent(GetOp)] == [32, 32, 32]
+
+
+@pytest.mark.parametrize(
+    "function",
+    [
+        lambda items: tuple(items),
+        lambda items: numpy.array(items, "int8"),
+        lambda items: numpy.array([[one, 1] for one in items], "float32"),
+        lambda items: numpy.array(["x" * one for one in items]),
+        lambda items: [numpy.ones(2) * one for one in items],
+    ],
+)
+def test_the_result_has_the_functions_type_whichever_items_hit(
+    memory: Memory, function: Any
+) -> None:
+    for items in ([1], [2, 1, 3, 4, 5, 1], [5, 1]):
+        assert repr(Batched(memory, function)(items)) == repr(function(items))
+
+
+def test_repeated_items_do_not_share_a_result(memory: Memory) -> None:
+    for _ in range(2):
+        first, second = Batched(memory, lambda items: [[one] for one in items])([1, 1])
+        assert first == second
+        assert first is not second
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, OSError])
+def test_an_interrupted_call_keeps_its_batches_and_no_claim(memory: Memory, error: Any) -> None:
+    def fail(args: Any) -> None:
+        if 4 in args[0]:
+            raise error
+
+    f = Batched(memory, key="n:{items}")
+    f.meanwhile = fail
+    with pytest.raises(error):
+        f(range(6))
+    assert len([key for key in memory.entries if b"n:" in key]) == 3
+    memory.fails[DeleteOp] = Unavailable("down")
+    with pytest.raises(error):
+        f(range(6))
+    assert (f.batches, len(f.sent(DeleteOp))) == ([[3, 4, 5]], 1)
+
+
+@pytest.mark.parametrize("options", [{}, {"key": "n:{items}"}, {"tags": ["t"]}])
+def test_no_step_undoes_an_invalidation(options: Any) -> None:
+    for steps in range(14):
+        memory, price = Memory(), [1]
+        unseen = {} if "key" in options else {"ignore": ["price"]}
+        f = Batched(memory, lambda items, price: price * len(items), **options, **unseen)
+        going = Going(memory, f.calls.call(([1, 2], price), {}))
+        for _ in range(steps):
+            going.is_done or going.step()
+        price[0] = 2
+        f([2], price, verb="invalidate")
+        while not going.is_done:
+            going.step()
+        assert f([1, 2], price)[1] == 2
+        assert f.batches in ([], [[2]])
+
+
+def test_globals_count_even_if_they_change_during_a_batch(
+    memory: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    f = Batched(memory)
+    f([1])
+    with monkeypatch.context() as patch:
+        f.meanwhile = lambda args: patch.setitem(globals(), "FACTOR", [3])
+        assert f([2]) == [6]
+        told = f([1, 2], verb="explain")
+        assert "FACTOR; 2 of 2 items miss" in str(told)
+        assert f([1]) == [3]
+        assert f([1], verb="invalidate")
+    f = Batched(memory)
+    assert (f([1, 2]), f.batches) == ([2, 4], [[1, 2]])
+    assert f([1, 2], verb="explain")
+
+
+def test_files_and_classes_of_items_count(
+    memory: Memory, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    a, b = paths = [tmp_path / "a", tmp_path / "b"]
+    a.write_text("a")
+    b.write_text("b")
+    read = Batched(memory, lambda paths: [one.read_text() for one in paths])
+    read.meanwhile = lambda args: a.write_text("changed")
+    read([a])
+    a.write_text("a")
+    read.meanwhile = lambda args: None
+    assert read(paths) == ["a", "b"]
+    b.write_text("bb")
+    assert (read(paths), read.batches) == (["a", "bb"], [[b]])
+    sizes = Batched(memory, lambda points: [one.size() for one in points])
+    assert (sizes([Point(1)]), sizes([Point(1)]), sizes.batches) == ([1], [1], [])
+    monkeypatch.setattr(Point, "size", lambda self: -self.x)
+    assert sizes([Point(1)]) == [-1]
+
+
+def test_switches_refresh_clear_and_unless_apply_to_each_item(memory: Memory) -> None:
+    f = Batched(memory, unless=lambda result: result == 4, tags=["item:{items}"])
+    f([1, 2, 3])
+    memory.run(memory.api.tags.invalidate("item:3"))
+    assert (f([1, 2, 3]), f.batches) == ([2, 4, 6], [[2, 3]])
+    assert {one.arguments for one in memory.run(f.calls.results())} == {
+        "items=1, more=0",
+        "items=3, more=0",
+    }
+    with cached_off():
+        assert (f([1] * 4), f.batches, f.sent()) == ([2] * 4, [[1, 1, 1], [1]], [])
+    with cached_refresh():
+        assert (f([1]), f.batches) == ([2], [[1]])
+    assert (f([1], verb="refresh"), f.batches) == ([2], [[1]])
+    assert memory.run(memory.api.exists(f.calls.key_for(([1],), {})))
+    memory.run(f.calls.clear())
+    assert f([1], verb="explain").reason == "invalidated"
+
+
+@pytest.mark.parametrize(("count", "flag"), [(3, 0), (12, PERSISTENT)])
+def test_items_persist_if_the_whole_call_is_costly(memory: Memory, count: int, flag: int) -> None:
+    f = Batched(memory)
+    f.meanwhile = lambda args: setattr(memory, "now", memory.now + 0.3)
+    f(range(count))
+    results = [one for one in f.sent(OnceStoreOp) if one.mode is Mode.CAS]
+    assert {flags & PERSISTENT for one in results for flags in one.flags} == {flag}
+
+
+def test_results_are_returned_if_they_cannot_be_stored(memory: Memory) -> None:
+    memory.fails[OnceStoreOp] = Unavailable("down")
+    assert Batched(memory)([1, 2]) == [2, 4]
+
+
+def test_progress_is_shown_only_while_computing(
+    memory: Memory, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("tqdm.tqdm.monitor_interval", 0)
+    for is_shown in (True, False):
+        Batched(memory, progress=True)(range(5))
+        assert ("5/5" in capsys.readouterr().err) is is_shown
+
+
+@pytest.mark.parametrize(
+    ("options", "items", "said"),
+    [
+        ({}, "text", "not a str"),
+        ({"size": batches.MAX_BATCH_SIZE + 1}, [1], "batch_size must be"),
+        ({"lock": True}, [1], "no option 'lock'"),
+        ({"ignore": ["items"]}, [1], "hash_by"),
+        ({"depends_on": [lambda items: 1]}, [1], "hash_by"),
+        ({"function": lambda: None}, [1], "first argument"),
+        ({"function": lambda items: []}, [1], "0 results for 1 items"),
+        ({"function": lambda items: {1: 1}}, [1], "returned a dict"),
+        ({"function": lambda items: numpy.eye(len(items))}, range(4), "different shapes"),
+    ],
+)
+def test_mistakes_are_named(memory: Memory, options: Any, items: Any, said: str) -> None:
+    with pytest.raises((TypeError, ValueError), match=said):
+        Batched(memory, **options)(items)

@@ -1,0 +1,329 @@
+"""What a call of a batched function does: it takes a list of items, and each has its own entry.
+
+    derive each item's key --> read all in bulk --> split the missing ones into batches; for each:
+        claim the keys --> call the function once --> store each row if its claim is intact
+
+Each item has a loader like that of a cached call, and `Lockstep` merges their requests.
+See docs/decisions/0067-batches.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from copy import deepcopy
+from dataclasses import replace
+from functools import partial
+from importlib import import_module
+from importlib.util import find_spec
+from typing import Any, Final, NamedTuple
+
+from tiercluster.calls.api import Api
+from tiercluster.cluster.session.lockstep import BARRIER, Lockstep
+from tiercluster.cluster.session.steps import Compute, FileWork, Procedure
+from tiercluster.common.clock import monotonic
+from tiercluster.errors import SerializationError
+from tiercluster.values.keys import Key
+from tiercluster.values.serialization import DEFAULT, Metadata
+
+from . import rows, switches
+from .arguments import signature_of
+from .cached_calls import CachedCalls, Caching, CallLoader, Freshness, Run
+from .default_keys import Call
+from .files import note_inputs
+from .hits import Hits
+from .outside import NoValidator
+from .reports import Explanation
+from .rows import Row
+
+MAX_BATCH_SIZE: Final = 10_000
+FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
+MAX_READ: Final = 1024
+QUICK_SHARE: Final = 0.1  # of the timeout; after a quicker read, the next has twice the items
+
+_OPTIONS = (
+    *("ttl", "key", "ignore", "hash_by", "depends_on", "untracked", "version", "serializer"),
+    *("previews", "cache_none", "unless", "tags", "persist"),
+)
+_Arguments = tuple[tuple[Any, ...], dict[str, Any]]
+
+
+class _Given(NamedTuple):
+    """The arguments of one call. ``slot``: the position or the keyword of its ``items``."""
+
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+    slot: int | str
+    items: list[Any]
+
+    def with_items(self, items: Any) -> _Arguments:
+        if isinstance(self.slot, str):
+            return self.args, {**self.kwargs, self.slot: items}
+        return (*self.args[: self.slot], items, *self.args[self.slot + 1 :]), self.kwargs
+
+    def applied_to(self, function: Callable[..., Any]) -> Callable[[], Any]:
+        args, kwargs = self.with_items(list(self.items))  # the function may change its list
+        return partial(function, *args, **kwargs)
+
+
+def batch_caching(first: Any, batch_size: int, progress: bool, options: dict[str, Any]) -> Caching:
+    """Check the arguments of `Client.batched`. TypeError or ValueError."""
+    if first is not None and not callable(first):
+        raise TypeError(f"batched() takes its options by name, such as batch_size={first!r}")
+    if unknown := options.keys() - _OPTIONS:
+        raise TypeError(f"batched() has no option {min(unknown)!r}: {', '.join(_OPTIONS)}")
+    if type(batch_size) is not int or not 1 <= batch_size <= MAX_BATCH_SIZE:
+        raise ValueError(f"batch_size must be 1 to {MAX_BATCH_SIZE}, not {batch_size!r}")
+    if progress and not find_spec("tqdm"):
+        raise ValueError("progress=True needs tqdm: pip install tqdm")
+    plain = Caching(DEFAULT, None, True, None, Freshness(), (), None)
+    return replace(plain, batching=(batch_size, progress), **options)
+
+
+def calls_of(api: Api, function: Callable[..., Any], caching: Caching, hits: Hits) -> CachedCalls:
+    """The operations of a function under either decorator."""
+    return (BatchedCalls if caching.batching else CachedCalls)(api, function, caching, hits)
+
+
+class BatchedCalls(CachedCalls):
+    """The operations of a function under `Client.batched`."""
+
+    def __init__(
+        self, api: Api, function: Callable[..., Any], caching: Caching, hits: Hits | None = None
+    ) -> None:
+        super().__init__(api, function, caching, hits)
+        assert caching.batching is not None
+        self._batch_size, self._shows_progress = caching.batching
+        names = list(signature_of(function, follow_wrapped=True).parameters)
+        self._position = int(names[:1] in (["self"], ["cls"]))
+        if len(names) <= self._position:
+            raise TypeError(f"{self._keys.name} must take a list of items as its first argument")
+        self._name, outside = names[self._position], self.tracking.outside
+        if self._name in self.tracking.ignored or (outside and self._name in outside.arguments):
+            raise ValueError(
+                f"ignore= and depends_on= cannot use {self._name!r}, the list of items; "
+                "say what identifies an item with hash_by="
+            )
+
+    def call(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        return self._results(self._given(args, kwargs), switches.mode())
+
+    def refresh(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Any]:
+        given = self._given(args, kwargs)
+        yield from self.invalidate(*given.with_items(given.items))
+        mode = switches.OFF if switches.mode() == switches.OFF else switches.REFRESH
+        return (yield from self._results(given, mode))
+
+    def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
+        given, was_there = self._given(args, kwargs), False
+        if self._keys.default is None:
+            for call in self._calls(given, self._shared(given)):
+                was_there |= yield from self._delete(call.key)
+        for group in self._groups(given):
+            was_there |= yield from self._delete_group(group)
+        return was_there
+
+    def key_for(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Key:
+        given = self._given(args, kwargs)
+        if len(given.items) != 1:
+            raise ValueError("each item has a key of its own: pass key_for() a list of one")
+        return self._calls(given, self._shared(given))[0].key
+
+    def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
+        """Count the items that would miss, and explain the first of them."""
+        given = self._given(args, kwargs)
+        if (mode := switches.mode()) != switches.ON:
+            return self._explainer.said("bypassed", f"caching is switched to {mode}")
+        try:
+            calls = yield from self._derived(given, self._shared(given))
+        except NoValidator as error:
+            return self._explainer.said("bypassed", str(error))
+        missing = []
+        for at, call in enumerate(calls):
+            missing += [] if (yield from self._api.exists(call.key)) else [at]
+        if not missing:
+            return self._explainer.said("hit", f"{len(calls)} of {len(calls)} items")
+        first = yield from self._explainer.miss(calls[missing[0]])
+        count = f"{len(missing)} of {len(calls)} items miss, the first at index {missing[0]}"
+        return replace(first, detail=f"{first.detail}; {count}" if first.detail else count)
+
+    # --- keys -----------------------------------------------------------------------------------
+
+    def _given(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> _Given:
+        is_positional = len(args) > self._position
+        items: Any = args[self._position] if is_positional else kwargs.get(self._name)
+        # Iterating over these would give characters, keys or column names.
+        is_misleading = isinstance(items, str | bytes | Mapping) or hasattr(type(items), "columns")
+        if is_misleading or not isinstance(items, Iterable):
+            raise TypeError(
+                f"{self._keys.name} takes a list of items as {self._name!r}, "
+                f"not a {type(items).__name__}"
+            )
+        return _Given(args, kwargs, self._position if is_positional else self._name, list(items))
+
+    def _shared(self, given: _Given) -> Call:
+        """The call without any items. It has no key if the items have custom ones."""
+        default, arguments = self._keys.default, given.with_items([])
+        return Call(*arguments) if default is None else default.call(*arguments)
+
+    def _calls(self, given: _Given, shared: Call) -> list[Call]:
+        """A call for each item, which stands in the place of the list. This reads files."""
+        if (default := self._keys.default) is None:
+            return [self._keys.call(*given.with_items(one)) for one in given.items]
+        calls = [Call(*given.with_items(one)) for one in given.items]
+        default.complete_items(shared, self._name, zip(calls, given.items, strict=True))
+        return calls
+
+    def _derived(self, given: _Given, shared: Call) -> Procedure[list[Call]]:
+        """`_calls`, without blocking an event loop."""
+        derive = partial(self._calls, given, shared)
+        calls: list[Call] = (yield FileWork(derive)) if self._keys.default else derive()
+        return calls
+
+    def _groups(self, given: _Given) -> list[str]:
+        """The group of each item's key; none if the keys are custom ones."""
+        if (default := self._keys.default) is None:
+            return []
+        shared = default.group(*given.with_items([]))
+        return [default.item_group(shared, self._name, one) for one in given.items]
+
+    # --- a call ---------------------------------------------------------------------------------
+
+    def _results(self, given: _Given, mode: str) -> Procedure[Any]:
+        if not given.items:  # only the function knows the type of its empty result
+            return (yield Compute(given.applied_to(self._function)))
+        calls: list[Call] = []
+        if mode != switches.OFF:
+            shared = self._shared(given)
+            calls = (yield from self._if_checkable(self._derived(given, shared))) or []
+            for call in (shared, *calls):
+                note_inputs(call.files, call.absent)
+        keys: Sequence[Any] = [call.key for call in calls] or range(len(given.items))
+        items, found = dict(zip(keys, given.items, strict=True)), dict[Any, Row]()
+        if calls and mode == switches.ON:
+            found = yield from self._read(list(items))
+            if len(found) < len(items):
+                yield from self._log_miss(next(one for one in calls if one.key not in found))
+        missing = [key for key in items if key not in found]
+        with self._progress(len(items), len(found)) as count:
+            for at in range(0, len(missing), self._batch_size):
+                some = missing[at : at + self._batch_size]
+                batch = given._replace(items=[items[key] for key in some])
+                load = self._load(batch, mode if calls else switches.OFF, len(missing))
+                found.update(zip(some, (yield from load), strict=True))
+                count(len(some))
+        return rows.join(list(_in_order(found, keys)), self._keys.name)
+
+    def _read(self, keys: list[Key]) -> Procedure[dict[Key, Row]]:
+        api, found, at, count = self._api, dict[Key, Any](), 0, FIRST_READ
+        while some := keys[at : at + count]:
+            began, before, at = monotonic(), len(found), at + count
+            yield from api.or_recompute(api.get_many(some, found))
+            if monotonic() - began > QUICK_SHARE * api.options.timeout:
+                count = max(count // 2, FIRST_READ)
+            elif 2 * (len(found) - before) > count:  # misses say nothing about sizes
+                count = min(count * 2, MAX_READ)
+        found = {key: row for key, row in found.items() if rows.is_row(row)}
+        if found:
+            self._hits.note(self._catalog.start, *found)
+        return found
+
+    def _load(self, batch: _Given, mode: str, total: int) -> Procedure[list[Row]]:
+        """Compute and store one batch, out of ``total`` items that the call has to compute. The
+        keys are derived anew, as earlier batches may have taken hours."""
+        calls = None
+        if mode != switches.OFF:
+            shared = self._shared(batch)
+            calls = yield from self._if_checkable(self._derived(batch, shared))
+        if calls is None:
+            result = yield Compute(batch.applied_to(self._function))
+            return rows.split(result, len(batch.items), self._keys.name)
+        same = self._api, self._function, self._caching, self._keys
+        loaders = [_ItemLoader(*same, call, self._ttl_s) for call in calls]
+        steps = Lockstep(map(self._overwrite if mode == switches.REFRESH else self._fill, loaders))
+        try:
+            yield from steps.advance()
+            yield from self._compute(batch, shared.including(calls), loaders, total)
+            yield from steps.advance()
+        except GeneratorExit:  # no further steps will be run
+            raise
+        except BaseException as error:
+            traceback = error.__traceback__
+            yield from steps.advance(error)
+            error.__traceback__ = traceback  # without the frames of all the loaders
+            raise
+        return [loader.row for loader in loaders]
+
+    def _fill(self, loader: CallLoader) -> Procedure[Any]:
+        return self._recorded(loader, loader.value())
+
+    def _compute(
+        self, batch: _Given, whole: Call, loaders: list[_ItemLoader], total: int
+    ) -> Procedure[None]:
+        """Call the function, and hand each loader its row."""
+        api, name = self._api, self._keys.name
+        # Another thread or task may have mutated an argument while the keys were being claimed.
+        if self._keys.default is None:
+            is_unchanged = all(self._keys.is_unchanged(one.call) for one in loaders)
+        else:
+            is_unchanged = self._groups(batch) == [one.call.group for one in loaders]
+        run, began = Run(self._keys, whole), monotonic()
+        result = yield Compute(batch.applied_to(self._function), run.watching)
+        cost_s = (monotonic() - began) / len(loaders)
+        computed = rows.split(result, len(loaders), name)
+        is_unchanged &= yield from api.best_effort(_check_inputs(run, whole), False, subject=name)
+        # An embedding takes milliseconds; what is costly to lose is the call as a whole.
+        persist = api.persists(self._caching.persist, cost_s * total) or self._caching.persist
+        for loader, row in zip(loaders, computed, strict=True):
+            loader.row, loader.cost_s, loader.persist = row, cost_s, persist
+            loader.is_unchanged = is_unchanged
+
+    @contextmanager
+    def _progress(self, total: int, cached: int) -> Iterator[Callable[[int], object]]:
+        if not self._shows_progress or cached == total:
+            yield lambda count: None
+            return
+        name = self._keys.name.rpartition(".")[2]
+        with import_module("tqdm.auto").tqdm(desc=name, total=total, initial=cached) as bar:
+            yield bar.update
+
+
+class _ItemLoader(CallLoader):
+    """Waits for its batch instead of calling the function. The attributes are set meanwhile."""
+
+    row: Row
+    cost_s: float
+    persist: bool | None
+
+    def _computed(self) -> Procedure[Any]:
+        self.has_computed = True
+        yield BARRIER
+        return self.row
+
+    def _allows(self, value: Any) -> bool:
+        return super()._allows(rows.element(value))
+
+    def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
+        metadata = metadata._replace(cost_s=self.cost_s, persist=self.persist)
+        return self._store_result(value, metadata, self.cost_s)
+
+
+def _check_inputs(run: Run, whole: Call) -> Procedure[bool]:
+    """SerializationError unless the keys of the items still describe the inputs."""
+    if (yield from run.after()).files != whole.files:
+        raise SerializationError(
+            "it has written files that are in its key; pass outputs as strings"
+        )
+    return True
+
+
+def _in_order(found: Mapping[Any, Row], keys: Sequence[Any]) -> Iterator[Row]:
+    """A repeated item gets a copy, so that changing one result does not change another."""
+    seen = set()
+    for key in keys:
+        row = found[key]
+        if key in seen and row[0] in rows.SEQUENCES:
+            with suppress(Exception):  # raised by a value that cannot be copied
+                row = deepcopy(row)
+        seen.add(key)
+        yield row
