@@ -68,7 +68,8 @@ sys.exit(main(*sys.argv[1:]))
 _log = logging.getLogger("tiercluster")
 _joined: weakref.WeakSet[LocalNode] = weakref.WeakSet()
 _without_linger: set[Path] = set()
-_unsynced: set[Path] = set()  # outlasts the clients, which may be collected without a close
+# By directory, the clients that may have written. A key outlasts those collected without a close.
+_unsynced: dict[Path, weakref.WeakSet[LocalNode]] = {}
 
 
 class LocalNode(ChangingSeeds):
@@ -80,7 +81,7 @@ class LocalNode(ChangingSeeds):
         self._sizes, self._linger_s = sizes, linger_s
         self._users: LockFile | None = None
         self._serving: LockFile | None = None
-        self._is_closed = self.needs_sync = False
+        self._is_closed = False
 
     @classmethod
     def of(
@@ -249,11 +250,15 @@ class LocalNode(ChangingSeeds):
 
     # --- leaving --------------------------------------------------------------------------------
 
+    @property
+    def needs_sync(self) -> bool:
+        return self in _unsynced.get(self.directory.parent, ())
+
     def note_write(self) -> None:
         """The node writes new keys behind, and a container kills it when the program ends. So
         `sync` is due at the client's close, or else at exit."""
-        self.needs_sync = True
-        _unsynced.add(self.directory.parent)
+        if not self.needs_sync:
+            _unsynced.setdefault(self.directory.parent, weakref.WeakSet()).add(self)
 
     def note_worker(self) -> None:
         """Another process gets this client. It may write, and end without its exit handlers, as the
@@ -265,8 +270,9 @@ class LocalNode(ChangingSeeds):
         """Wait until what the node has accepted is durable, if one serves. A failure is logged.
 
         It has a connection of its own: at exit, the client or its event loop may be gone."""
-        self.needs_sync = False
-        _unsynced.discard(self.directory.parent)
+        for other in _unsynced.pop(self.directory.parent, ()):
+            if other is not self:  # its workers may write later
+                other.note_write()
         serving = None
         with suppress(OSError, Unavailable), self.directory.opened() as directory:
             serving = _find_serving(directory)
@@ -372,7 +378,7 @@ os.register_at_fork(after_in_parent=_note_fork)
 
 @atexit.register
 def _sync_all() -> None:
-    for parent in _unsynced | {node.directory.parent for node in list(_joined) if node.needs_sync}:
+    for parent in list(_unsynced):
         LocalNode(parent, {}, LINGER_S).sync()
 
 
