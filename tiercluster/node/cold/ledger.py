@@ -314,8 +314,11 @@ class LedgerFile:
         return connection
 
     def _inodes_now(self) -> set[tuple[int, int]]:
-        paths = [self._path + suffix for suffix in ("", "-wal", "-shm", "-commit")]
-        return {_inode(path) for path in paths if os.path.exists(path)}
+        inodes = set()
+        for suffix in "", "-wal", "-shm", "-commit":
+            with suppress(FileNotFoundError):  # no other error says that the file has gone
+                inodes.add(_inode(self._path + suffix))
+        return inodes
 
     def _check_descriptors(self) -> None:
         """A local node reaches its directory through /proc, as another user may replace one of its

@@ -12,6 +12,7 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from tiercluster.common.clock import monotonic
@@ -85,7 +86,11 @@ class ColdStore:
 
     @property
     def has_ledger(self) -> bool:
-        return _size_of(os.path.join(self._path, LEDGER)) > 0
+        """True in doubt, because a store without a ledger removes all its files."""
+        try:
+            return os.path.getsize(os.path.join(self._path, LEDGER)) > 0
+        except OSError as error:
+            return not isinstance(error, FileNotFoundError | NotADirectoryError)
 
     # --- open and close -------------------------------------------------------------------------
 
@@ -104,8 +109,8 @@ class ColdStore:
         ledger = None
         try:
             if not wipe and self.has_ledger:
-                self._ledger = LedgerFile(self._path)
-                ledger = self._ledger.open(process)
+                self._ledger = _twice(partial(LedgerFile, self._path))
+                ledger = _twice(partial(self._ledger.open, process))
         except Damaged as damage:
             self._remove_ledger()
             note = f"{note}; {damage}".removeprefix("; ")
@@ -235,19 +240,22 @@ class ColdStore:
             faults.before_io(writes=True)
             if commit.is_new and self._ledger is None:
                 self._ledger = LedgerFile(self._path, is_new=True)
-            return self._opened_ledger().commit(commit)
+            ledger = self._opened_ledger()
+            with suppress(Damaged):  # see `_twice`
+                return ledger.commit(commit)
+            return ledger.commit(commit._replace(is_retry=True))
 
         return self._caught(write)
 
     def load(self, slots: Sequence[int], faults: Faults) -> list[SlotRows] | Failure:
         def read() -> list[SlotRows]:
             faults.before_io(writes=False)
-            return self._opened_ledger().load(slots)
+            return _twice(partial(self._opened_ledger().load, slots))
 
         return self._caught(read)
 
     def _read_row(self, id: int) -> Buffer | None:
-        block = self._ledger.block(id) if self._ledger else None
+        block = _twice(partial(self._ledger.block, id)) if self._ledger else None
         if block is not None and not is_intact(self._faults.after_read(block)):
             raise Damaged("an entry of the ledger is corrupt")
         return block
@@ -270,7 +278,8 @@ class ColdStore:
     def _reopen_ledger(self, commits: range) -> None:
         """Keep only the ledger that the shard has an index of."""
         with suppress(Damaged):
-            self._ledger = LedgerFile(self._path) if commits and self.has_ledger else None
+            if commits and self.has_ledger:
+                self._ledger = _twice(partial(LedgerFile, self._path))
         if self._ledger is None or self._ledger.last_commit not in commits:
             self._remove_ledger()
 
@@ -385,6 +394,14 @@ class ColdStore:
             return Failure(FailureKind.CORRUPT, str(damage))
         except OSError as error:
             return from_oserror(error)
+
+
+def _twice(work: Callable[[], T]) -> T:
+    """Damage costs the whole ledger, so it must show again. SQLite reports a read that has failed
+    once as corruption."""
+    with suppress(Damaged):
+        return work()
+    return work()
 
 
 def _sync_now(fd: int) -> None:

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import shutil
+import sqlite3
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path
@@ -115,3 +117,34 @@ def test_a_new_cold_process_keeps_only_the_ledger_that_its_shard_knows(
     assert other.probe(commits) is None
     assert other.has_ledger == part.exists() == bool(other.read([-8])[0][0]) == is_kept
     other.release()
+
+
+@pytest.mark.parametrize("method", ["__init__", "open", "load", "block", "commit"])
+def test_a_read_that_fails_once_is_not_taken_for_damage(
+    store: ColdStore, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    def fail_once(*arguments: object) -> None:
+        monkeypatch.undo()
+        raise sqlite3.DatabaseError("database disk image is malformed")
+
+    monkeypatch.setattr(ledger.LedgerTables, method, fail_once)
+    assert store.open(wipe=False, process="p2").ledger
+    assert isinstance(store.load([0], FAULTS), list)
+    assert isinstance(commit(store, 2), Committed)
+    assert VALUE in store.read([-8])[0][0]
+
+
+def test_a_ledger_that_cannot_be_examined_is_not_taken_for_a_missing_one(
+    store: ColdStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def failing(path: Any, **options: Any) -> os.stat_result:
+        if str(path).endswith(LEDGER):
+            raise OSError(errno.EIO, "I/O error")
+        return stat(path, **options)
+
+    stat = os.stat
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", failing)
+        outcomes = commit(store, 2), store.open(wipe=False, process="p2")
+    assert [one.kind for one in outcomes] == [FailureKind.IO_ERROR] * 2
+    assert store.open(wipe=False, process="p2").ledger
