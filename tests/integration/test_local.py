@@ -757,3 +757,21 @@ def test_the_examples_of_its_page_are_true(place: Path) -> None:
     commands = "".join(code for kind, code in blocks if kind == "sh")
     env = environment(HOME=str(place), PATH=path)
     assert subprocess.check_output(["bash", "-ec", commands], env=env).endswith(b"hello\n")
+
+
+@slow
+def test_a_disk_that_cannot_be_opened_fails_the_start_and_keeps_the_cache(
+    place: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with local(place) as cache:
+        cache.set("k", 1)
+    identity = LocalDirectory(place).data / "cold" / "store"
+    aside = identity.rename(place / "aside")
+    identity.mkdir()
+    with pytest.raises(Unavailable, match=r"Is a directory.*The cache is kept"):
+        local(place).close()
+    identity.rmdir()
+    aside.rename(identity)
+    monkeypatch.setattr(local_node, "FAILED_S", 0.0)
+    with local(place) as cache:
+        assert cache.get("k") == 1

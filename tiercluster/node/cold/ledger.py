@@ -102,7 +102,8 @@ class LedgerTables:
         with self._connection:
             self._run("BEGIN")
             ((commit, last_row, _, header, earlier),) = self._run("SELECT * FROM state")
-            processes = [*earlier.split(), process][-MAX_PROCESSES:]
+            processes = [*dict.fromkeys([*earlier.split(), process])]
+            del processes[1 : 1 - MAX_PROCESSES]  # the map names the first until a later one joins
             self._run("UPDATE state SET processes = ?", (" ".join(processes),))
             unsynced = self._run("SELECT name, part FROM parts WHERE NOT is_synced").fetchall()
             torn = [(name,) for name, part in unsynced if not is_complete(part)]

@@ -73,6 +73,10 @@ NO_DISK = (
     "{disk} is drained, so this node may hold the only replicas: run `tiercluster tier restore "
     "{disk}`, or send a second signal to stop now and lose them"
 )
+NOT_OPENED = (
+    "its disk cannot be opened ({why}). The cache is kept: try again once the disk works and has "
+    "free space, or remove {data} to begin empty"
+)
 REPLACED = (
     "{node} was abandoned when the voters were recovered, and another {node} is now running at "
     "{address}: empty {data} and start this node with --join and another --id"
@@ -267,10 +271,23 @@ class Lifecycle:
             proposal = self._stop_proposal(self._me)
         elif is_caught_up and may_join and self._may_join(now):
             actions += self._hold_down(state.events, now, wall)
-            if now >= max(self._rejoin_at, self._held_down_until):
+            if why := self._why_ledger_is_missing:
+                remedy = NOT_OPENED.format(why=why, data=self._settings.data)
+                actions += self.end(remedy, now, "disk_not_opened")
+            elif now >= max(self._rejoin_at, self._held_down_until):
                 proposal = self._join_proposal(state.map)
                 actions += self._log_missing_disk(now)
         return [proposal] if proposal is not None else [], actions
+
+    @property
+    def _why_ledger_is_missing(self) -> str:
+        """Why a local node must not join, which would void its ledger; empty if it may."""
+        if not (self._settings.waits_for_ledger and self._map.has_ledgers):
+            return ""
+        if self.cold is None:
+            return "it does not respond"
+        failure = self.cold.failure
+        return failure.detail or failure.kind if failure else ""
 
     def _log_missing_disk(self, now: float) -> list[Action]:
         """Say once that the join no longer waits for the cold store."""
@@ -403,12 +420,12 @@ class Lifecycle:
         """Whether the node is exiting because the cluster rejects it, and so must not serve."""
         return bool(self._exit_error)
 
-    def end(self, remedy: str, now: float) -> list[Action]:
+    def end(self, remedy: str, now: float, event: str = "superseded") -> list[Action]:
         """Stop serving at once, and exit with ``remedy`` as the error."""
         if self._exit_error:
             return []
         self._exit_error = remedy
-        return [log("critical", "superseded", remedy=self._exit_error), *self.stop(now)]
+        return [log("critical", event, remedy=self._exit_error), *self.stop(now)]
 
     def become_ready(self, is_caught_up: bool, is_serving: bool, now: float) -> list[Action]:
         """Announce, once, that the start has succeeded. Whoever started the node waits for this:

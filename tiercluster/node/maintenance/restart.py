@@ -83,9 +83,10 @@ STOP_STEP_BYTES = 4 * 2**20  # per tick
 PROCESS_START_S = 60.0  # time for the cold process to load its code
 OPEN_S = 60.0  # time for a store with a marker to check its files, on top of reading the marker
 REOPEN_S = 0.5  # between two attempts to open a store
+OPEN_ATTEMPTS = 5  # that may end with an I/O error, or with the death of the cold process
 OPEN_TOKEN = 0  # of the first ColdOpen; those of `ColdQueue` begin at 1
 
-# A later attempt to open may succeed: space may come back, and the cold process of a killed node
+# These are retried for all of OPEN_S: space may come back, and the cold process of a killed node
 # releases its lock when its last sync returns.
 _TRANSIENT = FailureKind.NO_SPACE, FailureKind.TIMEOUT
 
@@ -331,7 +332,8 @@ class Shutdown:
         store, holding = self._store, self._holding
         cold, locks = store.tier_health.tiers[COLD], self._locks.saved(now, self._wall)
         found = self._startup.undecided
-        if self._startup.has_crashed or self._ledger.has_stale_rows:
+        # A store that is still opening would get an empty index, which disowns its ledger.
+        if self._startup.is_opening or self._startup.has_crashed or self._ledger.has_stale_rows:
             return None, b""
         if found is not None and found.marker is not None and not cold.is_barred:
             # Stopped before the disk was adopted, so keep the previous process's index.
@@ -405,7 +407,8 @@ class Startup:
         self._wall = wall
         self._outbox = outbox
         self._replica_state, self._sender, self._receiver = replication
-        self.is_opening = self.has_crashed = self._has_died = False
+        self.is_opening = self.has_crashed = False
+        self._attempts_left = OPEN_ATTEMPTS
         self._reads_until, self._reopen_at = 0.0, inf
         self._found: FoundLedger | None = None
         self.undecided: ColdOpened | None = None
@@ -459,30 +462,36 @@ class Startup:
 
     def process_died(self, died: ColdDied, now: float) -> None:
         """The cold process will never answer `begin`. Unless the node has gone on without its disk,
-        one more process gets to try."""
-        if self._has_died or self._replica_state.incarnation:
-            self.store_opened(
-                ColdFailed(OPEN_TOKEN, Failure(FailureKind.DEAD, died.reason), 0), now
-            )
+        another process gets to try."""
+        self._attempts_left -= 1
+        if self._attempts_left <= 0 or self._replica_state.incarnation:
+            self._give_up(Failure(FailureKind.DEAD, died.reason), now)
             self._queue.receive(died, now)
         else:
-            self._has_died = True
             self.begin()
+
+    def _open_failed(self, failure: Failure, now: float) -> None:
+        """Try again if the disk has entries, which a join without it would make invalid."""
+        self._attempts_left -= failure.kind not in _TRANSIENT
+        if self._attempts_left > 0 and self.is_reading(now + 2 * REOPEN_S):
+            self._reopen_at = now + REOPEN_S
+        else:
+            self._give_up(failure, now)
+
+    def _give_up(self, failure: Failure, now: float) -> None:
+        self.is_opening, self._reopen_at = False, inf
+        self._outbox.control(ColdReady(False, "", 0, failure))
+        self._store.tier_health.trip(COLD, failure, now)
 
     def store_opened(self, answer: ColdOpened | ColdFailed, now: float) -> None:
         """Handle the answer to `begin`, and tell the control worker that the node can join.
 
         Saved locks are restored at once, even if the entries are discarded later.
         """
-        is_transient = isinstance(answer, ColdFailed) and answer.failure.kind in _TRANSIENT
-        if is_transient and self.is_reading(now + 2 * REOPEN_S):
-            self._reopen_at = now + REOPEN_S
+        if isinstance(answer, ColdFailed):
+            self._open_failed(answer.failure, now)
             return
         self.is_opening, self._reopen_at = False, inf
-        if isinstance(answer, ColdFailed):
-            self._outbox.control(ColdReady(False, "", 0, answer.failure))
-            self._store.tier_health.trip(COLD, answer.failure, now)
-            return
         self._found = ledger = FoundLedger(*cbor2.loads(answer.ledger)) if answer.ledger else None
         ready = ColdReady(answer.marker is not None, *answer.marker or ("", 0), None)
         if answer.marker is None and ledger and ledger.header:

@@ -88,7 +88,8 @@ class WrongSettings(StartError):
 
 
 class Dismissed(StartError):
-    """The cluster no longer wants this node: it was removed, or its history was given up."""
+    """The node must not join: it was removed, its history was given up, or it would lose its
+    ledger."""
 
 
 def run_node(

@@ -56,13 +56,13 @@ def opened(directory: Path, process: str = "p2") -> Opened:
     return found
 
 
-def test_a_ledger_remembers_the_last_processes_that_opened_it(
+def test_a_ledger_remembers_its_writer_and_the_last_processes_that_opened_it(
     store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ledger, "MAX_PROCESSES", 2)
     found = opened(directory := crashed(tmp_path)).ledger
     assert (found.commit, found.last_row, found.processes) == (1, 8, ["p1", "p2"])
-    assert opened(directory, "p3").ledger.processes == ["p2", "p3"]
+    assert opened(directory, "p3").ledger.processes == ["p1", "p3"]
 
 
 @pytest.mark.parametrize("damage", ["short log", "no log", "garbage"])

@@ -7,9 +7,18 @@ import pytest
 from tests.unit.node.shard_world import key, noise
 from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Get, Scan, Status, Sync
 from tiercluster.cluster.protocol.routing import slot_of
-from tiercluster.node.cold_messages import ColdAnswer, ColdCommit, ColdDied, ColdFailed, ColdLoad
+from tiercluster.node.cold_messages import (
+    ColdAnswer,
+    ColdClose,
+    ColdCommit,
+    ColdDied,
+    ColdFailed,
+    ColdLoad,
+    ColdOpen,
+)
 from tiercluster.node.failures import Failure, FailureKind
-from tiercluster.node.messages import RunProbe, StoreClosed
+from tiercluster.node.maintenance import restart
+from tiercluster.node.messages import RunProbe, StopServing, StoreClosed
 from tiercluster.tiermap import Tier
 
 from .world import Node, store
@@ -156,8 +165,12 @@ def test_a_key_that_is_stored_right_after_a_clear_has_one_value(
 
 @pytest.mark.parametrize(
     "mishaps",
-    [[ColdDied("killed")], [ColdFailed(0, Failure(FailureKind.TIMEOUT), 2.0)] * 3],
-    ids=["killed", "locked"],
+    [
+        [ColdDied("killed")] * 4,
+        [ColdFailed(0, Failure(FailureKind.TIMEOUT), 2.0)] * 9,
+        [ColdFailed(0, Failure(FailureKind.IO_ERROR), 0.0)] * 4,
+    ],
+    ids=["killed", "locked", "error"],
 )
 def test_a_store_that_opens_at_a_later_attempt_keeps_its_entries(
     node: Node, mishaps: list[ColdAnswer]
@@ -166,8 +179,13 @@ def test_a_store_that_opens_at_a_later_attempt_keeps_its_entries(
     assert node.get("k") == b"5"
 
 
-def test_a_node_whose_store_never_opened_keeps_a_ledger_once_its_disk_works(node: Node) -> None:
-    node.start(mishaps=[ColdDied("killed")] * 2)
+@pytest.mark.parametrize(
+    "mishap", [ColdDied("killed"), ColdFailed(0, Failure(FailureKind.IO_ERROR), 0.0)]
+)
+def test_a_node_whose_store_never_opened_keeps_a_ledger_once_its_disk_works(
+    node: Node, mishap: ColdAnswer
+) -> None:
+    node.start(mishaps=[mishap] * restart.OPEN_ATTEMPTS)
     node.set("new", b"1")
     node.wait(0.5)
     node.start()
@@ -199,3 +217,14 @@ def test_a_key_without_a_row_that_changed_during_the_start_stops_waiting_for_the
     node.wait(1.0)
     node.hangs = (ColdCommit,)
     assert node.status(node.send(Get((volatile,), False))) is Status.OK
+
+
+def test_a_stop_before_a_slow_disk_has_opened_leaves_its_ledger_valid(node: Node) -> None:
+    node.launch(hangs=(ColdOpen, ColdClose))
+    node.use(node.state.map)
+    node.step(StopServing(0.2))
+    node.wait(2)
+    node.resume()
+    assert node.core.engine.shutdown.is_over
+    node.start()
+    assert node.get("k") == b"5"

@@ -50,13 +50,17 @@ class Node(CoreWorld):
         self.join(hangs, mishaps)
         self.serve()
 
-    def join(self, hangs: tuple[type, ...] = (), mishaps: Sequence[ColdAnswer] = ()) -> None:
+    def launch(self, hangs: tuple[type, ...]) -> str:
         self.replies, self.reports, self.hanging, self.hangs = {}, [], list[ColdCommand](), hangs
-        token, before = f"p{next(self._ids)}", self.state.map.member("n1")
+        token = f"p{next(self._ids)}"
         self.core = ShardCore(self._settings, token, self.now)
         self.step(TurnBegan(self.now + self.wall_offset_s))
         self.step(Started(self.boot_id))
         self.step(Withhold(frozenset(), True))
+        return token
+
+    def join(self, hangs: tuple[type, ...] = (), mishaps: Sequence[ColdAnswer] = ()) -> None:
+        token, before = self.launch(hangs), self.state.map.member("n1")
         for mishap in mishaps:
             self.hanging.clear()
             self.step(ColdOpening(0))
