@@ -165,7 +165,7 @@ class TierFailover:
             self._open_stats[tier] = self._open_stats[tier] + 1 if is_lost else 0
             if self._open_stats[tier] >= OPEN_STATS:
                 facts = evidence(breaker=breaker, note="its report was lost")
-                self._trip(tier, TripReport("breaker open", facts, False), now)
+                self._trip(tier, TripReport("breaker open", facts, self._is_adopted(tier)), now)
 
     def _is_up(self, tier: Tier) -> bool:
         return self._member is not None and self._member.tier(tier).health is Health.UP
@@ -266,9 +266,13 @@ class TierFailover:
         trip, member = self._trips.get(tier), self._member
         if member is None:
             return False
-        if trip is None:  # the shard knows every change since it adopted the disk, too
-            return tier is Tier.COLD and member.has_crashed and bool(member.disk_of)
-        return trip.report.keeps_data and trip.incarnation == member.incarnation
+        if self._is_adopted(tier):  # the shard knows every change since then, too
+            return trip is None or trip.report.keeps_data
+        return bool(trip and trip.report.keeps_data and trip.incarnation == member.incarnation)
+
+    def _is_adopted(self, tier: Tier) -> bool:
+        """Whether the map names this tier as a valid disk. It may have failed before the join."""
+        return tier is Tier.COLD and self._member is not None and bool(self._member.disk_of)
 
     def ledger_proposals(self, turn: ShardTurn, tier_map: TierMap) -> list[Proposal]:
         """What the shard's ledger needs from the map (`ledger/writer.py`)."""

@@ -67,7 +67,7 @@ class Probes:
         recovery: Recovery,
         settings: NodeSettings,
         outbox: Outbox,
-        found_empty: Callable[[], bool],
+        found_empty: Callable[[bool], bool],
         shrink_files: Callable[[int, float], None],
         ledger: LedgerWriter,
     ) -> None:
@@ -126,12 +126,13 @@ class Probes:
     def _note_losses(self, is_empty: bool, has_ledger: bool) -> bool:
         """Give up what another disk, or another cold process, lacks; True if that is everything."""
         has_lost_log = is_empty and self._store.packed.disk.size_bytes > 0
+        had_ledger = any(self._ledger.commits_on_disk)
+        has_lost_index = is_empty and self._found_empty(has_ledger)
         if has_ledger:
             if has_lost_log:
                 self._store.abandon_log()
             return False
-        had_ledger = any(self._ledger.commits_on_disk)
-        if is_emptied := (is_empty and self._found_empty()) or has_lost_log or had_ledger:
+        if is_emptied := has_lost_index or has_lost_log or had_ledger:
             self._store.abandon(COLD)
         return is_emptied
 

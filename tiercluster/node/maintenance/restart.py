@@ -498,6 +498,7 @@ class Startup:
             answer, self.has_crashed = replace(answer, index=ledger.header), True
             self.entries, then = _leading_item(ledger.header, "rows"), holding_in(ledger.header).map
             ready = replace(ready, ledger_map=then, processes=tuple(ledger.processes))
+        if ledger and answer.index:
             self._ledger.note_found(ledger)
         self.undecided = answer
         if locks := locks_in(answer.index):
@@ -510,9 +511,12 @@ class Startup:
             self._unpacked = unpacked(self._store, answer.index, ledger)
         self._outbox.control(ready)
 
-    def found_empty(self) -> bool:
-        """Discard the undecided index, because a probe has found the disk empty. Return whether the
-        index listed any entries."""
+    def found_empty(self, has_ledger: bool) -> bool:
+        """A probe has found no blocks on the disk. Unless the ledger is left, discard the undecided
+        index, and return whether it listed any entries."""
+        if has_ledger:
+            self.undecided = self.undecided and replace(self.undecided, oldest=0, size_bytes=0)
+            return False
         # That index must be neither adopted nor saved again:
         # 1. The cluster is stopped. A drain empties our disk, and an operator restores it.
         # 2. It resumes. We offer the versions in the index, so the owners do not send them.
@@ -586,9 +590,11 @@ class Startup:
         if not slots or not self._is_seal_valid(holding):
             self._check_or_wipe(opened, now)
             return
-        if _commits_in(opened.index) and not self._is_ledger_current(opened):
-            holding = replace(holding, incomplete=holding.slots)
+        lacks_ledger = _commits_in(opened.index) and not self._is_ledger_current(opened)
+        left_before = store.left.total()
         self.adopt(opened, range(SLOTS), now)
+        if lacks_ledger or store.left.total() > left_before:
+            holding = replace(holding, incomplete=holding.slots)
         store.doubt([slot for slot in range(SLOTS) if slot not in slots])
         # Incomplete slots may have had unchecked entries at the seal.
         below = store.packed.index.parts.keys() | store.ledger.unloaded
@@ -681,6 +687,8 @@ class Startup:
         if disk.oldest < opened.oldest <= disk.end:  # blocks evicted to make room for the marker
             disk.evict(opened.oldest)
             disk.size_bytes = opened.size_bytes
+        elif disk.size_bytes and not opened.size_bytes:  # see `found_empty`
+            self._store.abandon_log()
         return True
 
     def _is_ledger_current(self, opened: ColdOpened) -> bool:

@@ -10,13 +10,16 @@ import pytest
 
 from tiercluster.node.control.actions import Finish, StopRequested
 from tiercluster.node.control.lifecycle import ELECTION_S
+from tiercluster.node.control.tier_failover import OPEN_STATS
 from tiercluster.node.messages import (
     ColdReady,
     Dismiss,
     PingReceived,
+    ShardStats,
     ShardStopped,
     StopServing,
     StoreClosed,
+    TierStats,
 )
 from tiercluster.tiermap import (
     AdminState,
@@ -398,3 +401,13 @@ def test_grantors_that_did_not_serve_at_a_crash_await_the_ledgers(others: list[s
     world.others = others
     world.run(3.0)
     assert world.state.map.is_stopped == (not others)
+
+
+def test_a_ledger_outlasts_a_failure_of_its_disk_before_the_join() -> None:
+    world = restarted_with_ledger()
+    world.trip()
+    world.run(3.0)
+    for _ in range(OPEN_STATS):
+        world.tell(ShardStats((TierStats(0, 0, 1, 0, 0),) * 3, (), ("closed", "closed", "open")))
+    world.answer_probes(10)
+    assert [one.keep for one in world.of(TierRecovered)] == [True]

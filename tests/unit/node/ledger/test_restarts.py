@@ -192,8 +192,14 @@ def test_a_node_whose_store_never_opened_keeps_a_ledger_once_its_disk_works(
     assert (node.get("k"), node.get("new")) == (None, b"1")
 
 
-def test_a_ledger_outlasts_its_cold_process_while_the_cluster_awaits_members(node: Node) -> None:
+@pytest.mark.parametrize("is_clean", [False, True])
+def test_a_ledger_outlasts_its_cold_process_while_the_cluster_awaits_members(
+    node: Node, is_clean: bool
+) -> None:
+    if is_clean:
+        node.stop()
     node.join()
+    node.disk.blocks.clear()
     node.disk.closed = True
     node.step(ColdDied("killed"))
     node.fail(Tier.COLD)
@@ -204,6 +210,7 @@ def test_a_ledger_outlasts_its_cold_process_while_the_cluster_awaits_members(nod
     node.recover(Tier.COLD)
     node.serve()
     assert node.get("k") == b"5"
+    assert (node.count("entries"), node.count("tier_lost")) == (1, is_clean)
 
 
 def test_a_key_without_a_row_that_changed_during_the_start_stops_waiting_for_the_ledger() -> None:
