@@ -41,7 +41,7 @@ NOT_NOW = Status.RETRY, Refusal("the keys cannot be read now"), b""
 _NOT_OWNED = Status.RETRY, Refusal("the key has a new owner"), b""
 _MAY_BE_APPLIED = Status.UNKNOWN_OUTCOME, Refusal("a replica had a write of the last owner"), b""
 
-# FAILED: no copy can be read, because of a fault. LATER: ask again. OUT: only for a backfill.
+# FAILED: no copy can be read, because of a fault. LATER: ask again. OUT: see `Query`.
 Outcome = Found | Unknown | None
 
 Listed = Callable[[tuple[list[bytes], int] | None, float], None]
@@ -51,7 +51,7 @@ Listed = Callable[[tuple[list[bytes], int] | None, float], None]
 class Query:
     """``act`` gets the outcome for each key, and the time; its result answers ``origin``. The wait
     for disk and replicas ends at ``until``, and happens at most ``rounds`` times.
-    ``is_backfill``: an entry in a tier that is out does not count as absent."""
+    ``shows_out``: an entry in a tier that is out does not count as absent."""
 
     keys: Keys
     act: Callable[[list[Outcome], float], Answer | None]
@@ -60,7 +60,7 @@ class Query:
     heads: bool = False
     rounds: int = MAX_ROUNDS
     max_bytes: int = MAX_HELD_BYTES
-    is_backfill: bool = False
+    shows_out: bool = False
     fetched: Fetched = field(default_factory=dict)
     from_replicas: ReplicaEntries = field(default_factory=dict)
 
@@ -143,7 +143,7 @@ class Lookup:
             return LATER
         theirs = query.from_replicas.get(key, LATER) if self._replicas.exist(slot) else None
         if theirs is None or (isinstance(theirs, Found) and theirs.expires <= now):
-            if result is OUT and query.is_backfill:
+            if result is OUT and query.shows_out:
                 return OUT
             return FAILED if result is FAILED else None
         return theirs

@@ -207,6 +207,12 @@ class EntryStore:
         """Whether the ledger's index is being read back, and will soon be complete."""
         return bool(self.ledger.unloaded) and self.tier_health.live[COLD] != NOT_LIVE
 
+    def refuses_changes(self, slots: Iterable[int]) -> bool:
+        """Whether clients must wait for these slots to be read back, because many more deferred
+        changes would cost the rows. Only a local node waits for a disk that is out."""
+        is_waiting = self.ledger.defers_many and (self.is_loading or self.waits_for_ledger)
+        return is_waiting and not self.ledger.unloaded.isdisjoint(slots)
+
     def hot_entry(self, key: bytes, slot: int, now: float) -> Entry | None:
         """The key's entry, if `read_hot` would find it. This does not count as a read."""
         is_there = not self.hot.faults.is_on and self.is_visible(key, slot, now)

@@ -322,6 +322,8 @@ class Verbs:
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
         """Whether writes must be refused for now, by this node or a replica."""
         tiering, replication = self._tiering, self._replication
+        if self._store.ledger.deferred and self._store.refuses_changes(slots):
+            return True
         if not (tiering.was_full or replication.is_pressed):
             return False
         return bool((tiering.pressure | replication.pressure(slots)) & Pressure.FULL)
@@ -451,7 +453,14 @@ class Verbs:
                 return NOT_NOW
             return change(found, now)
 
-        return self._lookup.run(Query(keys, act, origin, until_of(origin, now), heads), now)
+        if self._store.ledger.deferred and self._store.refuses_changes(slot for _, slot in keys):
+            return DISK_BEHIND
+        # For a local node, an entry on a disk that is out must not count as absent:
+        # 1. A client stores a value with a tag. It finds no token, and adds a new one.
+        # 2. The disk returns, and all other values with that tag have become invalid.
+        query = Query(keys, act, origin, until_of(origin, now), heads)
+        query.shows_out = self._store.waits_for_ledger and self._store.ledger.is_used
+        return self._lookup.run(query, now)
 
     def _remove(
         self,

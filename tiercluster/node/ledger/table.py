@@ -303,6 +303,10 @@ class LedgerTable:
             self.dirty[key] = self.commit
 
     @property
+    def defers_many(self) -> bool:
+        return self._deferred_count > MAX_DEFERRED // 2
+
+    @property
     def defers_too_many(self) -> bool:
         return self._deferred_count > MAX_DEFERRED
 

@@ -213,7 +213,7 @@ class Backfill:
             job.keys = [(key, slot) for key, slot in job.keys if self._lacks(key, slot, now)]
         act, seen, job.seen = partial(self._deliver, job), job.seen, {}
         query = Query(job.keys, act, None, now + 2 * TIMEOUT_S, fetched=seen)
-        query.max_bytes, query.is_backfill = PORTION_BYTES, True
+        query.max_bytes, query.shows_out = PORTION_BYTES, True
         self._lookup.run(query, now)
 
     def _lacks(self, key: bytes, slot: int, now: float) -> bool:

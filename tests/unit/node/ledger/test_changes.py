@@ -192,3 +192,20 @@ def test_a_local_node_fails_a_change_rather_than_lose_its_other_entries(
     node.stop()
     node.start()
     assert node.get("other") == b"5"
+
+
+@pytest.mark.parametrize(
+    "change",
+    [store("k", b"6", mode=int(Mode.ADD)), (Touch((K,), 60.0),), (Incr(K, 1, 0, None),)],
+    ids=["add", "touch", "incr"],
+)
+def test_a_local_node_does_not_take_an_entry_on_a_failed_disk_for_absent(change: tuple) -> None:
+    node = Node(waits_for_ledger=True)
+    node.set("k", b"5")
+    node.wait(0.5)
+    node.start()
+    node.fail(Tier.COLD)
+    assert node.status(node.send(*change)) is Status.RETRY
+    node.set("new", b"1", mode=int(Mode.ADD))
+    node.recover(Tier.COLD)
+    assert node.get("k") == b"5"

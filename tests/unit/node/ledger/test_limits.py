@@ -5,9 +5,10 @@ from __future__ import annotations
 import pytest
 
 from tests.unit.node.shard_world import key, noise
-from tiercluster.cluster.protocol.messages import Delete, Get, Status, Sync
+from tiercluster.cluster.protocol.messages import Delete, DeletePrefix, Get, Status, Sync
 from tiercluster.node.cold import ledger
 from tiercluster.node.cold_messages import ColdCommit, ColdLoad
+from tiercluster.node.entries import sweep
 from tiercluster.node.failures import FailureKind
 from tiercluster.node.ledger import table, writer
 from tiercluster.node.messages import StopServing, StoreClosed, TierTripped
@@ -165,9 +166,11 @@ def test_too_many_deferred_changes_cost_their_slots(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(table, "MAX_DEFERRED", 1)
     node = filled(3)
     node.start(hangs=(ColdLoad,))
+    node.fail(Tier.COLD)
     for number in range(2):
         node.send(*store(number, b"new", flags=0))
     assert node.count("unreadable") == 2
+    node.recover(Tier.COLD)
     node.resume()
     node.start()
     assert [*map(node.get, range(3))] == [None, None, noise(2)]
@@ -268,3 +271,30 @@ def test_the_log_makes_way_for_the_last_commit_of_a_stop() -> None:
     node.start()
     kept = sum(node.get(number) is not None for number in range(280))
     assert (closed.entries, closed.lost) == (kept, held - kept)
+
+
+@pytest.mark.parametrize("is_out", [False, True], ids=["loading", "local-and-out"])
+def test_clients_wait_before_their_deferred_changes_cost_a_slot(
+    monkeypatch: pytest.MonkeyPatch, is_out: bool
+) -> None:
+    monkeypatch.setattr(table, "MAX_DEFERRED", 1)
+    node = filled(3, waits_for_ledger=is_out)
+    node.start(hangs=(ColdLoad,))
+    if is_out:
+        node.fail(Tier.COLD)
+    sent = node.send(*store(0, b"")), node.send(*store(1, b"")), node.send(Delete((key(2),)))
+    assert [*map(node.status, sent)] == [None, Status.RETRY, Status.RETRY]
+    assert not node.count("unreadable")
+
+
+def test_many_prefix_deletes_in_an_outage_cost_a_local_node_no_other_entries(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(sweep, "MAX_MARKS", 2)
+    node = filled(1, waits_for_ledger=True)
+    node.start()
+    node.fail(Tier.COLD)
+    node.send(DeletePrefix(key("other"), 0))
+    node.wait(0.5)
+    node.recover(Tier.COLD)
+    assert node.get(0) == noise(0)
