@@ -23,6 +23,7 @@ from typing import Any
 import pytest
 
 import tiercluster
+from tests.chaos.crashes.sites import send, with_descendants
 from tests.harness.mounts import Ext4Disk, new_place
 from tests.harness.persistence import persistence
 from tests.harness.process import WAIT_TIMEOUT_S, environment, python_output
@@ -775,3 +776,16 @@ def test_a_disk_that_cannot_be_opened_fails_the_start_and_keeps_the_cache(
     monkeypatch.setattr(local_node, "FAILED_S", 0.0)
     with local(place) as cache:
         assert cache.get("k") == 1
+
+
+@slow
+def test_a_close_saves_new_values_however_often_the_cold_process_has_died(place: Path) -> None:
+    with local(place):
+        pid, log = told(place)["pid"], LocalDirectory(place).log
+        for number in range(5):
+            send(with_descendants({pid}) - {pid}, signal.SIGKILL)
+            wait_until(lambda seen=number: log.read_text().count("cold_process_died") > seen)
+            with local(place) as writer:
+                writer.set(str(number), number)
+    with local(place) as cache:
+        assert len(cache.get_many(list("01234"))) == 5

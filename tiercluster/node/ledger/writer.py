@@ -258,11 +258,12 @@ class LedgerWriter:
 
     def _release_syncs(self, now: float) -> None:
         waiting, self._syncs, table = self._syncs, [], self._table
+        gives_up = self._is_failing and not self._store.waits_for_ledger
         for origin, commit, since in waiting:
             is_valid = self._view.map.has_ledgers and not self._is_void
             if 0 < commit <= self._durable and is_valid and self._store.parts.synced_until > since:
                 self._outbox.answer(origin, (OK, Ack(), b""))
-            elif self._is_failing or now > (origin.deadline or since + HELD_S):
+            elif gives_up or now > (origin.deadline or since + HELD_S):
                 self._outbox.answer(origin, _NOT_SYNCED)
             else:
                 is_all_pending = not (table.displaced or self._is_fetching)

@@ -42,7 +42,7 @@ from tiercluster.common.formats import check_formats
 from tiercluster.common.ports import HOST, reserved_ports
 from tiercluster.errors import Unavailable
 from tiercluster.node.security import NODES
-from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings
+from tiercluster.node.settings import DetectorSettings, MiB, NodeSettings, RecoverySettings
 
 from .process import Node, StartError, run_node, unusable_directory
 from .saved_map import examine
@@ -51,6 +51,9 @@ MEMORY_BYTES = 128 * MiB  # of hot, and of warm; the page cache holds more, and 
 MIN_DISK_BYTES, MAX_DISK_BYTES, DISK_SHARE = 256 * MiB, 16 * 1024 * MiB, 4
 # There is no other node to fail over to, so a disk that a laptop keeps busy is better waited for.
 DISK_DEADLINE_S, STOP_GRACE_S = 5.0, 30.0
+# Nor is there an operator, and new values are lost if the node stops while its disk is out. So the
+# disk returns as soon as it works, however often it has failed.
+RECOVERY = RecoverySettings(hold_down_max_s=1.0, latch_window_s=1.0)
 MAX_LOG_BYTES = MiB  # of the log, and of the one before it
 POLL_S = 0.2
 COMPACT_ENTRIES = 32  # each start replays the Raft log, and each run adds about six entries
@@ -139,6 +142,7 @@ def _settings(directory: LocalDirectory, given: Mapping[str, int], port: int) ->
         hot=replace(usual.hot, capacity_bytes=sizes["hot"]),
         warm=replace(usual.warm, capacity_bytes=sizes["warm"]),
         cold=replace(usual.cold, capacity_bytes=sizes["cold"], deadline_s=DISK_DEADLINE_S),
+        recovery=RECOVERY,
         detector=DetectorSettings(rejoin_max_s=0.0),  # its return costs no other member anything
     )
 
