@@ -147,6 +147,8 @@ class Probes:
             trim(self._store, self._queue, shrunk_capacity(size_bytes), now)
             self._shrink_files(shrunk_capacity(self._store.packed.disk.file_bytes), now)
             self._ledger.shrink(now)
+            if self._store.waits_for_ledger:  # no replica has what goes, so each step waits anew
+                self._full_since = now
 
     def _end(
         self,

@@ -320,6 +320,8 @@ class LedgerWriter:
             return True
         if now < self._sent_at + BATCH_S and not self._store.is_sealed:
             return False
+        if table.read and self._store.is_sealed:  # a process that only reads has no other commit
+            return True
         # A key is dirty without any row if it changed before its slot was read back.
         has_changes = table.pending or table.cleared or table.dirty
         if has_changes or self._store.parts.unrecorded or self.has_stale_rows:

@@ -83,10 +83,12 @@ class Room:
         disk = self._disk
         if now >= self._wanted_until:
             disk.want(0, 0)
-        if disk.used_bytes <= disk.capacity:
+        # A local node has the only copies, and its file system may be full for just a moment.
+        capacity = max(disk.capacity, self._full_bytes * self._store.waits_for_ledger)
+        if disk.used_bytes <= capacity:
             self._waiting.pop(None, None)
             return
-        max_bytes = disk.capacity - min(disk.size_bytes + disk.ledger_bytes, disk.log_share())
+        max_bytes = capacity - min(disk.size_bytes + disk.ledger_bytes, disk.log_share())
         is_urgent = disk.is_shrunk or self._store.is_sealed
         if self._remove_ended(max_bytes) or is_urgent or self._has_waited(None, now):
             self._waiting.pop(None, None)

@@ -298,3 +298,25 @@ def test_many_prefix_deletes_in_an_outage_cost_a_local_node_no_other_entries(
     node.wait(0.5)
     node.recover(Tier.COLD)
     assert node.get(0) == noise(0)
+
+
+def test_damaged_entries_do_not_cost_a_local_node_its_disk() -> None:
+    node = filled(21, waits_for_ledger=True)
+    node.start()
+    node.disk.failing = FailureKind.CORRUPT
+    assert not any(map(node.get, range(20)))
+    node.disk.failing = None
+
+    assert node.get(20) == noise(20)
+
+
+def test_the_reads_of_a_process_that_writes_nothing_count_against_eviction() -> None:
+    node = filled(40, cold=2 * MiB)
+    node.start()
+    assert node.get(0)
+    node.stop()
+    node.start()
+    for number in range(40, 80):
+        node.set(number, noise(number))
+        node.wait(0.1 * (number % 2))
+    assert [*map(node.get, (0, 1))] == [noise(0), None]

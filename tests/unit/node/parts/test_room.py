@@ -252,3 +252,16 @@ def test_a_disk_that_is_full_for_three_seconds_costs_few_values_and_none_with_re
         assert kept(nodes, keys) == 20
         assert 0 < nodes.count("reallocations") <= SHRINK_LIMIT
         assert node.core.engine.tier_health.tiers[COLD].is_barred
+
+
+@pytest.mark.slow
+def test_a_local_node_gives_up_files_slowly_and_only_if_its_disk_stays_full(make: Make) -> None:
+    one = make(nodes=1, replicas=1, waits_for_ledger=True)
+    fill(one, "k", 5)
+    node = one.cluster["n1"]
+    node.cold.failing = FailureKind.NO_SPACE
+    for seconds, evicted in (25, 0), (25, 1):
+        for _ in range(seconds):
+            node.step(RunProbe(Tier.COLD))
+            one.wait(1)
+        assert one.count("large_values_evicted") == evicted
