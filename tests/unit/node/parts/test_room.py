@@ -78,12 +78,12 @@ def test_a_deleted_value_is_found_at_once_among_more_than_a_round_takes(
 ) -> None:
     monkeypatch.setattr("tiercluster.node.parts.collector.ROUND_VALUES", 8)
     one = alone(make, 8)
-    live = fill(one, "live", 82)
+    live = fill(one, "live", 80)  # all that fit beside the ledger
     one.wait(SOON_S)
     for at in (70, 10, 40, 55):
         delete(one, live.pop(at))
         live += fill(one, f"new{at}", 1)
-    assert kept(one, live) == 82
+    assert kept(one, live) == 80
 
 
 @pytest.mark.slow
