@@ -26,6 +26,7 @@ from .replicator import Replicator
 from .table import LargeValue, room_for
 
 COLLECTOR_S = 0.5  # the longest that a writer waits for the collector
+LOADING_S = 5.0  # and before that, for the ledger to be read back
 POLL_S = 1.0  # a writer that waits for room asks again within this time
 MAX_WAITING = 1024  # parts
 # An optional value may take 1 / HUGE_SHARE of the disk whatever it is worth, so that a cheap
@@ -50,7 +51,7 @@ class Room:
         self._store = store
         # The times of the first and the last request for room; None stands for the log.
         self._waiting = OrderedDict[Part | None, tuple[float, float]]()
-        self._wanted_until = 0.0
+        self._wanted_until = self._loading_at = 0.0
         self._is_loan_ending = False
 
     @property
@@ -128,6 +129,11 @@ class Room:
         self._waiting[part] = since, now
         if len(self._waiting) > MAX_WAITING:
             self._waiting.popitem(last=False)
+        # The collector cannot tell that a value has ended while its manifest's slot is unread.
+        if self._store.is_loading and now < since + LOADING_S:
+            self._loading_at = now
+            return False
+        since = min(max(since, self._loading_at), since + LOADING_S)
         return self._collector.has_looked(since, now) or now >= since + COLLECTOR_S
 
     def _evict_for(

@@ -9,10 +9,13 @@ from math import inf, nan
 import pytest
 
 from tests.harness.memory_parts import PIECE, SOON_S, Make, Nodes, value
+from tiercluster.cluster.protocol.routing import slot_of
 from tiercluster.node.failover.recovery import SHRINK_QUIET_S
 from tiercluster.node.failover.recovery_table import SHRINK_LIMIT
 from tiercluster.node.failures import FailureKind
+from tiercluster.node.ledger.writer import LedgerWriter
 from tiercluster.node.messages import RunProbe
+from tiercluster.node.parts.room import LOADING_S
 from tiercluster.node.settings import MiB, TierSettings
 from tiercluster.node.tiers.entry import COLD
 from tiercluster.tiermap import Tier
@@ -265,3 +268,21 @@ def test_a_local_node_gives_up_files_slowly_and_only_if_its_disk_stays_full(make
             node.step(RunProbe(Tier.COLD))
             one.wait(1)
         assert one.count("large_values_evicted") == evicted
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("loading_s", "evicted"), [(1, 0), (2 * LOADING_S, 1)])
+def test_an_eviction_waits_some_time_for_the_manifests_to_be_read_back(
+    make: Make, monkeypatch: pytest.MonkeyPatch, loading_s: float, evicted: int
+) -> None:
+    one = alone(make)
+    fill(one, "live", 9)
+    one.set("dead", value(0, SIZE), cost=600)
+    one.wait(SOON_S)
+    delete(one, "dead")
+    monkeypatch.setattr(LedgerWriter, "_load", lambda *_: None)
+    unloaded, until = one.cluster["n1"].core.engine.store.ledger.unloaded, one.now + loading_s
+    unloaded.add(slot_of(b"\0dead"))
+    one.before = lambda operation: one.now > until and unloaded.clear()
+    fill(one, "new", 1)
+    assert one.count("large_values_evicted") == evicted

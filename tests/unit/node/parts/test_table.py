@@ -31,7 +31,9 @@ class Disk:
         self.tier = ColdTier(int((count + 0.5) * SIZE * 64 / 63))
         self.table, self.sent = PartTable(self.tier), []
         self.collector = SimpleNamespace(has_looked=lambda since, now: True)
-        store = SimpleNamespace(parts=self.table, packed=SimpleNamespace(disk=self.tier))
+        store = SimpleNamespace(
+            is_loading=False, parts=self.table, packed=SimpleNamespace(disk=self.tier)
+        )
         view = SimpleNamespace(others_up=["n2"])
         self.room = Room(view, store, self.collector, self.sent, self.tier.capacity)
         self._random, self._ids = Random(seed), dict[object, bytes]()
