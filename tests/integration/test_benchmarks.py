@@ -20,6 +20,7 @@ BENCHMARKS = ROOT / "benchmarks"
 TRACES = ROOT / "tiercluster" / "cli" / "lab" / "demo" / "traces"
 LOST_POINTS = 1.5
 SHORT: dict[str, tuple[str, ...]] = {
+    "batches": ("--rounds", "1", "--items", "100"),
     "busy_host": ("--busy", "0", "--seconds", "9"),
     "cpu_cost": ("--rounds", "1"),
     "floor": (),
