@@ -165,21 +165,23 @@ class Cluster(Nodes):
         self._failed.discard(ref)
         self._wait_until_stable()
 
-    def kill_node(self, node: str) -> None:
+    def kill_node(self, node: str, *more: str) -> None:
         """Kill a node with SIGKILL, and wait until the others have taken over its keys.
 
         If no majority is left, this waits only until the others have noticed that.
 
         Args:
             node: The node's name, such as ``"n2"``.
+            *more: Other nodes to kill at the same moment.
 
         Raises:
             ValueError: If there is no such node.
             ClusterError: If the cluster does not react in time.
         """
         self._check_open()
-        self.processes[self._known(node)].kill()
-        self._failed -= {f"{node}/{tier}" for tier in TIERS}  # a fault ends with its process
+        for one in list(map(self._known, (node, *more))):
+            self.processes[one].kill()
+            self._failed -= {f"{one}/{tier}" for tier in TIERS}  # a fault ends with its process
         self._wait_until_stable()
 
     def restart_node(self, *nodes: str) -> None:
