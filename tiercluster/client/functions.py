@@ -17,6 +17,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, overload
 
 from tiercluster.cluster.session.steps import Procedure
 from tiercluster.memoize import autoreload
+from tiercluster.memoize.arguments import signature_of
 from tiercluster.memoize.batches import calls_of
 from tiercluster.memoize.cached_calls import Caching
 from tiercluster.memoize.origins import (
@@ -27,7 +28,7 @@ from tiercluster.memoize.origins import (
     script_of,
 )
 from tiercluster.memoize.reach import Tracked, Tracking
-from tiercluster.memoize.reports import CachedResult, Explanation
+from tiercluster.memoize.reports import CachedResult, Explanation, summary_html
 from tiercluster.values.classes import SCRIPT, Scope, current_scope, module_of
 from tiercluster.values.keys import Key
 
@@ -36,6 +37,8 @@ from .setup import Handle, api_of, hits_of, runner_of
 T = TypeVar("T")
 P = ParamSpec("P")
 Q = ParamSpec("Q")
+
+_SHOWN_OPTIONS = ("key", "version", "tags", "lock", "ignore", "untracked")
 
 
 class _Runner:
@@ -138,6 +141,23 @@ class _Cached(Tracked):
     def __globals__(self) -> dict[str, Any]:
         """The original function's globals, in which frameworks resolve string annotations."""
         return getattr(inspect.unwrap(self.__wrapped__), "__globals__", {})
+
+    def _heading(self) -> str:
+        """Without the defaults, which may be large or secret."""
+        names = signature_of(self.__wrapped__, follow_wrapped=True).parameters
+        name = getattr(self, "__qualname__", type(self.__wrapped__).__name__)
+        return f"{name}({', '.join(names)})"
+
+    def __repr__(self) -> str:
+        return f"<cached function {self._heading()}>"
+
+    def _repr_html_(self) -> str:
+        """For notebooks. It asks no node, so it can neither wait nor fail."""
+        client, _, caching = self.__made_of__()
+        facts = {"client": client, "ttl": api_of(client).ttl_of(caching.ttl)}
+        facts |= {name: one for name in _SHOWN_OPTIONS if (one := getattr(caching, name))}
+        facts["see also"] = ".results(), .explain(...), .invalidate(...), .clear()"
+        return summary_html("Cached function", self._heading(), facts)
 
     def _bound(self, instance: object) -> Self:
         """A copy that passes ``instance`` as the first argument; ``self`` on access by the

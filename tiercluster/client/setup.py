@@ -32,7 +32,7 @@ from tiercluster.common.credentials import one_directory
 from tiercluster.large.transfer import Access
 from tiercluster.memoize import catalog
 from tiercluster.memoize.fingerprints import StandsFor
-from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table
+from tiercluster.memoize.reports import FUNCTION_HEADINGS, FunctionStats, Table, summary_html
 from tiercluster.values.keys import Space, encode_namespace
 from tiercluster.values.serialization import TTL, Serializer
 
@@ -200,8 +200,25 @@ class Handle(StandsFor, Generic[C]):
         return cls(**defaults | arguments_of_environment(os.environ))
 
     def __repr__(self) -> str:
-        nodes = ",".join(self._options.seeds)
-        return f"{type(self).__name__}({nodes!r}, namespace={self.namespace!r})"
+        return f"{type(self).__name__}({self._location()!r}, namespace={self.namespace!r})"
+
+    def _location(self) -> str:
+        return ",".join(self._options.seeds)
+
+    def _repr_html_(self) -> str:
+        """For notebooks. It asks no node, so it can neither wait nor fail."""
+        options, stats = self._options, self._stats()
+        facts = {
+            "namespace": repr(self.namespace),
+            "serializer": options.values.name,
+            "default_ttl": options.default_ttl,
+            "timeout": options.timeout,
+            "on_error": "miss" if options.swallows else "raise",
+            "hits": f"{stats.hits + stats.near_hits:,}",
+            "misses": f"{stats.misses:,}",
+            "errors": f"{stats.errors:,}",
+        }
+        return summary_html(type(self).__name__, self._location(), facts)
 
     def _stands_for(self) -> object:
         """What represents this client in the key of a cached function that takes it as an argument,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Final, Literal, TypeVar
 
@@ -149,13 +149,22 @@ class Table(list[R]):
         return "\n".join("  ".join(map(format, line, formats)).rstrip() for line in lines)
 
     def _repr_html_(self) -> str:
-        from html import escape  # noqa: PLC0415 - only notebooks need it
+        return _html(self._headings, self._lines())
 
-        def row(tag: str, line: Sequence[str]) -> str:
-            sides = ("right" if one[0] == "#" else "left" for one in self._headings)
-            cell = f'<{tag} style="text-align: {{}}">{{}}</{tag}>'
-            return f"<tr>{''.join(map(cell.format, sides, map(escape, line)))}</tr>"
 
-        head, *lines = self._lines()
-        body = "".join(row("td", line) for line in lines)
-        return f"<table><thead>{row('th', head)}</thead><tbody>{body}</tbody></table>"
+def summary_html(kind: str, name: str, facts: Mapping[str, object]) -> str:
+    """How a notebook shows one object."""
+    return _html((kind, kind), [(kind, name), *((one, str(fact)) for one, fact in facts.items())])
+
+
+def _html(headings: Sequence[str], lines: Sequence[Sequence[str]]) -> str:
+    from html import escape  # noqa: PLC0415 - only notebooks need it
+
+    def row(tag: str, line: Sequence[str]) -> str:
+        sides = ("right" if one[0] == "#" else "left" for one in headings)
+        cell = f'<{tag} style="text-align: {{}}">{{}}</{tag}>'
+        return f"<tr>{''.join(map(cell.format, sides, map(escape, line)))}</tr>"
+
+    head, *rest = lines
+    body = "".join(row("td", line) for line in rest)
+    return f"<table><thead>{row('th', head)}</thead><tbody>{body}</tbody></table>"

@@ -40,3 +40,12 @@ def test_cloudpickle_does_not_take_a_cached_function_apart() -> None:
     cached = Client("a:1").cached(lambda x: x)
     copy = cloudpickle.loads(cloudpickle.dumps(cached))
     assert (type(copy), copy.key_for(1)) == (CachedFunction, cached.key_for(1))
+
+
+def test_a_notebook_shows_a_client_and_a_function_without_asking_a_node() -> None:
+    cache = Client("a:1", namespace="<shop>")
+    cached = cache.cached(60, ignore=["z"])(plain)
+    assert repr(cached) == "<cached function plain(x, y, z)>"
+    assert all(text in cache._repr_html_() for text in ("a:1", "&lt;shop&gt;", "cbor", "hits"))
+    assert all(text in cached._repr_html_() for text in ("plain(x, y, z)", "60", "ignore", "a:1"))
+    assert cache.stats().calls == 0

@@ -139,14 +139,13 @@ class LocalHandle(Handle[Any]):
         self._node.note_worker()
         return super().__reduce__()
 
-    def __repr__(self) -> str:
-        parent = str(self._node.directory.parent)
-        return f"{type(self).__name__}({parent!r}, namespace={self.namespace!r})"
+    def _location(self) -> str:
+        return str(self._node.directory.parent)
 
     def _stands_for(self) -> object:
         """What represents this client in the key of a cached function. The node's address is left
         out, because it changes with each start."""
-        return str(self._node.directory.parent), self.namespace
+        return self._location(), self.namespace
 
     def _join_for(self, operation: Operation) -> Procedure[None]:
         """Waiting for a node is part of the operation's time."""
