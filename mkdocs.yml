@@ -88,6 +88,13 @@ nav:
           - Testing your code: testing.md
           - Coming from diskcache and joblib: coming-from-diskcache.md
           - Coming from Redis and memcached: coming-from.md
+      - With your data tools:
+          - PyTorch: pytorch.md
+          - Dask: dask.md
+          - Ray: ray.md
+          - Spark: spark.md
+          - Streamlit: streamlit.md
+          - Jupyter: jupyter.md
       - Running a cluster:
           - Deploy a cluster: deployment.md
           - Maintain a cluster: maintenance.md

@@ -1,0 +1,1 @@
+"""Tests against the real PyTorch, Dask, Ray, Spark, Streamlit and Jupyter."""
