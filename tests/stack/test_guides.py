@@ -23,9 +23,12 @@ class Point:
     x: int
     token: bytes = b""
 
+    def stamped(self):
+        return Point(self.x, os.urandom(8))
+
 @cache.cached
 def stamp(point):
-    return Point(point.x, os.urandom(8))
+    return Point(point.x).stamped()
 
 def check(remotely):
     assert stamp(Point(1)) == remotely(stamp, Point(1))

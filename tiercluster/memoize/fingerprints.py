@@ -113,6 +113,28 @@ class Labels:
             self._labels[id(thing), name] = name if count == 1 else f"{name} #{count}", thing
         return self._labels[id(thing), name][0]
 
+    def hashed(self, label: str) -> str:
+        """What stands for this label in a fingerprint."""
+        return label
+
+
+class MergingLabels(Labels):
+    """Hashes all functions or variables of one name alike, unless it is among the ``distinct``.
+    Classes and sentinels keep their numbers, as code tells them apart by identity."""
+
+    def __init__(self, distinct: Collection[str]) -> None:
+        super().__init__()
+        self._distinct, self._names = distinct, dict[str, str]()
+
+    def of(self, thing: object, name: str) -> str:
+        label = super().of(thing, name)
+        if name not in self._distinct and not issubclass(type(thing), type):
+            self._names[label] = name
+        return label
+
+    def hashed(self, label: str) -> str:
+        return self._names.get(label, label)
+
 
 class Description:
     """Converts values to nested lists of primitive values, and hashes those. Each list begins with
@@ -249,7 +271,7 @@ class Description:
     def _defined(self, definition: Any, name: str) -> str:
         label = self._labels.of(definition, name)
         self.definitions[label] = definition
-        return label
+        return self._labels.hashed(label)
 
     def _class(self, kind: type) -> list[Any]:
         return [*class_identity(kind, self.classes_count), *self.any_class(kind)]

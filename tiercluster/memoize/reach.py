@@ -15,7 +15,7 @@ import inspect
 import os
 import re
 import sys
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from enum import Enum, auto
@@ -39,12 +39,22 @@ from tiercluster.values.classes import SCRIPT, attributes, derives_from, module_
 
 from .bytecode import ITEM, Access, Code, Import, Use, analyze, digest_of
 from .files import EXISTENCE_TESTS, tables_in
-from .fingerprints import MEMO, Description, HashBy, Labels, StandsFor, is_proxy, type_parts
+from .fingerprints import (
+    MEMO,
+    Description,
+    HashBy,
+    Labels,
+    MergingLabels,
+    StandsFor,
+    is_proxy,
+    type_parts,
+)
 from .origins import checkout_of, file_of, innermost, is_users, is_users_package, module_name
 from .outside import Outside
 from .variables import CONTAINERS, MISSING, Guards, Reading
 
 MAX_DEFINITIONS: Final = 5000  # functions and classes in one reach; the nearest come first
+MAX_MERGING_WALKS: Final = 8  # after these, copies count separately, which can only cause a miss
 MAX_OWN_CHANGES: Final = 1024  # variables whose change by a cached function is remembered
 
 _RECORDERS = ("append", "appendleft", "extend", "add", "update", "clear")  # these return nothing
@@ -194,6 +204,7 @@ class Reach:
         checkout: str,
         is_argument: bool,
         reverted: frozenset[tuple[int, str]],
+        labels: MergingLabels | None = None,
     ) -> None:
         self.parts: dict[str, bytes] = {}
         self.classes: dict[int, str] = {}
@@ -212,7 +223,8 @@ class Reach:
         self._origin = root, tracking, checkout, is_argument
         self._called = None if is_argument else innermost(root)
         self._checkout, self._is_argument, self._reverted = checkout, is_argument, reverted
-        self._labels, self._guards = Labels(), Guards()
+        self._labels, self._guards = labels or Labels(), Guards()
+        self._scripts = set[int]()  # the ids of the script's globals, and of their copies
         self._variables: dict[str, _Variable] = {}
         self._queue: deque[tuple[str, Any, _Context]] = deque()
         self._visited: set[tuple[str, frozenset[str], int]] = set()
@@ -223,7 +235,24 @@ class Reach:
         self._variable(None, "", "the callable", lambda: root, context)
         self._options(None, "the decorator", context)
         self._walk()
-        self.digest = digest_of(sorted(self.parts.items()))
+        has_copies = len(self._scripts) > 1 and labels is None
+        self.digest = digest_of(sorted((self._merged() if has_copies else self.parts).items()))
+
+    def _merged(self) -> dict[str, bytes]:
+        """The parts, with equal copies counted once.
+
+        Whenever cloudpickle loads an instance of a script's class, in a worker or back in the
+        driver, it replaces the methods by copies with their own globals and helpers. So assume that
+        all things of one name are equal, and walk again without the names for which that fails."""
+        distinct = set[str]()
+        for _ in range(MAX_MERGING_WALKS):
+            labels = MergingLabels(distinct)
+            walk = Reach(*self._origin, self._reverted, labels)
+            parts = [(labels.hashed(label), part) for label, part in walk.parts.items()]
+            if not (differing := _differing(parts)):
+                return dict(parts)
+            distinct |= differing
+        return self.parts
 
     def is_current(self) -> bool:
         return self._guards.hold()
@@ -256,6 +285,8 @@ class Reach:
         if self.is_current():
             return []
         now = Reach(*self._origin, frozenset())
+        if now.digest == self.digest:  # at most, equal copies have come or gone
+            return []
         changed = [label for label, one in self.parts.items() if now.parts.get(label, one) != one]
         own = {label: writers for label in changed if (writers := self._writers(label, now))}
         for label, writers in own.items():
@@ -283,7 +314,7 @@ class Reach:
                     return
                 self._visited.add(visit)
                 self._visiting = label
-                described = self._definition(label, definition, context)
+                described = self._definition(self._labels.hashed(label), definition, context)
                 self.parts[label] = digest_of([self.parts.get(label), described])
             if not self._queue:
                 self._settle_doubts()
@@ -348,7 +379,7 @@ class Reach:
         variable = self._variables[label]
         self.paths.update(() if is_log else variable.paths)
         self._queue += [(*one, context) for one in sorted(variable.definitions.items())]
-        return label
+        return self._labels.hashed(label)
 
     def _read(
         self, place: tuple[int, str], label: str, getter: Callable[[], Any], context: _Context
@@ -413,6 +444,8 @@ class Reach:
     def _global(self, known: dict[str, Any], use: Use, context: _Context) -> str | None:
         name = f"{module_name(known)}.{use.name}"
         getter = partial(known.get, use.name, MISSING)
+        if module_name(known) == SCRIPT:
+            self._scripts.add(id(known))
         if use.name == "__file__" and (file := file_of(known)):
             self.directories.add(os.path.dirname(file))
         if use.name in _MODULE_NOTES or _is_untracked(context, name, getter()):
@@ -636,6 +669,20 @@ class Reach:
             getter = partial(getattr, definition, name, None)
             how = definition, name, f"{name} of {label}", getter, context.but(Unknown.WARN)
             self._if_read(name, partial(self._variable, *how))
+
+
+def _differing(parts: Sequence[tuple[str, bytes]]) -> set[str]:
+    """The names that several unequal things have. A function's defaults and attributes are parts of
+    their own, named after it, so equal functions must all have them, and equal ones."""
+    last, counts = dict(parts), Counter(name for name, _ in parts)
+    unequal = {name for name, part in parts if last[name] != part}
+    return unequal | {
+        owner
+        for owner, count in counts.items()
+        if count > 1
+        for name in counts
+        if f" {owner} " in f"{name} " and (name in unequal or counts[name] != count)
+    }
 
 
 def _in_queries(function: FunctionType, words: frozenset[str]) -> Iterator[Use]:
