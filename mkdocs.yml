@@ -85,6 +85,7 @@ nav:
           - Caching batches: batches.md
           - Running without a cluster: local.md
           - Framework integrations: frameworks.md
+          - Calls to language models: language-models.md
           - Testing your code: testing.md
           - Coming from diskcache and joblib: coming-from-diskcache.md
           - Coming from Redis and memcached: coming-from.md

@@ -26,6 +26,7 @@ FRAMEWORKS = {
     "pydantic",
     "joblib",
     "fsspec",
+    "langchain_core",
 }
 MAX_IMPORT_S = 0.1
 TRIES = 3  # the fastest counts: caches may be cold, and processors shared

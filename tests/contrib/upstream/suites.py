@@ -238,4 +238,11 @@ SUITES = {
             "coredis",
         ),
     ),
+    "langchain": Suite(
+        "langchain-tests",
+        "1.1.9",
+        (*PYTEST, "-o", "asyncio_mode=auto", "test_tiercluster.py"),
+        {"langchain_cache_tests.py": "test_tiercluster.py"},
+        {},
+    ),
 }
