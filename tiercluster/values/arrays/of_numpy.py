@@ -52,7 +52,8 @@ class Npy(Section):
             found: object = [array[name] for name in array.dtype.names]
         else:
             found = array.tolist() if array.dtype.hasobject else digest([elements(array)])
-        return [repr(array.dtype), array.dtype.metadata, array.shape, array.flags.fnc, found]
+        metadata = array.dtype.metadata or None  # numpy 1 gives a copied datetime64 an empty one
+        return [repr(array.dtype), metadata, array.shape, array.flags.fnc, found]
 
 
 def header(dtype: Any, shape: tuple[int, ...], is_fortran: bool) -> bytes:
