@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import signal
 from collections.abc import Iterator
 from contextlib import suppress
@@ -27,6 +28,7 @@ from tiercluster.cluster.protocol.messages import KINDS, Reply, Request, Status
 from tiercluster.errors import AccessDenied
 from tiercluster.memoize import catalog
 from tiercluster.node.entries.packed_index import words_of
+from tiercluster.tiermap import LimitNamespace
 from tiercluster.values.keys import CATALOG, Space
 
 HIDDEN = "merger"
@@ -85,6 +87,10 @@ class Cluster(ClusterUnderTest):
 
 def square(number: int) -> int:
     return number * number
+
+
+def squares(numbers: list[int]) -> list[tuple[int, bytes]]:
+    return [(square(number), os.urandom(8)) for number in numbers]
 
 
 def is_denied(call: Any, *args: Any) -> bool:
@@ -157,7 +163,20 @@ def test_a_reader_gets_stored_results_and_computes_the_rest(cluster: Cluster, op
         assert list(web.scan("square:")) == ["square:3"]
 
 
+def test_a_reader_gets_stored_items_and_computes_the_rest(cluster: Cluster) -> None:
+    with cluster.of("ci", "team") as ci, cluster.of("web", "team") as web:
+        stored = web.batched(squares)([2])
+        found = ci.batched(squares)([2, 3, 4])
+        assert (found[:1], [one for one, _ in found]) == (stored, [4, 9, 16])
+        assert len(web.batched(squares).results()) == 1
+        web.batched(squares).clear()
+
+
 def test_no_report_names_another_namespace(cluster: Cluster) -> None:
+    with cluster.admin(timeout_s=WAIT_TIMEOUT_S) as admin:
+        admin.propose(
+            LimitNamespace(id="1", by="test", namespace=HIDDEN.encode(), limit_bytes=2**40)
+        )
     assert HIDDEN in cluster.cli("namespaces").out
     assert HIDDEN in repr(cluster.ask("web", wire.UsageQuery()))
     assert "team" in repr(cluster.ask("ci", wire.UsageQuery()))
