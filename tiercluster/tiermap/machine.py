@@ -210,7 +210,7 @@ def _committed(before: TierMap, verdict: Verdict, command: Command) -> TierMap:
     if verdict.after is None or verdict.after == before:
         return before
     version = max(before.version + 1, verdict.after.recovered_in)
-    voted = normalize_reports(normalize_grantors(before, verdict.after))
+    voted = normalize_reports(normalize_grantors(before, _with_backfills(before, verdict.after)))
     normalized = normalize_stop(before, voted, version)
     earlier = {member.id: member for member in before.members}
     members = tuple(_stamped(earlier.get(m.id), m, version, command.by) for m in normalized.members)
@@ -1337,6 +1337,24 @@ def _starts_afresh(was: Member | None, member: Member) -> bool:
     return not is_same or member.state is NodeState.LEFT
 
 
+def _begins_backfill(was: Member | None, member: Member) -> bool:
+    return member.has_tier and (was is None or _starts_afresh(was, member) or not was.has_tier)
+
+
+def _with_backfills(before: TierMap, after: TierMap) -> TierMap:
+    """Mark the members that begin to backfill, before reports are judged."""
+    # Otherwise they would seem to serve for that moment:
+    #   1. A is DOWN. B is reported too, but the guard keeps it UP.
+    #   2. A joins, empty. That makes room for B to go DOWN, with the only copies of their entries.
+    if before.is_stopped or after.is_stopped:
+        return after
+    members = (
+        replace(m, backfilling=True) if _begins_backfill(before.member(m.id), m) else m
+        for m in after.members
+    )
+    return replace(after, members=tuple(members))
+
+
 def _with_replication_state(
     was: Member | None, member: Member, is_fresh: bool, is_still_up: dict[str, bool], version: int
 ) -> Member:
@@ -1345,7 +1363,7 @@ def _with_replication_state(
     A member starts to backfill when it joins, or regains a readable tier. When an owner dies or
     restarts, its out-of-sync replicas move to ``catching_up``: they still lack its entries.
     ``is_still_up`` says for each member whether it is UP with an unchanged incarnation."""
-    begins = member.has_tier and (is_fresh or was is None or not was.has_tier)
+    begins = _begins_backfill(was, member)
     owners = (
         () if is_fresh else sorted(is_still_up.keys() & {*member.out_of_sync, *member.catching_up})
     )

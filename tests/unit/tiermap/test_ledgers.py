@@ -125,3 +125,12 @@ def test_a_member_that_left_before_the_stop_is_no_second_fault_beside_a_complete
         restart(log, node, has_crashed)
     after = log.commit(ResumeCluster, since=log.map.stop.since)
     assert [member.id for member in after.serving] == (["n1", "n3"] if flaw else ["n3"])
+
+
+def test_a_member_that_joins_empty_makes_no_room_to_vote_out_another() -> None:
+    log = Committed()
+    log.stop("n3")
+    n1, n2, n3 = log.map.members
+    members = replace(n1, raft="a:2"), replace(n2, unreachable_by=("n1",)), n3
+    log.state = replace(log.state, map=replace(log.map, members=members))
+    assert [member.id for member in log.join("n3", "again", "i3").serving] == ["n1", "n2"]
