@@ -123,6 +123,7 @@ class EntryStore:
         self.unpacked_bytes = 0
         self.is_sealed = False
         self._live, self._generations = [NOT_LIVE] * 3, [0] * 3  # by place; see `watch_tiers`
+        tier_health.on_trip = self.watch_tiers  # or its slots would seem complete until a tick
 
     # --- what may be read -------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ Only the map puts a tier into service; a breaker, an ended drain or a missing st
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from tiercluster.node.effects import Outbox
@@ -113,6 +114,7 @@ class TierHealth:
         self.live: list[int] = [NOT_LIVE] * len(TIERS)
         self.writable: tuple[int, ...] = ()
         self.is_emergency = False
+        self.on_trip: Callable[[], None] = lambda: None
 
     def update(self, now: float) -> None:
         """Take each tier's record from the newest map."""
@@ -172,6 +174,7 @@ class TierHealth:
         local.tripped_in = local.record or TierRecord(local.tier)
         local.was_seen_out = local.tripped_in.health is not Health.UP
         self._refresh()
+        self.on_trip()
         trip = local.breaker.last_trip
         evidence = (
             ("failures", trip.failures if trip else 0),
