@@ -294,7 +294,7 @@ BUGS: dict[str, Bug] = (
         ),
         "no hold-down": Bug(
             wrapped(prober.Prober, "_hold", _no_hold_down),
-            2,
+            3,
             only("hold-down"),
             ("disk", "operator"),
         ),
@@ -305,7 +305,7 @@ BUGS: dict[str, Bug] = (
             ("disk", "operator"),
         ),
         "a breaker that never closes": Bug(
-            set_to(Breaker, "reset", lambda self, now: None), 1, only(WELL), ("disk", "operator")
+            set_to(Breaker, "reset", lambda self, now: None), 2, only(WELL), ("disk", "operator")
         ),
     }
 )

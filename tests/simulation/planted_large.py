@@ -117,7 +117,7 @@ LARGE_BUGS = {
         wrapped(Collector, "_inspect", _silence_is_absence), 3, KEPT
     ),
     "a reader that is overtaken does not look again": _bug(
-        set_to(Api, "_read_again", _never_again), 2, KEPT
+        set_to(Api, "_read_again", _never_again), 26, KEPT
     )._replace(changes=NO_EXCUSES),
     "a transfer takes stopped members for lost": _bug(
         set_to(Transfer, "knows_all_members", property(_even_if_stopped)), 61, KEPT
@@ -138,7 +138,7 @@ LARGE_BUGS = {
         wrapped(Replicator, "_order_copies", _drops_at_once), 15, KEPT
     ),
     "a lost copy of a part is not made again": _bug(
-        wrapped(Replicator, "_order_copies", _only_when_leaving), 4, COPIED
+        wrapped(Replicator, "_order_copies", _only_when_leaving), 20, COPIED
     ),
     "a part always finds room": _bug(
         all_of(
