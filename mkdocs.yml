@@ -102,6 +102,7 @@ nav:
           - Observability: observability.md
           - Dashboard: dashboard.md
           - Check space usage and hot keys: usage.md
+          - Limit the space of a namespace: quotas.md
           - Troubleshooting: operations.md
           - Run a game day: gameday.md
           - Use etcd instead of Raft: etcd.md

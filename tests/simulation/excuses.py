@@ -6,6 +6,7 @@ holders have been out since all of them last said that they are complete.
 
 | what happened | excuses |
 | --- | --- |
+| its namespace may have had a quota | any miss of that key, in every world |
 | a full disk evicted the key's block or row | any miss of that key |
 | memory let entries go, above a disk that is full, sick or out | any miss in that node's slots |
 | a surge made a node drop entries | nothing yet: that node is out through a fault |
@@ -45,6 +46,7 @@ from tiercluster.tiermap import (
     RemoveNode,
     TierMap,
 )
+from tiercluster.values.keys import namespace_of
 
 from . import internals
 from .durability import PARTS, Durability
@@ -91,6 +93,7 @@ class Excuses:
         used = range(len(self.holders)) if plan.has_large_values else self._slot_of.values()
         self._slots = {slot: _Slot(slot) for slot in sorted(set(used))}
         self._durability = Durability(loop, self._slots)
+        self.limited_until = -INF  # `Plan.limited`
         self._evicted_at: dict[bytes, float] = {}
         self._faulty_until: defaultdict[str, float] = defaultdict(lambda: -INF)
         self._sick_tiers: defaultdict[str, set[str]] = defaultdict(set)
@@ -105,9 +108,14 @@ class Excuses:
     def may_be_lost(self, key: bytes, since: float, persisted_at: float = INF) -> bool:
         """Whether a value that the key had at that time may be gone. ``persisted_at``: by when it
         was stored, if it is persistent."""
+        if self.was_limited(namespace_of(key), since):
+            return True
         slot = self._slots[self._slot_of[key]]
         is_lost = slot.lost_at >= since and self._is_volatile(slot, since, persisted_at)
         return (is_lost or self._evicted_at.get(key, -INF) >= since) and not self._plan.is_roomy
+
+    def was_limited(self, namespace: bytes, since: float) -> bool:
+        return namespace in self._plan.limited and since <= self.limited_until
 
     def _is_volatile(self, slot: _Slot, since: float, persisted_at: float) -> bool:
         return persisted_at == INF or self._durability.may_be_lost(slot.number, since, persisted_at)

@@ -330,6 +330,8 @@ class LargeUsers:
 
     def _may_be_lost(self, since: float, persisted_at: float = inf) -> bool:
         self._excuses.look()
+        if self._excuses.was_limited(self._api.space.name, since):
+            return True
         return self._plan.evicts_large_values or self._excuses.may_lose_any(since, persisted_at)
 
     def _judge_miss(self, key: str, began: float, ended: float) -> None:

@@ -196,6 +196,7 @@ class Plan:
     user_every_s: float = 0.04  # between two calls of `users`, on average
     has_persistence: bool = False  # most values are persistent, and must survive (`durability`)
     crashes: tuple[str, ...] = ()  # of all nodes, one after the other; from BEFORE_A_CRASH
+    limited: tuple[bytes, ...] = ()  # the namespaces that get quotas (`quotas`)
 
     def persists(self, key: bytes, value: bytes) -> bool:
         """A quarter of the keys never do, a quarter always, and the others with most values."""
@@ -483,6 +484,20 @@ def crashes_plan(plan: Plan) -> Plan:
 def sometimes_persistent(plan: Plan) -> Plan:
     """In a fifth of the worlds of a kind, most values are persistent."""
     return replace(plan, has_persistence=plan.seed % 5 == 1)
+
+
+def quotas_plan(plan: Plan) -> Plan:
+    """Six kinds of worlds by turns, in which some namespaces have quotas."""
+    turn, kind = divmod(plan.seed, 6)
+    kinds = users_plan, mixed_plan, crashes_plan, returns_plan, etcd_plan, large_plan
+    its = kinds[kind](plan_of(turn))
+    return replace(
+        its,
+        seed=plan.seed,
+        limited=(b"a", b"f", b"large") if turn % 3 else (b"", b"f"),
+        has_persistence=its.has_persistence or (kind < 4 and turn % 2 == 1),
+        is_roomy=False,
+    )
 
 
 def locks_plan(plan: Plan) -> Plan:

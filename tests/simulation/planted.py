@@ -44,6 +44,7 @@ from .planted_ledgers import LEDGER_BUGS
 from .planted_locks import LOCK_BUGS
 from .planted_losses import LOSS_BUGS
 from .planted_probes import PROBE_BUGS
+from .planted_quotas import QUOTA_BUGS
 from .planted_returns import RETURN_BUGS
 from .planted_stops import STOP_BUGS
 from .planted_transactions import TRANSACTION_BUGS
@@ -166,6 +167,7 @@ BUGS: dict[str, Bug] = (
     | LARGE_BUGS
     | LEDGER_BUGS
     | DOMAIN_BUGS
+    | QUOTA_BUGS
     | DIRECTORY_BUGS
     | RETURN_BUGS
     | STOP_BUGS

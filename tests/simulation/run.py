@@ -28,6 +28,7 @@ from .plan import (
     moves_plan,
     plan_of,
     planned_plan,
+    quotas_plan,
     returns_plan,
     sometimes_in_domains,
     sometimes_persistent,
@@ -82,6 +83,7 @@ KINDS: dict[str, tuple[Kind, str]] = {
     "stops": (_persistent(stops_plan), "the whole cluster stops and starts"),
     "crashes": (crashes_plan, "all nodes crash, with persistent values"),
     "transactions": (transactions_plan, "MULTI, WATCH and scripts"),
+    "quotas": (quotas_plan, "some namespaces have limits"),
     "directories": (_persistent(directories_plan), "emptied, damaged, put back"),
 }
 

@@ -23,6 +23,7 @@ from tiercluster.tiermap import (
     ChangeVoters,
     Command,
     Drain,
+    LimitNamespace,
     RemoveNode,
     Restore,
     StopCluster,
@@ -262,6 +263,9 @@ class Operators:
 
     def remove(self, node: str, force: bool = False) -> None:
         self.propose(RemoveNode(**self._envelope(), node=node, force=force))
+
+    def limit(self, name: bytes, limit_bytes: int) -> None:
+        self.propose(LimitNamespace(**self._envelope(), namespace=name, limit_bytes=limit_bytes))
 
     def stop_cluster(self) -> None:
         self.propose(StopCluster(**self._envelope()))

@@ -19,7 +19,7 @@ from tiercluster.cluster.protocol import routing
 from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.operations import GetOp, StoreOp
 from tiercluster.node.control.quorum import ALONE_S
-from tiercluster.node.entries import store
+from tiercluster.node.entries import accounts, store
 from tiercluster.node.failover import recovery
 from tiercluster.node.ledger import writer
 from tiercluster.node.ledger.writer import MAX_HELD
@@ -45,6 +45,7 @@ from .nemesis import Nemesis
 from .network import Network
 from .node_model import SimNode
 from .plan import Plan, settings_of, usual_plan
+from .quotas import SLACK_BYTES, Quotas
 from .rota import Rota
 from .transactors import Transactors
 from .trials import Trials
@@ -186,6 +187,7 @@ class World:
             transactors = self._transactors()
             if self.plan.has_clock_steps:
                 ClockSteps(self.loop, self.plan, self.nodes, self.checkers.promises)
+            quotas = Quotas(self, operators) if self.plan.limited else None
             nemesis.start()
             self._be_rough(operators)
             self._wait(
@@ -198,9 +200,11 @@ class World:
             if directories is not None:
                 directories.finish()
             workload.stop()
-            for callers in filter(None, (users, large_users, transactors)):
+            for callers in filter(None, (users, large_users, transactors, quotas)):
                 callers.stop()
             self._get_well(operators)
+            if quotas is not None:
+                quotas.finish()
             if users is not None:
                 users.read_all()
             if lockers is not None:
@@ -235,6 +239,7 @@ class World:
             stack.enter_context(patch.object(store, "SHRUNK_S", OVERRUN_S))
             if self.plan.has_users or self.plan.has_transactions:
                 stack.enter_context(small_caps(self.checkers.reached))
+            stack.enter_context(patch.object(accounts, "MIN_SLACK_BYTES", SLACK_BYTES))
             if self.plan.has_locks:
                 stack.enter_context(short_leases(self.loop))
             if self.plan.has_large_values:

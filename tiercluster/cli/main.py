@@ -71,6 +71,7 @@ COMMANDS: dict[str, LazyCommand] = {
             "admin.usage:namespaces",
             "Show entries, bytes, hits and misses per namespace.",
         ),
+        ("namespace", "admin.namespace:namespace", "Set or remove the quota of a namespace."),
         ("functions", "admin.functions:functions", "List cached functions and the time they save."),
         ("keys", "admin.usage:keys", "List the hottest or the largest keys."),
         ("tier", "admin.tier:tier", "List, drain, restore, probe and explain tiers."),

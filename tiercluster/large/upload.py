@@ -64,6 +64,7 @@ MIN_DISK_PIECES = 16  # a smaller disk does not count
 MIN_DISK_PARTS = 8  # parts are smaller if a disk would hold fewer, so that they can fill it
 
 NO_DISK = "no disk could store a part of the value: they are failing, drained or too full"
+OVER_QUOTA = "the value does not fit the quota of its namespace: see `tiercluster namespaces`"
 LOST = "a part of the value was lost or evicted before the rest was stored"
 NOT_WORTH = "the disk is full of values that would take much longer to compute again"
 GIVEN_UP = "the cluster abandoned the value: its writer paused for too long, or a node was lost"
@@ -117,6 +118,7 @@ class _Outgoing:
         written: By member, the bytes that it has confirmed; it has reserved the room.
         farthest: By member, the most bytes that one try has moved. Only more is progress.
         refused: By member, the version of the map under which it had no disk or no room for it.
+        why_refused: The error if all members refuse it.
     """
 
     part: Part
@@ -124,6 +126,7 @@ class _Outgoing:
     written: dict[str, int] = field(default_factory=dict)
     farthest: Counter[str] = field(default_factory=Counter)
     refused: dict[str, int] = field(default_factory=dict)
+    why_refused: str = NO_DISK
 
     @property
     def copies(self) -> list[str]:
@@ -264,7 +267,7 @@ class Upload:
         refused = [n for n, version in outgoing.refused.items() if version == placement.map.version]
         takers = [n for n in placement.takers(part) if n not in refused and n not in have]
         if not have and not takers and self._transfer.knows_all_members:
-            raise NotKept(NO_DISK)
+            raise NotKept(outgoing.why_refused)
         holders = {*have, *takers}.intersection(placement.holders(part))
         count = max(placement.map.copies, len(holders)) - len(have)
         # Holders beyond the usual number are not worth waiting for: the others will copy it there.
@@ -305,7 +308,7 @@ class Upload:
                 return None
         evicts = Evicts.IF_WORTH_IT if self._metadata.is_optional else Evicts.ALWAYS
         cost = self._metadata.cost_s / self.size_bytes
-        fields = MovePart(part.pack(), start, end, via, True, evicts, cost)
+        fields = MovePart(part.pack(), start, end, via, True, evicts, cost, self.size_bytes)
         answer, _ = yield from self._transfer.move(node, fields, body)
         if answer.state == PartState.READY and via is Via.CHANNEL:
             return self._transfer.job(node, answer.ticket, outgoing.send)
@@ -327,7 +330,9 @@ class Upload:
             # The node cannot see our writes to its file, so if they are that slow it would end
             # each new reservation, too. It does see the bytes on a channel.
             self._transfer.local = None
-        elif state in (PartState.NO_DISK, PartState.NO_ROOM):
+        elif state in (PartState.NO_DISK, PartState.NO_ROOM, PartState.OVER_QUOTA):
+            if state == PartState.OVER_QUOTA:
+                outgoing.why_refused = OVER_QUOTA
             outgoing.refused[node] = self._transfer.placement.map.version
             self._transfer.note_progress()
         elif state in (PartState.ENDED, PartState.NOT_WORTH_IT):

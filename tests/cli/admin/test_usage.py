@@ -129,3 +129,13 @@ def test_a_node_that_goes_down_meanwhile_leaves_its_entries_to_its_replicas() ->
     assert (said.code, said.json["namespaces"][0]["entries"]) == (0, 90)
     assert said.err.startswith("partial figures: n3: down")
     assert said.json["partial"][0].startswith("n3: down")
+
+
+def test_a_quota_is_set_shown_and_removed(used: ServedCluster) -> None:
+    assert ran(used, "namespace", "limit", "team", "200").code == 2
+    assert "limited to 200 GiB" in ran(used, "namespace", "limit", "team", "200GiB").err
+    lines = [line.split() for line in ran(used, "namespaces", "--limit", "1").out.splitlines()]
+    assert lines[0][-4:] == ["LIMIT", "USED", "EVICTED", "REFUSED"]
+    assert lines[2][-5:] == ["200", "GiB", "0%", "0", "0"]
+    assert ran(used, "namespace", "limit", "team", "none", "--json").json["limit_bytes"] is None
+    assert "team" not in by_name(used)

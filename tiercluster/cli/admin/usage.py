@@ -32,6 +32,7 @@ from .documents import hit_ratio
 
 POLL_S = 0.1
 COLUMNS = ("namespace", "#entries", "#size", "#largest", "#hits", "#misses", "#hit ratio")
+QUOTA_COLUMNS = ("#limit", "#used", "#evicted", "#refused")
 
 Query = UsageQuery | TopKeysQuery
 
@@ -63,7 +64,8 @@ def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) ->
 
     Each entry is counted once, regardless of its tier and number of replicas. Sizes include keys
     and values before compression. Hits and misses are counted since each node started. Keys without
-    a namespace, such as those in Redis database 0, are listed under (default).
+    a namespace, such as those in Redis database 0, are listed under (default). A namespace with a
+    quota also shows its limit, how much of it is used, and the evictions and refusals it caused.
 
     A note on stderr tells you if the figures are sampled, or incomplete because a node is down.
 
@@ -76,11 +78,20 @@ def namespaces(ctx: click.Context, limit: int, timeout: float, as_json: bool) ->
     if as_json:
         print_json(namespaces_document(summary))
     else:
-        print_table(COLUMNS, [_row(usage) for usage in summary.usages if usage != Usage(None)])
+        usages = [usage for usage in summary.usages if usage != Usage(None)]
+        has_quotas = any(usage.limit_bytes for usage in usages)
+        rows = [_row(usage) + _quota_cells(usage) * has_quotas for usage in usages]
+        print_table(COLUMNS + QUOTA_COLUMNS * has_quotas, rows)
         for usage in filter(attrgetter("denied"), summary.usages):
             click.echo(f"requests denied in {label_of(usage.namespace)}: {usage.denied:,}")
     if summary.is_sampled:
         print_note("entries and sizes are estimated from a sample")
+
+
+def _quota_cells(usage: Usage) -> tuple[object, ...]:
+    if not (limit := usage.limit_bytes):
+        return ("-",) * len(QUOTA_COLUMNS)
+    return short_size(limit), f"{usage.charged_bytes / limit:.0%}", usage.evicted, usage.refused
 
 
 def _row(usage: Usage) -> tuple[object, ...]:

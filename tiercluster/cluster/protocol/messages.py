@@ -140,6 +140,7 @@ class PartState(IntEnum):
     NO_DISK = 8  # this node takes no parts now
     NO_ROOM = 9
     NOT_WORTH_IT = 10  # see `Evicts`
+    OVER_QUOTA = 11  # no room in this node's share of the namespace's limit
 
 
 class Use(IntEnum):
@@ -631,7 +632,8 @@ class FindParts(Fields):
 class MovePart(Fields):
     """Read or write the pieces between ``start`` and ``end`` in a part. The first write reserves
     the room for the whole part. By RELAY one piece is in the body. By FILE the client has written
-    the pieces already. ``cost``: the seconds that each byte of the value took to compute."""
+    the pieces already. ``cost``: the seconds that each byte of the value took to compute.
+    ``value_bytes``: the size of the value, as far as its writer knows it."""
 
     part: bytes
     start: Unsigned
@@ -640,6 +642,7 @@ class MovePart(Fields):
     is_write: bool = False
     evicts: Annotated[int, Range(0, len(Evicts) - 1)] = 0
     cost: Annotated[float, Range(0, MAX_COST_S)] = 0.0
+    value_bytes: Unsigned = 0
 
 
 @message

@@ -4,7 +4,7 @@
     location: more of the key's hash (24)     | address (40)
     expiry:   monotonic seconds. It is stored nowhere else, so a touch needs no disk.
               UNCHECKED hides a row, as if it had expired, until its owner gives it a time again.
-    size:     of key and value, to within 3.2 %, as a position in SIZES. Only for figures of usage.
+    size:     of key and value, to within 3.2 %, as a position in SIZES. For usage and quotas.
 
 A slot's rows are sorted by word, so those of a namespace are neighbours. The key in the block is
 compared on every read: a row can be wrong about what is there, never about a value.
@@ -166,10 +166,10 @@ class PackedIndex:
                     return part.cut(at, at + 1).expiries[0] + self.shift_s
         return UNCHECKED
 
-    def hide(self, slot: int, address: int) -> bool:
+    def hide(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
         """Make the row with this address unchecked; False if it was, or there is none."""
-        for part in self.parts.get(slot, ()):
-            for at, location in enumerate(part.locations):
+        for part, start, stop in self._spans(slot, words):
+            for at, location in enumerate(part.locations[start:stop], start):
                 if not (location - address) & _ADDRESS_MASK and part.expiries[at] != UNCHECKED:
                     part.earliest = part.expiries[at] = UNCHECKED
                     return True
@@ -202,6 +202,19 @@ class PackedIndex:
             for at in range(start, stop):
                 address = self.address(part.locations[at])
                 yield part.words[at], address, part.expiries[at] + self.shift_s
+
+    def unexpired(
+        self, part: Part, ranges: Sequence[range], now: float
+    ) -> list[tuple[int, int, int]]:
+        """Address, word and size of the part's rows in these ranges that have not expired."""
+        words, now = part.words, now - self.shift_s
+        return [
+            (self.address(part.locations[at]), words[at], part.sizes[at])
+            for one in ranges
+            if (start := bisect_left(words, one.start)) < len(words) and words[start] < one.stop
+            for at in range(start, bisect_left(words, one.stop))
+            if part.expiries[at] > now
+        ]
 
     def doubt(self, slot: int) -> None:
         """Make all rows of the slot unchecked."""

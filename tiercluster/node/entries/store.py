@@ -27,6 +27,7 @@ from tiercluster.node.tiers.eviction import MAX_FREQ
 from tiercluster.node.tiers.hot import HotTier
 from tiercluster.values.serialization import PERSISTENT
 
+from .accounts import Accounts
 from .clears import Clears
 from .packed import PackedEntries
 
@@ -117,6 +118,7 @@ class EntryStore:
         # client could choose a name with the hash of another: then their keys are compared.
         self.trusts_hashes = True
         self.clears = Clears()
+        self.accounts = Accounts(self.forget)
         self.completeness = Completeness()
         self.left = Counter(dict.fromkeys(REASONS, 0))
         self.retimed = 0  # changes of an expiry, which give no new version
@@ -398,7 +400,15 @@ class EntryStore:
             if flags[at] >= PERSISTENT:
                 record = Record(key, versions[at], flags[at], values[at])
                 ledger.keep(record, slot, expiries[at], is_in_hot=True)
+        if self.accounts:
+            self._charge_hot(batch, is_promotion)
         return None
+
+    def _charge_hot(self, batch: Batch, is_promotion: bool) -> None:
+        rows, keys = self.directory.rows, zip(batch.keys, batch.slots, strict=True)
+        self.accounts.note_used([rows[slot][key] for key, slot in keys])
+        if not is_promotion:
+            self.accounts.charge(batch.keys, batch.values)
 
     def retime(self, key: bytes, slot: int, expires: float) -> None:
         """Change the expiry of the key's entry, wherever it is; also in a tier that is out."""

@@ -151,7 +151,10 @@ class Tiering:
         if self.put_in_hot(Batch.of(record, slot, expires)):
             return HOT
         self._forget(record.key, slot)
-        return self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
+        place = self._put_first(record, slot, expires, now, (HOT, WARM, COLD))
+        if self._store.accounts and place in (WARM, COLD):
+            self._store.accounts.charge((record.key,), (record.value,))
+        return place
 
     def _forget(self, key: bytes, slot: int) -> None:
         self._store.invalidation.invalidate(key, slot)

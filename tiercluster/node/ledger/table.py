@@ -21,7 +21,14 @@ from dataclasses import dataclass, field
 from math import ceil
 
 from tiercluster.cluster.protocol.routing import SLOTS
-from tiercluster.node.entries.packed_index import PackedIndex, Part, hashes_of, size_of, words_of
+from tiercluster.node.entries.packed_index import (
+    ALL_WORDS,
+    PackedIndex,
+    Part,
+    hashes_of,
+    size_of,
+    words_of,
+)
 from tiercluster.node.tiers.blocks import MAX_ENTRIES, Record
 from tiercluster.node.tiers.cold import ColdTier
 from tiercluster.node.tiers.entry import COLD, UNCHECKED
@@ -332,10 +339,10 @@ class LedgerTable:
             count += id not in cut.copied and expires + self.index.shift_s > now
         return count
 
-    def discard(self, slot: int, address: int) -> bool:
-        """Hide a row that cannot be read, and have it swept; False if no entry is lost with it."""
+    def discard(self, slot: int, address: int, words: range = ALL_WORDS) -> bool:
+        """Hide a row among these words, and have it swept; False if no entry is lost with it."""
         id = id_at(address)
-        if not self.index.hide(slot, id & ROW_MASK):
+        if not self.index.hide(slot, id & ROW_MASK, words):
             return False
         self._write_expiry(id, UNCHECKED)
         self.hidden_in = self.commit

@@ -175,6 +175,7 @@ def _tier_metrics(view: NodeView) -> Iterator[Metric]:
 
 def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
     """The label is not `namespace`, which Prometheus sets itself on Kubernetes."""
+    limited = usage.limited
     for kind, name, field, usages, text in (
         (GaugeMetricFamily, "entries", "entries", usage.held, "Entries that this node owns"),
         (
@@ -187,6 +188,10 @@ def _namespace_metrics(usage: NodeUsage) -> Iterator[Metric]:
         (CounterMetricFamily, "hits", "hits", usage.read, "Reads that found an entry"),
         (CounterMetricFamily, "misses", "misses", usage.read, "Reads that found no entry"),
         (CounterMetricFamily, "denied", "denied", usage.denied, "Requests that lacked the right"),
+        (GaugeMetricFamily, "limit_bytes", "limit_bytes", limited, "The quota in the cluster"),
+        (GaugeMetricFamily, "charged_bytes", "charged_bytes", limited, "Use of the quota here"),
+        (CounterMetricFamily, "quota_evictions", "evicted", limited, "Evictions by the quota"),
+        (CounterMetricFamily, "quota_refusals", "refused", limited, "Writes refused by the quota"),
     ):
         family = kind(f"tiercluster_namespace_{name}", text, labels=("name",))
         for one in usages:

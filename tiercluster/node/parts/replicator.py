@@ -50,6 +50,8 @@ WRITER_S = 0.5  # after a part has come: its writer is probably sending the othe
 NEW_S = 2.0  # after which a part that is still unverified is reported
 MAX_SENT_HITS = 2**31 - 1
 
+_FULL = PartState.NO_ROOM, PartState.OVER_QUOTA
+
 UsualHolders = Callable[[float], Sequence[tuple[str, ...]]]
 States = dict[tuple[str, Part], int]  # by member and part; no key: not known
 
@@ -300,7 +302,7 @@ class Replicator:
             node, held = next(iter(self._to_copy))
             evicts, version = self._to_copy.pop((node, held)), self._view.version
             state = yield from self._copy(task, node, held, evicts)
-            if state == PartState.NO_ROOM and held in self._table:
+            if state in _FULL and held in self._table:
                 self._full.setdefault(held, set()).add(node)
             elif state == PartState.BUSY and held in self._table:
                 self._deferred[held] = None
@@ -309,7 +311,7 @@ class Replicator:
                 self._table.unverified.pop(held, None)
             elif state == PartState.FAILED:  # each of the others would wait for a timeout, too
                 self._to_copy = {to: how for to, how in self._to_copy.items() if to[0] != node}
-            if state in (PartState.STORED, PartState.NO_ROOM):
+            if state in (PartState.STORED, *_FULL):
                 self._round_at = 0.0
 
     def _copy(self, task: Task, node: str, held: HeldPart, evicts: Evicts) -> Steps[int]:

@@ -3,11 +3,15 @@
 1. values that have ended: those known as such, then those that the collector finds at once
 2. the log's dead bytes, and what it has beyond its share (`ColdTier.log_share`)
 3. live values, by their priority (`table.py`); the other members are told, and drop them too
+
+Before that, a namespace with a quota makes room within its share, from its own values.
 """
 
 from __future__ import annotations
 
 from collections import OrderedDict
+from math import inf
+from operator import attrgetter
 
 from tiercluster.cluster.protocol.messages import (
     MAX_FOUND_PARTS,
@@ -17,8 +21,10 @@ from tiercluster.cluster.protocol.messages import (
     PartState,
 )
 from tiercluster.large.parts import Part
+from tiercluster.large.placement import slot_of_part
 from tiercluster.node.effects import Outbox, ToPeer
-from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.accounts import Account
+from tiercluster.node.entries.store import NOBODYS, EntryStore
 from tiercluster.node.map_view import MapView
 
 from .collector import Collector
@@ -66,6 +72,9 @@ class Room:
         max_bytes = disk.capacity - disk.log_share(value.size_bytes + needed) - needed
         if value.size_bytes > max_bytes:
             return PartState.NO_ROOM
+        account = self._store.accounts.get(value.namespace)
+        if account and (refusal := self._make_in_share(account, value, part, evicts, now)):
+            return refusal
         if not self._remove_ended(max_bytes):
             if not self._has_waited(part, now):
                 return PartState.BUSY
@@ -171,3 +180,80 @@ class Room:
             drop = DropValues(tuple(ids[at : at + MAX_FOUND_PARTS]))
             for node in self._view.others_up:
                 self._outbox.append(ToPeer(node, Kind.DROP_VALUES, drop, b"", 0))
+
+    # --- quotas -----------------------------------------------------------------------------------
+
+    def exceeds_limit(self, value: LargeValue, value_bytes: int) -> bool:
+        """Whether a value of this size could never fit, so that nothing is evicted for it."""
+        account = self._store.accounts.get(value.namespace)
+        if account and value_bytes > account.limit_bytes:
+            account.refused += 1
+            return True
+        return False
+
+    def _make_in_share(
+        self, account: Account, value: LargeValue, part: Part, evicts: int, now: float
+    ) -> PartState | None:
+        """Evict values of the part's namespace until it fits the share, or say why not."""
+        held, needed = self._table.bytes_by_namespace, room_for(part)
+        max_bytes = account.max_part_bytes(value.size_bytes + needed) - needed
+        values = self._live_values(account) if held[account.name] > max_bytes else []
+        if (excess := held[account.name] - max_bytes) <= 0:
+            return None
+        if not self._has_waited(part, now):
+            return PartState.BUSY
+        if evicts == Evicts.NEVER:
+            return PartState.OVER_QUOTA
+        sizes = {v: v.size_bytes for v in values if v is not value and not v.is_being_written(now)}
+        if sum(sizes.values()) < excess:
+            account.refused += 1
+            return PartState.OVER_QUOTA
+        self._evict_own(account, sizes, excess, value.priority)
+        return None
+
+    def trim(self, account: Account, are_moving: bool, now: float) -> float:
+        """Evict large values down to their part of the share, and return the bytes that count.
+        While parts ``are_moving``, those of slots that have left this node do not: the share has
+        left with the slots, and planned work must evict nothing."""
+        min_epochs = self._store.directory.min_epochs
+
+        def size_of(value: LargeValue) -> int:
+            parts = (held.part for held in value.parts.values())
+            gone = (part for part in parts if min_epochs[slot_of_part(part)] == NOBODYS)
+            return value.size_bytes - (sum(map(room_for, gone)) if are_moving else 0)
+
+        values = sorted(self._live_values(account), key=lambda one: one.is_being_written(now))
+        sizes = {value: size for value in values if (size := size_of(value))}
+        fitting = [size for size in sizes.values() if size <= account.max_part_bytes(size)]
+        excess = sum(sizes.values()) - account.max_part_bytes(max(fitting, default=0))
+        since = min(account.over_since, now)
+        if excess > 0 and not (self._collector.has_looked(since, now) or now > since + COLLECTOR_S):
+            account.over_since = since  # ended values go first, so this is left to the next round
+            return sum(sizes.values()) - excess
+        account.over_since = inf
+        return sum(sizes.values()) - self._evict_own(account, sizes, excess, inf)
+
+    def _live_values(self, account: Account) -> list[LargeValue]:
+        """Remove the namespace's ended values, and return the others by priority."""
+        table = self._table
+        for value in [one for one in table.ended if one.namespace == account.name]:
+            table.remove_value(value)
+        its = [one for one in dict.values(table.values) if one.namespace == account.name]
+        return sorted(its, key=attrgetter("priority"))
+
+    def _evict_own(
+        self, account: Account, sizes: dict[LargeValue, int], excess: float, newcomer: float
+    ) -> int:
+        """Evict the first of these values until ``excess`` is free, and return their bytes.
+        ``newcomer``: the priority of the value that needs the room."""
+        victims, freed = [], 0
+        for value, size_bytes in sizes.items():
+            if freed < excess:
+                victims.append(value)
+                freed += size_bytes
+        if victims:
+            self._table.age_only(sizes, min(newcomer, victims[-1].priority))
+            account.evicted += len(victims)
+            self._evict(victims)
+            self._drop_everywhere([victim.id for victim in victims])
+        return freed

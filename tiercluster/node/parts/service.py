@@ -34,6 +34,7 @@ from tiercluster.large.parts import PART_PIECES, Part, bytes_of, read_part
 from tiercluster.large.tickets import NUMBER_BYTES, ChannelTicket
 from tiercluster.node.cold_messages import MAX_TRANSFERS, ColdMovePart, ColdPartDone
 from tiercluster.node.effects import Answer, Origin, Outbox, Release
+from tiercluster.node.entries.accounts import Account
 from tiercluster.node.entries.store import EntryStore
 from tiercluster.node.map_view import MapView
 from tiercluster.node.peer_requests import PeerRequests
@@ -130,6 +131,11 @@ class PartService:
             self._room.tick(now)
             self._files.tick(now)
 
+    def trim(self, account: Account, now: float) -> float:
+        """See `Room.trim`."""
+        are_moving = self.replicator.missing > 0 or not self._files.takes_parts
+        return self._room.trim(account, are_moving, now)
+
     def lend(self, max_bytes: int) -> None:
         self._room.lend(max_bytes)
 
@@ -224,6 +230,8 @@ class PartService:
         if self._files.is_behind(now):
             return _moved(PartState.BUSY)
         value, counts = self._table.value_for(part, args.cost), self._table.counts
+        if self._room.exceeds_limit(value, args.value_bytes):
+            return _moved(PartState.OVER_QUOTA)
         before = counts["large_values_evicted"]
         state = self._room.make(value, part, args.evicts, now)
         evicted = counts["large_values_evicted"] - before

@@ -28,6 +28,7 @@ from tiercluster.large.part_files import file_bytes
 from tiercluster.large.parts import ID_BYTES, Part, bytes_of, read_part
 from tiercluster.node.ledger.batches import PartRow
 from tiercluster.node.tiers.cold import ColdTier
+from tiercluster.values.keys import scope_of
 from tiercluster.values.serialization import is_manifest
 
 ROW_BYTES = 1200  # of memory for a part and its value
@@ -45,6 +46,7 @@ class LargeValue:
 
     Attributes:
         key: The encoded key of its manifest.
+        namespace: That of the user to which the key belongs.
         cost: The seconds that each of its bytes took to compute.
         size_bytes: The room that its parts take here.
         is_finished: Its writer has no lease any more.
@@ -55,6 +57,7 @@ class LargeValue:
     id: bytes
     key: bytes
     cost: float
+    namespace: bytes | None = None
     parts: dict[int, HeldPart] = field(default_factory=dict)
     size_bytes: int = 0
     hits: int = 0
@@ -128,6 +131,7 @@ class PartTable:
         self.unverified: dict[HeldPart, None] = {}
         self.unfinished: dict[LargeValue, None] = {}
         self.ended: dict[LargeValue, None] = {}
+        self.bytes_by_namespace = Counter[bytes | None]()
         self.unlinked: list[str] = []
         self.unrecorded: dict[Part, int] = {}
         self.unsynced: dict[HeldPart, None] = {}
@@ -157,7 +161,13 @@ class PartTable:
     def value_for(self, part: Part, cost: float) -> LargeValue:
         """The part's value; if it has no part here yet, a new one, which `reserve` enters."""
         if (value := self.values.get(part.id)) is None:
-            value = LargeValue(part.id, part.key, cost, previous=self._newest.get(part.key, b""))
+            value = LargeValue(
+                part.id,
+                part.key,
+                cost,
+                scope_of(part.key),
+                previous=self._newest.get(part.key, b""),
+            )
             self._rank(value)
         return value
 
@@ -251,6 +261,9 @@ class PartTable:
         self.changes += 1
         value.size_bytes += size_bytes
         self._disk.file_bytes += size_bytes
+        self.bytes_by_namespace[value.namespace] += size_bytes
+        if not self.bytes_by_namespace[value.namespace]:
+            del self.bytes_by_namespace[value.namespace]
         if self._largest is None or value.size_bytes > self._largest.size_bytes:
             self._largest = value
         self._disk.largest_value_bytes = self._largest.size_bytes
@@ -275,6 +288,12 @@ class PartTable:
     def age(self, priority: float) -> None:
         """Raise the clock to the priority of a value that has lost its place."""
         self._clock = max(self._clock, priority)
+
+    def age_only(self, values: Iterable[LargeValue], priority: float) -> None:
+        """Like `age`, for the values of one namespace: its quota must not devalue the others."""
+        lost = max(priority - self._clock, 0.0)
+        for value in values:
+            value.priority -= lost
 
     def victims(
         self, size_bytes: int, now: float, newcomer: LargeValue | None = None

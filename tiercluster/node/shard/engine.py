@@ -76,6 +76,7 @@ from tiercluster.node.tiers.cold import WholeDisk
 from tiercluster.node.tiers.entry import COLD, HOT, WARM
 from tiercluster.node.tiers.injected_faults import FaultPlan
 from tiercluster.node.usage.census import Census, Wish
+from tiercluster.node.usage.quotas import Quotas
 from tiercluster.node.wall_clock import WallClock
 from tiercluster.tiermap import MapState, Tier, TierMap
 
@@ -181,6 +182,7 @@ class ShardEngine:
             self.replica_state.owner_of,
             lambda now: self.receiver.temporary_replicas.usual_holders(view.map, now),
         )
+        self.quotas = Quotas(view, store, walk, parts)
         self.probes = Probes(
             store,
             queue,
@@ -245,6 +247,7 @@ class ShardEngine:
         if is_new_table:
             self._backfill.stop()
         self.peers.give_up(lambda node: node not in self.view.others_up, now)
+        self.quotas.use_map()
         self._headers.use_map(tier_map, replica_state.incarnation)
         self.ledger.tick(now)
 
@@ -351,12 +354,15 @@ class ShardEngine:
             and (self._backfill.is_idle and not self.receiver.is_asking)
             and (self._drains.is_idle and self._routine.is_idle and self.parts.is_idle)
             and (not self.store.ledger.is_used or self.ledger.is_idle)
+            and not (self.store.accounts and self.quotas.is_working)
         )
         return not is_idle or self.shutdown.is_begun or self._census.is_hurried
 
     def is_ready(self, now: float) -> bool:
         """True if background work waits only for the next turn."""
         is_due = bool(self._reads.ready) or self._purge.is_ready or self.tiering.is_overfull
+        if self.store.accounts and self.quotas.is_ready:
+            return True
         return is_due or self._backfill.is_ready(now)
 
     def tick(self, now: float) -> None:
@@ -384,6 +390,8 @@ class ShardEngine:
         if not self.shutdown.is_begun:
             self._census.tick(now)
         self.verbs.reads.tick(now)
+        if self.store.accounts:
+            self.quotas.tick(now)
         self.parts.tick(now)
         self._drains.tick(now)
         self._second_chance.tick(now)
@@ -408,6 +416,7 @@ class ShardEngine:
         return replace(
             self._census.report(now),
             read=read,
+            limited=self.quotas.usages(),
             denied=self.denials.usages(),
             ring_version=ring_version,
         )

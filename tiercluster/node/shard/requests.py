@@ -74,6 +74,8 @@ _NOT_KNOWN = "the keys have another owner, or their replication was interrupted"
 _UNSEEN = "this node has not seen all writes of the key since the first attempt"
 _REFUSED_BEFORE = SavedAnswer(Status.RETRY, Refusal("a duplicate of this request was refused"), b"")
 _GET, _INSPECT = Kind.GET, Kind.INSPECT
+_MAY_ADD = Kind.STORE, Kind.INCR, Kind.TRANSACT
+_OVER_QUOTA = "the namespace is above its quota, and is written faster than it can be evicted"
 _SERVED = int(SlotState.SERVED)
 
 
@@ -92,6 +94,7 @@ class Requests:
         self._verbs = engine.verbs
         self._sender = engine.sender
         self._ledger = engine.store.ledger
+        self._accounts = engine.store.accounts
         self._gate = gate
         self._lease = lease
         self._invalidations = engine.invalidations
@@ -162,6 +165,10 @@ class Requests:
                 self._turn_down(
                     origin, request, Status.SHED, "the replicas of these keys are lagging", now
                 )
+                return
+            is_limited = self._accounts and request.kind in _MAY_ADD
+            if is_limited and not self._engine.quotas.admits(origin.keys, now):
+                self._turn_down(origin, request, Status.RETRY, _OVER_QUOTA, now)
                 return
             self.retries.answers.begin(request.client, request.rid, deadline, now)
             origin.deadline, origin.client = deadline, request.client

@@ -12,6 +12,7 @@ from tiercluster.values.keys import decode_text
 
 DEFAULT, OTHER = "(default)", "(other)"
 MAX_LISTED = 5  # nodes in one sentence
+_QUOTA = "limit_bytes", "charged_bytes", "evicted", "refused"
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,23 +42,26 @@ def summarize(
     tier_map: TierMap, reports: Mapping[str, NodeUsage], limit: int, unasked: Container[str] = ()
 ) -> Summary:
     """``reports``: of the nodes that answered. ``limit``: the namespaces to name, and the keys.
-    ``unasked``: nodes whose turn is still to come."""
+    ``unasked``: nodes whose turn is still to come. A namespace with a quota is always named."""
     # Under another ring a node has counted slots that others have counted, too.
     counts = [one for one in reports.values() if one.ring_version == tier_map.ring_version]
     by_name = {None: Usage(None)} | _sums(
-        *(one.held for one in counts), *(one.read + one.denied for one in reports.values())
+        *(one.held for one in counts),
+        *(one.read + one.denied + one.limited for one in reports.values()),
     )
     other = by_name.pop(None)
     ranked = sorted(
         by_name.values(), key=lambda u: (-u.size_bytes, -u.hits - u.misses, u.namespace)
     )
+    named = ranked[:limit] + [usage for usage in ranked[limit:] if usage.limit_bytes]
+    other = sum([usage for usage in ranked[limit:] if not usage.limit_bytes], other)
     hot: dict[bytes, float] = {}
     for key, rate in (pair for one in reports.values() for pair in one.hot):
         hot[key] = hot.get(key, 0.0) + rate
     # Each node that has parts of a value names it; the one with the last part knows its size.
     big = dict(sorted((pair for one in counts for pair in one.big), key=lambda pair: pair[1]))
     return Summary(
-        usages=(*ranked[:limit], sum(ranked[limit:], other)),
+        usages=(*named, other),
         is_sampled=any(one.is_sampled for one in counts),
         age_s=max((one.age_s or 0.0 for one in counts), default=0.0),
         read_gaps=_in_words(
@@ -123,7 +127,7 @@ def _figures(usage: Usage) -> dict[str, Any]:
         "misses": usage.misses,
         "denied": usage.denied,
         "hottest_reads_per_s": round(usage.hottest_per_s, 2),
-    }
+    } | ({"quota": {name: getattr(usage, name) for name in _QUOTA}} if usage.limit_bytes else {})
 
 
 def label_of(namespace: bytes | None) -> str:

@@ -32,7 +32,7 @@ class Disk:
         self.table, self.sent = PartTable(self.tier), []
         self.collector = SimpleNamespace(has_looked=lambda since, now: True)
         store = SimpleNamespace(
-            is_loading=False, parts=self.table, packed=SimpleNamespace(disk=self.tier)
+            is_loading=False, accounts={}, parts=self.table, packed=SimpleNamespace(disk=self.tier)
         )
         view = SimpleNamespace(others_up=["n2"])
         self.room = Room(view, store, self.collector, self.sent, self.tier.capacity)

@@ -25,7 +25,9 @@ function show(told) {
   const { other } = told;
   const all = [...told.namespaces, ...(other.bytes || other.hits || other.misses || other.denied ? [other] : [])];
   const total = all.reduce((sum, one) => sum + one.bytes, 0);
-  $("namespaces").replaceChildren(...all.map((one) => row(one, total)));
+  const hasQuotas = all.some((one) => one.quota);
+  $("namespaces").replaceChildren(...all.map((one) => row(one, total, hasQuotas)));
+  for (const heading of $("usage").querySelectorAll(".quota")) heading.hidden = !hasQuotas;
   put($("usage-partial"), told.partial.length ? `Partial figures. ${told.partial.join("; ")}.` : "");
   const notes = [
     all.length || told.partial.length ? "" : "The cache is empty.",
@@ -37,7 +39,16 @@ function show(told) {
   put($("usage-note"), notes.join(" ").trim());
 }
 
-function row(one, total) {
+function quotaCells(quota) {
+  const use = quota && `${percent(quota.charged_bytes, quota.limit_bytes)} of ${size(quota.limit_bytes)}`;
+  return [
+    h("td", {}, use ?? size(null)),
+    h("td", { class: "wide" }, count(quota?.evicted ?? null)),
+    h("td", { class: "wide" }, count(quota?.refused ?? null)),
+  ];
+}
+
+function row(one, total, hasQuotas) {
   const share = h("i");
   share.style.width = `${total && (100 * one.bytes) / total}%`;
   const hottest = one.hottest_reads_per_s;
@@ -47,6 +58,7 @@ function row(one, total) {
     h("th", { scope: "row" }, one.label),
     h("td", { class: "share wide" }, share),
     h("td", {}, size(one.bytes)),
+    ...(hasQuotas ? quotaCells(one.quota) : []),
     h("td", {}, count(one.entries)),
     h("td", { class: "wide" }, size(one.largest_bytes || null)),
     h("td", { class: "wide" }, count(one.hits + one.misses)),

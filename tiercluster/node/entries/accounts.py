@@ -1,0 +1,94 @@
+"""What a write records for a namespace with a quota. `node/usage/quotas.py` does the rest."""
+
+from __future__ import annotations
+
+from array import array
+from collections import OrderedDict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from math import inf
+
+from tiercluster.cluster.protocol.routing import slot_of
+from tiercluster.values.keys import CATALOG, UPLOADS, namespaced_key, scope_of
+
+ENTRY_BYTES = 64  # charged beside key and value: an entry's rows in the index and on the disk
+MAX_SHARED_KEYS = 50_000  # of one account; then the oldest entry is evicted
+SLACK_SHARE = 16  # entries vary by 1 / SLACK_SHARE of a share, so that they go in batches
+MIN_SLACK_BYTES = 2**18
+
+# All namespaces have entries in these, which the index cannot tell apart.
+SHARED = namespaced_key(CATALOG, b""), namespaced_key(UPLOADS, b"")
+
+
+@dataclass(slots=True, eq=False)
+class Account:
+    """One limited namespace on this node, as an owner and as a replica.
+
+    Attributes:
+        share_bytes: This node's share of the limit.
+        entry_bytes: Of its entries at the last count, less those evicted since.
+        written_bytes: Of the entries that have come since that count began.
+        over_since: Since when its large values are known to take too much; otherwise inf.
+        shared: Its keys in SHARED with their bytes, the oldest first. Some may have gone.
+    """
+
+    name: bytes
+    limit_bytes: int = 0
+    share_bytes: int = 0
+    entry_bytes: float = 0.0
+    written_bytes: int = 0
+    over_since: float = inf
+    evicted: int = 0
+    refused: int = 0
+    shared: OrderedDict[bytes, int] = field(default_factory=OrderedDict)
+
+    @property
+    def slack_bytes(self) -> int:
+        return max(self.share_bytes // SLACK_SHARE, MIN_SLACK_BYTES)
+
+    def max_part_bytes(self, value_bytes: int) -> float:
+        """As on a full disk, entries may claim half against large values, unless a single value of
+        this size needs more."""
+        share = self.share_bytes
+        claimed = min(share // 2, max(share - value_bytes, share // SLACK_SHARE))
+        return share - min(self.entry_bytes, claimed)
+
+
+class Accounts(dict[bytes | None, Account]):
+    """By namespace. ``forget`` removes a key, with its slot, from all tiers.
+
+    ``used_at``: by row of hot, the ``clock`` when its entry came, or was last found to be read.
+    Versions would not do, because those of different owners cannot be compared."""
+
+    def __init__(self, forget: Callable[[bytes, int], None]) -> None:
+        self._forget = forget
+        self.used_at, self.clock = array("Q"), 1
+
+    def of(self, key: bytes) -> Account | None:
+        return self.get(key[1 : 1 + key[0]] if key[1] else scope_of(key))
+
+    def charge(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
+        """These entries have just come."""
+        for key, value in zip(keys, values, strict=True):
+            if account := self.of(key):
+                size_bytes = len(key) + len(value) + ENTRY_BYTES
+                account.written_bytes += size_bytes
+                if key.startswith(SHARED):
+                    self._track(account, key, size_bytes)
+
+    def _track(self, account: Account, key: bytes, size_bytes: int) -> None:
+        account.shared[key] = size_bytes
+        account.shared.move_to_end(key)
+        if len(account.shared) > MAX_SHARED_KEYS:
+            oldest, _ = account.shared.popitem(last=False)
+            self._forget(oldest, slot_of(oldest))
+            account.evicted += 1
+
+    def note_used(self, rows: Sequence[int]) -> None:
+        self.cover(max(rows, default=0) + 1)
+        for row in rows:
+            self.used_at[row] = self.clock = self.clock + 1
+
+    def cover(self, row_count: int) -> None:
+        """Extend ``used_at``. Entries from before the first quota count as the oldest."""
+        self.used_at.frombytes(bytes(8 * max(row_count - len(self.used_at), 0)))

@@ -1,0 +1,381 @@
+"""Keeps each limited namespace within this node's share of its quota.
+
+    writes add up --> a round: count --above the share--> evict large values, and then entries
+                                '--a sample of the ranks--> the rank up to which entries go
+
+A round reads no disk and runs in steps. A writer that outruns it must take the next steps itself,
+and is told to retry if they are not enough. Each holder evicts on its own, as from a full disk. A
+key has only its newest value on a node (invariant I2), so no eviction uncovers an older one.
+See docs/decisions/0070-quotas.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Iterator, Sequence
+from functools import partial
+from itertools import accumulate, compress
+from math import inf
+from typing import Any, NamedTuple
+
+from tiercluster.cluster.protocol.routing import SLOTS, slots_of
+from tiercluster.cluster.protocol.usage import Usage
+from tiercluster.large.placement import takes_parts
+from tiercluster.node.entries.accounts import ENTRY_BYTES, SHARED, SLACK_SHARE, Account
+from tiercluster.node.entries.packed_index import SIZES, PackedIndex, words_of
+from tiercluster.node.entries.retention import pinned_for
+from tiercluster.node.entries.store import EntryStore
+from tiercluster.node.entries.walk import END, Listing, Walk
+from tiercluster.node.ledger.batches import ROW_BITS
+from tiercluster.node.ledger.table import address_of
+from tiercluster.node.map_view import MapView
+from tiercluster.node.parts.service import PartService
+from tiercluster.node.tiers.blocks import Record
+from tiercluster.node.tiers.entry import COLD, HOT, WARM
+from tiercluster.values.keys import Space, scope_prefix
+
+from .census import KEY_US, PIECE, STEP_US, Steps
+
+MAX_SAMPLE = 4096  # ranks of one kind of entries
+MAX_KEPT_ROWS = 50_000  # of an index, from the count to the eviction; more are looked up again
+# Work is in estimated microseconds, as in the census.
+ROW_US, LOOKUP_US = 0.5, 5
+WRITER_US = 10_000  # that one write may have to do
+PERIOD_S = 1.0  # at least, between two routine rounds of one namespace
+PERIOD_A_US_S = 50e-6  # and so that all of them take 2 % of the time
+LISTED_KEYS = 256  # in a page of the shared namespaces
+
+_CHARGED = tuple(size + ENTRY_BYTES for size in SIZES)
+_PINNED = 1 << 63  # added to a rank
+
+
+class Quotas:
+    """Follows the map's quotas, and runs their rounds."""
+
+    def __init__(self, view: MapView, store: EntryStore, walk: Walk, parts: PartService) -> None:
+        self._view, self._store, self._walk, self._parts = view, store, walk, parts
+        self._accounts = store.accounts
+        self._rounds: dict[Account, Steps] = {}  # the next one first
+        self._last: dict[Account, tuple[float, object]] = {}  # when a round began, and the state
+        self._now = self._routine_at = 0.0
+        self._listing, self._listed_epoch = iter(list[None]()), -1
+
+    def use_map(self) -> None:
+        """Call it once the store knows the slots of the map."""
+        accounts, tier_map = self._accounts, self._view.map
+        if not (accounts or tier_map.quotas):
+            return
+        limits = dict(tier_map.quotas)
+        for account in [one for one in accounts.values() if one.name not in limits]:
+            del accounts[account.name], self._last[account]
+            self._rounds.pop(account, None)
+        # Members take over the parts of a disk that is out, without its slots.
+        takers = sum(map(takes_parts, tier_map.serving))
+        slots = len(self._store.directory.kept) * (len(tier_map.serving) / takers if takers else 1)
+        for name, limit_bytes in limits.items():
+            if name not in accounts:
+                accounts[name], self._listed_epoch = Account(name), -1
+            # A member without slots may still be asked to stand in for a part.
+            account, share_bytes = accounts[name], int(limit_bytes * (min(slots / SLOTS, 1) or 1))
+            if (account.limit_bytes, account.share_bytes) != (limit_bytes, share_bytes):
+                account.limit_bytes, account.share_bytes = limit_bytes, share_bytes
+                self._rounds.pop(account, None)
+                self._last[account], self._routine_at = (-inf, None), 0.0
+
+    def usages(self) -> tuple[Usage, ...]:
+        """The members' ``charged_bytes`` add up to one copy."""
+        return tuple(
+            Usage(
+                one.name,
+                limit_bytes=one.limit_bytes,
+                charged_bytes=round(self._counted_bytes(one) / self._view.map.copies),
+                evicted=one.evicted,
+                refused=one.refused,
+            )
+            for one in self._accounts.values()
+        )
+
+    # --- when rounds run --------------------------------------------------------------------------
+
+    @property
+    def is_working(self) -> bool:
+        return self._may_evict and bool(self._rounds or self._ahead(1))
+
+    @property
+    def is_ready(self) -> bool:
+        """True while writes are far ahead. Those that a replica gets cannot be refused."""
+        return self._may_evict and bool(self._ahead(2))
+
+    @property
+    def _may_evict(self) -> bool:
+        return bool(self._store.directory.kept) and not self._store.is_sealed
+
+    def _counted_bytes(self, account: Account) -> float:
+        return max(account.entry_bytes, 0) + self._store.parts.bytes_by_namespace[account.name]
+
+    def _is_ahead(self, account: Account, slacks: int) -> bool:
+        """Whether the writes since the last count may exceed the share by so many slacks."""
+        free_bytes = max(account.share_bytes - self._counted_bytes(account), 0)
+        return account.written_bytes > free_bytes + slacks * account.slack_bytes
+
+    def _ahead(self, slacks: int) -> list[Account]:
+        written = (one for one in self._accounts.values() if one.written_bytes)
+        return [one for one in written if self._is_ahead(one, slacks)]
+
+    def admits(self, keys: Sequence[bytes], now: float) -> bool:
+        """Whether a client may write these keys now."""
+        for account in dict.fromkeys(map(self._accounts.of, keys)):
+            if account and self._is_ahead(account, 1):
+                self._step(account, WRITER_US, now)
+                if self._is_ahead(account, 2):
+                    account.refused += 1
+                    return False
+        return True
+
+    def tick(self, now: float) -> None:
+        if not self._may_evict:
+            return
+        store = self._store
+        is_settled = not (store.packed.unchecked or store.ledger.unloaded)
+        if is_settled and self._listed_epoch != store.directory.epoch:
+            self._listing, self._listed_epoch = self._list_shared(), store.directory.epoch
+        self._now = now
+        next(self._listing, None)
+        for account in self._ahead(1):
+            self._rounds.setdefault(account, self._round(account))
+        if due := [*self._rounds] or self._routine(now):
+            self._step(due[0], STEP_US, now)
+
+    def _routine(self, now: float) -> list[Account]:
+        """The accounts that may have changed, in the order of their turns."""
+        due = [
+            account
+            for account, (began, state) in self._last.items()
+            if now >= max(began + PERIOD_S, self._routine_at)
+            if account.written_bytes or state != self._state
+        ]
+        return sorted(due, key=lambda account: self._last[account][0])
+
+    @property
+    def _state(self) -> object:
+        store = self._store
+        hidden = len(store.packed.unchecked), len(store.ledger.unloaded), store.ledger.is_open
+        return store.held, store.count(HOT), store.parts.changes, self._view.version, hidden
+
+    def _step(self, account: Account, max_us: float, now: float) -> None:
+        self._now, steps = now, self._rounds.pop(account, None) or self._round(account)
+        for work_us in steps:
+            if (max_us := max_us - work_us) <= 0:
+                self._rounds[account] = steps
+                return
+
+    # --- a round ----------------------------------------------------------------------------------
+
+    def _round(self, account: Account) -> Steps:
+        began, state, written_bytes = self._now, self._state, account.written_bytes
+        entries = _Entries(self._store, account, lambda: self._now)
+        # Hot comes last, so that an entry that is demoted meanwhile is not counted twice.
+        kinds = [_Kind(rows, MAX_KEPT_ROWS) for rows in (entries.packed, entries.persistent)]
+        kinds += _Kind(entries.shared), _Kind(entries.hot)
+        work_us = 0.0
+        for kind in kinds:
+            work_us += yield from kind.count()
+        account.entry_bytes = sum([kind.size_bytes for kind in kinds])
+        account.written_bytes -= written_bytes
+        if self._counted_bytes(account) > account.share_bytes:
+            state = None  # so that another round follows
+            room_bytes = account.share_bytes - self._parts.trim(account, self._now)
+            if account.entry_bytes > room_bytes:
+                yield from _evict(account, kinds, room_bytes * (1 - 1 / SLACK_SHARE))
+        else:
+            account.over_since = inf
+        self._last[account], self._routine_at = (began, state), self._now + work_us * PERIOD_A_US_S
+
+    def _list_shared(self) -> Iterator[None]:
+        """Find the entries in SHARED that came before their account, or were hidden by a gap."""
+        for prefix in SHARED:
+            position = 0
+            while position != END:
+                slots, ended = self._store.directory.kept, list[float]()
+                page = Listing(prefix, slots, position, False, LISTED_KEYS, LISTED_KEYS)
+                self._walk.read(page, ended.append, self._now)
+                yield
+                while not ended:
+                    yield
+                for one in (*page.fetched.values(), *(entry.record for _, entry in page.hot)):
+                    if isinstance(one, Record):
+                        account = self._accounts.of(one.key)
+                        if account and one.key not in account.shared:
+                            self._accounts.charge((one.key,), (one.value,))
+                position = page.end
+
+
+def _evict(account: Account, kinds: list[_Kind], max_bytes: float) -> Steps:
+    """Hot has the newest and the most read entries, so it is served first. The ages of the other
+    kinds cannot be compared: each may claim an equal part of the rest."""
+    *lower, hot = kinds
+    left_bytes = max(max_bytes - hot.size_bytes, 0)
+    for at, kind in enumerate(sorted(lower, key=lambda kind: kind.size_bytes)):
+        its_bytes = min(kind.size_bytes, left_bytes / (len(lower) - at))
+        left_bytes -= its_bytes
+        yield from kind.shrink(account, its_bytes)
+    yield from hot.shrink(account, max_bytes)
+
+
+class _Chunk(NamedTuple):
+    """Some entries, as they were in one step. The lowest rank goes first. ``evict`` takes an
+    entry's rank and handle, and returns whether it was alive. ``work_us``: of finding them."""
+
+    ranks: Sequence[int]
+    sizes: Sequence[float]
+    handles: Sequence[Any]
+    evict: Callable[[int, Any], bool]
+    work_us: float
+
+
+class _Kind:
+    """Entries whose ranks can be compared. ``chunks`` goes through them. Up to ``max_kept`` are
+    evicted from the chunks of the count, so their handles must never stand for a later entry."""
+
+    def __init__(self, chunks: Callable[[], Iterator[_Chunk]], max_kept: int = 0) -> None:
+        self._chunks, self._max_kept, self._kept = chunks, max_kept, list[_Chunk]()
+        self._sample: list[tuple[int, float]] = []
+        self.size_bytes = 0.0
+
+    def count(self) -> Generator[float, None, float]:
+        """Returns its work."""
+        stride, seen, total_us = 1, 0, 0.0
+        for chunk in self._chunks():
+            ranks, sizes, _, _, work_us = chunk
+            some, seen = slice(-seen % stride, None, stride), seen + len(ranks)
+            self._kept.append(chunk)
+            if seen > self._max_kept:
+                self._kept.clear()
+            self.size_bytes += sum(sizes)
+            self._sample += zip(ranks[some], sizes[some], strict=True)
+            if len(self._sample) > MAX_SAMPLE:
+                self._sample, stride = self._sample[::2], 2 * stride
+            total_us += work_us
+            yield work_us
+        return total_us
+
+    def shrink(self, account: Account, max_bytes: float) -> Steps:
+        """Evict down to about this size."""
+        if self.size_bytes <= max_bytes:
+            return
+        highest = self._rank_at(1 - max_bytes / self.size_bytes)
+        for ranks, sizes, handles, evict, work_us in self._kept or self._chunks():
+            due = [at for at, rank in enumerate(ranks) if rank <= highest]
+            for at in due:
+                account.evicted += evict(ranks[at], handles[at])
+                account.entry_bytes -= sizes[at]
+                self.size_bytes -= sizes[at]
+                if self.size_bytes <= max_bytes:
+                    return
+            yield work_us + LOOKUP_US * len(due)
+
+    def _rank_at(self, share: float) -> float:
+        """The rank up to which the entries have this share of the bytes."""
+        ranks, sizes = zip(*sorted(self._sample), strict=True)
+        sums = [*accumulate(sizes)]
+        return next(compress(ranks, (one > share * sums[-1] for one in sums)), inf)
+
+
+class _Entries:
+    """The entries of one account, internal ones included. Each is of exactly one kind."""
+
+    def __init__(self, store: EntryStore, account: Account, clock: Callable[[], float]) -> None:
+        self._store, self._account, self._clock = store, account, clock
+        space, scope = Space(account.name), scope_prefix(account.name).encode()
+        own = [one.prefix for one in (space, space.tags(), space.rates(), space.locks())]
+        self._words = [*map(words_of, own)]
+        self._prefixes = *own, *(prefix + scope for prefix in SHARED)
+        self._is_hot_counted = False
+
+    def hot(self) -> Iterator[_Chunk]:
+        """By their last use. The second pass, which evicts, uses up one read of each entry."""
+        store, hot, accounts = self._store, self._store.hot, self._store.accounts
+        is_evicting, self._is_hot_counted, prefixes = self._is_hot_counted, True, self._prefixes
+        for start in range(0, len(hot.policy.keys), PIECE):
+            keys = [k for k in hot.policy.keys[start : start + PIECE] if k.startswith(prefixes)]
+            rows = store.visible_rows(keys, slots_of(keys), self._clock())
+            pairs = [*compress(zip(keys, rows, strict=True), rows)]
+            values, freq, used_at, now = (
+                hot.values,
+                hot.policy.freq,
+                accounts.used_at,
+                accounts.clock,
+            )
+            accounts.cover(len(values))
+            for row in filter(freq.__getitem__, rows):
+                if is_evicting:
+                    freq[row] -= 1
+                else:
+                    used_at[row] = now
+            ranks = [
+                used_at[row] + _PINNED * (pinned_for(key, hot.flags[row], values[row]) > 0)
+                for key, row in pairs
+            ]
+            sizes = [len(key) + len(values[row]) + ENTRY_BYTES for key, row in pairs]
+            yield _Chunk(
+                ranks, sizes, [*compress(keys, rows)], self._forget, PIECE / 10 + KEY_US * len(keys)
+            )
+
+    def shared(self) -> Iterator[_Chunk]:
+        """Those in SHARED that have left hot, by age."""
+        sizes, keys = self._account.shared, [*self._account.shared]
+        for start in range(0, len(keys), LISTED_KEYS):
+            some, lower = [key for key in keys[start : start + LISTED_KEYS] if key in sizes], []
+            for key, slot in zip(some, slots_of(some), strict=True):
+                if (place := self._store.place_of(key, slot, self._clock())) in (WARM, COLD):
+                    lower.append(key)
+                elif place != HOT:
+                    del sizes[key]
+            ranks = range(start, start + len(lower))
+            yield _Chunk(
+                ranks, [sizes[key] for key in lower], lower, self._forget, LOOKUP_US * len(some)
+            )
+
+    def _forget(self, rank: int, key: bytes) -> bool:
+        self._store.forget(key, *slots_of((key,)))
+        return True
+
+    def packed(self) -> Iterator[_Chunk]:
+        """By age. An entry that is read twice returns to hot, and so becomes new."""
+        packed = self._store.packed
+
+        def evict(slot: int, address: int, word: int) -> bool:
+            packed.index.pop(slot, word, address)
+            return packed.release(address)
+
+        return self._rows(lambda: packed.index, evict)
+
+    def persistent(self) -> Iterator[_Chunk]:
+        """Those without a copy in hot, by age. A ledger that takes no changes is left alone."""
+        ledger = self._store.ledger
+
+        def evict(slot: int, number: int, word: int) -> bool:
+            # The row is only hidden until the disk has removed it, which keeps invariant I8.
+            return ledger.discard(
+                slot, address_of(slot << ROW_BITS | number), range(word, word + 1)
+            )
+
+        return self._rows(lambda: ledger.index, evict) if ledger.is_open else iter(())
+
+    def _rows(
+        self, index: Callable[[], PackedIndex], evict: Callable[[int, int, int], bool]
+    ) -> Iterator[_Chunk]:
+        ledger = self._store.ledger
+        for slot in [*index().parts]:
+            for part in index().parts.get(slot, [])[:]:
+                is_current = part in index().parts.get(slot, ())
+                rows = index().unexpired(part, self._words, self._clock()) if is_current else []
+                if index() is ledger.index:
+                    rows = [row for row in rows if not ledger.is_copied(slot << ROW_BITS | row[0])]
+                addresses, words, sizes = zip(*rows, strict=True) if rows else ((), (), ())
+                yield _Chunk(
+                    addresses,
+                    [_CHARGED[at] for at in sizes],
+                    words,
+                    partial(evict, slot),
+                    LOOKUP_US + ROW_US * len(rows),
+                )
