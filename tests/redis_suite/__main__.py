@@ -41,7 +41,8 @@ def fetch(folder: Path) -> Path:
     subprocess.run([*pip, "install", "--target", str(folder / "modules"), *NEEDED], check=True)
     (archive,) = folder.glob("redis-*.tar.gz")
     with tarfile.open(archive) as packed:
-        packed.extractall(folder, filter="data")
+        packed.extraction_filter = getattr(tarfile, "data_filter", None)  # from Python 3.11.4
+        packed.extractall(folder)
     (unpacked,) = (path for path in folder.glob("redis-*") if path.is_dir())
     suite = folder / "suite"  # without redis-py's sources, so that the installed one is tested
     suite.mkdir()
