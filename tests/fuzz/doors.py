@@ -24,20 +24,27 @@ from tiercluster.cluster.protocol.framing import joined
 from tiercluster.cluster.protocol.messages import (
     KINDS,
     EncodedKey,
+    Evicts,
     Fields,
+    FindParts,
     Hello,
     Int32,
     Kind,
     Mode,
+    MovePart,
     Prefix,
     Reply,
     Request,
     Store,
     Ttl,
+    Use,
+    Via,
     Welcome,
 )
 from tiercluster.common.codec import Unsigned
+from tiercluster.large.parts import ID_BYTES, PIECE_BYTES, Part, value_id
 from tiercluster.node.redis.table import TABLE
+from tiercluster.values.limits import MAX_COST_S
 
 from . import seeds
 from .fields import Field, fields_of
@@ -163,7 +170,11 @@ class Doors:
     def _request(self) -> list[bytes]:
         rng, self._rid = self._rng, self._rid + 1
         kind = rng.choice([*KINDS, *[Kind.STORE] * 6])
-        fields, body = self._store() if kind is Kind.STORE else (self._fields(kind), b"")
+        fields, body = self._fields(kind), b""
+        if kind is Kind.STORE:
+            fields, body = self._store()
+        elif kind in (Kind.FIND_PARTS, Kind.MOVE_PART) and rng.random() < 0.8:
+            fields, body = self._about_a_part(kind)
         prior, self._last[kind] = rng.choice((0, 0, self._last[kind])), self._rid
         deadline, began = rng.choice((0, 0, 2**63 - 1)), rng.choice(COUNTS)
         client, retry = rng.choice((b"12345678", bytes(8))), rng.random() < 0.1
@@ -179,6 +190,8 @@ class Doors:
 
     def _field(self, field: Field) -> Any:
         edges = (*EDGES[field.item], *[None] * 3 * field.is_optional)
+        if field.item is float and field.range:  # the encoder refuses any value outside of it
+            edges = (field.range.least, field.range.most)
         if field.is_list:
             return tuple(self._rng.choices(edges, k=self._rng.choice((0, 1, 1, 2, 9))))
         return self._rng.choice(edges)
@@ -190,6 +203,18 @@ class Doors:
         versions = tuple(rng.choices(INTEGERS, k=len(keys) * (mode is Mode.CAS)))
         sizes, ttls = tuple(map(len, values)), (self._field(Field(Ttl, is_optional=True)),)
         return Store(int(mode), keys, sizes, flags, ttls, versions), b"".join(values)
+
+    def _about_a_part(self, kind: Kind) -> tuple[Fields, bytes]:
+        """Random fields never describe a part, so the node would refuse them all."""
+        rng, key = self._rng, b"\0" + self._rng.choice(NAMES)
+        size = rng.choice((1, 1, 20_000, PIECE_BYTES + 1, 2**59))
+        part = Part(value_id(key, bytes(ID_BYTES)), rng.choice((0, 2**32 - 1)), 0, size, key).pack()
+        if kind is Kind.FIND_PARTS:
+            return FindParts((part,) * rng.choice((1, 9)), rng.randrange(len(Use))), b""
+        via, is_write, end = rng.randrange(len(Via)), rng.random() < 0.6, min(size, PIECE_BYTES)
+        evicts, cost = rng.randrange(len(Evicts)), rng.choice((0.0, 5e-324, float(MAX_COST_S)))
+        body = bytes(end if is_write and via == Via.RELAY else 0)
+        return MovePart(part, 0, end, via, is_write, evicts, cost), body
 
     def _command(self) -> bytes:
         rng = self._rng
