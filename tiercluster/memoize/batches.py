@@ -209,7 +209,7 @@ class BatchedCalls(CachedCalls):
             for at in range(0, len(missing), self._batch_size):
                 some = missing[at : at + self._batch_size]
                 batch = given._replace(items=[items[key] for key in some])
-                load = self._load(batch, mode if calls else switches.OFF, len(missing))
+                load = self._rows(batch, some, mode if calls else switches.OFF, len(missing))
                 found.update(zip(some, (yield from load), strict=True))
                 count(len(some))
         return rows.join(list(_in_order(found, keys)), self._keys.name)
@@ -228,9 +228,11 @@ class BatchedCalls(CachedCalls):
             self._hits.note(self._catalog.start, *found)
         return found
 
-    def _load(self, batch: _Given, mode: str, total: int) -> Procedure[list[Row]]:
-        """Compute and store one batch, out of ``total`` items that the call has to compute. The
-        keys are derived anew, as earlier batches may have taken hours."""
+    def _rows(
+        self, batch: _Given, missed: list[Key], mode: str, total: int
+    ) -> Procedure[list[Row]]:
+        """The rows of one batch, out of ``total`` items that the call is missing. The keys are
+        derived anew, as earlier batches may have taken hours."""
         calls = None
         if mode != switches.OFF:
             shared = self._shared(batch)
@@ -238,6 +240,21 @@ class BatchedCalls(CachedCalls):
         if calls is None:
             result = yield Compute(batch.applied_to(self._function))
             return rows.split(result, len(batch.items), self._keys.name)
+        keys, found = [call.key for call in calls], dict[Key, Row]()
+        # An earlier batch may have changed an argument, as ``model.eval()`` does. It did so in the
+        # last run, too, so that run's results are under the new keys.
+        if mode == switches.ON and keys != missed:
+            found = yield from self._read(keys)
+        if left := [at for at, key in enumerate(keys) if key not in found]:
+            rest = batch._replace(items=[batch.items[at] for at in left])
+            loaded = yield from self._load(rest, shared, [calls[at] for at in left], mode, total)
+            found.update(zip((keys[at] for at in left), loaded, strict=True))
+        return [found[key] for key in keys]
+
+    def _load(
+        self, batch: _Given, shared: Call, calls: list[Call], mode: str, total: int
+    ) -> Procedure[list[Row]]:
+        """Compute and store the items of these ``calls``."""
         same = self._api, self._function, self._caching, self._keys
         loaders = [_ItemLoader(*same, call, self._ttl_s) for call in calls]
         steps = Lockstep(map(self._overwrite if mode == switches.REFRESH else self._fill, loaders))

@@ -252,3 +252,14 @@ def test_progress_is_shown_only_while_computing(
 def test_mistakes_are_named(memory: Memory, options: Any, items: Any, said: str) -> None:
     with pytest.raises((TypeError, ValueError), match=said):
         Batched(memory, **options)(items)
+
+
+def test_a_rerun_finds_the_batches_that_followed_a_change_of_an_argument(memory: Memory) -> None:
+    def predict(items: list[int], model: dict[str, bool]) -> list[int]:
+        model["training"] = False
+        return items
+
+    f = Batched(memory, predict)
+    f(range(11), {"training": True})
+    assert f(range(12), {"training": True}) == [*range(12)]
+    assert f.batches == [[3, 4, 5], [11]]
