@@ -9,11 +9,12 @@ See docs/decisions/0067-batches.md.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial
+from functools import lru_cache, partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import Any, Final, NamedTuple
@@ -29,7 +30,7 @@ from tiercluster.values.serialization import DEFAULT, Metadata
 from . import rows, switches
 from .arguments import signature_of
 from .cached_calls import CachedCalls, Caching, CallLoader, Freshness, Run
-from .default_keys import Call
+from .default_keys import MAX_WARNINGS, Call
 from .files import note_inputs
 from .hits import Hits
 from .outside import NoValidator
@@ -40,7 +41,9 @@ MAX_BATCH_SIZE: Final = 10_000
 FIRST_READ: Final = 32  # items that are read within one timeout, while their sizes are unknown
 MAX_READ: Final = 1024
 QUICK_SHARE: Final = 0.1  # of the timeout; after a quicker read, the next has twice the items
+MIN_PARALLEL: Final = 4  # items; with fewer, another argument often has their length by chance
 
+_log = logging.getLogger("tiercluster")
 _OPTIONS = (
     *("ttl", "key", "ignore", "hash_by", "depends_on", "untracked", "version", "serializer"),
     *("previews", "cache_none", "unless", "tags", "persist"),
@@ -60,6 +63,11 @@ class _Given(NamedTuple):
         if isinstance(self.slot, str):
             return self.args, {**self.kwargs, self.slot: items}
         return (*self.args[: self.slot], items, *self.args[self.slot + 1 :]), self.kwargs
+
+    def has_parallel_list(self) -> bool:
+        """Whether another argument seems to hold one element for each item."""
+        (args, kwargs), count = self.with_items(None), len(self.items)
+        return count >= MIN_PARALLEL and count in map(rows.length, (*args, *kwargs.values()))
 
     def applied_to(self, function: Callable[..., Any]) -> Callable[[], Any]:
         args, kwargs = self.with_items(list(self.items))  # the function may change its list
@@ -192,6 +200,8 @@ class BatchedCalls(CachedCalls):
     def _results(self, given: _Given, mode: str) -> Procedure[Any]:
         if not given.items:  # only the function knows the type of its empty result
             return (yield Compute(given.applied_to(self._function)))
+        if given.has_parallel_list():
+            _warn_of_parallel_list(self._keys.name, self._name)
         calls: list[Call] = []
         if mode != switches.OFF:
             shared = self._shared(given)
@@ -323,6 +333,16 @@ class _ItemLoader(CallLoader):
     def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
         metadata = metadata._replace(cost_s=self.cost_s, persist=self.persist)
         return self._store_result(value, metadata, self.cost_s)
+
+
+@lru_cache(MAX_WARNINGS)  # once for each function
+def _warn_of_parallel_list(function: str, name: str) -> None:
+    _log.warning(
+        "%s has another argument of the same length as %r, but only that list is split into "
+        "batches. If their elements belong together, the results are wrong: pass one list of pairs",
+        function,
+        name,
+    )
 
 
 def _check_inputs(run: Run, whole: Call) -> Procedure[bool]:

@@ -6,7 +6,7 @@ hit must return the type that the function would. The share of an array keeps it
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Sequence, Sized
 from importlib import import_module
 from typing import Any, Final
 
@@ -18,9 +18,20 @@ TENSOR: Final = "torch.Tensor"
 KINDS: Final = (*SEQUENCES, ARRAY, TENSOR)
 
 
+def _kind_of(value: Any) -> str:
+    return f"{type(value).__module__}.{type(value).__qualname__}"
+
+
+def length(value: Any) -> int | None:
+    """That of a sequence, an array or a column; None for anything else."""
+    has_rows = _kind_of(value) in KINDS or type(value).__name__ in ("Series", "Index")
+    is_sized = has_rows and isinstance(value, Sized) and getattr(value, "ndim", 1) != 0
+    return len(value) if is_sized else None
+
+
 def split(result: Any, count: int, function: str) -> list[Row]:
     """TypeError or ValueError unless the result has ``count`` rows."""
-    kind = f"{type(result).__module__}.{type(result).__qualname__}"
+    kind = _kind_of(result)
     if kind not in KINDS or not getattr(result, "ndim", 1):
         raise TypeError(
             f"{function} returned a {type(result).__name__}; a batched function must return a "

@@ -263,3 +263,16 @@ def test_a_rerun_finds_the_batches_that_followed_a_change_of_an_argument(memory:
     f(range(11), {"training": True})
     assert f(range(12), {"training": True}) == [*range(12)]
     assert f.batches == [[3, 4, 5], [11]]
+
+
+def test_a_second_list_of_the_same_length_is_warned_of_once(
+    memory: Memory, caplog: pytest.LogCaptureFixture
+) -> None:
+    f, count = Batched(memory, lambda queries, other: queries), batches.MIN_PARALLEL
+    for other in ("x" * count, numpy.array(1), [0] * (count + 1)):
+        f([*range(count)], other)
+    f(range(count - 1), [0] * (count - 1))
+    assert not caplog.text
+    for _ in range(2):
+        f(range(count), other=numpy.ones(count))
+    assert caplog.text.count("one list of pairs") == 1
