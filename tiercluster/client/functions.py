@@ -38,6 +38,7 @@ T = TypeVar("T")
 P = ParamSpec("P")
 Q = ParamSpec("Q")
 
+_SET_BY_INIT = (*functools.WRAPPER_ASSIGNMENTS, "__wrapped__", "__made_of__")
 _SHOWN_OPTIONS = ("key", "version", "tags", "lock", "ignore", "untracked")
 
 
@@ -186,7 +187,7 @@ class _Cached(Tracked):
     def _has_custom_key(self) -> bool:
         return self.__made_of__()[2].key is not None
 
-    def __getstate__(self) -> tuple[Any, tuple[Any, ...]]:
+    def __getstate__(self) -> tuple[Any, ...]:
         """Pickle a reference to ``__made_of__`` if it can be found by name, and otherwise the
         client, function and options themselves."""
         label_script_classes()
@@ -197,16 +198,28 @@ class _Cached(Tracked):
         found: Any = sys.modules.get(self.__made_of__.__module__)
         for name in self.__made_of__.__qualname__.split("."):
             found = getattr(found, name, None)
-        return (
-            self.__made_of__ if found is self.__made_of__ else self.__made_of__()
-        ), self._bound_args
+        # The instance comes first. Otherwise, if the method names its class, the loader would meet
+        # the class's own copy of the method inside `__made_of__`, while that is still incomplete.
+        if found is not self.__made_of__:
+            return self._bound_args, self.__made_of__(), self._added_attributes()
+        found.__dict__ = self._added_attributes()  # as with any function, sent only by value
+        return self._bound_args, found, {}
 
-    def __setstate__(self, state: tuple[Any, tuple[Any, ...]]) -> None:
-        origin, bound_args = state
+    def _added_attributes(self) -> dict[str, Any]:
+        copied = getattr(self.__wrapped__, "__dict__", {})
+        return {
+            name: one
+            for name, one in vars(self).items()
+            if name not in _SET_BY_INIT and (name not in copied or copied[name] is not one)
+        }
+
+    def __setstate__(self, state: tuple[Any, ...]) -> None:
+        bound_args, origin, added = state
         _Cached.__init__(self, *(origin() if callable(origin) else origin))
         self._bound_args = bound_args
         if callable(origin):
-            self.__made_of__ = origin
+            self.__made_of__, added = origin, vars(origin)
+        vars(self).update(added)
 
 
 class CachedFunction(_Cached, Generic[P, T]):

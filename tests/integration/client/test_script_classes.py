@@ -115,3 +115,42 @@ def test_a_run_keeps_its_classes_when_another_becomes_the_main_module(
         rows = [run.load(run.Row(b"")) for run in runs * 2]
     assert [type(row) for row in rows] == [run.Row for run in runs * 2]
     assert len({row.token for row in rows}) == 1
+
+
+SENDER = """
+import dataclasses, os, sys, cloudpickle, tiercluster
+cache = tiercluster.Client(sys.argv[1], namespace=sys.argv[2], timeout=60)
+{}
+print(cloudpickle.dumps((task, argument, task(argument))).hex())
+"""
+RECEIVER = """
+import pickle, sys
+task, argument, result = pickle.loads(bytes.fromhex(sys.argv[1]))
+print(vars(task(argument)) == vars(result), type(task.refresh(argument)) is type(result))
+"""
+TASKS = {
+    "a method that names its class": """
+@dataclasses.dataclass
+class Box:
+    token: bytes
+    @cache.cached
+    def filled(self, size):
+        return Box(os.urandom(size))
+task, argument = Box(b"").filled, 8
+""",
+    "attributes of functions": """
+Box = dataclasses.dataclass(type("Box", (), {"__annotations__": {"token": bytes}}))
+unnamed = cache.cached(lambda: unnamed.size)
+@cache.cached
+def task(size):
+    return Box(os.urandom(size + task.size + unnamed()))
+argument = task.size = unnamed.size = 8
+""",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", TASKS)
+def test_a_task_arrives_whole(cluster_address: str, namespace: str, name: str) -> None:
+    sent = python_output("-c", SENDER.format(TASKS[name]), cluster_address, namespace)
+    assert python_output("-c", RECEIVER, sent) == "True True\n"
