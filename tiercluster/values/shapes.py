@@ -53,6 +53,7 @@ from .allowed import (
 )
 from .classes import (
     MAX_CLASSES,
+    SCRIPT,
     attributes,
     class_named,
     definitions,
@@ -130,6 +131,13 @@ def _stored_name(kind: type) -> str:
     return _REGISTERED[kind][0] if kind in _REGISTERED else library_name(kind) or name_of(kind)
 
 
+def _stored_class(name: str) -> type | None:
+    known = _BY_NAME.get(name)
+    if known is not None and not name.startswith(SCRIPT):  # each run of a script has its own
+        return known
+    return class_named(checked_text(name)) or known or _library_class(name)
+
+
 def _each(items: Collection[Any], levels: int, sections: list[Section]) -> Collection[Any]:
     return items if _are_leaves(items) else [_for_cbor(item, levels, sections) for item in items]
 
@@ -146,7 +154,7 @@ def read_named(item: Any) -> Any:
     """Decode the content of tag 27. Raises for anything that we do not write."""
     if type(item) is not list or not item or type(item[0]) is not str:
         raise ValueError("a named value without a name")
-    kind = _BY_NAME.get(item[0]) or class_named(checked_text(item[0])) or _library_class(item[0])
+    kind = _stored_class(item[0])
     if kind is None:
         raise ValueError(f"{item[0]} is not loaded here; import its module first")
     return _shape(kind).make(kind, *item[1:])
@@ -313,6 +321,7 @@ _BY_NAME = {kind.__name__: kind for kind in _SHAPES}
 # --- Registered types -----------------------------------------------------------------------------
 
 _REGISTERED: dict[type, tuple[str, Shape]] = {}  # with its name, which is in `_BY_NAME`
+_SHAPE = "__tiercluster_shape__"  # on a script's class, so that its copies in workers have it
 
 
 def register_type(
@@ -326,7 +335,7 @@ def register_type(
     """Let the default serializer store instances of a class, and cached functions take them.
 
     Call it in every process that writes or reads them. It replaces an earlier registration of a
-    class with the same module and name.
+    class with the same module and name. A script's class takes its registration along to workers.
 
     Args:
         cls: The class. Each subclass needs a registration of its own.
@@ -359,13 +368,15 @@ def register_type(
     name = f"{module_of(cls)}:{cls.__qualname__}"
     earlier, _BY_NAME[name] = _BY_NAME.get(name, cls), cls
     _REGISTERED[cls] = name, Shape(lambda item: [version, *shape.parts(item)], make)
+    if module_of(cls) == SCRIPT:
+        type.__setattr__(cls, _SHAPE, _REGISTERED[cls][1])
     if earlier is not cls:  # a notebook has defined it again
         _REGISTERED.pop(earlier, None)
     _shape.cache_clear()
 
 
 def registered_shape(kind: type) -> Shape | None:
-    return _REGISTERED[kind][1] if kind in _REGISTERED else None
+    return _REGISTERED[kind][1] if kind in _REGISTERED else vars(kind).get(_SHAPE)
 
 
 def checked_shape(

@@ -101,8 +101,15 @@ def load(row):
 """
 
 
+REGISTRATION = """
+import tiercluster
+tiercluster.register_type(Row, parts=[bytes], encode=lambda row: [row.token], decode=Row)
+"""
+
+
+@pytest.mark.parametrize("more", ["", REGISTRATION], ids=["plain", "registered"])
 def test_a_run_keeps_its_classes_when_another_becomes_the_main_module(
-    cluster_address: str, namespace: str, monkeypatch: pytest.MonkeyPatch
+    cluster_address: str, namespace: str, more: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As with two visitors of a Streamlit app."""
     cache = Client(cluster_address, namespace=namespace, timeout=60)
@@ -110,7 +117,7 @@ def test_a_run_keeps_its_classes_when_another_becomes_the_main_module(
     for run in runs:
         monkeypatch.setitem(sys.modules, "__main__", run)
         run.cache = cache
-        exec(APP, vars(run))  # noqa: S102
+        exec(APP + more, vars(run))  # noqa: S102
     with cache:
         rows = [run.load(run.Row(b"")) for run in runs * 2]
     assert [type(row) for row in rows] == [run.Row for run in runs * 2]
@@ -145,6 +152,16 @@ unnamed = cache.cached(lambda: unnamed.size)
 def task(size):
     return Box(os.urandom(size + task.size + unnamed()))
 argument = task.size = unnamed.size = 8
+""",
+    "a registered class": """
+class Box:
+    def __init__(self, token):
+        self.token = token
+tiercluster.register_type(Box, parts=[bytes | None], encode=lambda box: [box.token], decode=Box)
+@cache.cached
+def task(box):
+    return Box(os.urandom(8))
+argument = Box(None)
 """,
 }
 
