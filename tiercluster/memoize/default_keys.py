@@ -33,6 +33,7 @@ from .arguments import Argument, ClassOf, Parameters
 from .bytecode import digest_of
 from .files import Named
 from .fingerprints import Description, HashBy, Labels
+from .models import torch_mode
 from .origins import checkout_of, innermost, is_users, module_name, portable
 from .outside import Dependency, Outside
 from .reach import INTROSPECTED, Reach, Tracking, UnknownVariable, log_parameters, reach_of
@@ -59,11 +60,13 @@ class Call:
         reaches: That of the function, then those of the code in the arguments.
         inputs: The fingerprints of the arguments and of what is outside the program, by label.
         paths: Those in the arguments.
+        has_weights: The arguments do, as in `Description`.
         files: The hash of each file in the key, by path.
         absent: The paths in the key at which there is nothing.
     """
 
     group = version = ""
+    has_weights = False
     arguments: Sequence[Argument] = ()
     reaches: Sequence[Reach] = ()
     paths: Sequence[str] = ()
@@ -176,6 +179,8 @@ class DefaultKeys:
         inputs, definitions = self._add_arguments(call, reach)
         if definitions:
             inputs |= self._add_definitions(definitions, reaches, {})
+        if call.has_weights or [one for one in reaches if one.has_weights]:
+            inputs["no_grad or autocast of PyTorch"] = digest_of(torch_mode())
         if not call.looks_outside:
             return self._with_key(call)
         inputs |= self._probed(call)
@@ -265,6 +270,7 @@ class DefaultKeys:
                 given.append((one.slot, digest))
         call.group = f"{self._prefix}{{{digest_of(given).hex()}}}"
         call.inputs, call.paths = inputs, description.paths
+        call.has_weights = description.has_weights
         return inputs, description.definitions
 
     def _digest(self, argument: Argument, description: Description, reach: Reach | None) -> bytes:

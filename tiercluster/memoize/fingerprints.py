@@ -58,7 +58,7 @@ from tiercluster.values.sections import Section
 from tiercluster.values.shapes import has_true_key, library_name, library_shape, registered_shape
 
 from .bytecode import analyze, digest_of
-from .models import is_model, model_state
+from .models import is_model, is_module, model_state
 from .origins import class_identity, is_users, module_name, portable
 
 HashBy = Mapping[type, Callable[[Any], Any]]
@@ -144,10 +144,13 @@ class Description:
         definitions: The functions, classes and modules in the values whose names do not say
             everything about them, by label.
         paths: The paths in the values.
+        has_weights: The values hold a module of PyTorch, or a tensor that requires a gradient.
         classes_count: The code of the classes will be added, so their names need not be unique.
     """
 
     classes_count = True
+    has_weights = False
+    _outer: Description | None = None
     _leaves = LEAVES
     _is_in_estimator = False
 
@@ -211,8 +214,11 @@ class Description:
         other = Description(self._labels, hash_by, self._checkout)
         other.definitions, other.paths = self.definitions, self.paths
         other._is_in_estimator = self._is_in_estimator
-        other.classes_count = self.classes_count
+        other.classes_count, other._outer = self.classes_count, self._outer or self
         return other
+
+    def _note_weights(self) -> None:
+        (self._outer or self).has_weights = True
 
     def _listed_class(self, value: Any) -> type | None:
         """The most specific class in ``hash_by`` that the value is an instance of."""
@@ -230,6 +236,8 @@ class Description:
             bare = object.__new__(type(value))
             vars(bare).update(vars(value))
             return ["group", *self._exact({})._each((vars(bare).pop("name"), bare), levels)]
+        if name.startswith("torch.") and getattr(value, "requires_grad", False):
+            self._note_weights()
         shape = library_shape(type(value))
         return [name, *self._exact({})._each((shape.key or shape.parts)(value), levels)]
 
@@ -278,6 +286,8 @@ class Description:
 
     def any_class(self, kind: type) -> list[Any]:
         """Describe a class, even one that cannot be looked up by its name."""
+        if is_module(kind):
+            self._note_weights()
         # Not ``__qualname__``, which the copy in a worker has lost.
         name = f"class {module_of(kind)}.{kind.__name__}"
         if is_users(kind):

@@ -7,6 +7,7 @@ attribute that a later version of a library adds can cost a miss, but never give
 from __future__ import annotations
 
 import json
+import sys
 from collections.abc import Callable
 from functools import lru_cache
 from hashlib import sha256
@@ -14,6 +15,7 @@ from typing import Any
 
 from tiercluster.values.classes import MAX_CLASSES, attributes, derives_from, module_of, native_base
 
+_MODULE = "torch.nn.modules.module:Module"
 _SENTENCE_NOTES = (
     *("model_card_data", "_model_card_vars", "_model_card_text"),
     *("_prompt_length_mapping", "_method_signature_cache", "_chat_template_suffix_cache"),
@@ -27,6 +29,19 @@ _IMAGE_HANDLES = ("fp", "_fp", "png", "map", "_decoder", "_im", "_exif")
 def is_model(kind: type) -> bool:
     """Whether objects of this class, and those within them, are nothing but their state."""
     return _reader(kind) is not None
+
+
+def is_module(kind: type) -> bool:
+    return "torch" in sys.modules and derives_from(kind, _MODULE)
+
+
+def torch_mode() -> list[Any]:
+    """The settings of this thread that change what a module returns. Otherwise a result from under
+    ``no_grad`` would be a hit during training, and cut the gradient."""
+    torch = sys.modules["torch"]
+    devices = filter(torch.is_autocast_enabled, ("cpu", "cuda", "mps", "xpu"))
+    casts = [[one, str(torch.get_autocast_dtype(one))] for one in devices]
+    return [torch.is_grad_enabled(), casts]
 
 
 def model_state(value: Any) -> tuple[Any, ...] | None:
@@ -88,7 +103,7 @@ def _file_digest(file: Any) -> bytes:
 
 
 _BY_BASE = {
-    "torch.nn.modules.module:Module": _module,
+    _MODULE: _module,
     "transformers.tokenization_utils_base:PreTrainedTokenizerBase": _tokenizer,
     "PIL.ImageFile:ImageFile": _image_file,
 }

@@ -74,3 +74,19 @@ def test_a_sentence_transformer_keeps_its_key_after_use_and_in_another_process(p
         change()
         keys.append(app.f.key_for("tea"))
     assert len(set(keys)) == len(keys)
+
+
+@pytest.mark.parametrize("call", ["layer(ONES)", "x(ONES)", "ONES @ weight"])
+def test_a_result_from_under_no_grad_or_autocast_is_no_hit_outside(project, call):
+    torch = pytest.importorskip("torch")
+    setup = (
+        "import torch\nONES, layer = torch.ones(2, 2), torch.nn.Linear(2, 2)\nweight = layer.weight"
+    )
+    app = project.load(program(setup, f"return {call}"))
+    given = app.layer if call[0] == "x" else 0
+    with torch.no_grad():
+        with torch.autocast("cpu"):
+            assert app.f(given).dtype is torch.bfloat16
+        assert app.f(given).dtype is app.f(given).dtype is torch.float32
+    assert len(app.RUNS) == 2
+    assert app.f(given).requires_grad
