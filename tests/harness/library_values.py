@@ -58,7 +58,7 @@ def image_file(kind: str, color: str = "red", **options: Any) -> Any:
 
 
 def _images() -> Iterator[Any]:
-    from PIL import Image, ImageOps
+    from PIL import Image, ImageOps, PngImagePlugin
 
     for mode in Image.MODES:
         if not mode.startswith("BGR"):  # deprecated
@@ -69,6 +69,8 @@ def _images() -> Iterator[Any]:
     yield Image.new("RGBA", (2, 2), (1, 2, 3, 4)).quantize()
     yield from (image_file(kind).copy() for kind in ("PNG", "GIF", "JPEG"))
     yield image_file("TIFF", dpi=(72, 72)).copy()
+    (texts := PngImagePlugin.PngInfo()).add_itxt("Title", "Größe", "de", "Titel")
+    yield image_file("PNG", pnginfo=texts).copy()
     exif = Image.Exif()
     exif[0x0112], exif[0x8769] = 6, {0x9003: "2026"}
     yield image_file("JPEG", exif=exif).copy()

@@ -8,6 +8,7 @@ from typing import Any, Final
 import numpy
 from PIL import Image, ImageMode
 from PIL.ImagePalette import ImagePalette
+from PIL.PngImagePlugin import iTXt
 from PIL.TiffImagePlugin import IFDRational
 
 from tiercluster.values.allowed import exactly
@@ -84,6 +85,9 @@ def _palette(mode: Any, colors: Any) -> Any:
 _PARTS = (str, int, int, numpy.ndarray, tuple | None, tuple | None, dict, str | None)
 SHAPES: Final[dict[type, Shape]] = {
     Image.Image: checked_shape(_PARTS, _encode, _decode),
+    iTXt: checked_shape(  # a text in the ``info`` of a PNG, such as the XMP of a screenshot
+        (str, str | None, str | None), lambda one: (str(one), one.lang, one.tkey), iTXt
+    ),
     IFDRational: checked_shape(  # the resolution in the ``info`` of a photo
         (int | float | Fraction, int), lambda one: (one.numerator, one.denominator), IFDRational
     ),
