@@ -104,6 +104,13 @@ def test_a_model_shares_blocking_and_async_calls_and_can_do_without_the_cluster(
         assert model.invoke("p").content == second
 
 
+def test_a_failed_write_does_not_cost_the_caller_its_response(make, caplog):
+    cache = make("127.0.0.1:1", timeout=0.1)
+    cache.update("p", "m", response())
+    assert "not cached" in caplog.text
+    cache.update("p", "m", response(unknown=object()))
+
+
 class Provider(BaseHTTPRequestHandler):
     """A stand-in for OpenAI's chat completions."""
 

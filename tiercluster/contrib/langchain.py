@@ -20,6 +20,7 @@ from langchain_core.outputs import ChatGeneration, ChatGenerationChunk, Generati
 from tiercluster import Client
 from tiercluster.calls.api import Api
 from tiercluster.client.setup import api_of, runner_of
+from tiercluster.errors import TierclusterError
 from tiercluster.values.allowed import exactly
 from tiercluster.values.serialization import DEFAULT, TTL, Default
 
@@ -82,12 +83,14 @@ class TierclusterCache(BaseCache):
                 raise ValueError("it would not come back equal")
             # A response has been paid for, so it survives a crash unless the client opts out.
             write = api.set(key, stored, self._ttl, persist=api.options.persist is not False)
-            runner_of(self._client)(api.or_miss(write, False))
+            runner_of(self._client)(write)
         except _INVALID as error:  # the model's call must not fail, nor an older response remain
             level = logging.DEBUG if self._has_warned else logging.WARNING
             self._has_warned = True
             _log.log(level, "A response of a language model was not cached: %s", error)
-            self._client.delete(key)
+            runner_of(self._client)(api.best_effort(api.delete(key, None), False))
+        except TierclusterError as error:
+            api.swallowed.note(error, "the response was returned but not cached")
 
     def clear(self, **kwargs: Any) -> None:
         """Delete the responses under this cache's ``name``, and no other keys of the client."""
