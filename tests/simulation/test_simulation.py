@@ -24,7 +24,7 @@ from .world import World
 QUICK_KINDS = ("crashes", "large", "transactions")
 ONCE_FAILED = [  # docs/simulation.md has the causes
     ("large", 85000669),
-    *[("crashes", seed) for seed in (1276, 1574, 1628, 2277, 2493, 2836, 2946)],
+    *[("crashes", seed) for seed in (1276, 1574, 1628, 1812, 2277, 2493, 2687, 2757, 2836, 2946)],
 ]
 
 

@@ -489,6 +489,8 @@ class EntryStore:
             was, self._live[place] = self._live[place], live
             if was == NOT_LIVE and live != NOT_LIVE:
                 self.completeness.end_outage(place, is_kept=True)
+                for mark in self.clears:  # the purge can read the tier's entries now
+                    mark.due = 0.0
             elif was != NOT_LIVE and live == NOT_LIVE and self.count(place):
                 self.completeness.lose(self.directory.kept, place)
 
