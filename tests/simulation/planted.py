@@ -218,7 +218,7 @@ BUGS: dict[str, Bug] = (
         "cas without a look": Bug(
             set_to(verbs, "_is_allowed", lambda asked, index, found: True), 1, only(CAS)
         ),
-        "versions start anew": Bug(SAME_VERSIONS, 0, only(OLDER)),
+        "versions start anew": Bug(SAME_VERSIONS, 1, only(OLDER)),
         "times to live ignored": Bug(
             set_to(verbs, "expires_at", lambda ttl, now: NEVER),
             3,
@@ -274,14 +274,14 @@ BUGS: dict[str, Bug] = (
         ),
         "a node that missed a change of voters asks nobody": Bug(
             set_to(quorum, "ALONE_S", math.inf),
-            0,
+            2,
             only(WELL),
             voters=3,
             trial="missed_change",
         ),
         "a stop taken for silence": Bug(
             set_to(ServingLease, "stalled", lambda self, now: None),
-            12,
+            15,
             only("alone is who hears nobody"),
             ("pause",),
             on_quorum_loss="serve",
