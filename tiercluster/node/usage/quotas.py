@@ -17,7 +17,7 @@ from itertools import accumulate, compress
 from math import inf
 from typing import Any, NamedTuple
 
-from tiercluster.cluster.protocol.routing import SLOTS, slots_of
+from tiercluster.cluster.protocol.routing import SLOTS, slot_of, slots_of
 from tiercluster.cluster.protocol.usage import Usage
 from tiercluster.large.placement import takes_parts
 from tiercluster.node.entries.accounts import ENTRY_BYTES, SHARED, SLACK_SHARE, Account
@@ -35,8 +35,8 @@ from tiercluster.values.keys import Space, scope_prefix
 
 from .census import KEY_US, PIECE, STEP_US, Steps
 
-MAX_SAMPLE = 4096  # ranks of one kind of entries
-MAX_KEPT_ROWS = 50_000  # of an index, from the count to the eviction; more are looked up again
+MAX_SAMPLE = 1024  # ranks of one kind of entries
+MAX_KEPT_ROWS = 50_000  # of one kind, from the count to the eviction; more are looked up again
 # Work is in estimated microseconds, as in the census.
 ROW_US, LOOKUP_US = 0.5, 5
 WRITER_US = 10_000  # that one write may have to do
@@ -175,7 +175,7 @@ class Quotas:
         entries = _Entries(self._store, account, lambda: self._now)
         # Hot comes last, so that an entry that is demoted meanwhile is not counted twice.
         kinds = [_Kind(rows, MAX_KEPT_ROWS) for rows in (entries.packed, entries.persistent)]
-        kinds += _Kind(entries.shared), _Kind(entries.hot)
+        kinds += _Kind(entries.shared), _Kind(entries.hot, MAX_KEPT_ROWS)
         work_us = 0.0
         for kind in kinds:
             work_us += yield from kind.count()
@@ -234,7 +234,7 @@ class _Chunk(NamedTuple):
 
 class _Kind:
     """Entries whose ranks can be compared. ``chunks`` goes through them. Up to ``max_kept`` are
-    evicted from the chunks of the count, so their handles must never stand for a later entry."""
+    evicted from the chunks of the count, whose ``evict`` must then spare later entries."""
 
     def __init__(self, chunks: Callable[[], Iterator[_Chunk]], max_kept: int = 0) -> None:
         self._chunks, self._max_kept, self._kept = chunks, max_kept, list[_Chunk]()
@@ -289,36 +289,37 @@ class _Entries:
         own = [one.prefix for one in (space, space.tags(), space.rates(), space.locks())]
         self._words = [*map(words_of, own)]
         self._prefixes = *own, *(prefix + scope for prefix in SHARED)
+        free_bytes = account.share_bytes - store.parts.bytes_by_namespace[account.name]
+        self._is_full = account.entry_bytes + account.written_bytes > free_bytes
         self._is_hot_counted = False
 
     def hot(self) -> Iterator[_Chunk]:
-        """By their last use. The second pass, which evicts, uses up one read of each entry."""
+        """By their last use. A count at the limit uses up one read of each entry."""
         store, hot, accounts = self._store, self._store.hot, self._store.accounts
-        is_evicting, self._is_hot_counted, prefixes = self._is_hot_counted, True, self._prefixes
+        is_first, self._is_hot_counted, prefixes = not self._is_hot_counted, True, self._prefixes
         for start in range(0, len(hot.policy.keys), PIECE):
             keys = [k for k in hot.policy.keys[start : start + PIECE] if k.startswith(prefixes)]
             rows = store.visible_rows(keys, slots_of(keys), self._clock())
-            pairs = [*compress(zip(keys, rows, strict=True), rows)]
-            values, freq, used_at, now = (
-                hot.values,
-                hot.policy.freq,
-                accounts.used_at,
-                accounts.clock,
-            )
-            accounts.cover(len(values))
-            for row in filter(freq.__getitem__, rows):
-                if is_evicting:
-                    freq[row] -= 1
-                else:
-                    used_at[row] = now
-            ranks = [
-                used_at[row] + _PINNED * (pinned_for(key, hot.flags[row], values[row]) > 0)
-                for key, row in pairs
-            ]
-            sizes = [len(key) + len(values[row]) + ENTRY_BYTES for key, row in pairs]
-            yield _Chunk(
-                ranks, sizes, [*compress(keys, rows)], self._forget, PIECE / 10 + KEY_US * len(keys)
-            )
+            keys, rows = [*compress(keys, rows)], [*filter(None, rows)]
+            freq, used_at = hot.policy.freq, accounts.used_at
+            accounts.cover(len(hot.values))
+            for row in filter(freq.__getitem__, rows if is_first else ()):
+                used_at[row], freq[row] = accounts.clock, freq[row] - self._is_full
+            values, ranks = [hot.values[row] for row in rows], [used_at[row] for row in rows]
+            pins = map(pinned_for, keys, map(hot.flags.__getitem__, rows), values)
+            for at in compress(range(len(rows)), pins):
+                ranks[at] += _PINNED
+            sizes = [len(k) + len(v) + ENTRY_BYTES for k, v in zip(keys, values, strict=True)]
+            yield _Chunk(ranks, sizes, keys, self._evict_hot, PIECE / 10 + KEY_US * len(keys))
+
+    def _evict_hot(self, rank: int, key: bytes) -> bool:
+        """An entry that was written or demoted since it was ranked is left to the next round."""
+        row = self._store.directory.rows[slot_of(key)].get(key, 0)
+        return (
+            row > 0
+            and self._store.accounts.used_at[row] == rank % _PINNED
+            and self._forget(rank, key)
+        )
 
     def shared(self) -> Iterator[_Chunk]:
         """Those in SHARED that have left hot, by age."""
@@ -336,7 +337,7 @@ class _Entries:
             )
 
     def _forget(self, rank: int, key: bytes) -> bool:
-        self._store.forget(key, *slots_of((key,)))
+        self._store.forget(key, slot_of(key))
         return True
 
     def packed(self) -> Iterator[_Chunk]:
