@@ -337,7 +337,8 @@ class LedgerFile:
         return found
 
     def _is_complete(self, packed: bytes) -> bool:
-        """Verify a part's file, and sync it."""
+        """Verify a part's file, and sync it. True after an I/O error: it may pass, and otherwise
+        the first read removes the part. Raised here, a bad sector would fail every start."""
         part, buffer = read_part(packed), memoryview(bytearray(bytes_of(1)))
         try:
             with open(os.path.join(self._directory, part.name), "rb", 0) as file:
@@ -346,6 +347,9 @@ class LedgerFile:
                 os.fsync(file.fileno())
         except (DamagedFile, FileNotFoundError):
             return False
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
         return True
 
     def block(self, id: int) -> bytes | None:

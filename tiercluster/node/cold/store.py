@@ -67,6 +67,7 @@ class ColdStore:
         self._identity = (0, 0)
         self._log: BlockLog | None = None  # kept after a close, for reopening
         self._ledger: LedgerFile | None = None
+        self._was_marker_unreadable = False
         self.flusher = Flusher()
         self.probed_s = 0.0  # how long the last probe took to write and to read
 
@@ -132,7 +133,7 @@ class ColdStore:
     def _last_close(self, directory: ColdDirectory) -> tuple[CleanClose | None, str]:
         """The state saved by the last clean close if it is intact, and a note on any damage."""
         try:
-            last = read_marker(self._path)
+            last = self._read_marker(directory)
             if last is None:
                 return None, ""
             if directory.read_identity() != (last.store, last.session):
@@ -141,6 +142,18 @@ class ColdStore:
         except Damaged as damage:
             return None, f"{set_aside(self._path, MARKER_NAME)}: {damage}"
         return last, ""
+
+    def _read_marker(self, directory: ColdDirectory) -> CleanClose | None:
+        """An I/O error in two attempts to open a readable disk is a bad sector, and so damage."""
+        try:
+            return read_marker(self._path)
+        except OSError as error:
+            if error.errno == errno.EIO:
+                directory.read_identity()
+                if self._was_marker_unreadable:
+                    raise Damaged(f"the marker cannot be read: {error}") from error
+                self._was_marker_unreadable = True
+            raise
 
     def _start_empty(self, directory: ColdDirectory) -> None:
         self._log = None

@@ -10,12 +10,13 @@ from collections.abc import Iterator
 from math import inf
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 
 from tiercluster.large.part_files import PartFile
 from tiercluster.large.parts import Part
-from tiercluster.node.cold import ledger
+from tiercluster.node.cold import ledger, marker
 from tiercluster.node.cold.directory import LEDGER
 from tiercluster.node.cold.store import ColdStore, Opened
 from tiercluster.node.failures import Failure, FailureKind
@@ -148,3 +149,28 @@ def test_a_ledger_that_cannot_be_examined_is_not_taken_for_a_missing_one(
         outcomes = commit(store, 2), store.open(wipe=False, process="p2")
     assert [one.kind for one in outcomes] == [FailureKind.IO_ERROR] * 2
     assert store.open(wipe=False, process="p2").ledger
+
+
+def test_a_bad_sector_in_an_unsynced_part_does_not_keep_the_store_closed(
+    store: ColdStore, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "cold" / PART.name).touch()
+    commit(store, 2, parts={PART.name: (row := (PART.pack(), 1.0, 2, 3.0), False)})
+    monkeypatch.setattr(os, "preadv", Mock(side_effect=OSError(errno.EIO, "bad sector")))
+    assert opened(crashed(tmp_path)).ledger.parts == [row]
+
+
+@pytest.mark.parametrize("is_lasting", [False, True])
+def test_only_a_marker_that_stays_unreadable_on_a_working_disk_is_set_aside(
+    store: ColdStore, monkeypatch: pytest.MonkeyPatch, is_lasting: bool
+) -> None:
+    store.close(("p1", 1), b"index")
+    monkeypatch.setattr(marker, "_read", failing := Mock(side_effect=OSError(errno.EIO, "")))
+    with monkeypatch.context() as whole_disk:
+        whole_disk.setattr(os, "pread", failing)
+        assert {store.open(wipe=False).kind for _ in range(3)} == {FailureKind.IO_ERROR}
+    assert store.open(wipe=False).kind is FailureKind.IO_ERROR
+    if not is_lasting:
+        monkeypatch.undo()
+    found = store.open(wipe=False)
+    assert (found.ledger.commit, found.index) == (1, b"" if is_lasting else b"index")
