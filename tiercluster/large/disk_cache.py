@@ -47,7 +47,7 @@ from .parts import PART_PIECES, Part, bytes_of
 
 T = TypeVar("T")
 
-PARTIAL = ".part"
+PARTIAL, NEW = ".part", "new"
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.005, 0.1  # between two looks at another process's download
 STALLED_TIMEOUTS = 2  # without progress; a writer that still runs gives up after one
 MAX_STEP_PIECES = 2 * PART_PIECES  # downloaded at a time
@@ -229,8 +229,7 @@ class _Copy:
 
     def _begin(self, path: Path) -> _Partial:
         """The file gets its name only once it is locked: until then it would look abandoned."""
-        new = path.with_name("new")
-        new.unlink(missing_ok=True)
+        new = path.with_name(NEW)
         file = LockFile(new, os.O_RDWR | os.O_CREAT | os.O_EXCL)
         try:
             file.take(fcntl.LOCK_EX)
@@ -273,6 +272,7 @@ class _Copy:
 def _make_room(folder: Path, key: str, needed_bytes: int, limit_bytes: int) -> None:
     """Evict copies until a new one of this key fits. OSError if it cannot; then only dead files
     have gone. The caller holds the folder's lock."""
+    (folder / NEW).unlink(missing_ok=True)
     sizes = {match[0]: int(match[1]) for match in map(_NAME.fullmatch, os.listdir(folder)) if match}
     for name in [name for name in sizes if _is_dead(folder, name, key)]:
         with suppress(FileNotFoundError):  # a download that has just been completed still counts

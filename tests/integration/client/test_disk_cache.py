@@ -326,3 +326,15 @@ def test_a_slow_disk_blocks_no_other_task_and_a_cancelled_read_leaves_nothing(
 def test_a_wrong_argument_is_named(wrong: dict[str, Any]) -> None:
     with pytest.raises((TypeError, ValueError), match=next(iter(wrong))):
         Client(**wrong)
+
+
+def test_the_file_of_a_reader_that_died_while_allocating_it_takes_no_room(
+    blocking: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    blocking.get("k")
+    (left := next(tmp_path.glob("*/copies")) / "new").touch()
+    blocking.set("k", OTHER)
+    usage = shutil.disk_usage(tmp_path)
+    full = usage._replace(free=0)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: full if left.exists() else usage)
+    assert (blocking.get("k"), blocking.stats().swallowed) == (OTHER, {})
