@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
 import sys
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -235,3 +237,43 @@ def test_a_file_system_that_others_have_filled_fails_no_call(place: Path) -> Non
         filler.unlink()
         wait_until(lambda: cache.set("large", array(9)))
         assert numpy.array_equal(cache.get("large"), array(9))
+
+
+@slow
+def test_values_that_miss_while_the_disk_is_out_are_not_replaced_as_dead(place: Path) -> None:
+    with local(place, timeout=60) as cache, ThreadPoolExecutor(5) as pool:
+        results = [value := bytes(2 * MIB)]
+        only_once = cache.cached(key="result", lock=True)(lambda: results.pop())
+        only_once()
+        cache.set_many(dict.fromkeys(["small add", "large add", "fill"], value))
+        (cold := LocalDirectory(place).path / PARTS).rename(away := cold.with_name("away"))
+        wait_until(lambda: not cache.exists("fill"))
+        calls = {
+            "small add": pool.submit(cache.add, "small add", 1),
+            "large add": pool.submit(cache.add, "large add", bytes(3 * MIB)),
+            "fill": pool.submit(cache.get_or_set, "fill", lambda: bytes(9 * MIB)),
+            "result": pool.submit(only_once),
+        }
+        wait([calls["fill"], calls["result"]], 10)
+        away.rename(cold)
+        wait(calls.values())
+        wait_until(lambda: cache.set("back", bytes(9 * MIB)))
+        assert [key for key in calls if cache.get(key) != value] == []
+        assert (calls["small add"].result(), calls["large add"].result()) == (False, False)
+
+
+@slow
+def test_an_add_waits_for_a_tag_that_only_the_disk_knows(place: Path) -> None:
+    with local(place, timeout=60) as cache, ThreadPoolExecutor(1) as pool:
+        with cache.open("tagged", "wb", tags=["t"]) as file:  # it reads the token only now
+            end_node(place, signal.SIGTERM)
+            assert not list(cache.scan())  # waits until the ledger has been read back
+            file.write(b"first")
+        (cold := LocalDirectory(place).path / PARTS).rename(away := cold.with_name("away"))
+        wait_until(lambda: not cache.set("out", bytes(9 * MIB)))
+        assert cache.get("tagged") is None
+        wait([added := pool.submit(cache.add, "tagged", b"second")], 1)
+        away.rename(cold)
+        assert (added.result(), cache.get("tagged")) == (False, b"first")
+        cache.invalidate_tag("t")
+        assert cache.add("tagged", b"third")

@@ -285,20 +285,24 @@ class Api:
         read.take_over(index, again)
         return {index: metadata[0]} if metadata else {}
 
-    def head(self, read: GetOp, use: Use = Use.NONE) -> Procedure[Envelope | None]:
+    def head(
+        self, read: GetOp, use: Use = Use.NONE, *, is_for_add: bool = False
+    ) -> Procedure[Envelope | None]:
         """Perform a read of one key with its ``meta``, and return the entry if it is valid: of a
-        large value only the manifest."""
+        large value only the manifest. ``is_for_add``: an invalid entry is about to be replaced, so
+        a local client waits for tokens and parts that are on a disk that is out."""
+        awaits_disk = is_for_add and self.access.local is not None
         for _ in range(READ_TRIES):
             yield read
             data, flags = read.datas[0], read.flags[0]
             if data is None or flags != ENVELOPE:
                 return None if data is None else Envelope(NO_METADATA, data, flags)
-            entry = (yield from self.tags.valid({0: data}, read.until)).get(0)
+            entry = (yield from self.tags.valid({0: data}, read.until, awaits_disk)).get(0)
             if entry is None or entry.flags != MANIFEST:
                 return entry
             try:
-                transfer, manifest = Transfer(self.access, read.router), read_manifest(entry.data)
-                if (yield from transfer.is_whole(read.keys[0], manifest, use)):
+                transfer = Transfer(self.access, read.router, awaits_disk)
+                if (yield from transfer.is_whole(read.keys[0], read_manifest(entry.data), use)):
                     return entry
             except SerializationError:  # it is there, like any value that cannot be decoded
                 return entry
@@ -503,7 +507,8 @@ class Api:
                 return bool((yield from upload.store(self.access, encoded_key, value, commit)))
             except NotKept as error:  # delete the old value, as a node does when it cannot store
                 self.swallowed.note(error, "the value was not stored")
-                yield DeleteOp((encoded_key,))
+                if not is_fill:  # whose miss may be of a sound value, on a disk that is out
+                    yield DeleteOp((encoded_key,))
                 return False
         except TierclusterError as error:
             if not is_fill:
@@ -674,7 +679,7 @@ class Api:
         if peek.flags[0] != ENVELOPE:
             return None if peek.versions[0] else 0
         read = GetOp((encoded_key,), meta=True)
-        if (yield from self.head(read)) is not None:
+        if (yield from self.head(read, is_for_add=True)) is not None:
             return None
         return found.version if (found := read.found(0)) else 0
 
@@ -692,7 +697,7 @@ class Api:
         `add_entry`."""
         read = GetOp((encoded_key,), meta=True)
         read.is_transfer = True
-        is_there = (yield from self.head(read)) is not None
+        is_there = (yield from self.head(read, is_for_add=mode is Mode.ADD)) is not None
         found = read.found(0)
         if found is not None and (
             (mode is Mode.ADD and is_there) or (mode is Mode.CAS and found.version != expected)
@@ -944,12 +949,18 @@ class Tags:
 
     # --- reads ----------------------------------------------------------------------------------
 
-    def valid(self, sealed: Mapping[int, bytes], until: float) -> Procedure[dict[int, Envelope]]:
+    def valid(
+        self, sealed: Mapping[int, bytes], until: float, awaits_disk: bool = False
+    ) -> Procedure[dict[int, Envelope]]:
         """Open the envelopes, and return those whose tags are valid. ``until``: a deadline in
-        monotonic seconds."""
+        monotonic seconds. ``awaits_disk``: a local node is made to confirm that a token is gone."""
         opened = {index: _opened(data) for index, data in sealed.items()}
         ids = {one for envelope in opened.values() for one, _ in envelope.metadata.tokens}
         known = yield from self._tokens(ids, until)
+        if awaits_disk and (missing := ids - known.keys()):
+            # A read misses while the disk is out, but a change waits. Tokens have no TTL to lose.
+            yield TouchOp(self.encode_keys(missing), None)
+            known |= yield from self._tokens(missing, until)
         return {
             index: envelope
             for index, envelope in opened.items()

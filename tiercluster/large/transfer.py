@@ -156,11 +156,12 @@ class Job:
 
 
 class Transfer:
-    """One call's dealings with the members. ``router``: that of its last operation."""
+    """One call's dealings with the members. ``router``: that of its last operation.
+    ``awaits_disk``: a search waits for a part on a disk that is out, instead of missing it."""
 
-    def __init__(self, access: Access, router: Router | None) -> None:
+    def __init__(self, access: Access, router: Router | None, awaits_disk: bool = False) -> None:
         assert router is not None
-        self._access = access
+        self._access, self._awaits_disk = access, awaits_disk
         self.placement = Placement(router.tier_map)
         self.local = access.local  # None once the use of a file has failed
         self._failures = Counter[str]()
@@ -356,6 +357,9 @@ class Transfer:
                         del orders[part]
                     elif state in _NOT_YET_KNOWN:
                         unsure.add(part)
+                    elif state == PartState.OUT and self._awaits_disk:
+                        unsure.add(part)
+                        self._error = Unavailable(f"the disk of {node} is out of service")
         return list(orders), unsure
 
     def _search_order(self, part: Part) -> list[str]:

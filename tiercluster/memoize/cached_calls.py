@@ -494,12 +494,15 @@ class ClaimedLoader(Loader):
 
         That entry could expire during a long computation and make our compare-and-set fail, so our
         placeholder replaces it. A recent placeholder is shared instead: its caller may have lost
-        only the lock and still be computing, and would then finish before us."""
+        only the lock and still be computing, and would then finish before us. A lasting entry of a
+        local cache stays, too: it may be a sound result that missed because the disk was out."""
         read = GetOp((self.encoded_key,), meta=True)
         yield read
         if (found := read.found(0)) is None:
             return 0
-        if is_claim(found.data, found.flags) and (found.ttl or 0.0) > CLAIM_S / 2:
+        may_be_sound = found.is_persistent and self.api.access.local is not None
+        is_lasting = found.ttl is None or found.ttl > CLAIM_S / 2
+        if is_lasting and (may_be_sound or is_claim(found.data, found.flags)):
             return found.version
         return (yield from self._put_claim(Mode.CAS, placeholder, flags, found.version))
 
