@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import pickle
 import signal
 import sys
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ import pytest
 
 from tests.harness import mounts
 from tiercluster import Client
+from tiercluster.client.local.node import LocalNode
 from tiercluster.cluster.local_directory import PARTS, LocalDirectory
 from tiercluster.contrib.signing import SignedCodec
 from tiercluster.errors import ValueTooLarge
@@ -277,3 +279,15 @@ def test_an_add_waits_for_a_tag_that_only_the_disk_knows(place: Path) -> None:
         assert (added.result(), cache.get("tagged")) == (False, b"first")
         cache.invalidate_tag("t")
         assert cache.add("tagged", b"third")
+
+
+def test_the_close_of_one_copy_does_not_cancel_the_sync_for_the_workers_of_another(
+    cache: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    first, second = (pickle.loads(pickle.dumps(cache)) for _ in range(2))
+    with first:
+        first.get("joined")
+        pickle.dumps(first)
+        second.close()
+        monkeypatch.setattr(LocalNode, "sync", sync := Mock())
+    assert sync.called

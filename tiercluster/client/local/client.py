@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from copy import copy
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, TypedDict, Unpack
 
@@ -154,15 +155,15 @@ class LocalHandle(Handle[Any]):
         for session in self._connection.sessions():
             session.forget_outages()
 
-    def _synced(self, closing: Procedure[None]) -> Procedure[None]:
+    def _synced(self, closing: Procedure[None], *, stays_open: bool = False) -> Procedure[None]:
         try:
             if self._node.needs_sync:
-                yield FileWork(self._node.sync)
+                yield FileWork(partial(self._node.sync, stays_open))
         finally:
             yield from closing
 
     def _leave_open(self, shared: Any) -> Procedure[None]:
-        return self._synced(super()._leave_open(shared))
+        return self._synced(super()._leave_open(shared), stays_open=True)
 
     def _close_all(self) -> Procedure[None]:
         try:

@@ -81,7 +81,7 @@ class LocalNode(ChangingSeeds):
         self._sizes, self._linger_s = sizes, linger_s
         self._users: LockFile | None = None
         self._serving: LockFile | None = None
-        self._is_closed = False
+        self._is_closed = self._has_workers = False
 
     @classmethod
     def of(
@@ -264,14 +264,16 @@ class LocalNode(ChangingSeeds):
         """Another process gets this client. It may write, and end without its exit handlers, as the
         workers of ``multiprocessing`` do."""
         if self._serving is not None:
+            self._has_workers = True
             self.note_write()
 
-    def sync(self) -> None:
+    def sync(self, stays_open: bool = False) -> None:
         """Wait until what the node has accepted is durable, if one serves. A failure is logged.
+        ``stays_open``: other copies of the client go on using this object.
 
         It has a connection of its own: at exit, the client or its event loop may be gone."""
         for other in _unsynced.pop(self.directory.parent, ()):
-            if other is not self:  # its workers may write later
+            if other is not self or (stays_open and self._has_workers):  # workers may write later
                 other.note_write()
         serving = None
         with suppress(OSError, Unavailable), self.directory.opened() as directory:
