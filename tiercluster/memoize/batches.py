@@ -20,12 +20,14 @@ from importlib.util import find_spec
 from typing import Any, Final, NamedTuple
 
 from tiercluster.calls.api import Api
+from tiercluster.cluster.protocol.messages import Mode
 from tiercluster.cluster.session.lockstep import BARRIER, Lockstep
+from tiercluster.cluster.session.operations import OnceStoreOp
 from tiercluster.cluster.session.steps import Compute, FileWork, Procedure
 from tiercluster.common.clock import monotonic
 from tiercluster.errors import SerializationError
 from tiercluster.values.keys import Key
-from tiercluster.values.serialization import DEFAULT, Metadata
+from tiercluster.values.serialization import DEFAULT, ENVELOPE, Metadata
 
 from . import rows, switches
 from .arguments import signature_of
@@ -326,6 +328,12 @@ class _ItemLoader(CallLoader):
         self.has_computed = True
         yield BARRIER
         return self.row
+
+    def _removal(self, placeholder: bytes) -> OnceStoreOp:
+        """Make the claim expire at once. Deletes cannot be merged, as a request names only one
+        version, so a cancelled call would wait a round trip for each item."""
+        keys, flags = (self.encoded_key,), bytes((ENVELOPE,))
+        return OnceStoreOp(Mode.CAS, keys, (placeholder,), flags, 0.0, self._version)
 
     def _allows(self, value: Any) -> bool:
         return super()._allows(rows.element(value))

@@ -535,7 +535,10 @@ class ClaimedLoader(Loader):
             if found is not None and found.data == placeholder:
                 self._version, self._owns_claim = found.version, True
         if self._owns_claim:
-            yield DeleteOp((self.encoded_key,), self._version)
+            yield self._removal(placeholder)
+
+    def _removal(self, placeholder: bytes) -> DeleteOp | OnceStoreOp:
+        return DeleteOp((self.encoded_key,), self._version)
 
 
 class Run:

@@ -126,6 +126,7 @@ def test_repeated_items_do_not_share_a_result(memory: Memory) -> None:
 def test_an_interrupted_call_keeps_its_batches_and_no_claim(memory: Memory, error: Any) -> None:
     def fail(args: Any) -> None:
         if 4 in args[0]:
+            memory.steps.clear()
             raise error
 
     f = Batched(memory, key="n:{items}")
@@ -133,10 +134,27 @@ def test_an_interrupted_call_keeps_its_batches_and_no_claim(memory: Memory, erro
     with pytest.raises(error):
         f(range(6))
     assert len([key for key in memory.entries if b"n:" in key]) == 3
-    memory.fails[DeleteOp] = Unavailable("down")
+    assert len(f.sent()) == 1  # one request withdraws all claims
+    down = dict.fromkeys((DeleteOp, OnceStoreOp), Unavailable("down"))
+    f.meanwhile = lambda args: memory.fails.update(down) or fail(args)
     with pytest.raises(error):
         f(range(6))
-    assert (f.batches, len(f.sent(DeleteOp))) == ([[3, 4, 5]], 1)
+    assert (f.batches, len(f.sent())) == ([[3, 4, 5]], 1)
+
+
+def test_withdrawing_claims_keeps_what_another_call_has_stored(memory: Memory) -> None:
+    f, other = Batched(memory), Batched(memory)
+    f.meanwhile = lambda args: other([2])[1]
+    with pytest.raises(IndexError):
+        f([1, 2, 3])
+    assert (other([1, 2, 3]), other.batches) == ([2, 4, 6], [[1, 3]])
+
+
+def test_a_refresh_on_a_dead_cluster_waits_for_only_one_delete() -> None:
+    f = Batched(memory := Memory("miss"))
+    memory.fails |= dict.fromkeys((DeleteOp, OnceStoreOp), Unavailable("down"))
+    with cached_refresh():
+        assert (f([1, 2, 3]), len(f.sent(DeleteOp))) == ([2, 4, 6], 1)
 
 
 @pytest.mark.parametrize("options", [{}, {"key": "n:{items}"}, {"tags": ["t"]}])
