@@ -294,3 +294,17 @@ def test_a_second_list_of_the_same_length_is_warned_of_once(
     for _ in range(2):
         f(range(count), other=numpy.ones(count))
     assert caplog.text.count("one list of pairs") == 1
+
+
+@pytest.mark.parametrize("mode", [Mode.ADD, Mode.CAS])
+def test_a_failing_owner_costs_only_its_own_items(memory: Memory, mode: Mode) -> None:
+    def carry_out(step: Any) -> Any:
+        if type(step) is OnceStoreOp and step.mode is mode and len(step.keys) == 3:
+            step.read_reply((0, 2), memory.cluster["n1"].ask(*step.build_request((0, 2))))
+            raise Unavailable("the owner of the second key is down")
+        return memory.carry_out(step)
+
+    f = Batched(memory)
+    assert run(f.calls.call(([1, 2, 3],), {}), carry_out) == [2, 4, 6]
+    assert len(memory.run(f.calls.results())) == 2
+    assert (f([1, 2, 3]), f.batches) == ([2, 4, 6], [[2]])

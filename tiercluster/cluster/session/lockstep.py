@@ -72,7 +72,9 @@ class Lockstep:
             failure = error
         for at, (procedure, operation) in enumerate(alike.items()):
             _answer(operation, bulk, at)
-            self._resume(procedure, None, failure)
+            # One owner's failure does not undo what the others have acknowledged.
+            is_acknowledged = isinstance(operation, StoreOp) and operation.versions[0]
+            self._resume(procedure, None, None if is_acknowledged else failure)
 
     def _alone(
         self, procedure: Procedure[Any], failure: Exception | None
