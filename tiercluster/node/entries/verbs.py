@@ -309,15 +309,17 @@ class Verbs:
         if args.mode == _SET:
             batch = self._batch_of(args, slots, body, now)
             return self._write(batch, _stored, origin, now, args.is_costly)
-        claims = args.mode == Mode.ADD and len(slots) == 1 and is_claim(body, args.flags[0])
+        claims = args.mode == Mode.ADD and bool(slots) and is_claim(body, args.flags[0])
+        moves_up = claims and len(slots) == 1  # the values of a whole batch might not fit in memory
 
         def change(found: list[Found | None], now: float) -> Answer | None:
-            if claims and found[0]:  # the caller will take this entry for its claim
-                self._tiering.pin_claimed(args.keys[0], slots[0], found[0], now)
+            for at, one in enumerate(found if claims else ()):
+                if one and (moves_up or one.place == HOT):  # the caller takes it for its claim
+                    self._tiering.pin_claimed(args.keys[at], slots[at], one, now)
             return self._store_if(args, self._batch_of(args, slots, body, now), found, origin, now)
 
         keys = list(zip(args.keys, slots, strict=True))
-        return self._change(keys, change, origin, now, heads=not claims)
+        return self._change(keys, change, origin, now, heads=not moves_up)
 
     def is_disk_behind(self, slots: Sequence[int]) -> bool:
         """Whether writes must be refused for now, by this node or a replica."""

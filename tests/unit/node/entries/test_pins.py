@@ -145,3 +145,13 @@ def test_a_drain_finds_the_pinned_entries_too() -> None:
     for _ in range(3):
         policy.remove(policy.victim())
     assert policy.size_bytes == policy.pinned_bytes(FOR_WORK) == len(policy.pinned) == 0
+
+
+@pytest.mark.slow
+def test_the_claims_of_a_batch_are_pinned(world: World) -> None:
+    world.store("old", b"old")
+    world.store("bulky", bytes(MiB // CLAIMED_SHARE + 1))
+    keys, flags = tuple(map(key, ("new", "newer", "old", "bulky"))), bytes((ENVELOPE,)) * 4
+    world.ask(Store(int(Mode.ADD), keys, (len(CLAIM),) * 4, flags, (None,)), CLAIM * 4)
+    flood(world)
+    assert [place(world, one) for one in keys] == [HOT, HOT, HOT, GONE]
