@@ -18,6 +18,7 @@ from collections.abc import (
 )
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import nullcontext
+from contextvars import copy_context
 from datetime import timedelta
 from typing import Any, Never, ParamSpec, Protocol, Self, TypeVar, overload
 
@@ -505,12 +506,14 @@ def disconnect(client: AsyncClient) -> None:
 
 
 async def _in_thread(threads: Executor, function: Callable[[], T]) -> T | None:
-    """Call the function in one of these threads. If there is none to be had, as after the main
-    thread has ended, call it here."""
+    """Call the function in one of these threads, with the task's context variables. If there is no
+    thread to be had, as after the main thread has ended, call it here."""
     is_accepted = Future[bool]()  # an executor that cannot start a thread keeps the work queued
     work = None
     try:
-        work = threads.submit(lambda: function() if is_accepted.result() else None)
+        work = threads.submit(
+            copy_context().run, lambda: function() if is_accepted.result() else None
+        )
     except RuntimeError:
         return function()
     finally:

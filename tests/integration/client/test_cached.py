@@ -8,6 +8,7 @@ import json
 import pickle
 import subprocess
 import sys
+from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
 
@@ -246,3 +247,22 @@ def test_a_batched_method_stores_small_and_large_items_for_both_clients(
     assert Maker().make.invalidate([7])
     assert list(map(len, asyncio.run(later([*sizes, 50])))) == [*sizes, 50]
     assert asked == [sizes[:20], sizes[20:], [7, 50]]
+
+
+def test_the_keys_of_an_async_batch_see_the_context_of_its_task(
+    cluster_address: str, namespace: str
+) -> None:
+    tenant = ContextVar("tenant", default="public")
+
+    async def both() -> list[str]:
+        async with AsyncClient(cluster_address, namespace=namespace, timeout=WAIT_TIMEOUT_S) as one:
+
+            @one.batched(hash_by={int: lambda row: (tenant.get(), row)}, untracked=["tenant"])
+            async def owners(rows: list[int]) -> list[str]:
+                return [tenant.get()] * len(rows)
+
+            first = await owners([1])
+            tenant.set("private")
+            return first + await owners([1])
+
+    assert asyncio.run(both()) == ["public", "private"]
