@@ -43,9 +43,11 @@ _SHOWN_OPTIONS = ("key", "version", "tags", "lock", "ignore", "untracked")
 
 
 class _Runner:
-    """Runs the procedures of one function on its client, each in a new `Scope`."""
+    """Runs the procedures of one function on its client, each in a new `Scope`. ``calls`` builds
+    them."""
 
-    def __init__(self, client: Handle[Any], function: Callable[..., Any]) -> None:
+    def __init__(self, client: Handle[Any], function: Callable[..., Any], caching: Caching) -> None:
+        self.calls = calls_of(api_of(client), function, caching, hits_of(client))
         self._run, self._script = runner_of(client), script_of(function)
         self._copies: dict[str, type] = {}
 
@@ -84,7 +86,6 @@ class _Cached(Tracked):
     """The base of both kinds of cached function: wrapping, method binding and pickling.
 
     Attributes:
-        _calls: Builds the procedure for each operation.
         _run: Runs a procedure on the client.
         _bound_args: The instance, if this is a bound method; it precedes each call's arguments.
         __made_of__: Returns the client, function and options from which this object can be rebuilt.
@@ -92,7 +93,7 @@ class _Cached(Tracked):
 
     # Slots keep these out of ``__dict__``, which `functools.wraps` copies into the wrapper of an
     # outer decorator. That wrapper may be pickled by value, with all its attributes.
-    __slots__ = ("_calls", "_bound_args", "_run")
+    __slots__ = ("_bound_args", "_run")
     __wrapped__: Callable[..., Any]
     __qualname__: str
     __made_of__: Callable[[], tuple[Any, Any, Caching]]  # fingerprints skip dunder attributes
@@ -103,8 +104,7 @@ class _Cached(Tracked):
         adopt_package(function)
         autoreload.add_rules()
         caching = replace(caching, home=caching.home or home_of(function))
-        self._run = _Runner(client, function)
-        self._calls = calls_of(api_of(client), function, caching, hits_of(client))
+        self._run = _Runner(client, function, caching)
         self._bound_args: tuple[Any, ...] = ()
         self.__made_of__ = lambda: (client, function, caching)
         self.__made_of__.__module__ = self.__module__
@@ -162,12 +162,11 @@ class _Cached(Tracked):
 
     def _bound(self, instance: object) -> Self:
         """A copy that passes ``instance`` as the first argument; ``self`` on access by the
-        class."""
-        if instance is None:
+        class, or if it is bound already. The copy shares all other state, to follow `_become`."""
+        if instance is None or self._bound_args:
             return self
         method = object.__new__(type(self))
-        method.__dict__.update(self.__dict__)
-        method._run, method._calls, method._bound_args = self._run, self._calls, (instance,)
+        method.__dict__, method._run, method._bound_args = self.__dict__, self._run, (instance,)
         return method
 
     def _stands_for(self) -> object:
@@ -178,11 +177,11 @@ class _Cached(Tracked):
         return self.__wrapped__, self._bound_args, caching.key, caching.version
 
     def _tracking(self) -> Tracking:
-        return self._calls.tracking
+        return self._run.calls.tracking
 
     def _become(self, new: Any) -> None:
         vars(self).update(vars(new))
-        self._run, self._calls = new._run, new._calls
+        vars(self._run).update(vars(new._run))
 
     def _has_custom_key(self) -> bool:
         return self.__made_of__()[2].key is not None
@@ -246,7 +245,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result for these arguments, or call the function and cache it."""
-        result: T = self._run(self._calls.call(self._bound_args + args, kwargs))
+        result: T = self._run(self._run.calls.call(self._bound_args + args, kwargs))
         return result
 
     def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -254,7 +253,7 @@ class CachedFunction(_Cached, Generic[P, T]):
 
         The result replaces that of any call that started earlier, even one that is still
         running."""
-        result: T = self._run(self._calls.refresh(self._bound_args + args, kwargs))
+        result: T = self._run(self._run.calls.refresh(self._bound_args + args, kwargs))
         return result
 
     def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
@@ -266,13 +265,13 @@ class CachedFunction(_Cached, Generic[P, T]):
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
         """
-        return bool(self._run(self._calls.invalidate(self._bound_args + args, kwargs)))
+        return bool(self._run(self._run.calls.invalidate(self._bound_args + args, kwargs)))
 
     def clear(self) -> None:
         """Invalidate the results for all arguments, and of all versions of the code.
 
         Cluster failures are raised even with ``on_error="miss"``."""
-        self._run(self._calls.clear())
+        self._run(self._run.calls.clear())
 
     def prune(self) -> int:
         """Delete the results of earlier code: all that were computed with other code, globals or
@@ -281,21 +280,21 @@ class CachedFunction(_Cached, Generic[P, T]):
         Returns:
             The number of results deleted.
         """
-        return int(self._run(self._calls.prune()))
+        return int(self._run(self._run.calls.prune()))
 
     def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
         """Tell whether this call would hit, and why not, without running the function."""
-        told: Explanation = self._run(self._calls.explain(self._bound_args + args, kwargs))
+        told: Explanation = self._run(self._run.calls.explain(self._bound_args + args, kwargs))
         return told
 
     def results(self) -> list[CachedResult]:
         """List the stored results, newest first. The list prints as a table."""
-        found: list[CachedResult] = self._run(self._calls.results())
+        found: list[CachedResult] = self._run(self._run.calls.results())
         return found
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""
-        return self._run.at_once(self._calls.key_for, self._bound_args + args, kwargs)
+        return self._run.at_once(self._run.calls.key_for, self._bound_args + args, kwargs)
 
 
 class AsyncCachedFunction(_Cached, Generic[P, T]):
@@ -315,7 +314,7 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
     async def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Return the cached result for these arguments, or call the function and cache it."""
-        result: T = await self._run(self._calls.call(self._bound_args + args, kwargs))
+        result: T = await self._run(self._run.calls.call(self._bound_args + args, kwargs))
         return result
 
     async def refresh(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -323,7 +322,7 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
 
         The result replaces that of any call that started earlier, even one that is still
         running."""
-        result: T = await self._run(self._calls.refresh(self._bound_args + args, kwargs))
+        result: T = await self._run(self._run.calls.refresh(self._bound_args + args, kwargs))
         return result
 
     async def invalidate(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
@@ -335,13 +334,13 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
             True if a result was cached or being computed. With ``on_error="miss"``, also False if
             the cluster has failed; the deletion is then retried in the background.
         """
-        return bool(await self._run(self._calls.invalidate(self._bound_args + args, kwargs)))
+        return bool(await self._run(self._run.calls.invalidate(self._bound_args + args, kwargs)))
 
     async def clear(self) -> None:
         """Invalidate the results for all arguments, and of all versions of the code.
 
         Cluster failures are raised even with ``on_error="miss"``."""
-        await self._run(self._calls.clear())
+        await self._run(self._run.calls.clear())
 
     async def prune(self) -> int:
         """Delete the results of earlier code: all that were computed with other code, globals or
@@ -350,18 +349,20 @@ class AsyncCachedFunction(_Cached, Generic[P, T]):
         Returns:
             The number of results deleted.
         """
-        return int(await self._run(self._calls.prune()))
+        return int(await self._run(self._run.calls.prune()))
 
     async def explain(self, /, *args: P.args, **kwargs: P.kwargs) -> Explanation:
         """Tell whether this call would hit, and why not, without running the function."""
-        told: Explanation = await self._run(self._calls.explain(self._bound_args + args, kwargs))
+        told: Explanation = await self._run(
+            self._run.calls.explain(self._bound_args + args, kwargs)
+        )
         return told
 
     async def results(self) -> list[CachedResult]:
         """List the stored results, newest first. The list prints as a table."""
-        found: list[CachedResult] = await self._run(self._calls.results())
+        found: list[CachedResult] = await self._run(self._run.calls.results())
         return found
 
     def key_for(self, /, *args: P.args, **kwargs: P.kwargs) -> Key:
         """Return the cache key for these arguments, without contacting the cluster."""
-        return self._run.at_once(self._calls.key_for, self._bound_args + args, kwargs)
+        return self._run.at_once(self._run.calls.key_for, self._bound_args + args, kwargs)

@@ -8,7 +8,7 @@ rules, so that ``from module import f`` follows the edit. A cached function need
 from __future__ import annotations
 
 import sys
-from types import FrameType, ModuleType
+from types import FrameType, MethodType, ModuleType
 from typing import Any
 
 from .origins import is_users
@@ -22,15 +22,22 @@ def is_patching(caller: FrameType) -> bool:
 def add_rules() -> None:
     rules = getattr(sys.modules.get("IPython.extensions.autoreload"), "UPDATE_RULES", None)
     if isinstance(rules, list) and (_are_alike, _update) not in rules:
-        rules += [(_are_alike, _update), (_has_other_decorator, _rebind)]
+        rules.insert(0, (_are_alike, _update))  # before IPython's rule for methods
+        rules.append((_has_other_decorator, _rebind))
+
+
+def _unbound(one: Any) -> Any:
+    """Since Python 3.13, `classmethod` binds a cached function as an ordinary method."""
+    return one.__func__ if type(one) is MethodType else one
 
 
 def _are_alike(old: object, new: object) -> bool:
+    old, new = _unbound(old), _unbound(new)
     return type(old) is type(new) and issubclass(type(old), Tracked)
 
 
-def _update(old: Tracked, new: Tracked) -> None:
-    old._become(new)
+def _update(old: object, new: object) -> None:
+    _unbound(old)._become(_unbound(new))
 
 
 def _has_other_decorator(old: Any, new: Any) -> bool:

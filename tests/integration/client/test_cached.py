@@ -266,3 +266,13 @@ def test_the_keys_of_an_async_batch_see_the_context_of_its_task(
             return first + await owners([1])
 
     assert asyncio.run(both()) == ["public", "private"]
+
+
+def test_a_bound_method_keeps_its_instance_as_an_attribute_of_a_class(cache: Client) -> None:
+    class Named:
+        name = cache.cached(key=lambda self: type(self).__name__)(lambda self: type(self).__name__)
+
+    class Other:
+        name = Named().name
+
+    assert Other().name() == "Named"

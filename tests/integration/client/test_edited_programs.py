@@ -252,6 +252,31 @@ def test_imported_names_follow_every_kind_of_edit_under_autoreload(
     assert not wrong
 
 
+METHODS = """
+import dataclasses, types
+@dataclasses.dataclass
+class Job:
+    @cache.cached
+    def run(self): return {0}
+    @classmethod
+    @cache.cached
+    def make(cls): return {0}
+    bound = types.MethodType(cache.cached(lambda self: {0}), 0)
+"""
+
+
+@pytest.mark.slow
+def test_bound_methods_follow_autoreload(caches: str, tmp_path: Path) -> None:
+    (file := tmp_path / "steps.py").write_text(caches + METHODS.format(1))
+    with kernel(tmp_path) as cell:
+        cell("%load_ext autoreload\n%autoreload 2\nfrom steps import Job, cache\nrun = Job().run")
+        cell("@cache.cached\ndef outer(): return run()\nouter()")
+        for number in (22, 333):
+            file.write_text(caches + METHODS.format(number))
+            told = cell("print(run(), outer(), Job.make(), Job.bound())")
+            assert told.split() == [str(number)] * 4
+
+
 @pytest.mark.slow
 def test_a_worker_that_gets_copies_of_a_script_derives_the_same_keys(
     caches: str, tmp_path: Path
