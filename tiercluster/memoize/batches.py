@@ -35,6 +35,7 @@ from .cached_calls import CachedCalls, Caching, CallLoader, Freshness, Run
 from .default_keys import MAX_WARNINGS, Call
 from .files import note_inputs
 from .hits import Hits
+from .models import torch_mode
 from .outside import NoValidator
 from .reports import Explanation
 from .rows import Row
@@ -127,7 +128,7 @@ class BatchedCalls(CachedCalls):
     def invalidate(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[bool]:
         given, was_there = self._given(args, kwargs), False
         if self._keys.default is None:
-            for call in self._calls(given, self._shared(given)):
+            for call in self._calls(given, self._shared(given), torch_mode()):
                 was_there |= yield from self._delete(call.key)
         for group in self._groups(given):
             was_there |= yield from self._delete_group(group)
@@ -137,7 +138,7 @@ class BatchedCalls(CachedCalls):
         given = self._given(args, kwargs)
         if len(given.items) != 1:
             raise ValueError("each item has a key of its own: pass key_for() a list of one")
-        return self._calls(given, self._shared(given))[0].key
+        return self._calls(given, self._shared(given), torch_mode())[0].key
 
     def explain(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Procedure[Explanation]:
         """Count the items that would miss, and explain the first of them."""
@@ -176,17 +177,18 @@ class BatchedCalls(CachedCalls):
         default, arguments = self._keys.default, given.with_items([])
         return Call(*arguments) if default is None else default.call(*arguments)
 
-    def _calls(self, given: _Given, shared: Call) -> list[Call]:
-        """A call for each item, which stands in the place of the list. This reads files."""
+    def _calls(self, given: _Given, shared: Call, mode: object) -> list[Call]:
+        """A call for each item, which stands in the place of the list. This reads files.
+        ``mode``: the `torch_mode` of the caller's thread, which may not be this one."""
         if (default := self._keys.default) is None:
             return [self._keys.call(*given.with_items(one)) for one in given.items]
         calls = [Call(*given.with_items(one)) for one in given.items]
-        default.complete_items(shared, self._name, zip(calls, given.items, strict=True))
+        default.complete_items(shared, self._name, zip(calls, given.items, strict=True), mode)
         return calls
 
     def _derived(self, given: _Given, shared: Call) -> Procedure[list[Call]]:
         """`_calls`, without blocking an event loop."""
-        derive = partial(self._calls, given, shared)
+        derive = partial(self._calls, given, shared, torch_mode())
         calls: list[Call] = (yield FileWork(derive)) if self._keys.default else derive()
         return calls
 

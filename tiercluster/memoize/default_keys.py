@@ -44,6 +44,7 @@ MAX_FILE_WARNINGS: Final = 3  # of one function, which may read another file at 
 MAX_GUESSING_RUNS: Final = 3  # of one function; a guess at its files lists whole directories
 MAX_NAMED: Final = 3  # files or variables in one message
 
+_TORCH_MODE = "no_grad or autocast of PyTorch"
 _log = logging.getLogger("tiercluster")
 _warned: Recent[tuple[object, str], bool] = Recent(MAX_WARNINGS)
 _reported: Recent[object, tuple[frozenset[str], ...]] = Recent(MAX_WARNINGS)  # files, by warning
@@ -60,13 +61,13 @@ class Call:
         reaches: That of the function, then those of the code in the arguments.
         inputs: The fingerprints of the arguments and of what is outside the program, by label.
         paths: Those in the arguments.
-        has_weights: The arguments do, as in `Description`.
+        has_tensors: The arguments do, as in `Description`.
         files: The hash of each file in the key, by path.
         absent: The paths in the key at which there is nothing.
     """
 
     group = version = ""
-    has_weights = False
+    has_tensors = False
     arguments: Sequence[Argument] = ()
     reaches: Sequence[Reach] = ()
     paths: Sequence[str] = ()
@@ -101,6 +102,10 @@ class Call:
         whole.absent = [path for call in calls for path in call.absent]
         whole.files = {path: one for call in reversed(calls) for path, one in call.files.items()}
         return whole
+
+    @property
+    def reaches_tensors(self) -> bool:
+        return bool(self.has_tensors or [one for one in self.reaches if one.has_tensors])
 
     @property
     def looks_outside(self) -> bool:
@@ -179,8 +184,8 @@ class DefaultKeys:
         inputs, definitions = self._add_arguments(call, reach)
         if definitions:
             inputs |= self._add_definitions(definitions, reaches, {})
-        if call.has_weights or [one for one in reaches if one.has_weights]:
-            inputs["no_grad or autocast of PyTorch"] = digest_of(torch_mode())
+        if call.reaches_tensors:
+            inputs[_TORCH_MODE] = digest_of(torch_mode())
         if not call.looks_outside:
             return self._with_key(call)
         inputs |= self._probed(call)
@@ -223,19 +228,24 @@ class DefaultKeys:
         self._add_item(call, shared, name, item)
         return call.group
 
-    def complete_items(self, shared: Call, name: str, items: Iterable[tuple[Call, Any]]) -> None:
+    def complete_items(
+        self, shared: Call, name: str, items: Iterable[tuple[Call, Any]], mode: object
+    ) -> None:
         """Give each call the key for its item. All else is in ``shared``, the call without any
-        items, so that a model is hashed once and not for each item. Blocks, like `complete`."""
+        items, so that a model is hashed once and not for each item. ``mode``: the caller's
+        `torch_mode`. Blocks, like `complete`."""
         shared = shared if shared.key else self.complete(shared)
         ending, walked = str(shared.key).removeprefix(shared.group), dict[int, Reach]()
         others = [one for one in shared.arguments if one.name != name]
         for call, item in items:
             inputs, definitions = self._add_item(call, shared.group, name, item)
             call.version, call.key = shared.version, call.group + ending
-            if definitions or call.paths:
+            if definitions or call.paths or call.has_tensors:
                 reaches = list(shared.reaches)
                 inputs |= self._add_definitions(definitions, reaches, walked)
                 call.reaches = reaches[len(shared.reaches) :]  # the files of the others are known
+                if call.reaches_tensors:
+                    inputs[_TORCH_MODE] = digest_of(mode)
                 inputs |= self._probed(call)
                 everything = digest_of([ending, self.complete(call).key])
                 call.key = f"{call.group}:{call.version}:{everything.hex()}"
@@ -252,6 +262,7 @@ class DefaultKeys:
         inputs = {f"argument {name}": digest}
         call.group = f"{self._prefix}{{{digest_of([shared, digest]).hex()}}}"
         call.arguments, call.inputs, call.paths = [argument], inputs, description.paths
+        call.has_tensors = description.has_tensors
         return inputs, description.definitions
 
     # --- arguments ------------------------------------------------------------------------------
@@ -270,7 +281,7 @@ class DefaultKeys:
                 given.append((one.slot, digest))
         call.group = f"{self._prefix}{{{digest_of(given).hex()}}}"
         call.inputs, call.paths = inputs, description.paths
-        call.has_weights = description.has_weights
+        call.has_tensors = description.has_tensors
         return inputs, description.definitions
 
     def _digest(self, argument: Argument, description: Description, reach: Reach | None) -> bytes:

@@ -144,12 +144,12 @@ class Description:
         definitions: The functions, classes and modules in the values whose names do not say
             everything about them, by label.
         paths: The paths in the values.
-        has_weights: The values hold a module of PyTorch, or a tensor that requires a gradient.
+        has_tensors: The values hold a tensor or a module of PyTorch.
         classes_count: The code of the classes will be added, so their names need not be unique.
     """
 
     classes_count = True
-    has_weights = False
+    has_tensors = False
     _outer: Description | None = None
     _leaves = LEAVES
     _is_in_estimator = False
@@ -217,8 +217,8 @@ class Description:
         other.classes_count, other._outer = self.classes_count, self._outer or self
         return other
 
-    def _note_weights(self) -> None:
-        (self._outer or self).has_weights = True
+    def _note_tensors(self) -> None:
+        (self._outer or self).has_tensors = True
 
     def _listed_class(self, value: Any) -> type | None:
         """The most specific class in ``hash_by`` that the value is an instance of."""
@@ -236,8 +236,8 @@ class Description:
             bare = object.__new__(type(value))
             vars(bare).update(vars(value))
             return ["group", *self._exact({})._each((vars(bare).pop("name"), bare), levels)]
-        if name.startswith("torch.") and getattr(value, "requires_grad", False):
-            self._note_weights()
+        if name.startswith("torch.") and hasattr(value, "requires_grad"):
+            self._note_tensors()
         shape = library_shape(type(value))
         return [name, *self._exact({})._each((shape.key or shape.parts)(value), levels)]
 
@@ -287,7 +287,7 @@ class Description:
     def any_class(self, kind: type) -> list[Any]:
         """Describe a class, even one that cannot be looked up by its name."""
         if is_module(kind):
-            self._note_weights()
+            self._note_tensors()
         # Not ``__qualname__``, which the copy in a worker has lost.
         name = f"class {module_of(kind)}.{kind.__name__}"
         if is_users(kind):

@@ -38,8 +38,11 @@ def is_module(kind: type) -> bool:
 def torch_mode() -> list[Any]:
     """The settings of this thread that change what a module returns. Otherwise a result from under
     ``no_grad`` would be a hit during training, and cut the gradient."""
-    torch = sys.modules["torch"]
-    devices = filter(torch.is_autocast_enabled, ("cpu", "cuda", "mps", "xpu"))
+    torch: Any = sys.modules.get("torch")
+    if not hasattr(getattr(torch, "amp", None), "is_autocast_available"):  # absent, or before 2.4
+        return []
+    known = filter(torch.amp.is_autocast_available, ("cpu", "cuda", "mps", "xpu"))
+    devices = filter(torch.is_autocast_enabled, known)
     casts = [[one, str(torch.get_autocast_dtype(one))] for one in devices]
     return [torch.is_grad_enabled(), casts]
 

@@ -136,7 +136,7 @@ class _Variable(NamedTuple):
     digest: bytes
     definitions: Mapping[str, Any]
     paths: Sequence[str]
-    has_weights: bool
+    has_tensors: bool
 
 
 class _Context(NamedTuple):
@@ -209,7 +209,7 @@ class Reach:
     ) -> None:
         self.parts: dict[str, bytes] = {}
         self.classes: dict[int, str] = {}
-        self.has_weights = False  # as in `Description`
+        self.has_tensors = False  # as in `Description`
         self.paths: set[str] = set()
         self.directories: set[str] = set()
         self.outsides: list[Outside] = []
@@ -378,7 +378,7 @@ class Reach:
             variable = self._read((id(owner), name), label, getter, context)
             self._variables[label] = variable = self._before_own_change(label, variable)
             self.parts[label] = variable.digest
-            self.has_weights |= variable.has_weights
+            self.has_tensors |= variable.has_tensors
         variable = self._variables[label]
         self.paths.update(() if is_log else variable.paths)
         self._queue += [(*one, context) for one in sorted(variable.definitions.items())]
@@ -410,7 +410,7 @@ class Reach:
             elif context.unknown is Unknown.WARN:
                 self.warnings.append(warning)
         return _Variable(
-            place, id(value), digest, reading.definitions, reading.paths, reading.has_weights
+            place, id(value), digest, reading.definitions, reading.paths, reading.has_tensors
         )
 
     def _before_own_change(self, label: str, variable: _Variable) -> _Variable:

@@ -308,3 +308,25 @@ def test_a_failing_owner_costs_only_its_own_items(memory: Memory, mode: Mode) ->
     assert run(f.calls.call(([1, 2, 3],), {}), carry_out) == [2, 4, 6]
     assert len(memory.run(f.calls.results())) == 2
     assert (f([1, 2, 3]), f.batches) == ([2, 4, 6], [[2]])
+
+
+@pytest.mark.slow
+def test_no_grad_and_autocast_count_for_any_tensor_in_the_items_or_beside_them(
+    memory: Memory,
+) -> None:
+    torch = pytest.importorskip("torch")
+    plain, weight = torch.ones(2, 2), torch.ones(2, 2, requires_grad=True)
+    squares = Batched(memory, lambda items: [one @ one for one in items])
+    scaled = Batched(memory, lambda items, x: [one * x @ x for one in items])
+    with torch.no_grad():
+        squares([weight])
+    with torch.autocast("cpu"):
+        assert squares([plain])[0].dtype is scaled([1], plain)[0].dtype is torch.bfloat16
+    found = (
+        squares([weight])[0].requires_grad,
+        squares([plain])[0].dtype,
+        scaled([1], plain)[0].dtype,
+    )
+    assert found == (True, torch.float32, torch.float32)
+    squares([plain])
+    assert not squares.batches
