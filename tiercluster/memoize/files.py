@@ -319,6 +319,8 @@ def _is_for_function(frame: FrameType | None, *, directly: bool) -> bool:
     while frame is not None and not (file := frame.f_code.co_filename).startswith(THIS_LIBRARY):
         if file.startswith("<frozen importlib") or "/zmq/auth/" in file:  # it reads credentials
             return False
+        if "/importlib/metadata/" in file:  # it tries each entry of ``sys.path`` as an archive
+            return False
         is_standard = file.startswith((STANDARD_LIBRARY, "<frozen")) and "-packages/" not in file
         is_library = "/importlib/" in file if is_standard else is_installed(file)
         if directly and is_library and not is_outside:

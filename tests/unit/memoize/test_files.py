@@ -443,3 +443,14 @@ def test_a_memo_from_before_a_change_of_the_environment_is_named(
         monkeypatch.setenv("REGION", region)
         cache.cached(depends_on=["env:REGION"])(lambda: settings().upper())()
     assert "cache_clear()" in caplog.text
+
+
+def test_a_search_for_installed_packages_is_not_reported(
+    project: Project, tmp_path: Path, monkeypatch: Patch, caplog: Log
+) -> None:
+    source = "from importlib.metadata import version\n@cache.cached\ndef f(): version('pytest')"
+    app = project.load(HEAD + source)
+    with monkeypatch.context() as patch:
+        patch.syspath_prepend(tmp_path / "python3.zip")  # as in most Pythons, it does not exist
+        app.f()
+    assert caplog.messages == []
