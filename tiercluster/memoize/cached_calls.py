@@ -625,10 +625,14 @@ class CallLoader(ClaimedLoader):
         return False
 
     def _store_with_retries(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
-        after = yield from self._run.after()
-        if after.key != self._key and not (yield from self._move_claim(after)):
-            return False
-        return (yield from self._store_result(value, metadata, cost_s))
+        try:
+            after = yield from self._run.after()
+            if after.key != self._key and not (yield from self._move_claim(after)):
+                return False
+            return (yield from self._store_result(value, metadata, cost_s))
+        except TierclusterError as error:
+            self.why_unstored = str(error)  # the log has only the first error of a burst
+            raise
 
     def _store_result(self, value: Any, metadata: Metadata, cost_s: float) -> Procedure[bool]:
         began_at = time.time()

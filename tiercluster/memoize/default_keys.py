@@ -476,8 +476,9 @@ class DefaultKeys:
             _reported.put(self._source, reported := (*reported, frozenset(unseen)))
             verb = "looks for" if unseen[0] in sought else "reads"
             self.warn(
-                f"{verb} {listed(unseen)}, and will not notice when that changes. Pass it as a "
-                "pathlib.Path, list it in depends_on=, or accept this by listing it in untracked="
+                f"{verb} {listed(unseen)}, and will not notice when that changes. Pass its whole "
+                "pathlib.Path as an argument, list it in depends_on=, or accept this by listing it "
+                "in untracked="
                 + (". Further files are not reported" if len(reported) == MAX_FILE_WARNINGS else "")
             )
 

@@ -107,9 +107,10 @@ def _check_model(kind: Any, values: Mapping[str, Any]) -> None:
 
 
 def _not_allowed(kind: type, name: str) -> ValueError:
+    dump = "store its model_dump(), or " if derives_from(kind, MODEL) else ""
     return ValueError(
-        f"the attribute {name!r:.100} is not allowed on {kind.__qualname__}; make it a field with "
-        "an ordinary name, or delete it"
+        f"the attribute {name!r:.100} is not allowed on {kind.__qualname__}; {dump}make the "
+        "attribute a field with an ordinary name, or delete it"
     )
 
 
@@ -244,7 +245,7 @@ def _role(kind: type) -> _Role:
         return _Role.IDENTITY if by_identity else _Role.OBJECT
     raise TypeError(
         f"{kind.__qualname__} is not allowed within a key, a member of a set or a label; use plain "
-        "values there, or create the client with serializer='pickle'"
+        "values there, or pass serializer='pickle' to cached() or the client"
     )
 
 

@@ -482,7 +482,7 @@ def _shape(kind: type) -> Shape:
     advice = next(advice for base, advice in _ADVICE.items() if derives_from(kind, base))
     raise TypeError(
         f"{kind.__qualname__} cannot be serialized without changing its type; {advice}, call "
-        "tiercluster.register_type() for it, or create the client with serializer='pickle'"
+        "tiercluster.register_type() for it, or pass serializer='pickle' to cached() or the client"
     )
 
 
@@ -490,6 +490,8 @@ _ADVICE = {
     "PIL.Image:Image": "store its copy(), which has only the current frame",
     "torch.nn:Module": "store its state_dict()",
     "scipy.sparse._base:_spbase": "convert it with tocsr()",
+    "builtins:str": "convert it with str()",
+    "collections:UserDict": "convert it with dict()",
     "builtins:object": "use plain values, a dataclass or a pydantic model",
 }
 

@@ -7,11 +7,13 @@ import functools
 import itertools
 import json
 import logging
+from collections import UserDict
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import numpy
+import pydantic
 import pytest
 
 from tests.harness.cluster import wait_until
@@ -277,3 +279,33 @@ def test_a_result_that_was_not_stored_is_explained(cache: Client, monkeypatch: P
     f(2), f(1), f(0)
     assert [f.explain(n).reason for n in range(3)] == ["not stored", "not stored", "never computed"]
     assert "cache_none" in f.explain(0).detail
+
+
+class Text(str):  # as from LangChain's StrOutputParser
+    __slots__ = ()
+
+
+class Response(pydantic.BaseModel):
+    pass
+
+
+def response_of_an_sdk() -> Response:
+    vars(response := Response())["_request_id"] = "1"
+    return response
+
+
+@pytest.mark.parametrize(
+    ("make", "advice"),
+    [
+        (object, "pass serializer='pickle' to cached()"),
+        (Text, "convert it with str()"),
+        (UserDict, "convert it with dict()"),
+        (response_of_an_sdk, "store its model_dump()"),
+    ],
+)
+def test_an_unsupported_result_is_explained_with_its_remedy(
+    cache: Client, make: Any, advice: str
+) -> None:
+    f = cache.cached(lambda: [make()])
+    f()
+    assert advice in f.explain().detail
