@@ -19,6 +19,7 @@ def main() -> None:
     parser.add_argument("--values", type=int, default=100_000)
     parser.add_argument("--files-mb", type=int, default=1000)
     parser.add_argument("--seed", type=int, default=secrets.randbelow(10**6))
+    parser.add_argument("--read-all-every", type=int, default=1, metavar="ROUNDS")
     plan = Plan(**vars(parser.parse_args()))
     directory = Path(tempfile.mkdtemp(prefix="crashes-")).resolve()
     print(f"{plan} in {directory}")

@@ -38,7 +38,8 @@ SHOWN_PROBLEMS = 5
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """``end``: kill -9, a power cut (needs root), or a clean stop, which tests the test."""
+    """``end``: kill -9, a power cut (needs root), or a clean stop, which tests the test.
+    ``read_all_every``: so many rounds, and after the last; the others read the changed keys."""
 
     site: str
     end: str
@@ -46,6 +47,7 @@ class Plan:
     values: int
     files_mb: int
     seed: int
+    read_all_every: int = 1
 
 
 class Run:
@@ -71,7 +73,9 @@ class Run:
         try:
             self._start()
             for number in range(self._plan.rounds):
-                self._round(REFILLED if number else 1.0)
+                rounds_left = self._plan.rounds - 1 - number
+                reads_all = not rounds_left % self._plan.read_all_every
+                self._round(REFILLED if number else 1.0, reads_all)
                 print(f"round {number + 1}: {self._counts()}", flush=True)
                 self._judge()
         finally:
@@ -80,7 +84,7 @@ class Run:
         self._remove_data()
         return self._counts()
 
-    def _round(self, refilled: float) -> None:
+    def _round(self, refilled: float, reads_all: bool) -> None:
         for writer in self._writers:
             writer.fill(refilled)
         self._write_until_the_end()
@@ -97,7 +101,7 @@ class Run:
             for one in writing:
                 one.result()
         for writer in self._random.sample(self._writers, len(self._writers)):
-            writer.check()
+            writer.check(is_full=reads_all)
 
     def _start(self) -> None:
         began = time.monotonic()

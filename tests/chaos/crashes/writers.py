@@ -55,6 +55,7 @@ class Writer:
             self._groups.setdefault(_prefix(key), []).append(key)
         self._recent = deque(self._keys[:1], RECENT_KEYS)
         self._numbers = count(NUMBER_STEP, NUMBER_STEP)
+        self._changed: set[str] = set()  # since the last check
         self.model = Model(self._keys)
 
     def fill(self, share: float) -> None:
@@ -79,9 +80,12 @@ class Writer:
             self._random.choices(list(weights), list(weights.values()))[0](key)
             stop.wait(self.load.pause_s)
 
-    def check(self) -> None:
-        """Read all keys. Only the batches are shuffled, as neighbours share blocks on disk."""
-        keys, step = self._keys, min(BATCH_KEYS, BATCH_BYTES // (self.load.sizes or [1])[0])
+    def check(self, *, is_full: bool) -> None:
+        """Read all keys, or those that were changed. Only the batches are shuffled, as neighbours
+        share blocks on disk."""
+        keys = [key for key in self._keys if is_full or key in self._changed]
+        self._changed.clear()
+        step = min(BATCH_KEYS, BATCH_BYTES // (self.load.sizes or [1])[0])
         for at in sorted(range(0, len(keys), step), key=lambda _: self._random.random()):
             began, found = time.monotonic(), self.cache.get_many(keys[at : at + step])
             call = Call(began, time.monotonic(), "get_many")
@@ -140,6 +144,7 @@ class Writer:
             result = call()
         except TierclusterError as error:  # its traceback would keep files of the disk open
             problem = repr(error)
+        self._changed.update(keys)
         self.model.apply(keys, change, Call(began, time.monotonic(), text, problem))
         self.model.counts["unacknowledged" if problem else "calls"] += 1
         if problem:
