@@ -52,6 +52,8 @@ def any_command(random: Random, tier_map: TierMap, number: int) -> Command:
         "survivors": (member.id, by.id),
         "entries": 0,
         "cluster": "c",
+        "namespace": b"team",
+        "limit_bytes": 2**30,
         **dict.fromkeys(["address", "raft", "reason"], "a:1"),
         **{flag: random.random() < 0.3 for flag in ("force", "stops", "keep")},
     }
