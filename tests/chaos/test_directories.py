@@ -319,6 +319,7 @@ def test_a_copy_of_a_running_node_does_not_start(tmp_path: Path) -> None:
         assert (done.code, "is a copy of its directory" in done.err) == (1, True)
 
 
+@pytest.mark.slow
 def test_a_non_voter_keeps_its_cluster_in_its_directory_and_founds_no_other(tmp_path: Path) -> None:
     with ClusterUnderTest(tmp_path, nodes=1) as cluster:
         cluster.join("n2")

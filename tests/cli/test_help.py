@@ -102,6 +102,7 @@ except SystemExit:
 
 
 @pytest.mark.parametrize("name", ["get", "set", "delete"])
+@pytest.mark.slow_after_first
 def test_the_data_path_imports_neither_consensus_nor_tables(name: str) -> None:
     script = f"""
 from tiercluster.cli.main import load

@@ -170,6 +170,7 @@ def _is_refused(cache: Cache, key: str) -> bool:
 # --- the set-up -----------------------------------------------------------------------------------
 
 
+@pytest.mark.slow_after_first
 def test_the_url_names_the_nodes_and_the_namespace(
     adapter: Adapter, stranger: Client, nodes: str, namespace: str
 ) -> None:

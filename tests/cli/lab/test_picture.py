@@ -72,6 +72,7 @@ def test_a_picture_is_self_contained_and_has_dark_colours() -> None:
     assert texts(drawn).count("n2/cold <fails> & comes back") == 2
 
 
+@pytest.mark.slow
 def test_nothing_is_drawn_outside_the_picture() -> None:
     root = ElementTree.fromstring(draw([scene(), scene(marks=(), tiers={})]))
     _, _, width, height = map(float, root.get("viewBox", "").split())

@@ -247,6 +247,7 @@ def test_a_directory_that_others_can_enter_is_not_used(
     assert "accessible to other users" in caplog.text
 
 
+@pytest.mark.slow
 def test_a_loop_over_more_than_fits_stays_within_the_size_and_still_hits(
     blocking: Client, tmp_path: Path, downloads: list[bytes], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -156,6 +156,7 @@ def test_close_gives_up_in_the_end_and_logs_a_warning(
 
 
 @pytest.mark.parametrize("end", ["", "client.close(); os._exit(0)", "del client"])
+@pytest.mark.slow_after_first
 def test_a_program_that_ends_tries_once_more(
     single: ServedCluster, other: Client, end: str
 ) -> None:

@@ -71,6 +71,7 @@ def test_the_largest_value_passes_through_a_script(client: redis.Redis) -> None:
     assert client.eval("return redis.call('get', KEYS[1])", 1, "k") == bytes(2**23)
 
 
+@pytest.mark.slow
 def test_random_commands_are_answered_as_by_redis(
     cluster: RedisClusterUnderTest, tmp_path: Path
 ) -> None:
