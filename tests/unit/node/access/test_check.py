@@ -31,7 +31,7 @@ from tiercluster.node.access.rights import MAX_PATTERNS, MAX_REMEMBERED, Right, 
 from tiercluster.node.entries import packed_index
 from tiercluster.node.security import load_node_keys
 from tiercluster.tiermap import Tier
-from tiercluster.values.keys import CATALOG, Space, scope_prefix
+from tiercluster.values.keys import CATALOG, UPLOADS, Space, scope_prefix
 
 CI = Credential("ci", Role.CLIENT, Rights(("team",), ("ci", "*s")))
 
@@ -52,6 +52,12 @@ def test_no_prefix_spans_namespaces() -> None:
     catalog = Space(CATALOG)
     prefixes = PREFIX, catalog.prefix, catalog.starting_with(b"ci".hex()), Space(b"\0others").prefix
     assert not any(map(may_scan, prefixes))
+
+
+@pytest.mark.parametrize("space", [Space(CATALOG), Space(UPLOADS)])
+def test_the_companions_of_a_shared_namespace_are_no_way_around_a_quota(space: Space) -> None:
+    for companion in space.locks(), space.tags(), space.rates():
+        assert not may_scan(companion.starting_with(scope_prefix(b"ci")))
 
 
 def test_a_part_cannot_be_written_under_the_id_of_another_key() -> None:
