@@ -207,13 +207,25 @@ class PackedIndex:
         self, part: Part, ranges: Sequence[range], now: float
     ) -> list[tuple[int, int, int]]:
         """Address, word and size of the part's rows in these ranges that have not expired."""
-        words, now = part.words, now - self.shift_s
+        return self._expiring(part, ranges, now - self.shift_s, math.inf)
+
+    def expired(
+        self, part: Part, ranges: Sequence[range], now: float
+    ) -> list[tuple[int, int, int]]:
+        """Like `unexpired`, for the other rows that are not unchecked."""
+        now -= self.shift_s
+        return self._expiring(part, ranges, UNCHECKED, now) if part.earliest <= now else []
+
+    def _expiring(
+        self, part: Part, ranges: Sequence[range], after: float, until: float
+    ) -> list[tuple[int, int, int]]:
+        words = part.words
         return [
             (self.address(part.locations[at]), words[at], part.sizes[at])
             for one in ranges
             if (start := bisect_left(words, one.start)) < len(words) and words[start] < one.stop
             for at in range(start, bisect_left(words, one.stop))
-            if part.expiries[at] > now
+            if after < part.expiries[at] <= until
         ]
 
     def doubt(self, slot: int) -> None:

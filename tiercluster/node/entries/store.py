@@ -323,6 +323,11 @@ class EntryStore:
         id, expires = self.ledger.find(key, slot) or (0, now)
         return COLD if expires > now and not self.ledger.is_copied(id) else GONE
 
+    def has_expired_row(self, key: bytes, slot: int, now: float) -> bool:
+        """Whether the key's entry has expired, and still takes room below hot."""
+        row = self.packed.index.find(key, slot) or self.ledger.find(key, slot)
+        return row is not None and UNCHECKED < row[1] <= now
+
     def count(self, place: int) -> int:
         """How many entries a tier has."""
         return self.directory.count if place == HOT else self.packed.count(place)

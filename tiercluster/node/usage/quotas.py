@@ -291,7 +291,7 @@ class _Entries:
         self._prefixes = *own, *(prefix + scope for prefix in SHARED)
         free_bytes = account.share_bytes - store.parts.bytes_by_namespace[account.name]
         self._is_full = account.entry_bytes + account.written_bytes > free_bytes
-        self._is_hot_counted = False
+        self._is_hot_counted, self._expired_bytes = False, 0.0
 
     def hot(self) -> Iterator[_Chunk]:
         """By their last use. A count at the limit uses up one read of each entry."""
@@ -327,7 +327,11 @@ class _Entries:
         for start in range(0, len(keys), LISTED_KEYS):
             some, lower = [key for key in keys[start : start + LISTED_KEYS] if key in sizes], []
             for key, slot in zip(some, slots_of(some), strict=True):
-                if (place := self._store.place_of(key, slot, self._clock())) in (WARM, COLD):
+                if self._store.has_expired_row(key, slot, self._clock()):
+                    if not self._spares_expired(sizes[key]):
+                        self._store.forget(key, slot)
+                        del sizes[key]
+                elif (place := self._store.place_of(key, slot, self._clock())) in (WARM, COLD):
                     lower.append(key)
                 elif place != HOT:
                     del sizes[key]
@@ -369,6 +373,10 @@ class _Entries:
         for slot in [*index().parts]:
             for part in index().parts.get(slot, [])[:]:
                 is_current = part in index().parts.get(slot, ())
+                expired = index().expired(part, self._words, self._clock()) if is_current else []
+                for address, word, size in expired:
+                    if not self._spares_expired(_CHARGED[size]):
+                        evict(slot, address, word)
                 rows = index().unexpired(part, self._words, self._clock()) if is_current else []
                 if index() is ledger.index:
                     rows = [row for row in rows if not ledger.is_copied(slot << ROW_BITS | row[0])]
@@ -378,5 +386,11 @@ class _Entries:
                     [_CHARGED[at] for at in sizes],
                     words,
                     partial(evict, slot),
-                    LOOKUP_US + ROW_US * len(rows),
+                    LOOKUP_US * (1 + len(expired)) + ROW_US * len(rows),
                 )
+
+    def _spares_expired(self, size_bytes: float) -> bool:
+        """Expired entries do not count, but ledgers and replicas keep them for GRACE_S. A round
+        spares only one slack of them, or a flood with short TTLs would fill the disk."""
+        self._expired_bytes += size_bytes
+        return self._expired_bytes <= self._account.slack_bytes

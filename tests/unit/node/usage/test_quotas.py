@@ -31,11 +31,13 @@ def limit(node: Node, entries: int) -> None:
     node.commit(LimitNamespace, namespace=b"", limit_bytes=entries * SIZE)
 
 
-def fill(node: Node, prefix: bytes, count: int, flags: int = 0) -> list[bytes]:
+def fill(
+    node: Node, prefix: bytes, count: int, flags: int = 0, ttl: float | None = None
+) -> list[bytes]:
     keys = [prefix + b"%04d" % number for number in range(count)]
     for at in range(0, count, 10):
         size, some = SIZE - ENTRY_BYTES - len(keys[0]), tuple(keys[at : at + 10])
-        fields = Store(int(Mode.SET), some, (size,) * 10, bytes([flags] * 10), (None,), ())
+        fields = Store(int(Mode.SET), some, (size,) * 10, bytes([flags] * 10), (ttl,), ())
         node.call(fields, Random(at).randbytes(10 * size))
     return keys
 
@@ -93,6 +95,20 @@ def test_overwrites_and_expired_entries_cost_no_room() -> None:
         node.set(f"brief{number}", bytes(8 * SIZE), ttl=0.2, flags=0)
         node.wait(0.3)
     assert kept(node, keys) == keys
+
+
+@pytest.mark.slow_after_first
+@pytest.mark.parametrize("prefix", [TEAM.prefix, CATALOG])
+@pytest.mark.parametrize("hot", [MiB, 32 * MiB])
+def test_a_flood_that_expires_at_once_evicts_nothing_of_others(prefix: bytes, hot: int) -> None:
+    node = Node(hot=hot, cold=8 * MiB)
+    theirs = fill(node, OTHER.prefix, 100, PERSISTENT)
+    limit(node, 200)
+    for number in range(20):
+        fill(node, prefix + b"%d/" % number, 50, PERSISTENT, ttl=0.15)
+        node.wait(0.2)
+    node.start()
+    assert kept(node, theirs) == theirs
 
 
 @pytest.mark.slow_after_first
